@@ -12,13 +12,13 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import accumulate
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 import msgspec
 
 from shardkv.errors import FINAL_REFUSALS, BatchTooLarge, OutcomeUnknown, ShardKVError
+from shardkv.limits import Limits
 from shardkv.transport.channel import Channel
-from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Read, Reply, Rows, Values, Written, error_of, problem
 from shardkv.wire.rows import Gathered, RowAnswer, answer_to, answers_to, fits, keep, mask_of, split
 
@@ -38,10 +38,22 @@ def latest_answer_time(deadline: float, now: float) -> float:
     return deadline - min(MARGIN_MAX_S, MARGIN_SHARE * max(0.0, deadline - now))
 
 
+class Requester(Protocol):
+    """Receives the answers to a request, as a `ServerConnection` does."""
+
+    limits: Limits
+
+    def answer(self, reply: RowAnswer) -> None: ...
+
+    def answer_some(self, reply: RowAnswer) -> None: ...
+
+    def fail(self, request_id: int, error: ShardKVError) -> None: ...
+
+
 class ClientRequest(msgspec.Struct, eq=False):
     """The state of one frame of rows from a client."""
 
-    _connection: ServerConnection
+    _connection: Requester
     rows: Rows
     deadline: float | None
     keyspace: str

@@ -19,6 +19,7 @@ from shardkv.errors import LocalProtocolError, ShardKVError, UnavailableError, U
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.transport.address import listening_socket, remove_socket, resolvable
 from shardkv.transport.admission import LOAD_CHECK_INTERVAL_S, LOAD_CHECK_TIME_SHARE, Admission
+from shardkv.transport.frame_connection import FrameConnection
 from shardkv.transport.loop import tick_of
 from shardkv.transport.outbox import LingeringClose
 from shardkv.transport.server_connection import Incoming, ServerConnection
@@ -82,6 +83,8 @@ class Server:
         self.service = service
         self.me = me
         self.limits = limits
+        self.new_connection: Callable[[Server], ServerConnection] = FrameConnection
+        """Creates the object that serves an accepted connection."""
         self.connections: set[ServerConnection] = set()
         self.draining = False
         self.busy = False
@@ -96,7 +99,7 @@ class Server:
         self.lingering: set[LingeringClose] = set()
         self.loop = asyncio.get_running_loop()
         self.tick = tick_of(self.loop)
-        self.ready: deque[ServerConnection] = deque()
+        self._ready: deque[ServerConnection] = deque()
         """Connections with unprocessed frames, each once."""
         self.socket: str | None = None
         """Path of the Unix socket it listens on."""
@@ -108,7 +111,7 @@ class Server:
     async def listen(self, host: str, port: int, *, reuse_port: bool = False) -> int:
         """Listen on host:port and return the port; port 0 picks a free one. Raises OSError."""
         listener = await self.loop.create_server(
-            lambda: ServerConnection(self),
+            lambda: self.new_connection(self),
             [resolvable(host)],  # type: ignore[list-item]
             port,
             reuse_address=True,
@@ -124,7 +127,7 @@ class Server:
         """Listen on a Unix socket, and announce it to clients that connect over TCP from this machine. Raises
         OSError."""
         sock = listening_socket(path)
-        self._add(await self.loop.create_unix_server(lambda: ServerConnection(self), sock=sock, backlog=BACKLOG))
+        self._add(await self.loop.create_unix_server(lambda: self.new_connection(self), sock=sock, backlog=BACKLOG))
         self.socket = path
 
     def _add(self, listener: asyncio.Server) -> None:
@@ -153,25 +156,24 @@ class Server:
     def add_ready(self, connection: ServerConnection) -> None:
         """Queue a connection with unprocessed frames. They are processed immediately if nothing else is received, else
         at the end of the tick."""
-        self.ready.append(connection)
-        if len(self.ready) == 1:
+        self._ready.append(connection)
+        if len(self._ready) == 1:
             self.tick.run(self.process_ready)
         else:
             self.tick.events += 1
 
     def process_ready(self) -> None:
         """Collect the requests of all queued connections and pass them to the service as one list."""
-        ready = self.ready
+        ready = self._ready
         batch: list[Incoming] = []
         now, wall = self.loop.time(), time_ns() // 1_000_000
-        if len(ready) == 1:
-            ready.pop().collect(batch, now, wall)
-        else:
-            rows = 0
-            for _ in range(len(ready)):
-                rows += ready.popleft().collect(batch, now, wall)
-                if rows > ROWS_PER_TICK:
-                    break
+        rows, turns = 0, len(ready)
+        while turns and rows <= ROWS_PER_TICK:
+            turns -= 1
+            connection = ready.popleft()
+            rows += connection.collect(batch, now, wall)
+            if connection.is_queued:
+                ready.append(connection)
         if not self.load_check_scheduled:
             self.schedule_load_check()
         if batch:

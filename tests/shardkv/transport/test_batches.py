@@ -11,8 +11,10 @@ import pytest
 
 from shardkv.errors import DeadlineExceeded
 from shardkv.limits import DEFAULT_LIMITS, Limits
+from shardkv.transport.frame_connection import FrameConnection
+from shardkv.transport.open_requests import OPEN_INITIAL
 from shardkv.transport.server import ROWS_PER_TICK, Server
-from shardkv.transport.server_connection import FRAME_ROWS, OPEN_INITIAL, ROWS_PER_TURN, Incoming, ServerConnection
+from shardkv.transport.server_connection import FRAME_ROWS, ROWS_PER_TURN, Incoming, ServerConnection
 from shardkv.wire.frames import FrameDecoder, Read, Refused, Reply, Values, decode_reply
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Hello, Op
@@ -77,7 +79,7 @@ class World:
         self.server = Server(self.service, me=lambda: SERVER, limits=limits)
 
     def connect(self, *, ordered: bool = False) -> tuple[ServerConnection, Link]:
-        connection, link = ServerConnection(self.server), Link()
+        connection, link = FrameConnection(self.server), Link()
         connection.connection_made(link)
         hello = Identity("router", "r").hello(ordered=ordered)
         connection.data_received(frame(call(Op.HELLO, hello, request_id=0)))

@@ -1,0 +1,236 @@
+"""An accepted connection that speaks the wire protocol: decodes its frames and sends the replies.
+
+Invariants: the first request must be a hello; frames wait, and no more are read, while the limits on open requests and
+unread replies are reached.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from time import time_ns
+from typing import TYPE_CHECKING, Any
+
+from shardkv.errors import (
+    BatchTooLarge,
+    Overloaded,
+    ProtocolError,
+    RemoteProtocolError,
+    ShardKVError,
+)
+from shardkv.hybrid_clock import COUNTER_BITS
+from shardkv.transport.admission import USUAL_MS, Freshness
+from shardkv.transport.outbox import write_frame
+from shardkv.transport.server_connection import (
+    CALL_ROWS,
+    DEADLINE_MS_MAX,
+    FRAME_ROWS,
+    ROWS_PER_TURN,
+    Incoming,
+    ServerConnection,
+)
+from shardkv.wire.frames import (
+    HEADER_BYTES,
+    UNDECODABLE,
+    Answer,
+    Call,
+    FrameDecoder,
+    Request,
+    Values,
+    Written,
+    decode_request,
+    encode,
+    malformed,
+    refused,
+)
+from shardkv.wire.messages import Context, Hello, Op
+
+if TYPE_CHECKING:
+    from shardkv.transport.server import Server
+
+CONTEXTS_MAX = 1024
+"""Maximum number of contexts per connection."""
+SMALL_REPLY_BYTES = 16 * 1024
+"""Maximum size of a reply that is sent without checking how much the peer has left unread."""
+
+HELLO, CONTEXT, PING = int(Op.HELLO), int(Op.CONTEXT), int(Op.PING)
+"""Operations of the connection itself. Plain integers: comparing with an enum member takes 15 times as long."""
+
+
+class FrameConnection(ServerConnection):
+    """A connection of the wire protocol. `peer` is None until its hello was accepted."""
+
+    def __init__(self, server: Server) -> None:
+        super().__init__(server)
+        self._decoder = FrameDecoder(self.limits.hello_bytes_max)
+        self._freshness = Freshness(self._connected_at)
+
+    @property
+    def unfinished_bytes(self) -> int:
+        """Number of bytes received of an incomplete frame."""
+        return self._decoder.held_bytes
+
+    def data_received(self, data: bytes) -> None:
+        server, decoder = self._server, self._decoder
+        self._received_at = server.loop.time()
+        length = len(data) - HEADER_BYTES
+        if not decoder.held_bytes and int.from_bytes(data[:HEADER_BYTES], "big") == length <= decoder.body_bytes_max:
+            self._bodies.append(data[HEADER_BYTES:])  # the common case: exactly one frame
+        else:
+            try:
+                bodies = decoder.feed(data)
+            except ProtocolError as error:
+                self._reject_peer(error)
+                return
+            if not bodies:
+                if not server.load_check_scheduled:
+                    server.schedule_load_check()
+                self._adjust_reading()
+                return
+            self._bodies += bodies
+        if not self.is_queued:
+            self.is_queued = True
+            server.add_ready(self)
+
+    # Requests
+
+    def collect(self, batch: list[Incoming], now: float, wall: int) -> int:
+        bodies, open_now, rows = self._bodies, self._requests.by_id, 0
+        self.is_queued = True  # prevents `answer` from queueing this connection during the loop
+        while bodies and rows < ROWS_PER_TURN and self.writable and not (open_now and self._requests.at_limit(1)):
+            body = bodies.popleft()
+            try:
+                request = decode_request(body)
+                if self.peer is None:
+                    self._accept_hello(request)
+                    if request.clock:
+                        self._freshness.late_ms(request.clock >> COUNTER_BITS, wall, now)
+                    continue
+                if request.id in open_now or request.id in self._requests.late:
+                    raise RemoteProtocolError(f"Request id {request.id} is used twice at once.")
+            except (RemoteProtocolError, *UNDECODABLE) as error:
+                self._reject_peer(error if isinstance(error, RemoteProtocolError) else malformed(error))
+                self.is_queued = False
+                return rows
+            deadline = None
+            if request.deadline_ms is not None:
+                allowed_s = min(request.deadline_ms, DEADLINE_MS_MAX) / 1000
+                deadline = self._received_at + allowed_s
+                sent_ms, fresh = request.clock >> COUNTER_BITS, self._freshness
+                if 0 <= wall - sent_ms - fresh.lag_ms <= USUAL_MS:
+                    fresh.on_time_at = now
+                elif sent_ms:
+                    deadline = min(deadline, now + allowed_s - fresh.late_ms(sent_ms, wall, now) / 1000)
+            self._requests.start(request, len(body), deadline)
+            self._frames_taken += 1
+            if type(request) is Call:
+                rows += CALL_ROWS
+                if 0 <= request.op <= PING:
+                    self._handle_own_operation(request, deadline, now)
+                    continue
+            else:
+                rows += FRAME_ROWS + len(request.keys)  # type: ignore[union-attr]
+            if self._server.busy or (deadline is not None and deadline <= now):
+                refusal = self._refusal_reason(deadline, now)
+                if refusal is not None:
+                    self.fail(request.id, refusal)
+                    continue
+            batch.append((self, request, deadline))
+        if self._postponed and self.writable:  # after the new requests, most of which are small
+            resumed, self._postponed = self._postponed, []
+            batch += [one for one in resumed if one[1].id in open_now]
+            self._requests.late.difference_update(one[1].id for one in resumed)
+        self.is_queued = rows >= ROWS_PER_TURN and bool(bodies)
+        if bodies or not self._reading or (len(open_now) > 1 and self._at_limit(1)):
+            self._adjust_reading()
+        return rows
+
+    def _accept_hello(self, request: Request) -> None:
+        hello, answer = self.handshake.accept(request)
+        self.peer = hello
+        self._decoder.body_bytes_max = self.limits.frame_bytes_max
+        self._requests.set_limits(client=hello.role == "client", ordered=hello.ordered)
+        self._send(Answer(request.id, 0, answer))
+
+    def _handle_own_operation(self, call: Call, deadline: float | None, now: float) -> None:
+        """Answer an operation of the connection itself."""
+        answer: Hello | None = None
+        try:
+            if call.op == HELLO:
+                hello = Hello.decode(call.payload)
+                if hello.challenge is None and hello.proof is None:
+                    self._reject_peer(RemoteProtocolError("A connection may send only one hello."))
+                    return
+                answer = self.handshake.check_secret(hello)
+            elif call.op == CONTEXT:  # never refused, because the next requests on this connection need it
+                context = Context.decode(call.payload)
+                if len(self.contexts) >= CONTEXTS_MAX and context.ctx not in self.contexts:
+                    raise Overloaded(f"A connection may register {CONTEXTS_MAX} contexts.")
+                self.contexts[context.ctx] = context
+            elif (refusal := self._refusal_reason(deadline, now)) is not None:
+                raise refusal
+        except ShardKVError as error:
+            self.fail(call.id, error)
+        else:
+            self.reply(call.id, answer)
+
+    # Replies
+
+    def answer(self, reply: Any) -> None:
+        """Set the clock of a reply, and send it if the request with its id is still open.
+
+        If the reply cannot be encoded, this raises the exception of msgspec, and the request stays open.
+        """
+        reply.clock = time_ns() // 1_000_000 << COUNTER_BITS
+        body = encode(reply)
+        size, transport = len(body), self._transport
+        if not self._requests.finish(reply, size) or transport is None:
+            return
+        if size > SMALL_REPLY_BYTES or not self.writable:
+            self._send_large(transport, reply, body)
+        else:
+            self._server.answered += 1
+            self._sent_bytes += size + HEADER_BYTES
+            data = size.to_bytes(HEADER_BYTES, "big") + body
+            if self._requests.by_id:
+                if not self._outbox:
+                    self._server.tick.defer(self._flush)
+                self._outbox.append(data)
+            elif self._outbox:
+                self._outbox.append(data)
+                self._flush()
+            else:
+                transport.write(data)
+        if (self._bodies or not self._reading) and not self.is_queued:
+            self.is_queued = True
+            self._server.add_ready(self)
+
+    def answer_some(self, reply: Values | Written) -> None:
+        if reply.id in self._requests.by_id:
+            sent_before = self._sent_bytes
+            self._send(reply)
+            self._requests.count_partial_reply(self._sent_bytes - sent_before)
+
+    def _send_last_error(self, error: ShardKVError) -> None:
+        self._send(refused(0, 0, error))
+
+    def _send(self, reply: Any) -> None:
+        if self._transport is not None:
+            reply.clock = time_ns() // 1_000_000 << COUNTER_BITS
+            self._send_large(self._transport, reply, encode(reply))
+
+    def _send_large(self, transport: asyncio.Transport, reply: Any, body: bytes) -> None:
+        """Send a reply of any size. Abort the connection if the peer leaves too much unread."""
+        if len(body) > self.limits.frame_bytes_max and isinstance(reply, Written):
+            for one in reply.problems:  # the outcome must be reported; the details only repeat data of the request
+                one.detail = {}
+            body = encode(reply)
+        size = len(body)
+        if size > self.limits.frame_bytes_max:
+            message = f"The reply is {size} bytes long; a frame holds {self.limits.frame_bytes_max}."
+            body = encode(refused(reply.id, reply.clock, BatchTooLarge(message, hint="Request fewer keys at once.")))
+        self._server.answered += 1
+        self._sent_bytes += len(body) + HEADER_BYTES
+        write_frame(transport, body)
+        unread_max = self.limits.output_bytes_max + self.limits.frame_bytes_max
+        if not self.writable and transport.get_write_buffer_size() > unread_max:
+            self.abort("slow_reader_closed")
