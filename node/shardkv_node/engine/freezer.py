@@ -91,7 +91,6 @@ class Freezer(StorePart):
         `cached`: keep the rows in the row cache while it has room. During long loads, that would only cost time and
         memory.
         """
-        self._groups.revoke_fast_puts()
         self._groups.freezing = True
         self._log.roll(partial(self._on_rolled, cached=cached))
 

@@ -29,7 +29,6 @@ from shardkv_node.engine.transfer.outgoing import Outgoing
 from shardkv_node.engine.write_admission import WriteAdmission
 from shardkv_node.engine.writes.apply import apply_rows
 from shardkv_node.engine.writes.dedupe import RETENTION_MS
-from shardkv_node.engine.writes.fast_path import FastPutPath
 from shardkv_node.engine.writes.plain_writes import PlainWrites, sequence_plain
 from shardkv_node.engine.writes.sequencing import sequence
 from shardkv_node.engine.writes.write_request import WriteGroup, WriteRequest
@@ -66,8 +65,6 @@ class GroupWriter(StorePart):
         groups = self._groups
         if groups.in_flight is not None:
             groups.require_idle()
-        if groups.fast_path is not None:
-            groups.revoke_fast_puts()
         refused: list[tuple[WriteRequest, ShardKVError]] = []
         if self._health.failing or not (is_ready or self._admission.ready()):
             writes, refused = self._admit_writes(writes)
@@ -134,12 +131,6 @@ class GroupWriter(StorePart):
         for reported in group.writes:
             if reported.done is not None:
                 reported.done(reported)  # type: ignore[arg-type]  # takes its own kind of write
-        if (
-            groups.fast_path is not None
-            and len(group.rows) == 1 == len(group.writes)
-            and len(group.writes[0].keys) == 1
-        ):
-            self._admission.grant_fast_puts(groups.fast_path)
         if self._splitter.running:
             self._splitter.advance()
         if groups.waiting:
@@ -147,22 +138,6 @@ class GroupWriter(StorePart):
         admission = self._admission  # `memtables_full`, without a call for each group
         if groups.active_bytes >= admission.memtable_bytes_max or group.end_offset >= admission.log_bytes_max:
             self._freezer.freeze_if_full()
-
-    def fast_put_path(self, tablet: int) -> FastPutPath:
-        """Return a fast path for single puts into `tablet`, the only one of the store.
-
-        It accepts puts after a group that left capacity. The owner never calls it while a group is in flight.
-        """
-        fast_path = FastPutPath(self._tablets.find(tablet), self._log.segment, self._clock, self._health)
-        self._groups.fast_path = fast_path
-        return fast_path
-
-    def apply_fast_put(self, fast_path: FastPutPath, key: bytes, value: bytes, version: int) -> None:
-        """Make a put visible that `fast_path.log` logged and that is now synced."""
-        self._groups.active_bytes += fast_path.apply(key, value, version)
-        self._groups.applied += 1
-        if self._outgoing.pins:
-            self._outgoing.feed_fast_put(fast_path.tablet, key, value, version)
 
     def fail(self, error: BaseException) -> StorageError:
         """Handle a failed sync: poison the store and abort the group or freeze in flight. Returns the error for the

@@ -7,7 +7,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 
 from shardkv.errors import BatchTooLarge, InvalidArgument, StoreClosed
-from shardkv_node.engine.memtable.memtable import Memtable, MemtableReleaser, cell_value
+from shardkv_node.engine.memtable.cells import cell_value
+from shardkv_node.engine.memtable.memtable import Memtable, MemtableReleaser
 from shardkv_node.engine.memtable.view import MemtableView
 from shardkv_node.engine.rows.merge import merge_page
 from shardkv_node.engine.rows.source import RangeSource, ScanPage

@@ -44,10 +44,11 @@ from shardkv_node.engine.log.store_log import StoreLog
 from shardkv_node.engine.log.syncer import InlineSyncer, Syncer, ThreadSyncer
 from shardkv_node.engine.manifest.identity import make_store_directory
 from shardkv_node.engine.manifest.recovery import Recovered, RecoveryReport, recover
-from shardkv_node.engine.memtable.memtable import CELL_HEADER_BYTES, MemtableReleaser
+from shardkv_node.engine.memtable.cells import plain_values
+from shardkv_node.engine.memtable.memtable import MemtableReleaser
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.readable_store import Get, GetMany, ReadableStore, StoreSnapshot
-from shardkv_node.engine.rows.columns import PUT, TERM_MAX
+from shardkv_node.engine.rows.columns import TERM_MAX
 from shardkv_node.engine.scrub import Scrub
 from shardkv_node.engine.split_merge.splitter import Splitter
 from shardkv_node.engine.store_core import Maintenance, StoreCore
@@ -59,9 +60,6 @@ from shardkv_node.engine.write_admission import WriteAdmission
 from shardkv_node.engine.writes.group_state import GroupState
 
 Post = Callable[[Callable[[], None]], None]
-
-LARGE_VALUE_BYTES = 64 * 1024
-"""Average size from which `get_rows` returns memoryviews. For smaller values, a copy is faster."""
 
 RECOVERED_SEGMENTS_MAX = 8
 """Closed log segments that an open may leave unflushed, so that restarts do not accumulate them."""
@@ -148,7 +146,6 @@ class Store(ReadableStore):
         self._background = ThreadTasks() if options.workers else InlineTasks()
         self._releaser = MemtableReleaser(self._background)
         self.health = StoreHealth(vfs, directory, reserve_bytes=options.disk_reserve_bytes, monotonic=monotonic)
-        self.health.on_poison = self.groups.revoke_fast_puts
         self.log = StoreLog(
             vfs,
             directory,
@@ -161,7 +158,6 @@ class Store(ReadableStore):
             marker=marker,
             clock=self.clock.tick,
         )
-        self.log.on_interval_synced = self.groups.revoke_fast_puts  # they rely on the sync that just finished
         self.catalog = Catalog(
             vfs,
             directory,
@@ -267,18 +263,13 @@ class Store(ReadableStore):
         if self.health.closed:
             raise self.health.closed_error()
         known = self._tablets
-        cells: list[Any] = [known[number].active.cells.get(key) for number, key in zip(tablets, keys, strict=True)]
-        cell_bytes = sum(map(len, filter(None, cells)))
-        if cell_bytes > bytes_max + CELL_HEADER_BYTES * len(keys):
+        cells = [known[number].active.get(key) for number, key in zip(tablets, keys, strict=True)]
+        found = plain_values(cells, bytes_max)
+        if found is None:
             return self._first_rows(tablets, keys, bytes_max)
-        if cell_bytes > LARGE_VALUE_BYTES * len(keys):
-            cells = [cell and memoryview(cell) for cell in cells]
-        found = [cell[CELL_HEADER_BYTES:] if cell is not None and cell[0] == PUT else None for cell in cells]
         if None in found:
             found = [
-                value
-                if cell is not None or (view := known[number].view).frozen or view.active.full_parts
-                else view.cached(key)
+                value if cell is not None or (view := known[number].view).frozen else view.cached(key)
                 for value, cell, number, key in zip(found, cells, tablets, keys, strict=True)
             ]
             size = sum(map(len, filter(None, found)))
@@ -304,7 +295,6 @@ class Store(ReadableStore):
 
     def snapshot(self, tablets: Sequence[int]) -> StoreSnapshot:
         """Return a read-only snapshot of these tablets, with all applied writes. Close it after use."""
-        self.groups.revoke_fast_puts()
         snapshot = StoreSnapshot(
             {number: self._tablet(number) for number in tablets},
             self.time_ms(),
@@ -391,7 +381,6 @@ class Store(ReadableStore):
 
     def stats(self) -> dict[str, int]:
         """Return counters and gauges for metrics."""
-        self.groups.revoke_fast_puts()
         cache_bytes = self.catalog.cache.charged_bytes
         frozen_bytes = sum(generation.resident_bytes for generation in self.flusher.frozen)
         return {
@@ -433,7 +422,6 @@ class Store(ReadableStore):
         self.health.closed = True
         for tablet in self._tablets.values():
             tablet.close(self.health.closed_error)
-        self.groups.revoke_fast_puts()
         try:
             self.stop_background()
             if not self.health.poisoned:

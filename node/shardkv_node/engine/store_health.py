@@ -43,7 +43,6 @@ class StoreHealth:
         "closing",
         "failing",
         "job_failures",
-        "on_poison",
         "space_until",
     )
 
@@ -70,8 +69,6 @@ class StoreHealth:
         """Whether the store is closed."""
         self.closing = False
         """Whether background work has ended, because the store is being closed."""
-        self.on_poison: Callable[[], None] = lambda: None
-        """Called once, when the store is poisoned."""
 
     @property
     def poisoned(self) -> bool:
@@ -106,7 +103,6 @@ class StoreHealth:
         """Reject all further writes. Returns the error for the current ones. The first cause is kept."""
         if self.cause is None:
             self.cause = cause
-            self.on_poison()
         return self._poison_error()
 
     def refusal(self, *, stalled: bool, deletes_only: bool = False) -> StorageError | None:

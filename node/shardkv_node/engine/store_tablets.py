@@ -75,7 +75,6 @@ class StoreTablets:
         """Drop a tablet and delete its data; durable on return. Requires: no group in flight."""
         self._health.require_open()
         self._groups.require_idle()
-        self._groups.close_fast_path(number)
         self.change([], with_dedupe_tablet(self.find(number)))
         self.on_drop(number)
 
@@ -130,7 +129,6 @@ class StoreTablets:
 
     def last_versions(self, number: int) -> tuple[int, int]:
         """Return the last version in the tablet and in its dedupe tablet; 0 if there is none."""
-        self._groups.revoke_fast_puts()
         tablet = self.find(number)
         return tablet.last_version, 0 if tablet.records is None else tablet.records.last_version
 
@@ -147,7 +145,6 @@ class StoreTablets:
 
         Writes that are already logged are still applied, and reads continue. A fence does not survive a restart.
         """
-        self._groups.revoke_fast_puts()
         self.find(number).fenced = True
 
     def is_fenced(self, number: int) -> bool:

@@ -20,7 +20,6 @@ from shardkv.errors import StorageError
 from shardkv.limits import MIB
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.store_core import StoreCore, StorePart
-from shardkv_node.engine.writes.fast_path import CREDIT_BYTES, FastPutPath
 
 SLOW_BYTES_PER_S = 16 * MIB
 """Write rate with `l0_slow_tables` tables. With n more tables it is divided by n + 1."""
@@ -101,22 +100,20 @@ class WriteAdmission(StorePart):
             and not self._groups.freezing
         )
 
-    def grant_fast_puts(self, fast_path: FastPutPath) -> None:
-        """Let puts skip these checks for as long as they would succeed."""
+    def credit(self) -> int:
+        """Return how many bytes of rows may be written without these checks, if nothing else uses the store."""
         durability, bytes_max = self._options.durability, self.memtable_bytes_max
         if self._log.syncing and self.memtables_full and self.may_freeze:
             bytes_max = bytes_max * 5 // 4  # `Freezer.is_short` allows this during the sync
-        credit = min(CREDIT_BYTES, bytes_max - self._groups.active_bytes, 2 * bytes_max - self._log.segment.offset)
-        if not (
-            credit <= 0
+        if (
+            not self._groups.idle
             or (durability == "interval" and not self._log.syncing)
             or self._catalog.most_level0_tables >= self._options.l0_slow_tables
             or self._health.background is not None
             or self.refusal() is not None
-            or fast_path.fenced
-            or (durability != "always" and (fast_path.watched or fast_path.tablet in self._groups.pinned))
         ):
-            fast_path.grant(self._log.segment, self._groups.last_version, credit, synced=durability == "always")
+            return 0
+        return max(0, min(bytes_max - self._groups.active_bytes, 2 * bytes_max - self._log.segment.offset))
 
 
 class Backpressure:

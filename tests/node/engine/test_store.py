@@ -12,9 +12,10 @@ from shardkv.errors import ConfigError, DiskFull, InvalidArgument, StorageError,
 from shardkv_node.engine.compaction.runner import JobRunner
 from shardkv_node.engine.files.vfs import storage_error
 from shardkv_node.engine.log.syncer import InlineSyncer
+from shardkv_node.engine.memtable.cells import LARGE_VALUE_BYTES
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING
-from shardkv_node.engine.store import LARGE_VALUE_BYTES, RECOVERED_SEGMENTS_MAX, Store
+from shardkv_node.engine.store import RECOVERED_SEGMENTS_MAX, Store
 from shardkv_node.engine.tables.meta import TableMeta
 from shardkv_node.engine.tables.reader import Table
 from shardkv_node.engine.tools.compact import compact_store

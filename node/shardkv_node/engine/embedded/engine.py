@@ -27,6 +27,7 @@ from shardkv.locks import Lock
 from shardkv.units import seconds_to_ms, to_ttl_ms
 from shardkv.wire.checks import check_bounded, check_keys, check_limit, check_values, to_amount
 from shardkv.write_batch import Text, WriteBatch, pack_text
+from shardkv_node.engine.embedded.fast_path import StoreGate
 from shardkv_node.engine.embedded.group_commit import WAIT_S, GroupCommit
 from shardkv_node.engine.embedded.reader import (
     Default,
@@ -79,7 +80,8 @@ class Engine(EngineReader):
 
     def __init__(self, directory: str, options: Options, vfs: Vfs | None) -> None:
         self.directory = directory
-        self._mutex = threading.RLock()
+        self._gate = StoreGate()
+        self._mutex = self._gate.mutex
         self._progress = threading.Condition(self._mutex)
         """Notified when background work finishes."""
         self._pid = os.getpid()
@@ -89,13 +91,13 @@ class Engine(EngineReader):
         self._limits = Limits(
             key_bytes_max=options.key_bytes_max, value_bytes_max=options.value_bytes_max, operations_max=sys.maxsize
         )
-        with self._mutex:
+        with self._mutex, self._gate:
             self._store = Store.open(directory, options, post=self._post, vfs=vfs)
             self._store.maintenance.on_progress = self._progress.notify_all
         self._reads = self._store
         self._tablet = self._find_tablet()
-        with self._mutex:
-            self._commits = GroupCommit(self._store, self._tablet, self._mutex, self._progress)
+        with self._mutex, self._gate:
+            self._commits = GroupCommit(self._store, self._tablet, self._gate, self._progress)
             self._find, self._find_many = self._store.getters(self._tablet)
         self._stopped = threading.Event()
         call_on_fork(self)
@@ -110,12 +112,12 @@ class Engine(EngineReader):
         """Return the only tablet of the embedded store. Creates it if needed; if that fails, the store is closed."""
         store = self._store
         try:
-            with self._mutex:
+            with self._mutex, self._gate:
                 label_to_tablet = {label: number for number, label in store.tablets.labels.items()}
                 return label_to_tablet[LABEL] if LABEL in label_to_tablet else store.tablets.create(LABEL)
         except BaseException:
             store.stop_background()  # without the mutex, as in `close`
-            with self._mutex:
+            with self._mutex, self._gate:
                 store.close()
             raise
 
@@ -318,7 +320,7 @@ class Engine(EngineReader):
     def _expiry_in(self, ttl_ms: int) -> int:
         """Return the expiry of a key that is written now; 0 for a TTL of 0."""
         self._check_usable()
-        with self._mutex:
+        with self._mutex, self._gate:
             return self._store.time_ms() + ttl_ms if ttl_ms else NO_EXPIRY
 
     def delete_range(
@@ -361,7 +363,7 @@ class Engine(EngineReader):
         Close it after use: until then, it keeps files on disk and writes in memory.
         """
         self._check_usable()
-        with self._mutex:
+        with self._mutex, self._gate:
             return Snapshot(self, self._store.snapshot((self._tablet,)))
 
     # --- maintenance ---
@@ -374,7 +376,7 @@ class Engine(EngineReader):
     def flush(self) -> None:
         """Write everything in memory to tables, and wait until it is done. Raises `StorageError`."""
         self._check_usable()
-        with self._mutex:
+        with self._mutex, self._gate:
             self._flush()
 
     def compact(self) -> None:
@@ -383,7 +385,7 @@ class Engine(EngineReader):
         This frees the disk space of overwritten, deleted and expired rows.
         """
         self._check_usable()
-        with self._mutex:
+        with self._mutex, self._gate:
             self._flush()
             self._store.request_compaction()
             self._wait_for(lambda: not self._store.compactor.full, COMPACTION)
@@ -391,14 +393,14 @@ class Engine(EngineReader):
     def stats(self) -> dict[str, int]:
         """Return sizes, counters and times, for monitoring."""
         self._check_usable()
-        with self._mutex:
+        with self._mutex, self._gate:
             return self._store.stats()
 
     def close(self) -> None:
         """Complete the writes in flight, sync, and release the directory. Any thread can call it, also twice."""
         if self._in_child:
             return
-        with self._mutex:
+        with self._mutex, self._gate:
             if self._closed:
                 return
             self._closed = True
@@ -406,7 +408,7 @@ class Engine(EngineReader):
             self._stopped.set()
             self._commits.close()
         self._store.stop_background()
-        with self._mutex:
+        with self._mutex, self._gate:
             self._store.close()
 
     def on_fork(self) -> None:
@@ -420,14 +422,14 @@ class Engine(EngineReader):
     def _tick(self) -> None:
         """Run `Store.tick` once a second, for retries and cleanup."""
         while not self._stopped.wait(TICK_S):
-            with self._mutex, self._commits.paused():
+            with self._mutex, self._gate, self._commits.paused():
                 if self._closed:
                     return
                 with suppress(ShardKVError):  # the store keeps the error and refuses writes
                     self._store.tick()
 
     def _post(self, call: Callable[[], None]) -> None:
-        with self._mutex:
+        with self._mutex, self._gate:
             call()
             self._progress.notify_all()
 
@@ -467,7 +469,7 @@ class Engine(EngineReader):
             problem = store.admission.refusal(deletes_only=True) or store.health.failing.get(kind)
             if problem is not None:
                 raise problem
-            self._progress.wait(WAIT_S)
+            self._gate.wait(self._progress, WAIT_S)
 
     def _raise_closed(self, key: bytes) -> None:
         self._check_usable()

@@ -19,6 +19,7 @@ from contextlib import contextmanager
 from itertools import pairwise
 
 from shardkv.errors import ShardKVError, StorageError
+from shardkv_node.engine.embedded.fast_path import FastPutPath, StoreGate
 from shardkv_node.engine.log.syncer import attempt
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import WriteRequest
@@ -47,16 +48,17 @@ class _QueuedWrite:
 class GroupCommit:
     """Group commit for one store.
 
-    `tablet`: the target of `put`. `mutex` protects the store. `progress`, a condition on it, is notified when
+    `tablet`: the target of `put`. `gate` protects the store. `progress`, a condition on its mutex, is notified when
     background work finishes.
     """
 
-    def __init__(self, store: Store, tablet: int, mutex: threading.RLock, progress: threading.Condition) -> None:
+    def __init__(self, store: Store, tablet: int, gate: StoreGate, progress: threading.Condition) -> None:
         self._store = store
-        self._fast_path = store.writer.fast_put_path(tablet)
-        self._mutex = mutex
+        self._fast_path = gate.fast_path = FastPutPath(store, tablet)
+        self._store_gate = gate
+        self._mutex = gate.mutex
         self._progress = progress
-        self._idle = threading.Condition(mutex)
+        self._idle = threading.Condition(gate.mutex)
         self._queue: list[_QueuedWrite] = []
         self._leading = False
         self._pauses = 0
@@ -86,7 +88,7 @@ class GroupCommit:
             version = self._fast_path.log(key, value)
             if version:
                 self._sync()
-                self._store.writer.apply_fast_put(self._fast_path, key, value, version)
+                self._fast_path.apply(key, value, version)
         except StorageError:
             raise
         except BaseException as error:  # an interrupt: the log may hold writes that were not applied
@@ -114,7 +116,7 @@ class GroupCommit:
         """Complete the write, as leader or by waiting for one. Raises its error. Requires: the mutex is not held."""
         queued = _QueuedWrite(write)
         try:
-            with self._mutex:
+            with self._mutex, self._store_gate:
                 self._queue.append(queued)
                 if not (self._leading or self._pauses):
                     self._lead(queued)
@@ -124,12 +126,12 @@ class GroupCommit:
             while queued.gate is not None:
                 gate.acquire()
                 if queued.leads:
-                    with self._mutex:
+                    with self._mutex, self._store_gate:
                         self._lead(queued)
                 if write.applied or write.error:  # only after the gate opened: this thread must open the next one
                     break
         except BaseException:  # interrupted: withdraw the write if no group has taken it
-            with self._mutex:
+            with self._mutex, self._store_gate:
                 queued.gate = None
                 self._withdraw(queued)
             raise
@@ -145,7 +147,7 @@ class GroupCommit:
         self._pauses += 1
         try:
             while self._leading:
-                self._idle.wait()
+                self._store_gate.wait(self._idle)
             yield
         finally:
             self._pauses -= 1
@@ -214,10 +216,10 @@ class GroupCommit:
             refusal = store.admission.refusal()
             if refusal is not None:
                 raise refusal
-            self._progress.wait(WAIT_S)
+            self._store_gate.wait(self._progress, WAIT_S)
         delay_s = store.admission.delay_s()
         if delay_s and not self._closed:
-            self._progress.wait(min(delay_s, WAIT_S))
+            self._store_gate.wait(self._progress, min(delay_s, WAIT_S))
         if self._closed:
             raise store.health.closed_error()
 
@@ -240,3 +242,5 @@ class GroupCommit:
         if store.log.sync_due():
             self._sync()
         store.writer.apply_group(group)
+        if len(writes) == 1 == len(writes[0].keys):
+            self._fast_path.grant()

@@ -78,8 +78,6 @@ class StoreLog:
         """The next segment, once `roll` has created it and until it replaces the current one."""
         self.closed_segments = closed_segments
         """(number, end offset) of the earlier segments whose rows are in active memtables."""
-        self.on_interval_synced: Callable[[], None] = lambda: None
-        """Called when a sync of durability `interval` has finished, before `syncing` changes."""
         self.on_failed_sync: Callable[[StorageError], StorageError] = health.poison
         """Called with the error of a failed sync. Returns the error for the writes that waited for it."""
         self._syncs: list[SyncTarget] = []
@@ -165,8 +163,6 @@ class StoreLog:
     def synced(self, target: SyncTarget) -> None:
         """Handle a successful sync. Without further writes, a mark in the log records it; otherwise the next group
         does."""
-        if self._options.durability == "interval":
-            self.on_interval_synced()
         self._syncs.remove(target)
         segment = target.segment
         segment.note_synced(target.offset)

@@ -9,7 +9,8 @@ Invariant: the first map that contains a key, starting from the view's own, has 
 
 from __future__ import annotations
 
-from shardkv_node.engine.memtable.memtable import Memtable, span_of
+from shardkv_node.engine.memtable.cells import span_of
+from shardkv_node.engine.memtable.memtable import Memtable
 from shardkv_node.engine.rows.source import RangeSource, Span
 
 

@@ -347,7 +347,6 @@ class TokenSplit(TabletRewrite):
 
     def _finish(self) -> bool:
         (tablet,), halves = self.sources, self.new_tablets
-        self._core.groups.close_fast_path(tablet.number)
         for half in halves:
             half.last_version = tablet.last_version
         created = [(half, self._outputs[half.number]) for half in halves]

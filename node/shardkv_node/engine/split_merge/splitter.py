@@ -70,7 +70,6 @@ class Splitter(StorePart):
         """
         self._health.require_open()
         self._groups.require_idle()
-        self._groups.close_fast_path(number)
         tablet = self._tablets.find(number)
         self._require_unsplit(number)
         if not tablet.in_tables:
@@ -107,7 +106,6 @@ class Splitter(StorePart):
         self._require_unsplit(number)
         if not 0 <= token <= HASH_TOKENS:
             raise InvalidArgument(f"A hash token must be in 0..{HASH_TOKENS}, got {token}.")
-        self._groups.revoke_fast_puts()
         halves = self._new_halves(tablet, self._reserve_numbers(2), labels)
         split = TokenSplit(self._core, self._flush_soon, tablet, halves, token, keep_whole=keep_whole)
         self.running[number] = split
@@ -141,7 +139,6 @@ class Splitter(StorePart):
             raise InvalidArgument(f"Tablet {left} cannot be merged with itself.")
         if isinstance(boundary, int) and not 0 <= boundary < HASH_TOKENS:
             raise InvalidArgument(f"A hash token must be in 0..{HASH_TOKENS - 1}, got {boundary}.")
-        self._groups.revoke_fast_puts()
         merged = self._tablets.new(self._reserve_numbers(1), label, 0)
         merge = TabletMerge(self._core, self._flush_soon, sources, merged, boundary)
         self.running.update({left: merge, right: merge})

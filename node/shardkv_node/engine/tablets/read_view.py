@@ -35,10 +35,6 @@ class ReadView:
         self.cached = cached
         """Returns a value that a get found in `tables`, if it is cached."""
 
-    def older_cell(self, key: bytes) -> bytes | None:
-        """Return the newest cell of a key that is not in `active.cells`, or None."""
-        return self.active.get(key) or self.frozen_cell(key)
-
     def frozen_cell(self, key: bytes) -> bytes | None:
         """Return the newest cell of a key in the frozen memtables, or None."""
         for memtable in self.frozen:

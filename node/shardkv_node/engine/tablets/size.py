@@ -16,7 +16,8 @@ from dataclasses import dataclass
 
 import msgspec
 
-from shardkv_node.engine.memtable.memtable import CELL_HEADER_BYTES, KEY_OVERHEAD_BYTES
+from shardkv_node.engine.memtable.cells import CELL_HEADER_BYTES
+from shardkv_node.engine.memtable.memtable import KEY_OVERHEAD_BYTES
 from shardkv_node.engine.tables.clipped import ClippedTable
 from shardkv_node.engine.tables.reader import Table
 from shardkv_node.engine.tablets.tablet import Tablet

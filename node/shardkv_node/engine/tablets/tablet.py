@@ -12,7 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 
 from shardkv.errors import ShardKVError
-from shardkv_node.engine.memtable.memtable import CELL_HEADER_BYTES, Memtable, cell_expiry, cell_value, cell_version
+from shardkv_node.engine.memtable.cells import CELL_HEADER_BYTES, cell_expiry, cell_value, cell_version
+from shardkv_node.engine.memtable.memtable import Memtable
 from shardkv_node.engine.rows.columns import PUT, PUT_EXPIRING, Columns
 from shardkv_node.engine.rows.source import RangeSource
 from shardkv_node.engine.tables.clipped import ClippedTable
@@ -91,10 +92,9 @@ class Tablet:
         functions, because every read runs it."""
         while True:  # usually once: until the view is still current after the lookup
             view = self.view
-            active = view.active
-            cell = active.cells.get(key)
-            if cell is None and (view.frozen or active.full_parts):
-                cell = view.older_cell(key)
+            cell = view.active.get(key)
+            if cell is None and view.frozen:
+                cell = view.frozen_cell(key)
             if cell is None:
                 value = view.cached(key)
                 if value is not None:
@@ -181,7 +181,7 @@ class Tablet:
         found: list[RangeSource] = [*self._parts]
         if self.frozen:
             found += [memtable for memtable in self.frozen if len(memtable)]
-        if self.active.cells or self.active.full_parts:
+        if self.active:
             found.append(self.active)
         return found
 
@@ -253,10 +253,7 @@ class Tablet:
             yield from run.tables
 
     def _cell(self, key: bytes) -> bytes | None:
-        active = self.active
-        cell = active.cells.get(key)
-        if cell is None and active.full_parts:
-            cell = active.get(key)
+        cell = self.active.get(key)
         if cell is None and self.frozen:
             for memtable in reversed(self.frozen):
                 cell = memtable.get(key)

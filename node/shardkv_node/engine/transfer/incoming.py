@@ -62,7 +62,6 @@ class Incoming(StorePart):
         except BaseException:
             found.abandon()
             raise
-        self._groups.revoke_fast_puts()
         tablet = self._tablets.new(self._catalog.state.next_tablet, label, found.manifest.last_version)
         created = [(tablet, found.levels)]
         if found.manifest.records_version:
@@ -88,7 +87,6 @@ class Incoming(StorePart):
         writes = staging.news_of(batch)
         if not writes:
             return
-        self._groups.revoke_fast_puts()
         self._catalog.raise_term(max(write.term for write in writes) + 1)
         if tablet.records is None and any(write.records for write in writes):
             self._tablets.create_dedupe_tablets([tablet])

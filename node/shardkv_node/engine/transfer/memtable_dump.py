@@ -12,13 +12,14 @@ until the dump is closed, so it should not stay open for long.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import accumulate
 
 import msgspec
 
 from shardkv.errors import InvalidArgument
-from shardkv_node.engine.memtable.memtable import Memtable, MemtableReleaser, unpack_cells
+from shardkv_node.engine.memtable.cells import unpack_cells
+from shardkv_node.engine.memtable.memtable import Memtable, MemtableReleaser
 from shardkv_node.engine.memtable.view import MemtableView
 from shardkv_node.engine.rows.columns import Columns
 from shardkv_node.engine.tablets.tablet import Tablet
@@ -105,10 +106,10 @@ class MemtableDump:
             self._dismantler.unpin(memtable)
         self._views, self._pinned = [], []
 
-    def _pin(self, tablet: Tablet) -> list[tuple[dict[bytes, bytes], MemtableView | None]]:
+    def _pin(self, tablet: Tablet) -> list[tuple[Mapping[bytes, bytes], MemtableView | None]]:
         """Pin the tablet's memtables. Returns their parts, oldest first; those of the active memtable with a view of
         its state."""
-        parts: list[tuple[dict[bytes, bytes], MemtableView | None]] = []
+        parts: list[tuple[Mapping[bytes, bytes], MemtableView | None]] = []
         for memtable in tablet.memtables():
             if not memtable:
                 continue
@@ -117,11 +118,11 @@ class MemtableDump:
             view = MemtableView(memtable) if memtable is tablet.active else None
             if view is not None:
                 self._views.append(view)
-            parts += [(part, view) for part in (*memtable.full_parts, memtable.cells)]
+            parts += [(part, view) for part in memtable.parts()]
         return parts
 
     def _iterate_slices(
-        self, tablets: list[tuple[bool, list[tuple[dict[bytes, bytes], MemtableView | None]]]]
+        self, tablets: list[tuple[bool, list[tuple[Mapping[bytes, bytes], MemtableView | None]]]]
     ) -> Iterator[tuple[bool, Columns]]:
         for records, parts in tablets:
             for part, view in parts:

@@ -2,7 +2,7 @@
 
 Invariants:
   - writes to a store without pins cost only the check whether there are any;
-  - a tail contains every write applied since its pin, in the order of application, including fast puts.
+  - a tail contains every write applied since its pin, in the order of application.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from shardkv.errors import InvalidArgument
 from shardkv_node.engine.files import filenames
 from shardkv_node.engine.log.entries import RowsEntry, split_by_tablet, split_by_version
 from shardkv_node.engine.manifest.manifest import TablesEdit, changed_levels
-from shardkv_node.engine.rows.columns import NO_EXPIRY, PUT
 from shardkv_node.engine.store_core import StoreCore, StorePart
 from shardkv_node.engine.tables.meta import TableMeta
 from shardkv_node.engine.transfer.memtable_dump import DumpSlice, MemtableDump
@@ -77,14 +76,12 @@ class Outgoing(StorePart):
     def pin_tablet(self, number: int, *, tail_bytes_max: int = TAIL_BYTES_MAX) -> TabletPin:
         """Pin the current contents of the tablet, and collect later writes in a tail. Close the pin after use.
 
-        Writes, flushes, compactions and a drop of the tablet are possible in the meantime. While it is pinned, single
-        puts cannot use the fast path. `tail_bytes_max`: a tail that exceeds this is discarded, and the caller must pin
-        again.
+        Writes, flushes, compactions and a drop of the tablet are possible in the meantime.
+        `tail_bytes_max`: a tail that exceeds this is discarded, and the caller must pin again.
         Raises `InvalidArgument` if the tablet is pinned already. Requires: no group in flight.
         """
         tablet = self._tablets.find(number)
         self._groups.require_idle()
-        self._groups.revoke_fast_puts()
         if number in self.pins:
             raise InvalidArgument(f"Tablet {number} is pinned already.", hint="Close that pin first.")
         parts = [tablet] if tablet.records is None else [tablet, tablet.records]
@@ -100,14 +97,12 @@ class Outgoing(StorePart):
 
         def release() -> None:
             del self.pins[number]
-            self._groups.pinned.discard(number)
             for levels in pinned:
                 self._catalog.unpin(levels)
 
         newest = {False: manifest.last_version, True: manifest.records_version}
         tail = Tail(digest, newest, bytes_max=tail_bytes_max)
         pin = self.pins[number] = TabletPin(self._directory, manifest, dump, tail, digest, release)
-        self._groups.pinned.add(number)
         return pin
 
     def feed_tails(self, applied: Sequence[RowsEntry]) -> None:
@@ -128,12 +123,6 @@ class Outgoing(StorePart):
                         pin.tail.add(write, records=records_of)
                     fed.add(pin.tablet)
         self._notify_tails(fed)
-
-    def feed_fast_put(self, number: int, key: bytes, value: bytes, version: int) -> None:
-        """Add a put of the fast path to the tail of its tablet."""
-        if number in self.pins:
-            self.pins[number].tail.add(RowsEntry(number, version, [key], PUT, NO_EXPIRY, [value]))
-            self._notify_tails({number})
 
     def _notify_tails(self, fed: set[int]) -> None:
         for number in fed:

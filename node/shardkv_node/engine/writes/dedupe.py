@@ -34,7 +34,7 @@ from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError, from_w
 from shardkv.topology.tokens import hash_token
 from shardkv.units import format_number
 from shardkv_node.engine.log.entries import RowsEntry, WriteId
-from shardkv_node.engine.memtable.memtable import EXPIRING_HEADER_BYTES
+from shardkv_node.engine.memtable.cells import EXPIRING_HEADER_BYTES
 from shardkv_node.engine.rows.columns import PUT_EXPIRING
 from shardkv_node.engine.tablets.tablet import Tablet
 from shardkv_node.engine.writes.write_request import WriteRequest
@@ -131,7 +131,7 @@ def _stored(records: Tablet | None, session: bytes) -> DedupeRecord | None:
     """Return the stored record of the session. It may have expired, which does no harm."""
     if records is None:
         return None
-    cell = records.active.cells.get(session)
+    cell = records.active.get(session)
     if cell is not None:
         return _decode(cell[EXPIRING_HEADER_BYTES:])
     value = records.get(session)

@@ -3,8 +3,7 @@
 Invariants:
   - at most one group is in flight: logged, but not applied yet. Tablets are created, dropped and frozen only between
     groups, and no group is logged during a freeze;
-  - versions increase: a new term starts above all versions of the earlier ones;
-  - puts of the fast path (fast_path.py) are included only after `revoke_fast_puts`.
+  - versions increase: a new term starts above all versions of the earlier ones.
 """
 
 from __future__ import annotations
@@ -12,14 +11,13 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from shardkv_node.engine.rows.columns import make_version
-from shardkv_node.engine.writes.fast_path import FastPutPath
 from shardkv_node.engine.writes.write_request import WriteGroup
 
 
 class GroupState:
     """The group in flight, the last version and the counters of one store."""
 
-    __slots__ = ("active_bytes", "applied", "fast_path", "freezing", "in_flight", "last_version", "pinned", "waiting")
+    __slots__ = ("active_bytes", "applied", "freezing", "in_flight", "last_version", "waiting")
 
     def __init__(self, term: int, active_bytes: int) -> None:
         self.begin_term(term)
@@ -32,9 +30,6 @@ class GroupState:
         """Memory of the rows in active memtables."""
         self.applied = 0
         """Number of writes applied since the store was opened."""
-        self.fast_path: FastPutPath | None = None
-        self.pinned: set[int] = set()
-        """Tablets whose writes are also collected in a tail: see transfer/outgoing.py."""
 
     def begin_term(self, term: int) -> None:
         """Assign versions of this term from now on. Requires: it is higher than the current one, and durable."""
@@ -62,18 +57,3 @@ class GroupState:
         """Run the calls that waited for the end of a group or freeze, until one of them starts a freeze."""
         while self.waiting and self.idle:
             self.waiting.pop(0)()
-
-    def revoke_fast_puts(self) -> None:
-        """Revoke the credit of the fast path and count its puts. Call this before reading or changing any state that
-        fast puts change or depend on."""
-        if self.fast_path is not None:
-            puts, taken = self.fast_path.revoke()
-            self.last_version = max(self.last_version, self.fast_path.last_version)
-            self.applied += puts
-            self.active_bytes += taken
-
-    def close_fast_path(self, number: int) -> None:
-        """Close the fast path of a tablet that is about to be dropped."""
-        self.revoke_fast_puts()
-        if self.fast_path is not None and self.fast_path.tablet == number:
-            self.fast_path = None

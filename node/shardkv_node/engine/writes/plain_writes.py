@@ -16,7 +16,7 @@ import msgspec
 from xxhash import xxh3_64_digest
 
 from shardkv_node.engine.log.entries import RowsEntry
-from shardkv_node.engine.memtable.memtable import EXPIRING_HEADER_BYTES
+from shardkv_node.engine.memtable.cells import EXPIRING_HEADER_BYTES
 from shardkv_node.engine.rows.columns import NO_EXPIRY, PUT, PUT_EXPIRING, deletes_only, pack_u64
 from shardkv_node.engine.tablets.tablet import Tablet
 
@@ -135,7 +135,7 @@ def _records_of(
         if dedupe_tablet is None or (number, session) in seen:
             return None
         seen.add((number, session))
-        cell = dedupe_tablet.active.cells.get(session)
+        cell = dedupe_tablet.active.get(session)
         before = dedupe_tablet.get(session) if cell is None else cell[EXPIRING_HEADER_BYTES:]
         if before is not None and write_number <= _number_of(before).number:
             return None

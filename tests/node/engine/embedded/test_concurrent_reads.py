@@ -164,7 +164,7 @@ class World:
         return first
 
     def freeze(self) -> None:
-        with self.engine._mutex:
+        with self.engine._mutex, self.engine._gate:
             self.store.freezer.flush()
 
     def install(self) -> None:

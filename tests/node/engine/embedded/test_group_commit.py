@@ -13,6 +13,7 @@ import pytest
 
 from shardkv.errors import StoreClosed
 from shardkv_node.engine import Engine
+from shardkv_node.engine.embedded.fast_path import StoreGate
 from shardkv_node.engine.embedded.group_commit import GroupCommit
 from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.engine.writes.write_request import WriteRequest
@@ -167,7 +168,9 @@ def test_a_waiter_that_sees_its_write_applied_before_it_is_woken_still_wakes_the
     store = open_store(CrashVfs())
     tablet = store.tablets.create(b"t")
     lock = cast(threading.RLock, mutex)
-    commits = GroupCommit(store, tablet, lock, threading.Condition(lock))
+    gate = StoreGate()
+    gate.mutex = lock
+    commits = GroupCommit(store, tablet, gate, threading.Condition(lock))
 
     def put(key: bytes, done: Callable[[WriteRequest], None] | None = None) -> threading.Thread:
         write = WriteRequest(tablet, [key], PUT, [b"v"], done=done)

@@ -15,7 +15,8 @@ from hypothesis import strategies as st
 from shardkv import WriteBatch
 from shardkv.errors import InvalidArgument, StoreClosed
 from shardkv_node.engine import Engine
-from shardkv_node.engine.memtable.memtable import Memtable, cell_value
+from shardkv_node.engine.memtable.cells import cell_value
+from shardkv_node.engine.memtable.memtable import Memtable
 from shardkv_node.engine.memtable.view import MemtableView
 from shardkv_node.engine.readable_store import ReadableStore
 from shardkv_node.engine.rows.columns import PUT

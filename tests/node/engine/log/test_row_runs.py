@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from shardkv.errors import Corruption
+from shardkv_node.engine.embedded.fast_path import FastPutPath
 from shardkv_node.engine.log import reader as log_reader
 from shardkv_node.engine.log.entries import (
     Entry,
@@ -191,12 +192,13 @@ def test_rows_of_an_unknown_tablet_or_term_are_refused(tablet: int, term: int, p
 @pytest.mark.parametrize("flushed", [0, 1, 7, 9, 10])
 def test_what_tables_have_is_not_replayed(flushed: int) -> None:
     vfs = CrashVfs()
-    store = open_store(vfs, QUIET)
+    store = open_store(vfs, Options(durability="os", workers=0, disk_reserve_bytes=0, scrub_bytes_per_s=0))
     tablet = store.tablets.create(b"t")
-    lane = store.writer.fast_put_path(tablet)
+    lane = FastPutPath(store, tablet)
+    lane.grant()
     versions = [0]
     for n in range(10):
-        versions.append(lane.put(b"%d" % n, b"v%d" % n) or commit(store, tablet, [(b"%d" % n, b"v%d" % n)]).version)
+        versions.append(lane.put(b"%d" % n, b"v%d" % n))
     store.close()
     identity = read_identity(vfs, STORE)
     assert identity is not None
@@ -206,7 +208,7 @@ def test_what_tables_have_is_not_replayed(flushed: int) -> None:
     replay = Replay(vfs, STORE, state, report)
     replay.run()
     assert report.rows_replayed == 10 - flushed
-    assert sorted(replay.memtables[tablet].cells) == [b"%d" % n for n in range(flushed, 10)]
+    assert sorted(replay.memtables[tablet].keys()) == [b"%d" % n for n in range(flushed, 10)]
     assert replay.last_versions[tablet] == versions[10]
 
 

@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 from shardkv_node.engine.files.cleanup import InlineTasks, Step
 from shardkv_node.engine.memtable import key_runs
 from shardkv_node.engine.memtable import memtable as module
-from shardkv_node.engine.memtable.memtable import Memtable, MemtableReleaser, cell_value, cell_version
+from shardkv_node.engine.memtable.cells import cell_value, cell_version
+from shardkv_node.engine.memtable.memtable import Memtable, MemtableReleaser
 from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING, Columns, pack_u64
 from shardkv_node.engine.rows.source import CHUNK_ROWS
 
@@ -137,7 +138,7 @@ def test_no_call_does_more_than_its_share() -> None:
     for low in range(0, 400_000, 1000):
         keys = [b"%06d" % (n * 7919 % 400_009) for n in range(low, low + 1000)]
         memtable.apply(keys, PUT, low + 1, keys)
-    assert [len(part) for part in memtable.full_parts] == [module.PART_ROWS] * 2
+    assert [len(part) for part in memtable.parts()[:-1]] == [module.PART_ROWS] * 2
     steps = 1
     while not memtable.feed_order():
         steps += 1

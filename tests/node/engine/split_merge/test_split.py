@@ -23,10 +23,10 @@ from shardkv_node.engine.tools.verify import verify_store
 from shardkv_node.engine.writes.write_request import WriteRequest
 from tests.cases import combinations
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything, keep_nothing
+from tests.node.engine.embedded.test_fast_path import HeldSyncer
 from tests.node.engine.store_driver import STORE, TINY, Rows, commit, commit_write, open_store, scan
 from tests.node.engine.table_builders import check_levels
 from tests.node.engine.test_store import paused_store
-from tests.node.engine.writes.test_fast_path import HeldSyncer
 
 LABELS = (b"left", b"right")
 MIDDLE = 1 << 63

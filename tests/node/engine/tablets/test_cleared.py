@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from shardkv_node.engine import readable_store
+from shardkv_node.engine.embedded.fast_path import FastPutPath
 from shardkv_node.engine.store import Store
 from tests.cases import combinations
 from tests.node.engine.crash_vfs import CrashVfs
@@ -40,14 +41,19 @@ def test_scans_find_every_row_whatever_was_deleted_and_written_again(
     chance = random.Random(seed)
     store = open_store(CrashVfs(), replace(TINY, durability="os") if quick else TINY)
     tablets = [store.tablets.create(b"%d" % number) for number in range(1 if quick else 3)]
-    lane = store.writer.fast_put_path(tablets[0]) if quick else None
+    lane = FastPutPath(store, tablets[0]) if quick else None
     rows: dict[bytes, bytes] = {}
 
     def tablet_of(key: bytes) -> int:
         return tablets[key[-1] % len(tablets)]
 
     def put(store: Store, keys: list[bytes]) -> None:
-        if lane is None or not all(lane.put(key, b"v") for key in keys):
+        done = False
+        if lane is not None:
+            lane.grant()
+            done = all(lane.put(key, b"v") for key in keys)
+            lane.revoke()
+        if not done:
             asked = [(tablet_of(key), [key], [b"v"]) for key in keys]
             store.writer.apply_group(store.writer.log_group([plain_writes(asked)]))
         rows.update(dict.fromkeys(keys, b"v"))

@@ -166,37 +166,6 @@ def test_the_tail_has_every_write_in_order_whatever_way_it_came() -> None:
     assert pin.tail.added == len(writes)
 
 
-@pytest.mark.parametrize("durability", ["always", "os"])
-def test_single_fast_puts_are_in_dump_or_tail(durability: str) -> None:
-    store, tablet = store_with_rows(replace(ROOMY, durability=durability))  # type: ignore[arg-type]
-    lane = store.writer.fast_put_path(tablet)
-
-    def put(key: bytes, value: bytes) -> bool:
-        version = lane.log(key, value) if durability == "always" else lane.put(key, value)
-        if not version:
-            commit_write(store, WriteRequest(tablet, [key], PUT, [value]))
-        elif durability == "always":
-            target = store.log.sync_target()
-            target.sync()
-            store.log.synced(target)
-            store.writer.apply_fast_put(lane, key, value, version)
-        return version > 0
-
-    quick = [put(b"before%d" % n, b"v") for n in range(3)]
-    assert any(quick)
-    pin = store.outgoing.pin_tablet(tablet)
-    for n in range(3):
-        put(b"after%d" % n, b"v")
-    assert {b"before%d" % n for n in range(3)} <= set(dumped(pin))
-    for n in range(3, 6):
-        put(b"after%d" % n, b"v")
-    writes = all_of(pin.tail)
-    assert [write.keys for write in writes] == [[b"after%d" % n] for n in range(6)]
-    assert [write.seqno for write in writes] == list(range(44, 50))
-    pin.close()
-    assert any(put(b"last%d" % n, b"v") for n in range(3))
-
-
 def test_a_write_under_way_is_in_the_tail_and_a_pin_waits_for_the_moment_between_groups() -> None:
     store, tablet = store_with_rows()
     group = store.writer.log_group([WriteRequest(tablet, [b"under way"], PUT, [b"v"])])

@@ -56,11 +56,10 @@ class Writer:
         self.made: dict[bytes, WriteRequest] = {}
         """The newest write of each lane."""
         self.keys = [b"k%02d" % n for n in range(50)]
-        self.quick = store.writer.fast_put_path(tablet)
 
     def write(self) -> None:
         chance = self.chance
-        kind = chance.choice(["put", "put", "batch", "batch", "puts", "token", "token", "refused", "range", "quick"])
+        kind = chance.choice(["put", "put", "batch", "batch", "puts", "token", "token", "refused", "range", "empty"])
         key = chance.choice(self.keys)
         if kind == "put":
             commit(self.store, self.tablet, [(key, chance.randbytes(30))])
@@ -88,13 +87,8 @@ class Writer:
             page = self.store.scan_page([self.tablet], key, None, limit=4, keys_only=True)
             if page.keys:
                 commit(self.store, self.tablet, [(one, None) for one in page.keys])
-        elif not (version := self.quick.log(key, b"")):
-            commit(self.store, self.tablet, [(key, b"slow")])
         else:
-            target = self.store.log.sync_target()
-            target.sync()
-            self.store.log.synced(target)
-            self.store.writer.apply_fast_put(self.quick, key, b"", version)
+            commit(self.store, self.tablet, [(key, b"")])
 
     def _puts(self, n: int) -> None:
         rows = [(self.chance.choice(self.keys), self.chance.randbytes(25)) for _ in range(n)]

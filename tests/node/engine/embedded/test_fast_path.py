@@ -14,36 +14,42 @@ import pytest
 
 from shardkv.errors import DiskFull, StoreClosed, StorePoisoned
 from shardkv_node.engine import Engine
+from shardkv_node.engine.embedded.fast_path import CREDIT_BYTES, CREDIT_MS, FastPutPath
 from shardkv_node.engine.files.vfs import WritableFile
 from shardkv_node.engine.log.syncer import Done, InlineSyncer
 from shardkv_node.engine.memtable import memtable as memtables
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.engine.store import Store
-from shardkv_node.engine.writes.fast_path import CREDIT_BYTES, CREDIT_MS
 from shardkv_node.engine.writes.write_request import WriteRequest
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything
 from tests.node.engine.embedded.test_engine import GatedVfs
 from tests.node.engine.embedded.test_group_commit import Interrupted, queued
-from tests.node.engine.moving import Move
-from tests.node.engine.store_driver import STORE, commit, open_store, scan, sync_group
-from tests.node.engine.test_store import paused_store
+from tests.node.engine.store_driver import STORE, open_store, scan, sync_group
 
 OPTIONS = Options(durability="os", workers=0, disk_reserve_bytes=0, scrub_bytes_per_s=0)
+OPENED: list[Engine] = []
+
+
+@pytest.fixture(autouse=True)
+def _close_engines():
+    yield
+    while OPENED:
+        OPENED.pop().close()
 
 
 class Lane:
-    """A store and its lane, which is open: the last group was one put."""
+    """An engine and its lane, which is open: the last group was one put."""
 
-    def __init__(self, options: Options = OPTIONS, vfs: CrashVfs | None = None) -> None:
-        self.vfs = vfs or CrashVfs()
-        self.store = open_store(self.vfs, options)
-        self.tablet = next(iter(self.store.tablets.labels), 0) or self.store.tablets.create(b"t")
-        self.lane = self.store.writer.fast_put_path(self.tablet)
+    def __init__(self, options: Options = OPTIONS) -> None:
+        self.vfs = CrashVfs()
+        self.engine = Engine(STORE, options, self.vfs)
+        OPENED.append(self.engine)
+        self.store, self.tablet, self.lane = self.engine._store, self.engine._tablet, self.engine._gate.fast_path
         self.group(b"first", b"1")
 
     def group(self, key: bytes, value: bytes) -> int:
-        return commit(self.store, self.tablet, [(key, value)]).version
+        return self.engine.put_many({key: value})
 
     def rows(self) -> dict[bytes, bytes]:
         return scan(self.store, self.tablet)
@@ -71,7 +77,7 @@ def test_what_fast_puts_count_is_what_groups_count() -> None:
         key, value = b"key-%02d" % (n % 40), b"v" * (n % 90)
         assert quick.lane.put(key, value) or quick.group(key, value)
         slow.group(key, value)
-    counted, expected = quick.store.stats(), slow.store.stats()
+    counted, expected = quick.engine.stats(), slow.engine.stats()
     overwritten = 260 * len(b"key-00")  # the lane does not look up which keys are new
     for name in ("memtable_bytes", "memory_bytes"):
         assert expected[name] <= counted.pop(name) <= expected.pop(name) + overwritten
@@ -80,7 +86,7 @@ def test_what_fast_puts_count_is_what_groups_count() -> None:
 
 
 def _close(world: Lane) -> None:
-    world.store.close()
+    world.engine.close()
 
 
 def _poison(world: Lane) -> None:
@@ -88,26 +94,22 @@ def _poison(world: Lane) -> None:
 
 
 def _freeze(world: Lane) -> None:
-    world.store.freezer.flush()
+    world.engine.flush()
 
 
 def _snapshot(world: Lane) -> None:
-    world.store.snapshot([world.tablet])
+    world.engine.snapshot()
 
 
-def _drop(world: Lane) -> None:
-    world.store.tablets.drop(world.tablet)
+def _posted(world: Lane) -> None:
+    world.engine._post(lambda: None)
 
 
 def _batch(world: Lane) -> None:
-    commit(world.store, world.tablet, [(b"a", b"1"), (b"b", b"2")])
+    world.engine.put_many([(b"a", b"1"), (b"b", b"2")])
 
 
-def _log_only(world: Lane) -> None:
-    world.store.writer.log_group([WriteRequest(world.tablet, [b"a"], PUT, [b"1"])])
-
-
-@pytest.mark.parametrize("event", [_close, _poison, _freeze, _snapshot, _drop, _batch, _log_only])
+@pytest.mark.parametrize("event", [_close, _poison, _freeze, _snapshot, _posted, _batch])
 def test_the_lane_is_shut_after(event: Callable[[Lane], None]) -> None:
     world = Lane()
     assert world.lane.put(b"k", b"v")
@@ -117,20 +119,10 @@ def test_the_lane_is_shut_after(event: Callable[[Lane], None]) -> None:
     assert {path: world.vfs.size(path) for path in world.vfs.files} == size
 
 
-def test_the_lane_of_a_dropped_tablet_never_opens_again() -> None:
-    world = Lane()
-    other = world.store.tablets.create(b"other")
-    world.store.tablets.drop(world.tablet)
-    for n in range(3):
-        commit(world.store, other, [(b"%d" % n, b"v")])
-        assert world.lane.put(b"k", b"v") == 0
-
-
 @pytest.mark.parametrize(
     "options",
     [
         replace(OPTIONS, durability="always"),
-        replace(OPTIONS, durability="interval"),  # here each sync is at once, so none is to come
         replace(OPTIONS, memtable_bytes_max=1024),
     ],
 )
@@ -143,11 +135,11 @@ def test_the_lane_stays_shut_when(options: Options) -> None:
 def test_the_lane_is_shut_while_flushed_tables_slow_writers_down() -> None:
     world = Lane(replace(OPTIONS, l0_compaction_trigger=3, l0_slow_tables=2, l0_stall_tables=9))
     for n in range(2):
-        world.store.freezer.flush()
+        world.engine.flush()
         world.group(b"%d" % n, b"v")
     assert world.store.catalog.most_level0_tables == 2
     assert world.lane.put(b"k", b"v") == 0
-    assert world.store.stats()["slowdowns"] == 1
+    assert world.engine.stats()["slowdowns"] == 1
 
 
 def test_credit_ends_with_its_bytes_and_with_its_time() -> None:
@@ -156,13 +148,15 @@ def test_credit_ends_with_its_bytes_and_with_its_time() -> None:
         STORE, OPTIONS, vfs=CrashVfs(), post=lambda call: call(), now_ms=lambda: now[0], syncer=InlineSyncer()
     )
     tablet = store.tablets.create(b"t")
-    lane = store.writer.fast_put_path(tablet)
-    commit(store, tablet, [(b"k", b"v")])
+    lane = FastPutPath(store, tablet)
+    lane.revoke()
+    lane.grant()
     puts = 0
     while lane.put(b"k%d" % puts, b"v" * 1000):
         puts += 1
     assert CREDIT_BYTES // 1300 < puts < CREDIT_BYTES // 1000
-    commit(store, tablet, [(b"k", b"v")])
+    lane.revoke()
+    lane.grant()
     now[0] += CREDIT_MS - 1
     assert lane.put(b"k", b"v")
     now[0] += 2
@@ -202,7 +196,7 @@ def test_a_key_of_an_older_part_of_the_memtable_is_replaced_there(monkeypatch: p
                 if n == 500:
                     assert len(list(engine.scan(limit=10))) == 10
         memtable = engine._store._tablets[engine._tablet].active
-        assert len(memtable.full_parts) > 1
+        assert len(memtable.parts()) > 2
         assert len(memtable) == 1000
         assert list(engine.scan()) == [(b"k%04d" % n, b"2") for n in range(1000)]
 
@@ -290,15 +284,18 @@ def test_in_the_interval_mode_no_fast_put_is_without_a_sync_to_come() -> None:
     options = replace(OPTIONS, durability="interval")
     store = Store.open(STORE, options, vfs=CrashVfs(), post=lambda call: call(), syncer=syncer)
     tablet = store.tablets.create(b"t")
-    lane = store.writer.fast_put_path(tablet)
+    lane = FastPutPath(store, tablet)
 
     def group() -> None:
         logged = store.writer.log_group([WriteRequest(tablet, [b"g"], PUT, [b"v"])])
         sync_group(store, lambda error: store.writer.apply_group(logged))
+        lane.grant()
 
     group()
     assert lane.put(b"a", b"1") and syncer.waiting
+    lane.revoke()
     syncer.run()
+    lane.grant()
     assert not store.log.segment.needs_sync and not syncer.waiting
     assert lane.put(b"b", b"2") == 0  # nothing would sync it
     group()
@@ -442,28 +439,18 @@ def test_a_put_after_close_or_in_a_forked_child_is_refused(tmp_path: Path) -> No
         assert list(again.scan(keys_only=True)) == [b"a", b"b", b"d"]
 
 
-def test_a_flush_for_a_split_ends_the_credit_of_a_lane_to_another_tablet() -> None:
-    store, runner = paused_store(CrashVfs(), OPTIONS)
-    tablet, split = store.tablets.create(b"t"), store.tablets.create(b"split")
-    commit(store, split, [(b"k", b"v")])
-    lane = store.writer.fast_put_path(tablet)
-    group = store.writer.log_group([WriteRequest(tablet, [b"first"], PUT, [b"1"])])
-    store.splitter.split_at_token(split, 1 << 63, (b"left", b"right"))  # it waits for the group
-    store.writer.apply_group(group)
-    assert runner.waiting
-    version = lane.put(b"k", b"1") or commit(store, tablet, [(b"k", b"1")]).version
-    runner.run_all()
-    assert store.get_versioned(tablet, b"k") == (b"1", version)
+def test_a_credit_taken_while_another_thread_waits_ends_when_that_thread_continues() -> None:
+    world = Lane()
+    engine, versions = world.engine, []
 
+    def write() -> None:
+        world.group(b"k", b"1")
+        with engine._mutex:
+            versions.append(world.lane.put(b"k", b"2"))
+            engine._progress.notify_all()
 
-def test_versions_of_fast_puts_rise_after_a_move_has_raised_the_term() -> None:
-    vfs = CrashVfs()
-    source = Store.open("/data/source", OPTIONS, vfs=vfs, post=lambda call: call(), syncer=InlineSyncer())
-    source.catalog.raise_term(9)
-    moving = source.tablets.create(b"t")
-    commit(source, moving, [(b"k", b"v")])
-    other = Lane(vfs=vfs)
-    Move(vfs, source, moving, other.store, "/data/incoming").copy(b"moved")
-    assert other.store.catalog.state.term > 9
-    versions = [other.group(b"k", b"1"), other.lane.put(b"k", b"2"), other.group(b"k", b"3")]
-    assert versions == sorted(versions) and versions[1]
+    with engine._mutex, engine._gate:
+        threading.Thread(target=write).start()
+        engine._wait_for(lambda: bool(versions), "flush")
+        assert versions == [world.store.groups.last_version]
+        assert world.lane.put(b"k", b"3") == 0
