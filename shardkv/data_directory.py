@@ -8,7 +8,6 @@ The file has the pid of the last holder, only for messages: the pid may have bee
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import re
 import stat
@@ -19,6 +18,7 @@ from typing import TypeVar
 
 import msgspec
 
+from shardkv import system
 from shardkv.errors import AuthError, StorageError, StoreLocked, UnsupportedFormat
 
 T = TypeVar("T")
@@ -42,12 +42,26 @@ def make_directory(directory: Path) -> None:
 def check_file(path: str | Path) -> None:
     """Raise PermissionError if `path` is a link that belongs neither to this user nor to root. It need not exist."""
     with suppress(FileNotFoundError):
-        _check_link(path, 0, os.geteuid())
+        _check_link(path, 0, system.user_id())
 
 
 def check_directory(directory: str | Path) -> None:
     """Raise PermissionError if `directory` is a link of another user to what does not belong to that user."""
-    _check_link(directory, 0, os.geteuid(), os.stat(directory).st_uid)
+    _check_link(directory, 0, system.user_id(), os.stat(directory).st_uid)
+
+
+def real_directory(directory: str) -> str:
+    """Return the absolute path of a directory, without links. It need not exist.
+
+    Raises the errors of `check_directory`, and FileNotFoundError for a link to nothing, such as a disk that is not
+    mounted.
+    """
+    for path in (Path(directory), *Path(directory).parents):
+        if path.is_symlink():
+            path.stat()
+    if os.path.exists(directory):
+        check_directory(directory)
+    return os.path.realpath(directory)
 
 
 def _check_link(path: str | Path, *owners: int) -> None:
@@ -61,9 +75,9 @@ def open_private(path: str | Path, flags: int) -> int:
 
     Raises PermissionError if it is a link of another user, which could lead to any file; OSError.
     """
-    flags |= os.O_CREAT | os.O_CLOEXEC
+    flags |= os.O_CREAT
     try:
-        return os.open(path, flags | os.O_NOFOLLOW, 0o600)
+        return os.open(path, flags | system.O_NOFOLLOW, 0o600)
     except OSError as error:
         if error.errno != errno.ELOOP:
             raise
@@ -78,7 +92,7 @@ def close_to_others(directory: Path) -> bool:
     belongs to another user; OSError. Root may use the directories of any user, but follows no user's link to what is
     not that user's.
     """
-    me, link, found = os.geteuid(), os.lstat(directory), os.stat(directory)
+    me, link, found = system.user_id(), os.lstat(directory), os.stat(directory)
     if me and not {link.st_uid, found.st_uid} <= {0, me}:
         raise PermissionError(errno.EPERM, "it belongs to another user")
     check_directory(directory)
@@ -95,12 +109,32 @@ def close_to_others(directory: Path) -> bool:
 
 
 def sync_directory(directory: Path) -> None:
-    """Make the creation, renaming and removal of files in `directory` durable. Raises OSError."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    """Make the creation, renaming and removal of files in `directory` durable. Raises OSError.
+
+    On a file system that cannot sync directories, this only warns, once.
+    """
+    descriptor = os.open(directory, os.O_RDONLY | system.O_DIRECTORY)
     try:
-        os.fsync(descriptor)
+        system.sync_file(descriptor)
+    except OSError as error:
+        if error.errno not in system.NOT_SUPPORTED:
+            raise
+        _warn_of_unsynced(directory, os.fstat(descriptor).st_dev)
     finally:
         os.close(descriptor)
+
+
+_unsynced_devices: set[int] = set()
+
+
+def _warn_of_unsynced(directory: Path, device: int) -> None:
+    import logging  # storage workers have no other use for it
+
+    if device not in _unsynced_devices:
+        _unsynced_devices.add(device)
+        logging.getLogger(__name__).warning(
+            "directory_sync_not_supported path=%s risk='a power loss may lose new files on this file system'", directory
+        )
 
 
 DEAD_HOLDER_WAIT_S = 1.0
@@ -119,7 +153,7 @@ class FileLock:
         self._descriptor = open_private(path, os.O_RDWR)
         deadline = time.monotonic() + DEAD_HOLDER_WAIT_S
         try:
-            while not self._try():
+            while not system.try_lock(self._descriptor):
                 holder = lock_holder(path)
                 is_alive = _is_alive(holder)
                 if is_alive or time.monotonic() >= deadline:
@@ -131,17 +165,23 @@ class FileLock:
                     )
                 time.sleep(_LOCK_RETRY_S)  # flock itself has no timeout
             os.ftruncate(self._descriptor, 0)
-            os.pwrite(self._descriptor, b"%d\n" % os.getpid(), 0)
+            os.write(self._descriptor, b"%d\n" % os.getpid())
+            self._path, self._file = path, os.stat(path)
         except BaseException:
             self.leave()
             raise
 
-    def _try(self) -> bool:
-        try:
-            fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+    def is_displaced(self) -> bool:
+        """Return whether the lock is held, but its file or directory was deleted, moved or replaced since.
+
+        The lock then protects nothing: whatever is at that path now may belong to another process.
+        """
+        if self._descriptor < 0:
             return False
-        return True
+        try:
+            return not os.path.samestat(self._file, os.stat(self._path))
+        except OSError as error:
+            return error.errno in (errno.ENOENT, errno.ENOTDIR)
 
     def release(self) -> None:
         """Release the lock, even if forked children have inherited it. Idempotent.
@@ -150,7 +190,7 @@ class FileLock:
         """
         if self._descriptor >= 0:
             with suppress(OSError):
-                fcntl.flock(self._descriptor, fcntl.LOCK_UN)  # after a mere close, forked children would keep the lock
+                system.unlock(self._descriptor)  # after a mere close, forked children would keep the lock
         self.leave()
 
     def leave(self) -> None:
@@ -210,27 +250,19 @@ def lock_holder(path: str | Path) -> int | None:
 
 def holds_lock(pid: int, path: Path) -> bool:
     """Return whether process `pid` has the lock file `path` open. False if its open files cannot be read."""
-    directory = f"/proc/{pid}/fd"
-    try:
-        lock = os.stat(path)
-        return any(os.path.samestat(lock, os.stat(f"{directory}/{number}")) for number in os.listdir(directory))
-    except OSError:
-        return False
+    return system.has_open(pid, path)
 
 
 def is_locked(path: Path) -> bool:
     """Return whether any process holds the lock file `path`."""
     try:
-        probe = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        probe = os.open(path, os.O_RDONLY)
     except OSError:
         return False
     try:
-        fcntl.flock(probe, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return True
+        return not system.try_lock(probe, shared=True)
     finally:
         os.close(probe)
-    return False
 
 
 def decode_state(
@@ -270,7 +302,7 @@ def read_secret(path: str | Path) -> bytes:
         raise AuthError(f"There is no secret {path}.", hint=hint) from None
     except OSError as error:
         raise AuthError(f"The secret {path} cannot be read: {error.strerror}.") from error
-    if mode & 0o077:
+    if system.is_open_to_others(mode):
         raise AuthError(f"Other users can read the secret {path}.", hint=f"Run `chmod 600 {path}`.")
     if not _SECRET.fullmatch(text):
         raise AuthError(
@@ -278,6 +310,20 @@ def read_secret(path: str | Path) -> bytes:
             hint="Copy it again from a machine of the cluster that has it.",
         )
     return bytes.fromhex(text.strip())
+
+
+def _rename_unless_exists(source: Path, target: Path) -> None:
+    """Give a file the name `target`, or delete it if another process was first. Raises OSError."""
+    try:
+        with suppress(FileExistsError):
+            os.link(source, target)
+    except OSError:  # the file system has no hard links
+        with open(f"{target}.lock", "ab", opener=open_private) as lock:
+            while not system.try_lock(lock.fileno()):
+                time.sleep(_LOCK_RETRY_S)
+            if not target.exists():
+                os.rename(source, target)
+    source.unlink(missing_ok=True)
 
 
 def make_secret(path: Path) -> None:
@@ -290,10 +336,8 @@ def make_secret(path: Path) -> None:
         with open(os.open(temporary_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
             file.write(f"{os.urandom(SECRET_BYTES).hex()}\n")
             file.flush()
-            os.fsync(file.fileno())
-        with suppress(FileExistsError):
-            os.link(temporary_path, path)
-        os.unlink(temporary_path)
+            system.sync_file(file.fileno())
+        _rename_unless_exists(temporary_path, path)
         sync_directory(path.parent)
     except OSError as error:
         raise AuthError(f"The secret {path} cannot be created: {error.strerror}.") from error

@@ -6,9 +6,6 @@ bytes, times in milliseconds.
 
 from __future__ import annotations
 
-import resource
-import sys
-from contextlib import suppress
 from dataclasses import dataclass, fields
 from typing import Annotated
 
@@ -77,13 +74,3 @@ class Limits:
 
 
 DEFAULT_LIMITS = Limits()
-
-
-def raise_open_files_limit() -> int:
-    """Raise the limit on open files and sockets to the hard limit, also for child processes, and return it."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft != hard:
-        with suppress(ValueError, OSError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-            soft = hard
-    return sys.maxsize if soft == resource.RLIM_INFINITY else soft

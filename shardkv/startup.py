@@ -29,7 +29,8 @@ from shardkv.errors import (
     StorePoisoned,
     VersionMismatch,
 )
-from shardkv.limits import Limits, raise_open_files_limit
+from shardkv.limits import Limits
+from shardkv.system import raise_open_files_limit
 from shardkv.transport.address import format_address, is_loopback, is_socket, parse_address, problem_of
 
 if TYPE_CHECKING:
@@ -42,6 +43,7 @@ EXIT_USAGE = 2
 """Invalid arguments or configuration."""
 EXIT_NOT_STARTABLE = 4
 """A restart cannot help: the directory is locked, damaged, too new, an old copy, or belongs to another cluster."""
+PASSING_ERRORS = ("EIO", "ENFILE", "EMFILE", "ENOMEM", "ENOSPC", "EDQUOT", "EAGAIN", "ENOLCK", "ESTALE", "ETIMEDOUT")
 
 OPEN_FILES_MIN = 128
 OPEN_FILES_ENOUGH = 4096
@@ -66,8 +68,21 @@ class ServerSettings(msgspec.Struct, frozen=True, kw_only=True):
     limits: Limits
 
 
+def _may_pass(error: BaseException | None) -> bool:
+    """Return whether an error was caused by a state of the system that may be over at the next start."""
+    while error is not None:
+        if isinstance(error, OSError) and errno.errorcode.get(error.errno or 0) in PASSING_ERRORS:
+            return True
+        if getattr(error, "sqlite_errorname", "").startswith(("SQLITE_IOERR", "SQLITE_NOMEM", "SQLITE_BUSY")):
+            return True
+        error = error.__cause__
+    return False
+
+
 def exit_code_of(error: ShardKVError) -> int:
     """Return the exit code of a program that fails with `error`."""
+    if _may_pass(error):
+        return EXIT_FAILED
     if isinstance(error, ConfigError | RequestError):
         return EXIT_USAGE
     if isinstance(error, StorePoisoned | DiskFull):

@@ -8,10 +8,7 @@ that the kernel did not take completely was not received.
 from __future__ import annotations
 
 import os
-import select
-import signal
 import socket
-import struct
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -20,11 +17,21 @@ from typing import Any
 
 import msgspec
 
+from shardkv import system
 from shardkv.client.outcome import ConnectionLost, Outcome
 from shardkv.errors import BatchTooLarge, FrameTooLarge, RouterUnavailable, ShardKVError
 from shardkv.hybrid_clock import COUNTER_BITS
 from shardkv.limits import KIB, MIB, Limits
-from shardkv.transport.address import Address, connected_socket, end_of, format_address, is_socket, resolvable
+from shardkv.transport.address import (
+    Address,
+    check_not_itself,
+    connected_socket,
+    end_of,
+    format_address,
+    is_socket,
+    is_tcp,
+    resolvable,
+)
 from shardkv.wire.frames import (
     HEADER_BYTES,
     UNDECODABLE,
@@ -69,9 +76,6 @@ JOINED_BYTES_MAX = 64 * KIB
 """Maximum part of a body that is copied behind the header, so that a small frame takes one system call."""
 PING_ID = 1
 """Request id of pings. Only the handshake used it before, so no other request can take the reply."""
-_POLLIN, _POLLOUT = 1, 4
-"""Same values as in `select`, which lacks them on systems without `poll`."""
-_TIMERS = (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)
 
 
 class BlockingConnection:
@@ -95,8 +99,8 @@ class BlockingConnection:
         """Whether nothing was received since the last ping, or since a send was blocked for as long."""
         self._sock = sock
         sock.settimeout(None)  # the kernel enforces timeouts: any other way takes more system calls
-        self._cooperative = not os.get_blocking(sock.fileno())
-        """Whether the socket is one of eventlet or gevent, which run other tasks while it waits and time it out."""
+        self._kernel_timeouts = system.has_kernel_timeouts(sock)
+        """Whether the kernel times out the calls of the socket. If not, the socket object does."""
         self._timeout_s = 0.0
         self._polls = False
         """Whether to wait with `poll`: signals may interrupt system calls, which then restart their timeout."""
@@ -134,7 +138,7 @@ class BlockingConnection:
         try:
             if hello.socket is not None:
                 connection = connection._via_unix_socket(hello.socket, me, expected, deadline)
-            if me.secret is not None and connection._sock.family != socket.AF_UNIX:
+            if me.secret is not None and is_tcp(connection._sock):
                 connection._authenticate(me, deadline)
             connection.call(Op.CONTEXT, Context(CTX, keyspace, None, None), deadline)
         except BaseException:
@@ -151,7 +155,7 @@ class BlockingConnection:
         """Exchange hellos over `sock`. Returns the connection and the peer's hello. Raises OSError, ShardKVError."""
         connection = cls(sock, label, limits)
         try:
-            if sock.family != socket.AF_UNIX:
+            if is_tcp(sock):
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             connection._next_id = 0
@@ -192,7 +196,7 @@ class BlockingConnection:
     def quiet(self) -> bool:
         """Return whether nothing was received while idle. Any data would be an error or the end of the connection."""
         try:
-            return self.usable and not _poll(self._sock, _POLLIN, 0)
+            return self.usable and not system.wait_ready([self._sock.fileno()], 0)
         except OSError:
             return False
 
@@ -205,7 +209,7 @@ class BlockingConnection:
             start = len(body).to_bytes(HEADER_BYTES, "big") + body[:JOINED_BYTES_MAX]
             try:
                 sent = 0 if self._polls else self._sock.send(start)
-            except BlockingIOError:  # the kernel took nothing until the timeout
+            except (BlockingIOError, TimeoutError):  # the kernel took nothing until the timeout
                 sent = 0
             while sent < size:
                 sent += self._send(_unsent(start, body, size - sent), deadline)
@@ -250,7 +254,7 @@ class BlockingConnection:
             size, last = self._frame_ends[-1], bodies.pop()
             header = len(last).to_bytes(HEADER_BYTES, "big")
             start = b"".join([*map(encode_frame, bodies), header, last[:JOINED_BYTES_MAX]])
-            with suppress(BlockingIOError):  # as in `request`, which is spared a call
+            with suppress(BlockingIOError, TimeoutError):  # as in `request`, which is spared a call
                 self._sent_bytes = 0 if self._polls else self._sock.send(start)
             while self._sent_bytes < size:
                 self._sent_bytes += self._send(_unsent(start, last, size - self._sent_bytes), deadline)
@@ -291,7 +295,7 @@ class BlockingConnection:
         self._pinged = False
         if now >= self._check_timers_at:
             self._check_timers_at = now + TIMERS_CHECK_INTERVAL_S
-            self._polls = not self._cooperative and any(signal.getitimer(timer)[1] for timer in _TIMERS)
+            self._polls = self._kernel_timeouts and system.has_interval_timers()
         wait_s = SILENCE_BEFORE_PING_S if self.replaceable and remaining_s > SILENCE_BEFORE_PING_S else remaining_s
         if not 0 <= self._timeout_s - wait_s <= wait_s * TIMEOUT_SHARE:
             self._set_timeout(wait_s)
@@ -306,7 +310,7 @@ class BlockingConnection:
         """Send data and return how many bytes the kernel took: 0 after a timeout. Raises the errors of
         `_on_silence`."""
         self._set_timeout(self._wait_s(deadline))
-        if not self._polls or _poll(self._sock, _POLLOUT, int(self._timeout_s * 1000)):
+        if not self._polls or system.wait_ready([self._sock.fileno()], self._timeout_s, writing=True):
             with suppress(BlockingIOError, TimeoutError):
                 sent = self._sock.send(data)
                 self._pinged = False
@@ -339,19 +343,17 @@ class BlockingConnection:
         if remaining_s <= 0:
             raise TimeoutError("timed out")
         self._timeout_s = remaining_s * (1 + TIMEOUT_SHARE / 2)
-        if self._cooperative:
+        if self._kernel_timeouts:
+            system.set_kernel_timeouts(self._sock, self._timeout_s)
+        else:
             self._sock.settimeout(self._timeout_s)
-            return
-        seconds, rest = divmod(max(1000, int(self._timeout_s * 1_000_000)), 1_000_000)
-        for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
-            self._sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("@ll", seconds, rest))
 
     def _receive(self, first: int, outcomes: dict[int, Reply], deadline: float) -> None:
         """Receive once, and add replies with an id of at least `first` to `outcomes`.
 
         Raises the errors of `_on_silence`, and ConnectionResetError if the peer closed the connection.
         """
-        if self._polls and not _poll(self._sock, _POLLIN, int(max(0, self._wait_s(deadline)) * 1000)):
+        if self._polls and not system.wait_ready([self._sock.fileno()], self._wait_s(deadline)):
             self._on_silence(deadline, sending=False)
             return
         try:
@@ -410,6 +412,7 @@ def _connected(address: Address, deadline: float) -> socket.socket:
         try:
             sock.settimeout(left / (len(found) - number))
             sock.connect(where)
+            check_not_itself(sock)
         except OSError as error:
             sock.close()
             failure = error
@@ -419,15 +422,6 @@ def _connected(address: Address, deadline: float) -> socket.socket:
         else:
             return sock
     raise failure
-
-
-def _poll(sock: socket.socket, event: int, timeout_ms: int) -> bool:
-    if not hasattr(select, "poll"):  # eventlet.monkey_patch() removes it
-        read, write = ([sock], []) if event == _POLLIN else ([], [sock])
-        return any(select.select(read, write, [], timeout_ms / 1000))
-    poll = select.poll()
-    poll.register(sock, event)
-    return bool(poll.poll(timeout_ms))
 
 
 def reason_of(error: OSError) -> str:

@@ -211,6 +211,7 @@ class SqliteStore:
 
     def _prepare(self) -> None:
         execute = self._db.execute
+        execute("PRAGMA fullfsync = ON")  # for macOS; it has no effect elsewhere
         application = execute("PRAGMA application_id").fetchone()[0]
         version = execute("PRAGMA user_version").fetchone()[0]
         tables = execute("SELECT count(*) FROM sqlite_master").fetchone()[0]

@@ -11,10 +11,10 @@ import ipaddress
 import os
 import socket
 import stat
-import struct
 from contextlib import suppress
 from typing import Any
 
+from shardkv import system
 from shardkv.errors import InvalidArgument
 
 Address = tuple[str, int]
@@ -70,10 +70,19 @@ def problem_of(error: Exception) -> str:
     return (getattr(error, "strerror", None) or str(error)).rstrip(".")
 
 
-PATH_BYTES_MAX = 107
-"""Maximum length of a socket path in Linux."""
-_CREDENTIALS = struct.Struct("@iII")
-"""struct ucred of unix(7): pid, uid, gid."""
+def is_tcp(sock: socket.socket) -> bool:
+    return sock.family in (socket.AF_INET, socket.AF_INET6)
+
+
+def check_not_itself(sock: socket.socket) -> None:
+    """Raise ConnectionRefusedError if a new TCP connection leads to its own socket, which the caller must then close.
+
+    That happens if no process listens on a local port, and the system picks the same port for the outgoing end. The
+    connection would keep the server from using its port again.
+    """
+    if sock.getsockname() == sock.getpeername():
+        system.reset_on_close(sock)
+        raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
 
 
 def listening_socket(path: str) -> socket.socket:
@@ -82,10 +91,9 @@ def listening_socket(path: str) -> socket.socket:
     Requires that no other running process uses this path.
     """
     remove_socket(path)
-    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    sock = system.unix_socket()
     try:
-        os.fchmod(sock.fileno(), 0o600)  # `bind` creates the file with this mode
-        sock.bind(path)
+        system.bind_private(sock, path)
     except BaseException:
         sock.close()
         raise
@@ -97,11 +105,10 @@ def connected_socket(path: str) -> socket.socket:
 
     Raises OSError, which is PermissionError if the process belongs to another user.
     """
-    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    sock = system.unix_socket()
     try:
         sock.connect(path)
-        _, uid, _ = _CREDENTIALS.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
-        if os.geteuid() not in (0, uid):
+        if system.user_id() not in (0, system.peer_user_id(sock, path)):
             raise PermissionError(errno.EPERM, "it belongs to another user")
     except BaseException:
         sock.close()

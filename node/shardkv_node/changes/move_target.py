@@ -33,6 +33,7 @@ from shardkv.errors import (
     UnavailableError,
 )
 from shardkv.limits import Limits
+from shardkv.system import sync_file
 from shardkv.topology.documents import NodeDocument
 from shardkv.transport.channel import Channel
 from shardkv.transport.loop import Backoff
@@ -149,7 +150,7 @@ class _File:
         """Sync the complete file, and give it its final name."""
         with reported("finish", self._path):
             with open(self._path + _PART, "rb") as file:
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
             os.rename(self._path + _PART, self._path)
 
 

@@ -20,6 +20,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Protocol
 
+from shardkv import system
 from shardkv.data_directory import FileLock, check_directory, sync_directory
 from shardkv.errors import DiskFull, StorageError
 
@@ -250,7 +251,7 @@ class _OsWritableFile:
 
     def reserve(self, size: int) -> None:
         with reported("reserve space for", self.path):
-            os.posix_fallocate(self._descriptor, self.offset, size - self.offset)
+            system.allocate(self._descriptor, self.offset, size - self.offset)
 
     def trim(self) -> None:
         with reported("truncate", self.path):
@@ -258,7 +259,7 @@ class _OsWritableFile:
 
     def sync(self) -> None:
         try:
-            os.fdatasync(self._descriptor)
+            system.sync_data(self._descriptor)
         except OSError as error:
             raise storage_error("sync", self.path, error) from error
 

@@ -1,0 +1,342 @@
+"""Everything that differs between Linux, macOS and Windows. No other module asks which system it runs on.
+
+Clients need only the parts that work on all three. Servers, the launcher and the engine need Linux or macOS. Features
+are detected by name where possible, because sandboxes and libraries such as eventlet remove some of them.
+
+Every process imports this module, so large imports are inside the functions.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import select
+import signal
+import struct
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import mmap
+    import socket
+
+    import psutil
+
+IS_UNIX = sys.platform != "win32"
+
+
+def _unsupported(what: str) -> OSError:
+    return OSError(errno.ENOTSUP, f"this system has no {what}")
+
+
+# Files
+
+O_NOFOLLOW: int = getattr(os, "O_NOFOLLOW", 0)
+O_DIRECTORY: int = getattr(os, "O_DIRECTORY", 0)
+NOT_SUPPORTED = frozenset({errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.ENOSYS})
+"""Errors with which a file system says that it lacks an operation."""
+_MACOS_OPEN_MAX = 10_240
+
+
+def user_id() -> int:
+    """Return the effective user id. It is 0 on Windows, like the owner of every file there."""
+    user: int = os.geteuid() if hasattr(os, "geteuid") else 0
+    return user
+
+
+def is_open_to_others(mode: int) -> bool:
+    """Return whether a file's mode gives other users access. On Windows, modes say nothing about that."""
+    return IS_UNIX and bool(mode & 0o077)
+
+
+def sync_file(descriptor: int) -> None:
+    """Make a file survive a power loss. On macOS, `fsync` alone leaves it in the drive's cache. Raises OSError."""
+    if sys.platform == "darwin":
+        import fcntl
+
+        try:
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+            return
+        except OSError as error:
+            if error.errno not in NOT_SUPPORTED:  # after a real failure, a second sync would wrongly succeed
+                raise
+    os.fsync(descriptor)
+
+
+def sync_data(descriptor: int) -> None:
+    """Like `sync_file`, but skip the file's times where that is possible."""
+    if sys.platform != "darwin" and hasattr(os, "fdatasync"):
+        os.fdatasync(descriptor)
+    else:
+        sync_file(descriptor)
+
+
+def allocate(descriptor: int, offset: int, size: int) -> None:
+    """Allocate disk space for a part of a file. Raises OSError, also if the system cannot do that."""
+    if hasattr(os, "posix_fallocate"):
+        os.posix_fallocate(descriptor, offset, size)
+    else:
+        raise _unsupported("posix_fallocate")
+
+
+def try_lock(descriptor: int, *, shared: bool = False) -> bool:
+    """Lock a file without waiting. Returns False if it is locked already. Raises OSError."""
+    if sys.platform == "win32":
+        raise _unsupported("flock; stores and clusters need Linux or macOS")
+    else:  # noqa: RET506 (for type checkers)
+        import fcntl
+
+        try:
+            fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return False
+        return True
+
+
+def unlock(descriptor: int) -> None:
+    """Release the lock of `try_lock`, also for forked children. Raises OSError."""
+    if sys.platform != "win32":
+        import fcntl
+
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
+
+
+def raise_open_files_limit() -> int:
+    """Raise the limit on open files and sockets as far as allowed, also for child processes, and return it."""
+    if sys.platform == "win32":
+        return sys.maxsize
+    else:
+        import resource
+
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        for wanted in (hard, max(soft, _MACOS_OPEN_MAX)):  # macOS may reject its own hard limit
+            with suppress(ValueError, OSError):
+                resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+                soft = wanted
+                break
+        return sys.maxsize if soft == resource.RLIM_INFINITY else soft
+
+
+# Sockets and pipes
+
+_UCRED = struct.Struct("@iII")
+"""struct ucred of Linux: pid, uid, gid."""
+_XUCRED = struct.Struct("@IIh16I")
+"""struct xucred of macOS: version, uid, number of groups, groups."""
+_SOL_LOCAL, _LOCAL_PEERCRED = 0, 1
+
+
+def unix_socket() -> socket.socket:
+    """Create a non-blocking Unix socket. Raises OSError, also if the system has none."""
+    import socket
+
+    if hasattr(socket, "AF_UNIX"):
+        sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        sock.settimeout(0)
+        return sock
+    raise _unsupported("Unix sockets")
+
+
+def bind_private(sock: socket.socket, path: str) -> None:
+    """Bind a Unix socket to a new file with mode 0600. Raises OSError."""
+    if sys.platform == "linux":
+        os.fchmod(sock.fileno(), 0o600)  # `bind` creates the file with this mode
+        sock.bind(path)
+    else:
+        sock.bind(path)
+        os.chmod(path, 0o600)  # in time, since the socket does not listen yet
+
+
+def peer_user_id(sock: socket.socket, path: str) -> int:
+    """Return the user of the process that listens on `path`, to which `sock` is connected. Raises OSError."""
+    import socket
+
+    if hasattr(socket, "SO_PEERCRED"):
+        return int(_UCRED.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))[1])
+    if sys.platform == "darwin":
+        return int(_XUCRED.unpack(sock.getsockopt(_SOL_LOCAL, _LOCAL_PEERCRED, _XUCRED.size))[1])
+    return os.lstat(path).st_uid
+
+
+def has_kernel_timeouts(sock: socket.socket) -> bool:
+    """Return whether `set_kernel_timeouts` works for a blocking socket.
+
+    Sockets of eventlet and gevent only seem to block. On Windows, such a timeout leaves the socket unusable.
+    """
+    return IS_UNIX and hasattr(os, "get_blocking") and bool(os.get_blocking(sock.fileno()))
+
+
+def set_kernel_timeouts(sock: socket.socket, timeout_s: float) -> None:
+    """Make each send and receive raise BlockingIOError after `timeout_s`, but at least a millisecond."""
+    import socket
+
+    timeval = struct.pack("@ll", *divmod(max(1000, int(timeout_s * 1_000_000)), 1_000_000))
+    for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
+        sock.setsockopt(socket.SOL_SOCKET, option, timeval)
+
+
+def reset_on_close(sock: socket.socket) -> None:
+    """Make `close` free the port of a TCP socket immediately, without the state TIME_WAIT."""
+    import socket
+
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("@ii" if IS_UNIX else "@HH", 1, 0))
+
+
+def has_interval_timers() -> bool:
+    """Return whether a timer of this process sends signals repeatedly, as those of profilers do."""
+    if sys.platform != "win32" and hasattr(signal, "getitimer"):
+        timers = (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)
+        return any(signal.getitimer(timer)[1] for timer in timers)
+    return False
+
+
+def wait_ready(descriptors: Sequence[int], timeout_s: float, *, writing: bool = False) -> bool:
+    """Wait until a descriptor is readable, or writable. Returns False after the timeout.
+
+    Unlike `select`, `poll` takes descriptors above 1023. Unlike `epoll`, it needs no free one.
+    """
+    timeout_s = max(0.0, timeout_s)
+    if sys.platform != "win32" and hasattr(select, "poll"):
+        poll = select.poll()
+        for descriptor in descriptors:
+            poll.register(descriptor, select.POLLOUT if writing else select.POLLIN)
+        return bool(poll.poll(timeout_s * 1000))
+    return any(select.select([] if writing else descriptors, descriptors if writing else [], [], timeout_s))
+
+
+def wakeup_pipe() -> tuple[int, int]:
+    """Create a pipe whose ends never block. Returns the reading and the writing end."""
+    ends = os.pipe()
+    if sys.platform != "win32":
+        for end in ends:
+            os.set_blocking(end, False)
+    return ends
+
+
+def first_ephemeral_port() -> int:
+    """Return the lowest port that the system may give to outgoing connections."""
+    try:
+        return int(_read_proc("sys/net/ipv4/ip_local_port_range").split()[0])
+    except (OSError, ValueError, IndexError):
+        return 32_768
+
+
+# Processes
+#
+# psutil finds and describes processes. On Linux, /proc adds two things: a start time that does not move with the wall
+# clock, and links to the very files of a process, whose paths may mean other files here (containers, deleted files).
+
+HAS_PROC = sys.platform == "linux"
+_MADV_WIPEONFORK = 18
+_PR_SET_CHILD_SUBREAPER = 36
+
+
+def _read_proc(name: str) -> str:
+    with open(f"/proc/{name}", errors="replace") as file:
+        return file.read()
+
+
+def birth_of(pid: int) -> str | None:
+    """Return a string that tells process `pid` from all others with that pid, or None if it does not run.
+
+    On Linux it is `boot id/clock ticks since boot`: field 22 of /proc/PID/stat, see proc(5). The fields are counted
+    from the end of the command name, which may contain any character. Raises OSError.
+    """
+    if HAS_PROC:
+        try:
+            fields = _read_proc(f"{pid}/stat").rpartition(")")[2].split()
+            return None if fields[0] in "ZXx" else f"{_read_proc('sys/kernel/random/boot_id').strip()}/{fields[19]}"
+        except (FileNotFoundError, ProcessLookupError):
+            return None
+    import psutil
+
+    try:
+        process = psutil.Process(pid)
+        return None if process.status() == psutil.STATUS_ZOMBIE else repr(process.create_time())
+    except psutil.Error:
+        return None
+
+
+def works_in(pid: int, directory: str | os.PathLike[str]) -> bool:
+    """Return whether this very directory is the working directory of a process. False if that cannot be read."""
+    import psutil
+
+    try:
+        return os.path.samefile(f"/proc/{pid}/cwd" if HAS_PROC else psutil.Process(pid).cwd(), directory)
+    except (OSError, psutil.Error):
+        return False
+
+
+def has_open(pid: int, path: str | os.PathLike[str]) -> bool:
+    """Return whether a process has this very file open. False if its open files cannot be read."""
+    import psutil
+
+    with suppress(OSError, psutil.Error):
+        if HAS_PROC:
+            files = [f"/proc/{pid}/fd/{number}" for number in os.listdir(f"/proc/{pid}/fd")]
+        else:
+            files = [file.path for file in psutil.Process(pid).open_files()]
+        for file in files:
+            with suppress(OSError):  # it was closed in the meantime
+                if os.path.samefile(file, path):
+                    return True
+    return False
+
+
+def memory_of(process: psutil.Process) -> int:
+    """Return the memory of a process in bytes. On Linux, shared pages count only in part. Raises psutil.Error."""
+    if sys.platform == "linux" and HAS_PROC:
+        return int(process.memory_full_info().pss)
+    return int(process.memory_info().rss)
+
+
+def open_pidfd(pid: int) -> int | None:
+    """Open a pidfd; None if the system, the sandbox or Python does not support it. Raises OSError."""
+    if hasattr(os, "pidfd_open"):
+        try:
+            return int(os.pidfd_open(pid))
+        except OSError as error:
+            if error.errno not in (errno.ENOSYS, errno.EPERM):
+                raise
+    return None
+
+
+def signal_pidfd(descriptor: int, number: int) -> None:
+    """Send a signal through a descriptor from `open_pidfd`. Raises OSError."""
+    if sys.platform == "linux":
+        signal.pidfd_send_signal(descriptor, number)
+
+
+def ended_child() -> int | None:
+    """Return the pid of an ended child, without reaping it. Always None where processes inherit no orphans."""
+    if sys.platform == "linux" and hasattr(os, "waitid"):
+        with suppress(ChildProcessError):
+            ended = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            return None if ended is None else ended.si_pid
+    return None
+
+
+def inherit_orphans(*, enabled: bool) -> bool:
+    """Make descendants whose parent ends children of this process. Returns False if the system cannot do that."""
+    if not HAS_PROC:
+        return False
+    import ctypes
+
+    return bool(ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (enabled, 0, 0, 0))) == 0)
+
+
+def memory_wiped_on_fork() -> mmap.mmap | None:
+    """Return a page that the kernel fills with zeros in each forked child, or None if it cannot do that."""
+    if sys.platform == "linux":
+        import mmap
+
+        with suppress(OSError):
+            page = mmap.mmap(-1, mmap.PAGESIZE, flags=mmap.MAP_PRIVATE)
+            try:
+                page.madvise(-1)  # some emulators accept any advice, and ignore it
+            except OSError:
+                page.madvise(_MADV_WIPEONFORK)
+                return page
+    return None
