@@ -38,6 +38,7 @@ from shardkv.hybrid_clock import COUNTER_BITS
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.transport.address import (
     Address,
+    check_not_itself,
     connected_socket,
     end_of,
     format_address,
@@ -279,7 +280,9 @@ class Channel:
                 if is_socket(address[0]):
                     await loop.create_unix_connection(lambda: wire, sock=connected_socket(address[0]))
                 else:
-                    await loop.create_connection(lambda: wire, *address)
+                    transport, _ = await loop.create_connection(lambda: wire, *address)
+                    if (sock := transport.get_extra_info("socket")) is not None:
+                        check_not_itself(sock)
                 self.remote = await wire.exchange_hellos()
         except TimeoutError:
             self.last_problem = UnavailableError(f"{where} did not answer within {timeout_s:g} s.")
