@@ -1,34 +1,62 @@
 """Tells objects that they are in a forked child, so that they drop the parent's connections, threads and locks.
 
-Only children made by `os.fork` are noticed. Other forks cannot run Python safely.
+`os.fork` runs a hook for this. A server written in C, such as uWSGI, forks without Python's hooks. So each entry point
+of such an object also calls `notice_fork` before it uses its state. Hot paths test `SAME_PROCESS[0]` first, which costs
+neither a function call nor, on Linux, a system call.
 """
 
 from __future__ import annotations
 
+import _thread
 import os
 from typing import Protocol
 from weakref import WeakSet
+
+from shardkv.system import memory_wiped_on_fork
 
 
 class ForkAware(Protocol):
     """An object that must be reset in a forked child."""
 
     def on_fork(self) -> None:
-        """Reset the object. Called in each new child before any other code runs there. Must not take a lock."""
+        """Reset the object. Called once in each child, before the object is used there. Must not take a lock."""
 
+
+class _PidMark:
+    """Stands in for memory that is wiped on a fork: its item is 0 in every process but the one that set it."""
+
+    def __setitem__(self, index: int, value: int) -> None:
+        self._values = {os.getpid(): value}
+
+    def __getitem__(self, index: int) -> int:
+        return self._values.get(os.getpid(), 0)
+
+
+SAME_PROCESS = memory_wiped_on_fork() or _PidMark()
+"""Item 0 is false from a fork until `notice_fork` has reset all objects."""
+SAME_PROCESS[0] = 1
 
 _fork_aware: WeakSet[ForkAware] = WeakSet()
+_reset_locks: dict[int, _thread.RLock] = {}
+"""A lock for each pid, because an inherited one may be held by a thread that the child lacks."""
 
 
 def call_on_fork(holder: ForkAware) -> None:
     """Call `holder.on_fork` in every forked child, for as long as the object lives."""
+    notice_fork()  # an earlier fork does not concern this object
     _fork_aware.add(holder)
 
 
-def _in_child() -> None:
-    for holder in list(_fork_aware):
-        holder.on_fork()
+def notice_fork() -> None:
+    """Reset all objects if this is a new child. Other threads that call this wait until that is done."""
+    if SAME_PROCESS[0]:
+        return
+    with _reset_locks.setdefault(os.getpid(), _thread.RLock()):
+        if not SAME_PROCESS[0]:
+            for holder in list(_fork_aware):
+                holder.on_fork()
+            SAME_PROCESS[0] = 1
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_in_child)
+    os.register_at_fork(after_in_child=notice_fork)

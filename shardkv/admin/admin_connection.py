@@ -30,6 +30,7 @@ from shardkv.errors import (
     ShardKVError,
     UnavailableError,
 )
+from shardkv.forks import call_on_fork, notice_fork
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.transport.address import Address, format_address
 from shardkv.wire.frames import Call, payload_of
@@ -61,6 +62,12 @@ class AdminConnection:
         self._ever_connected = False
         """Whether any connection has ever succeeded."""
         self._lock = threading.Lock()
+        call_on_fork(self)
+
+    def on_fork(self) -> None:
+        """Start over in a forked child: the connection belongs to the parent, and the lock may be held forever."""
+        self._lock = threading.Lock()
+        self._drop()
 
     def query(self, command: str, kind: type[T], /, *, field: str = "", **args: Any) -> T:
         """Send a query without the arguments that are None, and return a `field` of the reply. Default: `command`."""
@@ -77,6 +84,7 @@ class AdminConnection:
 
         Raises the error in the reply, UnavailableError, DeadlineExceeded, OutcomeUnknown.
         """
+        notice_fork()
         request = {"verb": command, **arguments} | ({"token": token} if token is not None else {})
         try:
             payload = msgspec.Raw(msgspec.msgpack.encode(request))
@@ -112,6 +120,7 @@ class AdminConnection:
             attempt += 1
 
     def close(self) -> None:
+        notice_fork()
         with self._lock:
             self._closed = True
             self._drop()

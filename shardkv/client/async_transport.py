@@ -35,6 +35,7 @@ from shardkv.client.direct import (
 from shardkv.client.outcome import Outcome
 from shardkv.client.request_batcher import NOT_CONNECTED, RequestBatcher
 from shardkv.errors import InvalidArgument, RouterUnavailable, ShardKVError, UnavailableError
+from shardkv.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.limits import Limits
 from shardkv.topology.scatter import NodeRows
 from shardkv.transport.address import Address, format_address
@@ -49,6 +50,9 @@ SILENCE_MS = 700
 """Silence timeout for a peer with unanswered requests, if another process could answer them instead."""
 
 log = logging.getLogger(__name__)
+
+_inherited: list[object] = []
+"""Connections of the parent process. Finalizing them would remove them from the selector that both processes share."""
 
 
 class AsyncTransport:
@@ -67,6 +71,12 @@ class AsyncTransport:
         self._direct = direct
         self._closed = False
         self._reset()
+        call_on_fork(self)
+
+    def on_fork(self) -> None:
+        """Start over in a forked child: the event loop and the connections belong to the parent."""
+        _inherited.append((self._loop, self._peer, self._nodes, self._outgoing))
+        self._reset()
 
     def _reset(self) -> None:
         """Start without an event loop and connections: at first, and after the loop was closed."""
@@ -79,6 +89,7 @@ class AsyncTransport:
 
     async def close(self) -> None:
         """Close all connections."""
+        notice_fork()
         self._closed = True
         if self._loop is not None and self._loop.is_closed():
             return  # the loop has closed the connections
@@ -91,6 +102,8 @@ class AsyncTransport:
 
     async def exchange(self, calls: Sequence[ClientCall], timeout_s: float, deadline: float) -> None:
         """Send the calls to nodes or a router, and complete them."""
+        if not SAME_PROCESS[0]:
+            notice_fork()
         nodes = self._nodes if self._loop is _running() else None
         if nodes is None or not nodes.has_routes:
             await self._exchange_with_router(calls, timeout_s, deadline)

@@ -27,7 +27,7 @@ from shardkv.client.connection_pool import QUIET_S, Pool
 from shardkv.client.direct import CALLS_BEFORE_DIRECT, Cooldown, DirectRows, NodeDirectory, direct_rows, left_for_router
 from shardkv.client.outcome import Outcome
 from shardkv.errors import Draining, InvalidArgument, ShardKVError
-from shardkv.forks import call_on_fork
+from shardkv.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.limits import Limits
 from shardkv.topology.scatter import NodeRows
 from shardkv.transport.address import Address, format_address, parse_address
@@ -64,12 +64,15 @@ class BlockingTransport:
 
     def close(self) -> None:
         """Close all connections."""
+        notice_fork()
         self._routers.close()
         if self._nodes is not None:
             self._nodes.close()
 
     def exchange(self, calls: Sequence[ClientCall], timeout_s: float, deadline: float) -> None:
         """Send the calls to nodes, or over one connection to a router, and complete them."""
+        if not SAME_PROCESS[0]:
+            notice_fork()
         if self._nodes is not None:
             calls = self._nodes.exchange(calls, deadline)
             if not calls:
@@ -121,6 +124,7 @@ class Prefetch(msgspec.Struct):
 
     def complete(self, calls: Sequence[ClientCall], timeout_s: float, deadline: float) -> None:
         """Complete the call that was sent, the only one in `calls`. It stays waiting if its connection was taken."""
+        notice_fork()
         connection, self._connection = self._connection, None
         if connection is None or not self._pool.unpark(connection):
             return

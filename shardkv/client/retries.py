@@ -21,7 +21,7 @@ from collections.abc import Iterable, Sequence
 
 from shardkv.client.calls import ClientCall, Session, State, WriteCall, worst
 from shardkv.errors import ShardKVError
-from shardkv.forks import call_on_fork
+from shardkv.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.wire.frames import SESSION_ID_BYTES
 
 log = logging.getLogger(__name__)
@@ -55,6 +55,8 @@ class SessionPool:
 
     def lend(self, calls: Iterable[ClientCall], timeout_s: float) -> None:
         """Give a session to each write that has none."""
+        if not SAME_PROCESS[0]:
+            notice_fork()
         for call in calls:
             if isinstance(call, WriteCall) and call.session is None and timeout_s <= TIMEOUT_S_MAX:
                 session = self._session_of_unknown_write(call) if self._unknown else None
