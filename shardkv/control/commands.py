@@ -30,6 +30,7 @@ NODES_AT_ONCE_MAX = 100
 MAY_BE_ZERO = frozenset(
     (
         "rate_bytes_s",
+        "refill_bytes_s",
         "backoff_ms",
         "merge_bytes",
         "merge_ops_s",

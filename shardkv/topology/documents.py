@@ -28,6 +28,11 @@ NodeWish = Literal["active", "draining", "removed"]
 
 HASH_TOKENS = 2**64
 FIRST_EPOCH = 1
+REPLICA_COUNTS = (1, 3, 5)
+
+REPLICATION = 1
+FEATURES = REPLICATION
+"""What this version supports, one bit for each feature that all processes must know before it is used."""
 
 CLUSTER_KEY = "cluster"
 KEYSPACES = "keyspaces/"
@@ -52,6 +57,10 @@ class ClusterDocument(msgspec.Struct, frozen=True):
     shards: int
     split_at: list[bytes]
     """First keys of the second and later shards of a range keyspace. Empty: split evenly over letters and digits."""
+    replicas: int = 1
+    """Copies of each shard in a new keyspace, unless it names another number."""
+    clock_min_ms: int = 0
+    """Every node advances its expiry clock to this time: the operator accepted a clock that was ahead."""
 
 
 class PendingPlacement(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -72,6 +81,8 @@ class KeyspaceDocument(msgspec.Struct, frozen=True, omit_defaults=True):
     """Initial number of shards. Automatic merges do not go below it. 0: unknown, there are no automatic merges."""
     placing: PendingPlacement | None = None
     """Set until all shards are created; the keyspace is not usable before that."""
+    replicas: int = 1
+    """Copies of each shard."""
 
 
 class Change(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -95,6 +106,20 @@ class Change(msgspec.Struct, frozen=True, omit_defaults=True):
     rate_bytes_s: int = 0
     """0: no limit."""
     paused: bool = False
+    leaving: str = ""
+    """move: the node whose replica the target replaces. Empty in a move that version 0.1.0 started."""
+
+
+class Replica(msgspec.Struct, frozen=True, array_like=True):
+    """One copy of a shard."""
+
+    node: str
+    disk: str
+    """`NodeDocument.disk` of the node when it got the copy. With any other, the node has lost it."""
+    since: int
+    """The epoch that added the replica. It identifies the replica on its node, and is part of its tablet's label."""
+    in_sync: bool = False
+    """Whether it is in the ISR: it has every committed write, and may become the primary."""
 
 
 class ShardDocument(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -121,6 +146,35 @@ class ShardDocument(msgspec.Struct, frozen=True, omit_defaults=True):
     """All of its tablets can be deleted."""
     problem: str = ""
     """Why the last change was aborted. Empty after a commit."""
+    replicas: list[Replica] = []
+    """All copies; `node` is the primary. Empty: one copy on `node`. A change of the list or of the primary raises the
+    epoch; a change of `in_sync` does not."""
+    incarnation: int = 0
+    """With several replicas: the start of `node` that may act as the primary in this epoch."""
+    min_isr: int = 1
+    """In-sync replicas needed to serve the shard."""
+    term_min: int = 0
+    """Lowest store term of new versions. Set after a loss of data, so that lost versions are not issued again."""
+    successor: str = ""
+    """The follower that the primary should hand the shard over to."""
+
+    @property
+    def replicated(self) -> bool:
+        """Whether its writes go through the replication log."""
+        return len(self.replicas) > 1
+
+    @property
+    def holders(self) -> list[str]:
+        """The nodes with a copy."""
+        return [replica.node for replica in self.replicas] or [self.node]
+
+    @property
+    def isr(self) -> list[str]:
+        """The nodes with an in-sync copy."""
+        return [replica.node for replica in self.replicas if replica.in_sync] or [self.node]
+
+    def replica_on(self, node: str) -> Replica | None:
+        return next((replica for replica in self.replicas if replica.node == node), None)
 
 
 class NodeDocument(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -139,6 +193,15 @@ class NodeDocument(msgspec.Struct, frozen=True, omit_defaults=True):
     start_id: str = ""
     """Random id of this start. A data directory records the ids since the last one that it saw registered. If the store
     has another id, the directory is an old copy (see SHARD_CHANGES.md, no-old-directory)."""
+    features: int = 0
+    """`FEATURES` of its version."""
+    repairs: int = 0
+    """How often `store repair` has changed its store."""
+
+    @property
+    def disk(self) -> str:
+        """The identity of its data. A repair changes it, because it may drop acknowledged writes."""
+        return f"{self.store_id}+{self.repairs}" if self.repairs else self.store_id
 
 
 class RouterDocument(msgspec.Struct, frozen=True):
@@ -146,6 +209,8 @@ class RouterDocument(msgspec.Struct, frozen=True):
     address: str
     """Its separate HOST:PORT, in addition to the port that it may share with other routers."""
     pid: int
+    features: int = 0
+    """`FEATURES` of its version."""
 
 
 class DesiredNodeDocument(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -238,6 +303,8 @@ class ControllerSettings(msgspec.Struct, frozen=True, omit_defaults=True):
     """Time for which the load of a shard must exceed `split_ops_s` before it is split."""
     routers_only: bool = False
     """Do not send node addresses to clients, so that all requests go through routers."""
+    refill_bytes_s: int = 32 << 20
+    """Rate at which a node fetches copies that it lacks, except in moves; 0: no limit."""
 
 
 def encode_document(document: msgspec.Struct) -> bytes:
