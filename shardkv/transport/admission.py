@@ -141,7 +141,7 @@ class Freshness:
             self.on_time_at, self._late_since = now, None
             return 0
         late_ms = min(lag_ms - usual_lag_ms, int((now - self.on_time_at) * 1000))
-        if self._late_since is None:
+        if self._late_since is None or self._late_since <= self.on_time_at:  # the caller may set `on_time_at`
             self._late_since = now
         if late_ms > USUAL_MS and now - self._late_since < CLOCK_ACCEPTED_AFTER_S:
             return late_ms

@@ -60,3 +60,11 @@ def test_a_clock_set_forward_is_followed_at_once() -> None:
     connection.ahead_ms = HOUR_MS
     assert connection.late_ms(2, 2) == 0
     assert connection.late_ms(3, 7) == 4000
+
+
+def test_a_second_pause_is_not_taken_for_a_clock_that_was_set_back() -> None:
+    freshness = Freshness(0.0)
+    freshness.late_ms(1000, 1000, 1.0)
+    assert freshness.late_ms(2000, 3000, 3.0) == 1000
+    freshness.on_time_at = 4.0  # as a connection notes a frame that is on time
+    assert freshness.late_ms(5000, 6000, 6.0) == 1000
