@@ -63,6 +63,8 @@ class Forwarder:
         self._retry_timers: dict[int, tuple[RowSlice, asyncio.TimerHandle]] = {}
         """Refused rows, with their retry timers. A newer topology triggers the retry earlier."""
         self._retries_started = 0
+        self.awaited: list[RowSlice] = []
+        """The rows that were open at the last check. They show what a slow request waited for."""
         self.calls = NodeCalls(links, options)
         self._check_scheduled = False
         self._draining = False
@@ -336,6 +338,8 @@ class Forwarder:
             if all(request.done for request, _ in node_request.row_slices):
                 self.in_flight.pop(node_request, None)
                 node_request.forget()
+        self.awaited = [row_slice for node_request in self.in_flight for row_slice in node_request.row_slices]
+        self.awaited += [row_slice for row_slice, _ in self._parked]
         if self._parked or self.in_flight:
             self._schedule_check()
 

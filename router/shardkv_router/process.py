@@ -22,6 +22,8 @@ from shardkv.topology.view import Topology
 from shardkv.transport.address import format_address
 from shardkv.transport.loop import run_until
 from shardkv.transport.server import Server
+from shardkv.transport.server_connection import ServerConnection
+from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, Op, decode_any
 from shardkv_router.forwarding import Forwarder
@@ -29,6 +31,7 @@ from shardkv_router.node_calls import NodeLinks
 from shardkv_router.registration import register_router, sign_off_router
 from shardkv_router.scanner import Scanner
 from shardkv_router.service import RouterService
+from shardkv_router.slow_requests import explain
 
 log = logging.getLogger(__name__)
 
@@ -64,8 +67,10 @@ class RouterProcess:
             settings.limits,
             self._status,
             lambda request, timeout_s: self._meta.admin(request, timeout_s=timeout_s),
+            more={Op.METRICS: self._answer_metrics},
         )
         self._server = Server(self._service, me=self.me, limits=settings.limits)
+        self._server.meter.slow_log.explain = lambda request: explain(request, self._forwarder.awaited, self._topology)
 
     def me(self) -> Identity:
         """Return the identity of this process. The cluster id is None until the first topology."""
@@ -119,6 +124,10 @@ class RouterProcess:
         self._forwarder.update(topology)
         if topology.keyspaces:
             self._placed.set()
+
+    def _answer_metrics(self, connection: ServerConnection, request: Call, deadline: float | None) -> None:
+        details = {"parked": self._forwarder.parked}
+        connection.reply(request.id, self._server.meter.report(len(self._server.connections), details))
 
     async def _status(self) -> dict[str, Any]:
         router_status = {

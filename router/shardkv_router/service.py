@@ -6,7 +6,7 @@ Invariant: apart from open requests, the router keeps no data and no state of cl
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 import msgspec
@@ -16,7 +16,7 @@ from shardkv.limits import Limits
 from shardkv.topology.scatter import build_routes_reply
 from shardkv.topology.view import KeyspaceView, Topology
 from shardkv.transport.loop import Tasks
-from shardkv.transport.server import handler_of, reply_with, unknown_operation
+from shardkv.transport.server import Handler, handler_of, reply_with, unknown_operation
 from shardkv.transport.server_connection import Incoming, ServerConnection
 from shardkv.transport.server_handshake import check_trusted
 from shardkv.wire.checks import check_range, check_read, check_write
@@ -54,6 +54,7 @@ class RouterService:
         limits: Limits,
         cluster_status: ClusterStatus,
         call_meta: CallMeta | None = None,
+        more: Mapping[Op, Handler] | None = None,
     ) -> None:
         self._forwarder = forwarder
         self._scanner = scanner
@@ -61,13 +62,14 @@ class RouterService:
         self._cluster_status = cluster_status
         self._call_meta = call_meta
         self._ranges = Ranges(forwarder)
-        self._handlers = {
+        self._handlers: dict[Op, Handler] = {
             Op.SCAN: self._scan,
             Op.COUNT: self._count,
             Op.DELETE_RANGE: self._delete_range,
             Op.STATUS: self._status,
             Op.ROUTES: self._routes,
             Op.META_ADMIN: self._admin,
+            **(more or {}),
         }
         self._tasks = Tasks()
         self.topology = Topology()

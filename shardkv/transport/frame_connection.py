@@ -111,7 +111,7 @@ class FrameConnection(ServerConnection):
                 self._reject_peer(error if isinstance(error, RemoteProtocolError) else malformed(error))
                 self.is_queued = False
                 return rows
-            deadline = None
+            deadline, late_s = None, 0.0
             if request.deadline_ms is not None:
                 allowed_s = min(request.deadline_ms, DEADLINE_MS_MAX) / 1000
                 deadline = self._received_at + allowed_s
@@ -119,8 +119,9 @@ class FrameConnection(ServerConnection):
                 if 0 <= wall - sent_ms - fresh.lag_ms <= USUAL_MS:
                     fresh.on_time_at = now
                 elif sent_ms:
-                    deadline = min(deadline, now + allowed_s - fresh.late_ms(sent_ms, wall, now) / 1000)
-            self._requests.start(request, len(body), deadline)
+                    late_s = fresh.late_ms(sent_ms, wall, now) / 1000
+                    deadline = min(deadline, now + allowed_s - late_s)
+            self._requests.start(request, len(body), deadline, late_s)
             self._frames_taken += 1
             if type(request) is Call:
                 rows += CALL_ROWS
@@ -209,6 +210,8 @@ class FrameConnection(ServerConnection):
             sent_before = self._sent_bytes
             self._send(reply)
             self._requests.count_partial_reply(self._sent_bytes - sent_before)
+            if reply.problems:
+                self._server.meter.count_errors(reply, self.limits.operations_max)
 
     def _send_last_error(self, error: ShardKVError) -> None:
         self._send(refused(0, 0, error))

@@ -1,6 +1,6 @@
 """The requests of one connection that the service is working on, with their deadlines and limits.
 
-Every request of every protocol passes through `start` and `finish`. Pure: time is an argument, in seconds.
+Every request of every protocol passes through `start` and `finish`, which reports it to the `Meter`.
 
 A request is open (passed to the service), late (answered with a timeout, while the service still works on it) or
 answered. The service's answer to a late request is ignored; after that its id may be reused.
@@ -8,10 +8,12 @@ answered. The service's answer to a late request is ignored; after that its id m
 
 from __future__ import annotations
 
+from time import monotonic
 from typing import Any
 
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError
 from shardkv.limits import Limits
+from shardkv.transport.meter import Meter
 from shardkv.wire.frames import Request, Write
 
 CLIENT_SHARE = 4
@@ -25,10 +27,11 @@ class OpenRequests:
     """Open requests are limited in number and size, and in the expected size of their replies: a few bytes can request
     megabytes."""
 
-    def __init__(self, limits: Limits) -> None:
+    def __init__(self, limits: Limits, meter: Meter) -> None:
+        self._meter = meter
         self._limits = limits
-        self.by_id: dict[int, tuple[int, float | None, bool]] = {}
-        """The size in bytes, the deadline, and whether it is a write."""
+        self.by_id: dict[int, tuple[int, float | None, bool, Request, float, float]] = {}
+        """The size in bytes, the deadline, whether it is a write, the request, when it was read, and how late."""
         self.late: set[int] = set()
         self.bytes = 0
         self._writes = 0
@@ -46,10 +49,10 @@ class OpenRequests:
         if ordered:
             self._count_max = 1
 
-    def start(self, request: Request, size: int, deadline: float | None) -> None:
-        """Open a request of `size` bytes."""
+    def start(self, request: Request, size: int, deadline: float | None, late_s: float = 0.0) -> None:
+        """Open a request of `size` bytes, which took `late_s` longer than usual to get here."""
         writes = type(request) is Write
-        self.by_id[request.id] = (size, deadline, writes)
+        self.by_id[request.id] = (size, deadline, writes, request, monotonic(), late_s)
         self.bytes += size
         if writes:
             self._writes += 1
@@ -64,6 +67,7 @@ class OpenRequests:
         if request[2]:
             self._writes -= 1
         self._reply_bytes_usual += (size - self._reply_bytes_usual) >> 3
+        self._meter.record(request[3], reply, request[4], request[5])
         return True
 
     def count_partial_reply(self, size: int) -> None:
@@ -83,7 +87,7 @@ class OpenRequests:
         """Return the ids of the requests past their deadline, each with the error to answer."""
         return [
             (request_id, _timeout_error(writes=writes))
-            for request_id, (_, deadline, writes) in self.by_id.items()
+            for request_id, (_, deadline, writes, *_) in self.by_id.items()
             if deadline is not None and deadline < now
         ]
 

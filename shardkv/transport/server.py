@@ -21,6 +21,7 @@ from shardkv.transport.address import listening_socket, remove_socket, resolvabl
 from shardkv.transport.admission import LOAD_CHECK_INTERVAL_S, LOAD_CHECK_TIME_SHARE, Admission
 from shardkv.transport.frame_connection import FrameConnection
 from shardkv.transport.loop import tick_of
+from shardkv.transport.meter import Meter
 from shardkv.transport.outbox import LingeringClose
 from shardkv.transport.server_connection import Incoming, ServerConnection
 from shardkv.wire.frames import Call
@@ -83,6 +84,7 @@ class Server:
         self.service = service
         self.me = me
         self.limits = limits
+        self.meter = Meter(lambda: me().name)
         self.new_connection: Callable[[Server], ServerConnection] = FrameConnection
         """Creates the object that serves an accepted connection."""
         self.connections: set[ServerConnection] = set()
@@ -134,6 +136,7 @@ class Server:
         self._listeners.append(listener)
         if self._sweeper is None:
             self._sweep()
+            self.meter.start()
 
     async def drain(self, *, grace_s: float) -> None:
         """Stop accepting connections and requests, wait up to `grace_s` for those in flight, then close everything."""
@@ -151,6 +154,7 @@ class Server:
             peer.abort()
         if self._sweeper is not None:
             self._sweeper.cancel()
+        self.meter.stop()
         await asyncio.sleep(0)
 
     def add_ready(self, connection: ServerConnection) -> None:

@@ -68,7 +68,7 @@ class ServerConnection(asyncio.Protocol, ABC):
         """Received data that is not processed yet, such as the bodies of frames."""
         self.is_queued = False
         """Whether it is in the server's ready queue, or will be added if frames are left."""
-        self._requests = OpenRequests(limits)
+        self._requests = OpenRequests(limits, server.meter)
         self._postponed: list[Incoming] = []
         """Open requests that are passed to the service again once the peer has read its replies."""
         self._outbox: list[bytes] = []

@@ -36,6 +36,7 @@ class Op(IntEnum):
     STATUS = 20
     ROUTES = 21
     COMPACT = 22
+    METRICS = 23
     META_READ = 30
     META_TXN = 31
     META_WATCH = 32
@@ -302,7 +303,7 @@ def decode_any(payload: msgspec.Raw) -> Any:
     return msgspec.msgpack.decode(payload)
 
 
-READING_VERBS = frozenset(("topology", "status", "nodes", "shards", "keyspaces", "jobs", "plan", "settings"))
+READING_VERBS = frozenset(("topology", "status", "nodes", "shards", "keyspaces", "jobs", "plan", "settings", "slow"))
 """Commands of META_ADMIN that change nothing. Every client may use them."""
 
 

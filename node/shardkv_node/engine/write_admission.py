@@ -14,15 +14,18 @@ A group is checked when it is formed. The fast path gets a credit instead: a num
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 
 from shardkv.errors import StorageError
 from shardkv.limits import MIB
+from shardkv.metrics import Span
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.store_core import StoreCore, StorePart
 
 SLOW_BYTES_PER_S = 16 * MIB
 """Write rate with `l0_slow_tables` tables. With n more tables it is divided by n + 1."""
+WAITS_KEPT = 256
 DELAY_MIN_S = 0.001
 """Shorter delays accumulate until they reach this, because event loops and threads cannot sleep more precisely."""
 
@@ -119,7 +122,17 @@ class WriteAdmission(StorePart):
 class Backpressure:
     """Computes write delays, and counts slowdowns and stalls. `monotonic` returns seconds."""
 
-    __slots__ = ("_free_at", "_monotonic", "_options", "_stalled_s", "slowdowns", "slowed_s", "stalled_at", "stalls")
+    __slots__ = (
+        "_free_at",
+        "_monotonic",
+        "_options",
+        "_stalled_s",
+        "_waits",
+        "slowdowns",
+        "slowed_s",
+        "stalled_at",
+        "stalls",
+    )
 
     def __init__(self, options: Options, monotonic: Callable[[], float]) -> None:
         self._options = options
@@ -128,6 +141,7 @@ class Backpressure:
         self.stalled_at: float | None = None
         """Start of the current stall."""
         self._stalled_s = 0.0
+        self._waits: deque[Span] = deque(maxlen=WAITS_KEPT)
         self.stalls = 0
         """Number of stalls."""
         self.slowdowns = 0
@@ -150,6 +164,10 @@ class Backpressure:
             "slowed_ms": int(self.slowed_s * 1000),
         }
 
+    def recent_waits(self) -> list[Span]:
+        """Return the last periods in which writers were stalled or delayed."""
+        return [*self._waits] if self.stalled_at is None else [*self._waits, (self.stalled_at, self._monotonic())]
+
     def note_stall(self, *, stalled: bool) -> None:
         """Record whether writers are stalled. Call this at every check."""
         if stalled and self.stalled_at is None:
@@ -157,6 +175,7 @@ class Backpressure:
             self.stalled_at = self._monotonic()
         elif not stalled and self.stalled_at is not None:
             self._stalled_s += self._monotonic() - self.stalled_at
+            self._waits.append((self.stalled_at, self._monotonic()))
             self.stalled_at = None
 
     def note_group(self, size_bytes: int, level0_tables: int) -> None:
@@ -165,6 +184,7 @@ class Backpressure:
         if excess > 0:
             cost_s = size_bytes * excess / SLOW_BYTES_PER_S
             self._free_at = max(self._free_at, self._monotonic()) + cost_s
+            self._waits.append((self._free_at - cost_s, self._free_at))
             self.slowdowns += 1
             self.slowed_s += cost_s
 

@@ -22,7 +22,7 @@ from shardkv.errors import StorageError
 from shardkv_node.engine.files import filenames
 from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.log.entries import RowsEntry
-from shardkv_node.engine.log.syncer import Done, Syncer
+from shardkv_node.engine.log.syncer import Done, Syncer, SyncTimes, ThreadSyncer
 from shardkv_node.engine.log.writer import LogWriter
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.store_health import StoreHealth
@@ -88,6 +88,7 @@ class StoreLog:
         self._store_id = store_id
         self._health = health
         self._syncer = syncer
+        self.sync_times = syncer.times if isinstance(syncer, ThreadSyncer) else SyncTimes()
         self._marker = marker
         self._clock = clock
         self._waiters: list[tuple[LogWriter, int, Done]] = []

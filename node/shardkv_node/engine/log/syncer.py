@@ -15,11 +15,13 @@ import queue
 import sys
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
 from shardkv.errors import StorageError
+from shardkv.metrics import Histogram, Span
 from shardkv_node.engine.files.threads import start_thread
 
 SWITCH_INTERVAL_S = 1e-4
@@ -31,7 +33,21 @@ FAST_SYNC_S = 0.001
 FAST_SYNCS_MIN = 100
 """Number of consecutive fast syncs after which syncs run in the caller."""
 
+SLOW_SYNCS_KEPT = 256
+
 Done = Callable[[StorageError | None], None]
+
+
+class SyncTimes:
+    """How long syncs took."""
+
+    def __init__(self) -> None:
+        self.histogram = Histogram()
+        self.slow: deque[Span] = deque(maxlen=SLOW_SYNCS_KEPT)
+
+    def recent_slow(self) -> list[Span]:
+        """Return the periods of the last syncs that were not fast: a copy, since the thread adds to them."""
+        return list(self.slow)
 
 
 class Syncer(Protocol):
@@ -75,6 +91,7 @@ class ThreadSyncer:
         self._wake = threading.Event()
         """Set to end the current delay."""
         self._thread: threading.Thread | None = None
+        self.times = SyncTimes()
         self._fast_syncs = 0
         """Number of fast syncs since the last slow one."""
 
@@ -116,7 +133,13 @@ class ThreadSyncer:
     def _attempt(self, sync: Callable[[], None]) -> StorageError | None:
         started_at = time.monotonic()
         error = attempt(sync)
-        self._fast_syncs = self._fast_syncs + 1 if time.monotonic() - started_at < FAST_SYNC_S else 0
+        ended_at = time.monotonic()
+        self.times.histogram.observe(ended_at - started_at)
+        if ended_at - started_at < FAST_SYNC_S:
+            self._fast_syncs += 1
+        else:
+            self._fast_syncs = 0
+            self.times.slow.append((started_at, ended_at))
         return error
 
 

@@ -1,0 +1,45 @@
+"""Decides which nodes are slow, from the latency that each one reports.
+
+A node is compared with the others, so that large batches, which take long everywhere, do not make every node slow.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from shardkv.metrics import SLOW_S, Latency, duration_text
+
+FACTOR = 3
+"""How many times worse than the median of the other nodes a slow node is."""
+PAUSED_MIN_S = 1.0
+PAUSED_SHARE_MAX = 0.5
+"""A node that is paused for more than this share of the time is slow, even if the others are too."""
+SLOW_REQUESTS_MIN = 5
+"""Fewer slow requests may be chance."""
+
+
+def slow_nodes(latencies: Mapping[str, Latency]) -> dict[str, str]:
+    """Return the slow nodes by name, each with the reason as a sentence."""
+    reasons = {
+        name: _reason(own, [latency for other, latency in latencies.items() if other != name])
+        for name, own in latencies.items()
+        if own.paused_s or own.slow_requests
+    }
+    return {name: reason for name, reason in reasons.items() if reason}
+
+
+def _reason(own: Latency, others: list[Latency]) -> str:
+    paused_max_s = min(FACTOR * _median(other.paused_s for other in others), PAUSED_SHARE_MAX * own.window_s)
+    if own.paused_s >= max(PAUSED_MIN_S, paused_max_s):
+        return f"Its process was paused for {own.paused_s:.1f} of the last {own.window_s:.0f} s."
+    usual_s = _median(other.p99_s for other in others if other.p99_s is not None)
+    if own.slow_requests >= SLOW_REQUESTS_MIN and (own.p99_s or 0) > max(SLOW_S, FACTOR * usual_s):
+        comparison = f", against {duration_text(usual_s)} on the other nodes" if usual_s else ""
+        return f"Its p99 latency is {duration_text(own.p99_s)}{comparison}."
+    return ""
+
+
+def _median(values: Iterable[float]) -> float:
+    """Return the lower median; 0 if there are no values."""
+    ordered = sorted(values)
+    return ordered[(len(ordered) - 1) // 2] if ordered else 0.0

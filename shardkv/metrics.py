@@ -1,0 +1,179 @@
+"""What a process measures about itself, as it answers a METRICS call: histograms, recent history and slow requests.
+
+These structs are sent as maps, so new fields need a default and no field is ever removed. Counters start at 0 with each
+start of a process. Invariant: nothing here contains a key or a value.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import msgspec
+
+BOUNDS_S = (
+    25e-6,
+    5e-5,
+    1e-4,
+    25e-5,
+    5e-4,
+    0.001,
+    0.0025,
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1.0,
+    2.5,
+    5.0,
+    10.0,
+)
+"""Inclusive upper bounds of the buckets of every histogram; one more bucket has the rest. Part of the wire protocol."""
+SLOW_S = 0.1
+"""A request that takes longer than this is slow. One of BOUNDS_S."""
+HISTORY_S = 300
+"""Time for which a process keeps its samples."""
+CAUSES = {
+    "paused": "process paused",
+    "network": "network",
+    "sync": "disk sync",
+    "stall": "write stall",
+    "commit": "commit",
+    "node": "waiting for node",
+    "work": "processing",
+}
+"""Where the time of a slow request can go, and how the command line and the page call it."""
+
+Span = tuple[float, float]
+"""The start and end of a period, in monotonic seconds."""
+
+
+class Histogram(msgspec.Struct, gc=False):
+    """A distribution of durations."""
+
+    counts: list[int] = msgspec.field(default_factory=lambda: [0] * (len(BOUNDS_S) + 1))
+    """Observations in each bucket; not cumulative."""
+    sum_s: float = 0.0
+
+    def observe(self, seconds: float) -> None:
+        self.counts[bisect_left(BOUNDS_S, seconds)] += 1
+        self.sum_s += seconds
+
+
+class OperationMetrics(Histogram):
+    """The durations of the requests of one operation, and the number of keys in them."""
+
+    rows: int = 0
+
+
+class Latency(msgspec.Struct, frozen=True):
+    """The reads and writes of one process in the last `window_s` seconds, without scans and other range operations."""
+
+    window_s: float
+    requests: int
+    slow_requests: int
+    p50_s: float | None
+    p99_s: float | None
+    """None: there was no request."""
+    paused_s: float
+    """Time in which the process did not respond: it was stopped, got no CPU, or was blocked by one piece of work."""
+
+
+class Sample(msgspec.Struct, frozen=True, gc=False):
+    """The activity of a process between two wall-clock times, in milliseconds since 1970."""
+
+    from_ms: int
+    to_ms: int
+    reads_s: float
+    writes_s: float
+    """Keys per second."""
+    errors_s: float
+    cpu: float
+    """Share of one core."""
+    p50_s: float | None
+    p99_s: float | None
+
+
+class SlowRequest(msgspec.Struct, frozen=True):
+    """A request that took longer than 100 ms, as one router or node saw it."""
+
+    at_ms: int
+    """When it was answered, in milliseconds since 1970."""
+    process: str
+    operation: str
+    seconds: float
+    rows: int
+    keyspace: str
+    shards: list[int]
+    """The first few of its shards. From a router: of those that answered last."""
+    nodes: list[str]
+    spent_s: dict[str, float]
+    """Seconds by cause, largest first. See CAUSES."""
+    error: str = ""
+    """The code of its error, if any."""
+
+
+class SlowRequests(msgspec.Struct, frozen=True):
+    """The recent slow requests of a cluster."""
+
+    requests: list[SlowRequest]
+    """Newest first."""
+    slow_nodes: dict[str, str] = {}
+    """By name: why a node counts as slow."""
+    silent: dict[str, str] = {}
+    """By name: why a process did not answer. Its own slow requests are missing."""
+
+
+class ProcessMetrics(msgspec.Struct, frozen=True):
+    """The answer to METRICS."""
+
+    started_ms: int
+    cpu_s: float
+    resident_bytes: int
+    connections: int
+    operations: dict[str, OperationMetrics]
+    errors: dict[str, int]
+    """Failed requests by error code."""
+    loop_lag: Histogram
+    latency: Latency
+    history: list[Sample]
+    slow: list[SlowRequest]
+    sync: Histogram | None = None
+    """Of a node: syncs of its log and manifest."""
+    details: dict[str, Any] = {}
+    """The figures of its role, as in its STATUS."""
+
+
+def quantile(counts: Sequence[int], share: float) -> float | None:
+    """Estimate a quantile in seconds from bucket counts, by linear interpolation. None: there is no observation."""
+    rank, lower = share * sum(counts), 0.0
+    if not rank:
+        return None
+    for count, upper in zip(counts, BOUNDS_S, strict=False):
+        if rank <= count:
+            return round(lower + (upper - lower) * rank / count, 6)
+        rank, lower = rank - count, upper
+    return lower
+
+
+def overlap_s(spans: Iterable[Span], start: float, end: float) -> float:
+    """Return how much of the time from `start` to `end` lies within `spans`, which do not overlap each other."""
+    return sum(min(end, stop) - max(start, begin) for begin, stop in spans if stop > start and begin < end)
+
+
+def duration_text(seconds: float | None) -> str:
+    """Format a latency: "0.25 ms", "180 ms", "1.2 s"."""
+    if seconds is None:
+        return "-"
+    if seconds >= 1:
+        return f"{seconds:.1f} s"
+    return f"{seconds * 1000:.{2 if seconds < 0.001 else 1 if seconds < 0.01 else 0}f} ms"
+
+
+def spent_text(request: SlowRequest) -> str:
+    """Say where the time of a request went."""
+    return ", ".join(f"{CAUSES.get(cause, cause)} {duration_text(spent)}" for cause, spent in request.spent_s.items())

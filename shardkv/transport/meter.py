@@ -1,0 +1,210 @@
+"""`Meter`: measures the requests of a server and the lag of its event loop, and keeps a few minutes of history.
+
+A request is timed from when it was read until it is answered, plus the time by which it was read late (`Freshness`).
+Without that part, a process that is stopped most of the time would look fast to itself.
+
+Invariant: the work is per frame, never per key, and the memory is bounded.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from bisect import bisect_left
+from collections import Counter, deque
+from collections.abc import Callable
+from contextlib import suppress
+from operator import sub
+from time import monotonic, process_time, time_ns
+from typing import Any, NamedTuple
+
+from shardkv.metrics import (
+    BOUNDS_S,
+    HISTORY_S,
+    SLOW_S,
+    Histogram,
+    Latency,
+    OperationMetrics,
+    ProcessMetrics,
+    Sample,
+    Span,
+    overlap_s,
+    quantile,
+)
+from shardkv.transport.slow_log import SlowLog, Timing
+from shardkv.wire.frames import Read, Refused, Request, Write
+from shardkv.wire.messages import Kind, Op
+
+log = logging.getLogger(__name__)
+
+PROBE_INTERVAL_S = 0.1
+"""Interval of the timer whose delay is the loop lag."""
+PAUSE_MIN_S = 0.05
+"""A longer lag is a pause."""
+PAUSE_LOGGED_S = 1.0
+PAUSES_KEPT = 256
+SAMPLE_INTERVAL_S = 2
+WINDOW_SAMPLES = 8
+"""Number of samples that `latency` covers: about 15 seconds."""
+
+WRITES: dict[int | bytes, str] = {int(kind): kind.name.lower() for kind in Kind if kind != Kind.CHECK}
+"""Operations of writes, by the kind of their rows. A write with several kinds is a `batch`."""
+CALLS = {int(op): op.name.lower() for op in (Op.SCAN, Op.COUNT, Op.DELETE_RANGE)}
+"""The calls that are measured. Others, such as watches, wait on purpose."""
+KEY_OPERATIONS = ("get", *WRITES.values(), "batch")
+
+
+class _Totals(NamedTuple):
+    """The counters at one moment."""
+
+    at: float
+    counts: list[int]
+    reads: int
+    writes: int
+    errors: int
+    cpu_s: float
+
+
+class Meter:
+    """The measurements of one server. `name` returns the name of this process."""
+
+    def __init__(self, name: Callable[[], str]) -> None:
+        self.slow_log = SlowLog(name)
+        self._operations = {operation: OperationMetrics() for operation in (*KEY_OPERATIONS, *CALLS.values())}
+        self._errors = Counter[str]()
+        self._loop_lag = Histogram()
+        self._pauses: deque[Span] = deque(maxlen=PAUSES_KEPT)
+        self._window = deque([self._totals()], maxlen=WINDOW_SAMPLES)
+        self._history: deque[Sample] = deque(maxlen=HISTORY_S // SAMPLE_INTERVAL_S)
+        self._started_ms = time_ns() // 1_000_000
+        self._probe: asyncio.TimerHandle | None = None
+        self._probe_due_at = 0.0
+
+    # Requests
+
+    def record(self, request: Request, reply: Any, read_at: float, late_s: float) -> None:
+        """Count an answered request. It was read at `read_at` (monotonic), `late_s` later than usual.
+
+        Rows `apart` are separate calls of an application, so each counts as a request.
+        """
+        seconds = monotonic() - read_at + late_s
+        if type(request) is Read:
+            operation, rows = "get", len(request.keys)
+            requests = rows if request.apart else 1
+        elif type(request) is Write:
+            operation, rows = WRITES.get(request.kinds, "batch"), len(request.keys)
+            requests = rows if request.apart else 1
+        elif request.op in CALLS:
+            operation, rows, requests = CALLS[request.op], 0, 1
+        else:
+            return
+        metrics = self._operations[operation]
+        metrics.counts[bisect_left(BOUNDS_S, seconds)] += requests
+        metrics.sum_s += seconds * requests
+        metrics.rows += rows
+        error = self.count_errors(reply, requests) if type(reply) is Refused or (rows and reply.problems) else ""
+        if seconds > SLOW_S and self.slow_log.has_room(now := monotonic()):
+            self.slow_log.add(request, operation, error, Timing(read_at - late_s, read_at, now), self._paused(now))
+
+    def count_errors(self, reply: Any, requests: int) -> str:
+        """Count the errors in the reply to a frame of this many requests, and return the first code."""
+        failed = Counter[str]()
+        if type(reply) is Refused:
+            failed[reply.code] = requests
+        else:
+            for problem in reply.problems:
+                failed[problem.code] = min(requests, failed[problem.code] + len(problem.places))
+        self._errors.update(failed)
+        return next(iter(failed), "")
+
+    # The event loop
+
+    def start(self) -> None:
+        """Probe the event loop and take samples, until `stop`."""
+        self._probe_due_at = monotonic() + PROBE_INTERVAL_S
+        self._probe = asyncio.get_running_loop().call_later(PROBE_INTERVAL_S, self._on_probe)
+
+    def stop(self) -> None:
+        if self._probe is not None:
+            self._probe.cancel()
+            self._probe = None
+
+    def _on_probe(self) -> None:
+        now = monotonic()
+        lag_s = max(0.0, now - self._probe_due_at)
+        self._loop_lag.observe(lag_s)
+        if lag_s > PAUSE_MIN_S:
+            self._pauses.append((self._probe_due_at, now))
+        if lag_s > PAUSE_LOGGED_S:
+            log.info("process_paused ms=%d", lag_s * 1000)
+        if now - self._window[-1].at >= SAMPLE_INTERVAL_S:
+            self._take_sample()
+        self.start()
+
+    def _paused(self, now: float) -> list[Span]:
+        """Return the recent pauses, including one that has just ended, before the probe could run."""
+        is_overdue = self._probe is not None and now - self._probe_due_at > PAUSE_MIN_S
+        return [*self._pauses, (self._probe_due_at, now)] if is_overdue else [*self._pauses]
+
+    # Reports
+
+    def _totals(self) -> _Totals:
+        reads, *writes = operations = [self._operations[name] for name in KEY_OPERATIONS]
+        counts = list(map(sum, zip(*(each.counts for each in operations), strict=True)))
+        written = sum(each.rows for each in writes)
+        return _Totals(monotonic(), counts, reads.rows, written, self._errors.total(), process_time())
+
+    def _take_sample(self) -> None:
+        before, now, wall_ms = self._window[-1], self._totals(), time_ns() // 1_000_000
+        seconds, counts = now.at - before.at, list(map(sub, now.counts, before.counts))
+        self._window.append(now)
+        self._history.append(
+            Sample(
+                from_ms=wall_ms - round(seconds * 1000),
+                to_ms=wall_ms,
+                reads_s=round((now.reads - before.reads) / seconds, 1),
+                writes_s=round((now.writes - before.writes) / seconds, 1),
+                errors_s=round((now.errors - before.errors) / seconds, 1),
+                cpu=round((now.cpu_s - before.cpu_s) / seconds, 3),
+                p50_s=quantile(counts, 0.5),
+                p99_s=quantile(counts, 0.99),
+            )
+        )
+
+    def latency(self) -> Latency:
+        """Return the latency of recent reads and writes."""
+        before, now = self._window[0], self._totals()
+        counts = list(map(sub, now.counts, before.counts))
+        return Latency(
+            window_s=round(now.at - before.at, 3),
+            requests=sum(counts),
+            slow_requests=sum(counts[BOUNDS_S.index(SLOW_S) + 1 :]),
+            p50_s=quantile(counts, 0.5),
+            p99_s=quantile(counts, 0.99),
+            paused_s=round(overlap_s(self._paused(now.at), before.at, now.at), 3),
+        )
+
+    def report(self, connections: int, details: dict[str, Any], sync: Histogram | None = None) -> ProcessMetrics:
+        """Return the answer to METRICS. It refers to the live counters, so encode it at once."""
+        return ProcessMetrics(
+            started_ms=self._started_ms,
+            cpu_s=process_time(),
+            resident_bytes=_resident_bytes(),
+            connections=connections,
+            operations=self._operations,
+            errors=dict(self._errors),
+            loop_lag=self._loop_lag,
+            latency=self.latency(),
+            history=[*self._history],
+            slow=[*self.slow_log.requests],
+            sync=sync,
+            details=details,
+        )
+
+
+def _resident_bytes() -> int:
+    """Return the resident memory of this process; 0 if /proc cannot be read. Importing psutil would add megabytes."""
+    with suppress(OSError), open("/proc/self/statm") as file:
+        return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    return 0
