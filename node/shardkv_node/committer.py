@@ -27,8 +27,7 @@ from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.transport.admission import overloaded
 from shardkv.transport.loop import tick_of
 from shardkv_node.engine.store import Store
-from shardkv_node.engine.writes.plain_writes import PlainWrites
-from shardkv_node.engine.writes.write_request import WriteGroup, WriteRequest
+from shardkv_node.engine.writes.write_request import PlainWrites, WriteGroup, WriteRequest
 
 log = logging.getLogger(__name__)
 

@@ -8,10 +8,12 @@ they have no conditions and do not depend on current values. All plain writes of
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import accumulate
 from typing import cast
+
+import msgspec
 
 from shardkv.errors import OutcomeUnknown, ShardFenced, ShardKVError, ShardUnavailable, StorePoisoned
 from shardkv.transport.server_connection import ServerConnection
@@ -22,8 +24,7 @@ from shardkv.wire.rows import Gathered, join
 from shardkv_node.committer import Committer
 from shardkv_node.engine.rows.columns import DELETE, NO_EXPIRY, PUT, PUT_EXPIRING, expand_kinds, pack_u64
 from shardkv_node.engine.store import Store
-from shardkv_node.engine.writes.plain_writes import PlainWrites
-from shardkv_node.engine.writes.write_request import WriteRequest
+from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
 from shardkv_node.ownership import Ownership
 
 Submitted = tuple[ServerConnection, WriteFrame, float | None]
@@ -76,15 +77,8 @@ class Writing:
             (kinds, NO_EXPIRY) if ttls == 0 else _to_columns(kinds, ttls, len(keys), self._store.time_ms())
         )
         tablet_numbers = list(map(self._ownership.tablets.__getitem__, routes))
-        writes = PlainWrites(
-            tablet_numbers,
-            keys,
-            all_rows.values,
-            partial(self._split, frames, routes, tablet_numbers),
-            partial(_answer_plain, frames),
-            kinds,
-            expiries,
-        )
+        answers = _PlainAnswers(frames)
+        writes = PlainWrites(tablet_numbers, keys, all_rows.values, answers.on_all, answers.on_part, kinds, expiries)
         sessions, numbers = all_rows.sessions, all_rows.numbers
         if len(keys) > 1 and not all(frame.apart or len(frame.keys) == 1 for _, frame, _ in frames):
             writes.sizes = sizes = []
@@ -96,28 +90,18 @@ class Writing:
         if sessions is not None:
             writes.sessions = sessions if isinstance(sessions, list) else [sessions]
             writes.numbers = numbers if isinstance(numbers, list) else [numbers]
-        writes.deadline = frames[0][2] if len(frames) == 1 else min([one[2] for one in frames if one[2]], default=None)
+        if len(frames) == 1:
+            writes.deadline = frames[0][2]
+        else:
+            writes.deadlines = deadlines = []
+            for _, frame, deadline in frames:
+                deadlines += [deadline] * len(frame.keys)
+            writes.deadline = min(filter(None, deadlines), default=None)
         try:
             self._committer.submit_plain(writes)
         except ShardKVError as error:
             for connection, frame, _ in frames:
                 connection.fail(frame.id, error)
-
-    def _split(
-        self, frames: Sequence[Submitted], routes: Sequence[int], tablet_numbers: Sequence[int]
-    ) -> list[WriteRequest]:
-        """Return the writes of these frames as single writes. `routes`, `tablet_numbers`: of all their rows.
-
-        They are applied even if the shard was fenced in the meantime, because the fence waits for accepted writes.
-        """
-        tablets = dict(zip(routes, tablet_numbers, strict=True))
-        result: list[WriteRequest] = []
-        for connection, frame, deadline in frames:
-            writes = self._writes_of(frame, frame.routes or [], tablets, _FrameResult(connection, frame))
-            for write in writes:
-                write.deadline = deadline
-            result += writes
-        return result
 
     def _submit_rows(self, frame: WriteFrame, deadline: float | None, outcome: _FrameResult, start: int) -> None:
         """Submit the rows from `start` on. If there are many rows `apart`, the rest follows in later ticks.
@@ -134,7 +118,7 @@ class Writing:
         rows = by_route(routes) if refused else {}
         for route, error in refused.items():
             outcome.fail([start + row for row in rows[route]], error)
-        for write in self._writes_of(frame, routes, self._ownership.tablets, outcome, start):
+        for write in self._writes_of(frame, routes, outcome, start):
             try:
                 self._committer.submit(write, deadline)
             except ShardKVError as error:
@@ -143,17 +127,13 @@ class Writing:
                     write.done(write)
 
     def _writes_of(
-        self,
-        frame: WriteFrame,
-        routes: Sequence[int],
-        tablets: Mapping[int, int],
-        outcome: _FrameResult,
-        start: int = 0,
+        self, frame: WriteFrame, routes: Sequence[int], outcome: _FrameResult, start: int
     ) -> list[WriteRequest]:
         """Return a write for each shard of the frame, or for each row `apart`. Rows without a tablet are skipped.
 
         `routes`: the routes of the rows from `start` on.
         """
+        tablets = self._ownership.tablets
         if frame.apart:
             groups = [(route, [row]) for row, route in enumerate(routes, start) if route in tablets]
         else:
@@ -232,16 +212,30 @@ def by_route(routes: Sequence[int]) -> dict[int, list[int]]:
     return result
 
 
-def _answer_plain(frames: Sequence[Submitted], writes: PlainWrites) -> None:
-    """Answer these frames: all of their rows were written."""
-    start = 0
-    for connection, frame, _ in frames:
-        stop = start + (len(frame.keys) if frame.apart else 1)
-        versions: int | list[int] | None = None
-        if frame.want & WANT_VERSIONS:
-            versions = list(writes.versions[start:stop]) if frame.apart else writes.versions[start]
-        start = stop
-        connection.answer(Written(frame.id, 0, versions))
+class _PlainAnswers(msgspec.Struct, eq=False):
+    """Answers the frames whose rows were submitted as one `PlainWrites`."""
+
+    frames: Sequence[Submitted]
+    results: list[tuple[_FrameResult, int]] | None = None
+    """Once the writes were taken apart: for each row, the result of its frame, and the first row of that frame."""
+
+    def on_all(self, writes: PlainWrites) -> None:
+        start = 0
+        for connection, frame, _ in self.frames:
+            stop = start + (len(frame.keys) if frame.apart else 1)
+            versions: int | list[int] | None = None
+            if frame.want & WANT_VERSIONS:
+                versions = list(writes.versions[start:stop]) if frame.apart else writes.versions[start]
+            start = stop
+            connection.answer(Written(frame.id, 0, versions))
+
+    def on_part(self, rows: list[int], write: WriteRequest) -> None:
+        if self.results is None:
+            self.results = []
+            for connection, frame, _ in self.frames:
+                self.results += [(_FrameResult(connection, frame), len(self.results))] * len(frame.keys)
+        result, first = self.results[rows[0]]
+        result.on_written([row - first for row in rows], write)
 
 
 class _FrameResult:

@@ -17,8 +17,7 @@ from shardkv_node.engine.log.syncer import Done, attempt
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.write_admission import WriteAdmission
-from shardkv_node.engine.writes.plain_writes import PlainWrites
-from shardkv_node.engine.writes.write_request import WriteRequest
+from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
 from tests.node.engine.crash_vfs import CrashVfs
 
 
@@ -61,17 +60,13 @@ class World:
     def put_together(self, *keys: bytes, deadlines: Sequence[float | None] | None = None) -> None:
         """Puts of these keys in one go; in `ended` each is a write of its own, however it ended."""
 
-        def apart() -> list[WriteRequest]:
-            ends = deadlines or [None] * len(keys)
-            rows = zip(keys, ends, strict=True)
-            return [
-                WriteRequest(self.tablet, [key], 1, [b"v"], deadline=end, done=self.ended.append) for key, end in rows
-            ]
-
         def done(writes: PlainWrites) -> None:
             self.ended += [replace(write, applied=True) for write in writes.apart()]
 
-        writes = PlainWrites([self.tablet] * len(keys), [*keys], [b"v"] * len(keys), apart, done)
+        writes = PlainWrites(
+            [self.tablet] * len(keys), [*keys], [b"v"] * len(keys), done, lambda _, one: self.ended.append(one)
+        )
+        writes.deadlines = deadlines
         writes.deadline = min(filter(None, deadlines or ()), default=None)
         self.committer.submit_plain(writes)
 

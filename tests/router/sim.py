@@ -49,8 +49,7 @@ from shardkv.wire.frames import (
 from shardkv.wire.messages import Kind
 from shardkv_node.committer import Committer
 from shardkv_node.engine.store import Store
-from shardkv_node.engine.writes.plain_writes import PlainWrites
-from shardkv_node.engine.writes.write_request import WriteGroup
+from shardkv_node.engine.writes.write_request import PlainWrites, WriteGroup
 from shardkv_node.ownership import Ownership
 from shardkv_node.service import NodeService
 from shardkv_router.client_request import ClientRequest

@@ -29,9 +29,9 @@ from shardkv_node.engine.transfer.outgoing import Outgoing
 from shardkv_node.engine.write_admission import WriteAdmission
 from shardkv_node.engine.writes.apply import apply_rows
 from shardkv_node.engine.writes.dedupe import RETENTION_MS
-from shardkv_node.engine.writes.plain_writes import PlainWrites, sequence_plain
+from shardkv_node.engine.writes.plain_writes import sequence_plain
 from shardkv_node.engine.writes.sequencing import sequence
-from shardkv_node.engine.writes.write_request import WriteGroup, WriteRequest
+from shardkv_node.engine.writes.write_request import PlainWrites, WriteGroup, WriteRequest
 
 _PLAIN = {PlainWrites}
 

@@ -14,8 +14,7 @@ from shardkv_node.engine.log.syncer import Done, InlineSyncer
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.rows.columns import DELETE, PUT
 from shardkv_node.engine.store import Store
-from shardkv_node.engine.writes.plain_writes import PlainWrites
-from shardkv_node.engine.writes.write_request import WriteRequest
+from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
 from tests.node.engine.crash_vfs import CrashVfs
 
 STORE = "/data/store"
@@ -104,23 +103,16 @@ def plain_writes(
     *,
     ids: Sequence[tuple[bytes, int]] | None = None,
     done: Callable[[PlainWrites], None] = lambda writes: None,
-    alone: Callable[[WriteRequest], None] | None = None,
+    alone: Callable[[WriteRequest], None] = lambda write: None,
 ) -> PlainWrites:
     """Puts, each given as (tablet, keys, values): all together, or, if they must be, told to `alone` one by one."""
-
-    def apart() -> list[WriteRequest]:
-        return [
-            WriteRequest(tablet, keys, PUT, values, token=None if ids is None else ids[place], done=alone)
-            for place, (tablet, keys, values) in enumerate(asked)
-        ]
-
     sizes = [len(keys) for _, keys, _ in asked]
     writes = PlainWrites(
         [tablet for tablet, keys, _ in asked for _ in keys],
         [key for _, keys, _ in asked for key in keys],
         [value for _, _, values in asked for value in values],
-        apart,
         done,
+        lambda rows, write: alone(write),
         sizes=None if set(sizes) == {1} else sizes,
     )
     if ids is not None:

@@ -23,7 +23,8 @@ in flight, and must not be applied after the caller has received the refusal. Ot
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import itertools
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import compress
 from typing import Any
 
@@ -35,9 +36,9 @@ from shardkv.topology.tokens import hash_token
 from shardkv.units import format_number
 from shardkv_node.engine.log.entries import RowsEntry, WriteId
 from shardkv_node.engine.memtable.cells import EXPIRING_HEADER_BYTES
-from shardkv_node.engine.rows.columns import PUT_EXPIRING
+from shardkv_node.engine.rows.columns import PUT_EXPIRING, pack_u64
 from shardkv_node.engine.tablets.tablet import Tablet
-from shardkv_node.engine.writes.write_request import WriteRequest
+from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
 
 RETENTION_MS = 25 * 3600 * 1000
 """How long a record is kept. This exceeds the maximum timeout of a request (server.DEADLINE_MS_MAX)."""
@@ -84,11 +85,18 @@ class DedupeRecord(msgspec.Struct, array_like=True, gc=False):
         return self.versions or [self.version] * (len(self.keys) // _HASH_BYTES)
 
 
+class _Numbered(msgspec.Struct, array_like=True, gc=False):
+    """The first field of a `DedupeRecord`; the others are not decoded."""
+
+    number: int
+
+
 Records = dict[bytes, DedupeRecord]
 """The new records of a group, by session."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(DedupeRecord).decode
+_number_of = msgspec.msgpack.Decoder(_Numbered).decode
 
 
 def find(token: WriteId, tablet: Tablet, new_records: Records) -> DedupeRecord | None:
@@ -194,6 +202,45 @@ def rows_of(new_records: Records, tablet: int, version: int, now_ms: int) -> Row
     """Return the rows that store these records in a dedupe tablet."""
     records = list(map(_encode, new_records.values()))
     return RowsEntry(tablet, version, list(new_records), PUT_EXPIRING, now_ms + RETENTION_MS, records)
+
+
+def plain_records(
+    writes: PlainWrites, tablets: Mapping[int, Tablet], end_ms: int, seen: set[tuple[int, bytes]]
+) -> RowsEntry | None:
+    """Return the records of plain writes, one row for each tablet of each write. None: one may be a retry.
+
+    `seen`: (tablet, session) of all earlier writes in the group.
+    """
+    hashes: Iterable[bytes] = map(xxh3_64_digest, writes.keys)
+    parts: Iterable[tuple[int, bytes, int, int, int, bytes]]
+    if writes.sizes is None:
+        parts = zip(writes.tablets, writes.sessions or (), writes.numbers, writes.versions, itertools.repeat(1), hashes)
+    else:
+        hash_at, ids = list(hashes).__getitem__, writes.sessions or ()
+        parts = [
+            (tablet, ids[at], writes.numbers[at], writes.versions[at], len(rows), b"".join(map(hash_at, rows)))
+            for at, tablet, rows in writes.parts()
+        ]
+    owners: list[int] = []
+    sessions: list[bytes] = []
+    versions: list[int] = []
+    records: list[bytes] = []
+    for number, session, write_number, version, size, digests in parts:
+        dedupe_tablet = tablets[number].records
+        if dedupe_tablet is None or (number, session) in seen:
+            return None
+        seen.add((number, session))
+        cell = dedupe_tablet.active.get(session)
+        before = dedupe_tablet.get(session) if cell is None else cell[EXPIRING_HEADER_BYTES:]
+        if before is not None and write_number <= _number_of(before).number:
+            return None
+        owners.append(dedupe_tablet.number)
+        sessions.append(session)
+        versions.append(version)
+        records.append(_encode((write_number, version, size, None, None, digests)))
+    same_tablet = owners.count(owners[0]) == len(owners)
+    column = versions[0] if versions[0] == versions[-1] else pack_u64(versions)
+    return RowsEntry(owners[0] if same_tablet else owners, column, sessions, PUT_EXPIRING, end_ms, records)
 
 
 def united(records: Sequence[bytes]) -> bytes:

@@ -1,4 +1,4 @@
-"""Write requests, and the groups in which they are logged. Writes without conditions or results use plain_writes.py.
+"""The two forms of a write, `WriteRequest` and `PlainWrites`, and the groups in which they are logged.
 
 A write is sequenced and logged, synced if the durability mode requires it, and applied: see group_writer.py. Only then
 can it be acknowledged.
@@ -6,15 +6,17 @@ can it be acknowledged.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
+from itertools import repeat
 
 import msgspec
 
 from shardkv.errors import ShardKVError
 from shardkv_node.engine.log.entries import RowsEntry, WriteId
-from shardkv_node.engine.rows.columns import NO_EXPIRY, deletes_only
-from shardkv_node.engine.writes.plain_writes import PlainWrites
+from shardkv_node.engine.rows.columns import NO_EXPIRY, PUT, deletes_only, expand_u64, pack_u64
 
 
 @dataclass(slots=True, eq=False)
@@ -84,6 +86,73 @@ class WriteRequest:
     def logs_value(self) -> bool:
         """Whether the current value of its key is added to it at sequencing, which makes it larger."""
         return self.keeps_value or self.pops
+
+
+class PlainWrites(msgspec.Struct, eq=False):
+    """A batch of writes in columns, with one value per row. The caller has checked keys and values."""
+
+    tablets: list[int]
+    keys: list[bytes]
+    values: list[bytes]
+    done: Callable[[PlainWrites], None]
+    """Called when all of them are applied together."""
+    part_done: Callable[[list[int], WriteRequest], None]
+    """Called instead of `done` for each write that `apart` returns, with the places of its rows in these columns."""
+    kinds: int | bytes = PUT
+    expiries: int | bytes = NO_EXPIRY
+    """As in `Columns`."""
+    sizes: Sequence[int] | None = None
+    """Number of rows of each write; None: one each."""
+    sessions: Sequence[bytes] | None = None
+    """Session of each write; with `numbers`, its write id. None: they have no write ids."""
+    numbers: Sequence[int] = ()
+
+    deadline: float | None = None
+    """The earliest deadline of these writes, as in `WriteRequest`."""
+    deadlines: Sequence[float | None] | None = None
+    """The deadline of each row; None: all have `deadline`."""
+
+    versions: Sequence[int] = ()
+    """Version of each write, assigned at sequencing."""
+
+    @property
+    def count(self) -> int:
+        """Number of writes."""
+        return len(self.keys) if self.sizes is None else len(self.sizes)
+
+    @property
+    def deletes_only(self) -> bool:
+        """Whether all of them only delete keys."""
+        return deletes_only(self.kinds)
+
+    def apart(self) -> list[WriteRequest]:
+        """Return the same writes as single requests, one for each tablet of each write."""
+        kinds, expiries = self.kinds, expand_u64(self.expiries, len(self.keys))
+        return [
+            WriteRequest(
+                tablet,
+                [self.keys[row] for row in rows],
+                kinds if isinstance(kinds, int) else bytes([kinds[row] for row in rows]),
+                [self.values[row] for row in rows],
+                self.expiries if isinstance(self.expiries, int) else pack_u64([expiries[row] for row in rows]),
+                token=None if self.sessions is None else (self.sessions[write], self.numbers[write]),
+                deadline=self.deadline if self.deadlines is None else self.deadlines[rows[0]],
+                done=partial(self.part_done, rows),
+            )
+            for write, tablet, rows in self.parts()
+        ]
+
+    def parts(self) -> list[tuple[int, int, list[int]]]:
+        """Return (place of the write, tablet, places of its rows there) for each tablet of each write."""
+        found: list[tuple[int, int, list[int]]] = []
+        start = 0
+        for write, size in enumerate(self.sizes or repeat(1, len(self.keys))):
+            by_tablet: dict[int, list[int]] = defaultdict(list)
+            for row, tablet in enumerate(self.tablets[start : start + size], start):
+                by_tablet[tablet].append(row)
+            found += zip(repeat(write), by_tablet, by_tablet.values())
+            start += size
+        return found
 
 
 class WriteGroup(msgspec.Struct, eq=False):

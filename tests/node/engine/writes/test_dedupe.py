@@ -21,8 +21,7 @@ from shardkv_node.engine.tools.dump import store_stats
 from shardkv_node.engine.tools.repair import repair_store
 from shardkv_node.engine.tools.verify import verify_store
 from shardkv_node.engine.writes.dedupe import RETENTION_MS
-from shardkv_node.engine.writes.plain_writes import PlainWrites
-from shardkv_node.engine.writes.write_request import WriteGroup, WriteRequest
+from shardkv_node.engine.writes.write_request import PlainWrites, WriteGroup, WriteRequest
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything, keep_nothing, keep_some
 from tests.node.engine.store_driver import STORE, TINY, commit, commit_write, open_store, plain_writes, scan, sync_group
 from tests.node.engine.test_crash import SnapshotVfs

@@ -11,8 +11,7 @@ from shardkv.errors import ShardUnavailable
 from shardkv_node.engine.memtable import memtable as memtable_module
 from shardkv_node.engine.rows.columns import DELETE, PUT
 from shardkv_node.engine.store import Store
-from shardkv_node.engine.writes.plain_writes import PlainWrites
-from shardkv_node.engine.writes.write_request import WriteGroup, WriteRequest
+from shardkv_node.engine.writes.write_request import PlainWrites, WriteGroup, WriteRequest
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything
 from tests.node.engine.store_driver import TINY, commit, open_store, plain_writes, scan, sync_group
 
