@@ -16,7 +16,7 @@ from typing import cast
 import msgspec
 
 from shardkv.errors import OutcomeUnknown, ShardFenced, ShardKVError, ShardUnavailable, StorePoisoned
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.server_connection import DEADLINE_MS_MAX, ServerConnection
 from shardkv.wire.frames import KEEP_TTL, WANT_EXISTED, WANT_VERSIONS, Written, problem
 from shardkv.wire.frames import Write as WriteFrame
 from shardkv.wire.messages import Kind
@@ -32,6 +32,8 @@ Submitted = tuple[ServerConnection, WriteFrame, float | None]
 
 SINGLE_WRITES_PER_TICK = 250
 """Maximum number of rows `apart` that are converted to separate writes per tick. That takes a few milliseconds."""
+RETRY_MARGIN_MS = 2000
+"""How long after its deadline a pop keeps its value. Senders round deadlines, and a move can shift an expiry."""
 
 _INCR, _CHECK, _EXPIRE, _POP = int(Kind.INCR), int(Kind.CHECK), int(Kind.EXPIRE), int(Kind.POP)
 _PLAIN = bytes((PUT, DELETE))
@@ -173,6 +175,8 @@ class Writing:
             now_ms = self._store.time_ms()
             if kinds in (_INCR, _EXPIRE, _POP):
                 _set_derived(write, ttls if isinstance(ttls, int) else ttls[0], now_ms)
+                if write.pops and frame.deadline_ms is not None:
+                    write.retried_until_ms = now_ms + min(frame.deadline_ms, DEADLINE_MS_MAX) + RETRY_MARGIN_MS
             else:
                 write.kinds, write.expiries = _to_columns(write.kinds, ttls, len(rows), now_ms)
         return write

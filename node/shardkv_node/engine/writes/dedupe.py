@@ -14,8 +14,10 @@ equal keys within a write must stay together.
 The records of a tablet are the rows of a second tablet, its *dedupe tablet*: session -> record (msgpack), with an
 expiry. They are logged in the same group as their writes, so after a crash both exist or neither. They are flushed,
 compacted, expired, moved and copied to both halves of a split like other rows. When two tablets are
-merged, `united` combines their records of the same session. Each session has one row. After a pop, it contains the
-value until the next write of the session to the shard, or until the record expires.
+merged, `united` combines their records of the same session. Each session has one row.
+
+The value that a pop returned may be large, so it has a second row, under session + "v". That row expires as soon as the
+call can no longer be retried. It is a record too, so that merges treat it like others.
 
 A refusal is recorded only for a write that may have been sent before (`WriteRequest.again`): another copy may still be
 in flight, and must not be applied after the caller has received the refusal. Otherwise, a retry is checked again.
@@ -43,6 +45,7 @@ from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
 RETENTION_MS = 25 * 3600 * 1000
 """How long a record is kept. This exceeds the maximum timeout of a request (server.DEADLINE_MS_MAX)."""
 _HASH_BYTES = 8
+_POPPED_SUFFIX = b"v"
 
 _Bound = bytes | int | None
 
@@ -71,6 +74,8 @@ class DedupeRecord(msgspec.Struct, array_like=True, gc=False):
     """The version of each of `keys` if parts of the write have different ones. None: all have `version`."""
     popped: bytes | None = None
     """The value that a pop returned. A retry returns it again."""
+    popped_until_ms: int = 0
+    """When the separate row that stores `popped` expires. 0: there is no such row."""
 
     def hashes(self) -> list[bytes]:
         return [self.keys[low : low + _HASH_BYTES] for low in range(0, len(self.keys), _HASH_BYTES)]
@@ -106,7 +111,20 @@ def find(token: WriteId, tablet: Tablet, new_records: Records) -> DedupeRecord |
     """
     session, number = token
     record = new_records.get(session) or _stored(tablet.records, session)
-    return None if record is None or number > record.number else record
+    if record is None or number > record.number:
+        return None
+    if record.popped_until_ms and record.popped is None:
+        _load_popped(record, _stored(tablet.records, session + _POPPED_SUFFIX))
+    return record
+
+
+def _load_popped(record: DedupeRecord, value_row: DedupeRecord | None) -> None:
+    """Complete the record of a pop with its value. If that has expired, a retry is refused."""
+    if value_row is not None and value_row.number == record.number:
+        record.popped = value_row.popped
+    else:
+        message = "A pop was retried after its deadline. It had deleted the key, and the value is no longer kept."
+        record.refusal = (OutcomeUnknown.code, message, {}, "Use a deadline that covers all retries.")
 
 
 def stale_write_error(number: int, record: DedupeRecord) -> InvalidArgument | None:
@@ -184,6 +202,8 @@ def record_of(write: WriteRequest, number: int, version: int, before: DedupeReco
     """
     keys = b"".join(map(xxh3_64_digest, write.keys))
     record = DedupeRecord(number, version, len(write.keys), keys=keys, popped=write.popped)
+    if write.popped is not None:
+        record.popped_until_ms = write.retried_until_ms
     if write.existed is not None:
         existed = bytes(write.existed)
         record.existed = existed[0] if existed.count(existed[0]) == len(existed) else existed
@@ -200,8 +220,15 @@ def refusal_of(write: WriteRequest, number: int, error: ShardKVError) -> DedupeR
 
 def rows_of(new_records: Records, tablet: int, version: int, now_ms: int) -> RowsEntry:
     """Return the rows that store these records in a dedupe tablet."""
-    records = list(map(_encode, new_records.values()))
-    return RowsEntry(tablet, version, list(new_records), PUT_EXPIRING, now_ms + RETENTION_MS, records)
+    end_ms, rows = now_ms + RETENTION_MS, dict(new_records)
+    popped_ends = []
+    for session, record in new_records.items():
+        if record.popped_until_ms and record.popped is not None:
+            rows[session] = msgspec.structs.replace(record, popped=None)
+            rows[session + _POPPED_SUFFIX] = DedupeRecord(record.number, 0, 1, keys=record.keys, popped=record.popped)
+            popped_ends.append(record.popped_until_ms)
+    expiries = pack_u64([end_ms] * len(new_records) + popped_ends) if popped_ends else end_ms
+    return RowsEntry(tablet, version, list(rows), PUT_EXPIRING, expiries, list(map(_encode, rows.values())))
 
 
 def plain_records(
@@ -282,6 +309,7 @@ def _merge_records(one: DedupeRecord, other: DedupeRecord) -> DedupeRecord:
     merged = DedupeRecord(one.number, version, one.operations + sum(is_new), refusal=refusal)
     merged.total = one.total if one.total is not None else other.total
     merged.popped = one.popped if one.popped is not None else other.popped
+    merged.popped_until_ms = max(one.popped_until_ms, other.popped_until_ms)
     if one.keys and other.keys:
         merged.keys = one.keys + b"".join(compress(hashes, is_new))
         versions = [*one.version_of_each(), *compress(other.version_of_each(), is_new)]

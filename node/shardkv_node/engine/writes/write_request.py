@@ -55,6 +55,8 @@ class WriteRequest:
     """For a write with one PUT: keep the current value of the key. A key that does not exist is not created."""
     pops: bool = False
     """For a write with one DELETE: return the value of the key in `popped`."""
+    retried_until_ms: int = 0
+    """With `pops` and a write id: until when the value is kept for a retry, in ms since 1970. 0: as long as the id."""
     deadline: float | None = None
     """When the caller stops waiting. Used by the owner of the store, who queues writes."""
     done: Callable[[WriteRequest], None] | None = None

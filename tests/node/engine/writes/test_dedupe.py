@@ -11,7 +11,14 @@ from dataclasses import dataclass, field, replace
 import msgspec
 import pytest
 
-from shardkv.errors import ConditionFailed, InvalidArgument, InvalidNumber, ShardUnavailable, StorageError
+from shardkv.errors import (
+    ConditionFailed,
+    InvalidArgument,
+    InvalidNumber,
+    OutcomeUnknown,
+    ShardUnavailable,
+    StorageError,
+)
 from shardkv.transport.server_connection import DEADLINE_MS_MAX
 from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.log.syncer import InlineSyncer
@@ -521,3 +528,27 @@ def test_of_requests_of_several_puts_that_go_together_each_is_made_once() -> Non
     other = commit_write(store, WriteRequest(tablet, [b"a", b"b", b"d"], PUT, [b"2"] * 3, token=(LANE, 1)))
     assert other.applied
     assert scan(store, tablet) == {b"a": b"1", b"b": b"1", b"c": b"1", b"d": b"2"}
+
+
+@pytest.mark.parametrize("left_ms", [600_000, -1])
+def test_a_popped_value_is_kept_only_while_its_call_can_be_retried(left_ms) -> None:
+    def pop():
+        write = WriteRequest(tablet, [b"k"], DELETE, [b""], want_existed=True, pops=True, token=(LANE, 1))
+        write.retried_until_ms = store.time_ms() + left_ms
+        return commit_write(store, write)
+
+    store = open_store(CrashVfs())
+    tablet = store.tablets.create(b"t")
+    value = random.Random(1).randbytes(100_000)
+    commit(store, tablet, [(b"k", value)])
+    assert pop().popped == value
+    commit(store, tablet, [(b"k", b"later")])
+    store.freezer.flush()
+    store.request_compaction()
+    retry = pop()
+    assert scan(store, tablet) == {b"k": b"later"}
+    if left_ms > 0:
+        assert retry.popped == value
+    else:
+        assert isinstance(retry.error, OutcomeUnknown)
+        assert store.file_bytes < len(value) / 2
