@@ -21,6 +21,10 @@ call can no longer be retried. It is a record too, so that merges treat it like 
 
 A refusal is recorded only for a write that may have been sent before (`WriteRequest.again`): another copy may still be
 in flight, and must not be applied after the caller has received the refusal. Otherwise, a retry is checked again.
+
+A step of a range delete finds other keys each time, so its result cannot be repeated. Instead each attempt has a higher
+number (`WriteRequest.is_attempt`). A retry records only that number, even if it deletes nothing: earlier attempts that
+are still in flight are then refused. Attempts without `again` have nothing to supersede, and leave no record.
 """
 
 from __future__ import annotations
@@ -210,6 +214,11 @@ def record_of(write: WriteRequest, number: int, version: int, before: DedupeReco
     if write.add is not None:
         record.total = int(write.values[0])
     return record if before is None else _merge_records(before, record)
+
+
+def attempt_of(number: int) -> DedupeRecord:
+    """Create the record that refuses all attempts with a lower number."""
+    return DedupeRecord(number, 0, 0)
 
 
 def refusal_of(write: WriteRequest, number: int, error: ShardKVError) -> DedupeRecord:

@@ -85,6 +85,10 @@ class _Sequencer:
         if tablet is None or tablet.fenced:
             self.result.refused.append((write, _refusal(number, tablet)))
             return
+        if token is not None and write.is_attempt:
+            if not self._admit_attempt(write, token, tablet):
+                return
+            token = None
         before: DedupeRecord | None = None
         if token is not None:
             before = dedupe.find(token, tablet, self._records.setdefault(number, {}))
@@ -123,6 +127,21 @@ class _Sequencer:
             if new_records and dedupe_tablet is not None:
                 self._last += 1
                 self.result.rows.append(dedupe.rows_of(new_records, dedupe_tablet.number, self._last, now_ms))
+
+    def _admit_attempt(self, write: WriteRequest, token: WriteId, tablet: Tablet) -> bool:
+        """Refuse an attempt that was superseded, and record a retry. Returns whether there are rows to apply."""
+        session, number = token
+        records = self._records.setdefault(write.tablet, {})
+        newest = dedupe.find(token, tablet, records)
+        refusal = None if newest is None else dedupe.stale_write_error(number, newest)
+        if refusal is not None:
+            self.result.refused.append((write, refusal))
+            return False
+        if write.again:
+            records[session] = dedupe.attempt_of(number)
+        if not write.keys:
+            self.result.repeated.append(write)
+        return bool(write.keys)
 
     def _deduplicate(self, write: WriteRequest, token: WriteId, before: DedupeRecord) -> WriteRequest | None:
         """Compare a write with the record of its session. Returns the part to apply now; None: nothing, and the write

@@ -42,6 +42,8 @@ class WriteRequest:
     """Write id: session and number. A repeated write with the same id is not applied, and gets the original result."""
     again: bool = False
     """With a write id: whether it may have been sent before, so that a permanent refusal is recorded too."""
+    is_attempt: bool = False
+    """With a write id: its number counts attempts, not writes; see writes/dedupe.py. `keys` may then be empty."""
     want_existed: bool = False
     add: int | None = None
     """For a write with one PUT: its value is the number stored under the key (0 if none) plus this, computed at

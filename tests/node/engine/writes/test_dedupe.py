@@ -552,3 +552,21 @@ def test_a_popped_value_is_kept_only_while_its_call_can_be_retried(left_ms) -> N
     else:
         assert isinstance(retry.error, OutcomeUnknown)
         assert store.file_bytes < len(value) / 2
+
+
+@pytest.mark.parametrize("found", [[], [b"old"]])
+def test_a_retried_attempt_rules_out_earlier_ones_also_after_a_crash(found) -> None:
+    def attempt(number, keys):
+        write = WriteRequest(tablet, keys, DELETE, [b""] * len(keys), want_existed=True, token=(LANE, number))
+        write.is_attempt, write.again = True, number > 1
+        return commit_write(store, write)
+
+    vfs = CrashVfs()
+    store = open_store(vfs)
+    tablet = store.tablets.create(b"t")
+    assert attempt(2, found).applied
+    commit(store, tablet, [(b"new", b"v")])
+    store = open_store(vfs.crash(keep_nothing))
+    assert isinstance(attempt(1, [b"new"]).error, InvalidArgument)
+    assert scan(store, tablet) == {b"new": b"v"}
+    assert attempt(3, [b"new"]).existed == [True]
