@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from shardkv.errors import *
     from shardkv.limits import Limits
     from shardkv.locks import AsyncLock, Lock
+    from shardkv.value_codec import Codec
     from shardkv.write_batch import WriteBatch
 
 __all__ = [
@@ -29,6 +30,7 @@ __all__ = [
     "Client",
     "ClientClosed",
     "ClusterMismatch",
+    "Codec",
     "ConditionFailed",
     "ConfigError",
     "Corruption",
@@ -83,6 +85,7 @@ _MODULES = {
     "AsyncClient": "shardkv.client.aio",
     "Client": "shardkv.client.sync",
     "AsyncLock": "shardkv.locks",
+    "Codec": "shardkv.value_codec",
     "Limits": "shardkv.limits",
     "Lock": "shardkv.locks",
     "Missing": "shardkv.client.partial",

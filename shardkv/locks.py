@@ -16,10 +16,11 @@ import socket
 import time
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager
-from typing import Generic, Protocol, Self, TypeVar
+from typing import Any, Generic, Protocol, Self, TypeVar
 
 from shardkv.errors import ConditionFailed, InvalidArgument, LockHeld, LockLost, ShardKVError
-from shardkv.units import seconds_to_ms
+from shardkv.units import Ttl, seconds_to_ms, to_seconds
+from shardkv.value_codec import LockValue
 from shardkv.write_batch import Text
 
 PAUSE_INITIAL_S = 0.005
@@ -36,7 +37,7 @@ class _Store(Protocol[Number, Flag, Seconds]):
     """The methods of a client or an engine that a lock uses."""
 
     def put(
-        self, key: Text, value: Text, *, ttl: float | None = ..., if_version: int | None = ..., if_absent: bool = ...
+        self, key: Text, value: Any, *, ttl: float | None = ..., if_version: int | None = ..., if_absent: bool = ...
     ) -> Number: ...
 
     def delete(self, key: Text, *, if_version: int | None = ...) -> Flag: ...
@@ -50,14 +51,14 @@ Store = TypeVar("Store")
 class _Lock(Generic[Store]):
     """The common part of `Lock` and `AsyncLock`."""
 
-    def __init__(self, store: Store, name: Text, *, ttl: float, wait: float | None) -> None:
+    def __init__(self, store: Store, name: Text, *, ttl: Ttl, wait: float | None) -> None:
         if not seconds_to_ms(ttl):
             raise InvalidArgument("A lock needs a TTL, or a holder that crashes would hold it forever.")
         if wait is not None and (isinstance(wait, bool) or not isinstance(wait, int | float) or not wait >= 0):
             raise InvalidArgument(f"`wait` must be a number of seconds >= 0, got {wait!r}.")
         self.name = name
         self._label = repr(name if isinstance(name, str) else bytes(name).decode(errors="backslashreplace"))
-        self.ttl = ttl
+        self.ttl = to_seconds(ttl)
         self.fence = 0
         """Fencing number of this object's last acquisition, greater than that of any earlier holder. 0: never held."""
         self._store = store
@@ -144,9 +145,9 @@ class Lock(_Lock[_Store[int, object, float | None]]):
                 time.sleep(pause_s)
         return self.fence
 
-    def extend(self, ttl: float | None = None) -> None:
+    def extend(self, ttl: Ttl | None = None) -> None:
         """Hold the lock for `ttl` seconds from now, or for its own TTL. Raises LockLost if it has expired."""
-        ttl = self.ttl if ttl is None else ttl
+        ttl = self.ttl if ttl is None else to_seconds(ttl)
         with self._as_holder() as version:
             self._version = self._store.put(self.name, _holder(), ttl=ttl, if_version=version)
 
@@ -185,9 +186,9 @@ class AsyncLock(_Lock[_Store[Awaitable[int], Awaitable[object], Awaitable[float 
                 await asyncio.sleep(pause_s)
         return self.fence
 
-    async def extend(self, ttl: float | None = None) -> None:
+    async def extend(self, ttl: Ttl | None = None) -> None:
         """Hold the lock for `ttl` seconds from now, or for its own TTL. Raises LockLost if it has expired."""
-        ttl = self.ttl if ttl is None else ttl
+        ttl = self.ttl if ttl is None else to_seconds(ttl)
         with self._as_holder() as version:
             self._version = await self._store.put(self.name, _holder(), ttl=ttl, if_version=version)
 
@@ -210,4 +211,4 @@ class AsyncLock(_Lock[_Store[Awaitable[int], Awaitable[object], Awaitable[float 
 
 def _holder() -> str:
     """Return the value of the key, which tells users who holds the lock."""
-    return f"{socket.gethostname()} pid {os.getpid()}"
+    return LockValue(f"{socket.gethostname()} pid {os.getpid()}")

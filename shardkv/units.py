@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Sequence
+from datetime import timedelta
 
 from shardkv.errors import InvalidArgument
 
@@ -19,6 +20,11 @@ LEAST, MOST = -(1 << 63), (1 << 63) - 1
 
 TTL_MS_MAX = 1 << 52
 """Maximum TTL: 140,000 years. Its sum with the current time is far below 64 bits."""
+
+Ttl = float | timedelta
+"""A TTL as programs pass it. A number is in seconds."""
+Ttls = Ttl | list[float] | list[timedelta] | list[Ttl]
+"""One TTL for all keys, or a list with one for each."""
 
 _TEXT = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 
@@ -41,13 +47,19 @@ def in_range(number: int) -> bool:
     return LEAST <= number <= MOST
 
 
-def to_ttl_ms(ttl: float | None) -> int:
+def to_ttl_ms(ttl: Ttl | None) -> int:
     """Convert the TTL of a write to milliseconds. None: the key never expires. Raises InvalidArgument."""
     return 0 if ttl is None else seconds_to_ms(ttl)
 
 
-def seconds_to_ms(ttl: float) -> int:
+def to_seconds(ttl: Ttl) -> float:
+    """Return a TTL in seconds."""
+    return ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
+
+
+def seconds_to_ms(ttl: Ttl) -> int:
     """Convert seconds to milliseconds, at least 1; `math.inf` becomes 0. Raises InvalidArgument."""
+    ttl = to_seconds(ttl)
     if isinstance(ttl, int | float) and not isinstance(ttl, bool):
         if ttl == math.inf:
             return 0

@@ -7,22 +7,40 @@ operations are stored as columns, like on the wire and in the log, so that encod
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import cast
+from typing import Any, Generic, cast, overload
+
+from typing_extensions import TypeVar
 
 from shardkv.errors import InvalidArgument
+from shardkv.units import Ttl, Ttls, to_ttl_ms
+from shardkv.value_codec import Codec, CodecName, Item, to_codec
 
 PUT = 1
 DELETE = 2
 
 Text = str | bytes | bytearray | memoryview
+In = TypeVar("In", default=Text)
+"""The type of the values that a program writes."""
 
 
-class WriteBatch:
-    """A batch of puts and deletes. Strings are stored as UTF-8. Not thread-safe."""
+class WriteBatch(Generic[In]):
+    """A batch of puts and deletes. Strings are stored as UTF-8. Not thread-safe.
 
-    __slots__ = ("_deletes", "keys", "values")
+    `codec`: the codec of the client or engine that will write the batch, if it has one.
+    """
 
-    def __init__(self) -> None:
+    __slots__ = ("_codec", "_deletes", "_ttls_ms", "keys", "values")
+
+    @overload
+    def __init__(self: WriteBatch[Text], *, codec: None = ...) -> None: ...
+    @overload
+    def __init__(self: WriteBatch[Any], *, codec: CodecName) -> None: ...
+    @overload
+    def __init__(self: WriteBatch[Item], *, codec: Codec[Item]) -> None: ...
+    def __init__(self, *, codec: CodecName | Codec[Any] | None = None) -> None:
+        self._codec = None if codec is None else to_codec(codec)
+        self._ttls_ms: dict[int, int] = {}
+        """The TTLs of the puts that have one, by index."""
         self.keys: list[bytes] = []
         self.values: list[bytes] = []
         """One value for each operation; b"" for a delete."""
@@ -45,18 +63,46 @@ class WriteBatch:
             kinds[index] = DELETE
         return bytes(kinds)
 
-    def put(self, key: Text, value: Text) -> None:
-        """Add a put. Raises InvalidArgument, and adds nothing, if key or value is neither str nor bytes."""
-        if not (type(key) is bytes and type(value) is bytes):
-            key, value = pack_text(key, "key"), pack_text(value, "value")
-        self.keys.append(key)
-        self.values.append(value)
+    @property
+    def ttls_ms(self) -> list[int] | None:
+        """The TTL of each operation in milliseconds, with 0 for none. None if no put has one."""
+        return [self._ttls_ms.get(index, 0) for index in range(len(self.keys))] if self._ttls_ms else None
 
-    def put_many(self, keys: Iterable[Text], values: Iterable[Text]) -> None:
-        """Add a put of `values[i]` under `keys[i]` for each key. Raises InvalidArgument, and then adds nothing."""
-        packed_keys, packed_values = pack_texts(keys, "key"), pack_texts(values, "value")
+    def require_codec(self) -> None:
+        """Raise InvalidArgument if the batch has values that no codec has encoded."""
+        if self._codec is None and len(self._deletes) < len(self.keys):
+            raise InvalidArgument(
+                "The batch has no codec, so its values could not be read back.",
+                hint="Pass the same codec to WriteBatch(codec=...), or use the method batch().",
+            )
+
+    def put(self, key: Text, value: In, *, ttl: Ttl | None = None) -> None:
+        """Add a put. `ttl`: expire the key this long after the batch is written.
+
+        Raises InvalidArgument, and then adds nothing.
+        """
+        data: object = value if self._codec is None else self._codec.encode(value)
+        if not (type(key) is bytes and type(data) is bytes):
+            key, data = pack_text(key, "key"), pack_text(data, "value")
+        if ttl is not None:
+            self._ttls_ms[len(self.keys)] = to_ttl_ms(ttl)
+        self.keys.append(key)
+        self.values.append(data)
+
+    def put_many(self, keys: Iterable[Text], values: Iterable[In], *, ttl: Ttls | None = None) -> None:
+        """Add a put of `values[i]` under `keys[i]` for each key. `ttl`: for all keys, or a list with one for each.
+
+        Raises InvalidArgument, and then adds nothing.
+        """
+        packed_keys = pack_texts(keys, "key")
+        packed_values = pack_texts(values, "value") if self._codec is None else self._codec.encode_many(values)
         if len(packed_keys) != len(packed_values):
             raise InvalidArgument(f"Got {len(packed_keys)} keys but {len(packed_values)} values.")
+        if ttl is not None:
+            ttls = [to_ttl_ms(each) for each in ttl] if isinstance(ttl, list) else [to_ttl_ms(ttl)] * len(packed_keys)
+            if len(ttls) != len(packed_keys):
+                raise InvalidArgument(f"Got {len(packed_keys)} keys but {len(ttls)} TTLs.")
+            self._ttls_ms.update(enumerate(ttls, len(self.keys)))
         self.keys += packed_keys
         self.values += packed_values
 
@@ -72,6 +118,7 @@ class WriteBatch:
         self.keys = []
         self.values = []
         self._deletes = []
+        self._ttls_ms = {}
 
 
 def pack_text(text: object, what: str) -> bytes:
@@ -85,9 +132,8 @@ def pack_text(text: object, what: str) -> bytes:
             raise InvalidArgument(f"A {what} is not valid text: {error.reason} at character {error.start}.") from None
     if isinstance(text, bytes | bytearray | memoryview):
         return bytes(text)
-    raise InvalidArgument(
-        f"A {what} must be str or bytes, not {type(text).__name__}.", hint="Encode it first, for example with json."
-    )
+    hint = 'Encode it first, or use a codec such as codec="json".' if what == "value" else "Encode it first."
+    raise InvalidArgument(f"A {what} must be str or bytes, not {type(text).__name__}.", hint=hint)
 
 
 def pack_texts(texts: Iterable[object], what: str) -> list[bytes]:

@@ -8,12 +8,12 @@ An atomic batch is never split; if it is too large it raises BatchTooLarge.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import accumulate, chain, compress
 from typing import Any, TypeVar
 
-from shardkv.client.arguments import Decode, Out, as_given, to_column
+from shardkv.client.arguments import as_given, to_column
 from shardkv.client.calls import ClientCall, CountCall, PartialReadCall, ReadCall, State, WriteCall
 from shardkv.client.outcome import ConnectionLost
 from shardkv.client.partial import Missing, PartialCount, PartialDict, missing_of
@@ -28,7 +28,8 @@ from shardkv.errors import (
     from_wire,
 )
 from shardkv.limits import MIB, Limits
-from shardkv.units import format_number, ms_to_seconds, to_ttl_ms
+from shardkv.units import Ttl, Ttls, format_number, ms_to_seconds, to_ttl_ms
+from shardkv.value_codec import CheckedCodec, Item
 from shardkv.wire.checks import check_bounded, check_keys, check_limit, check_values, to_amount, to_version
 from shardkv.wire.frames import KEEP_TTL, WANT_EXISTED, WANT_NO_VALUES, WANT_TTLS, WANT_VERSIONS, Read, Write
 from shardkv.wire.messages import NOTHING, DeleteRange, DeleteRangeReply, Kind, Op, ShardProblem, decode_any
@@ -105,6 +106,7 @@ class DeleteRangeCall(ClientCall):
 REQUEST_OPERATIONS = 1_000
 REQUEST_BYTES = 1 * MIB
 OPERATION_OVERHEAD_BYTES = 12
+TTL_BYTES = 9
 REQUEST_OVERHEAD_BYTES = 256
 
 PUT, DELETE, INCR, CHECK = int(Kind.PUT), int(Kind.DELETE), int(Kind.INCR), int(Kind.CHECK)
@@ -138,10 +140,10 @@ def get(key: Text, limits: Limits, *, with_version: bool = False) -> ReadCall:
 
 def put(
     key: Text,
-    value: Text,
+    value: object,
     limits: Limits,
     *,
-    ttl: float | None = None,
+    ttl: Ttl | None = None,
     if_version: int | None = None,
     if_absent: bool = False,
 ) -> WriteCall:
@@ -193,7 +195,7 @@ def pop(key: Text, limits: Limits) -> WriteCall:
     return WriteCall(_write(POP, keys, [b""]))
 
 
-def incr(key: Text, by: int, limits: Limits, *, ttl: float | None = None, ttl_if_new: float | None = None) -> WriteCall:
+def incr(key: Text, by: int, limits: Limits, *, ttl: Ttl | None = None, ttl_if_new: Ttl | None = None) -> WriteCall:
     """Build the call that increments the number of one key, for `sum_of`."""
     keys = [pack_text(key, "key")]
     check_keys(keys, limits)
@@ -230,7 +232,11 @@ def get_many(
 
 
 def put_many(
-    mapping: Mapping[str, Text] | Mapping[bytes, Text], limits: Limits, *, ttl: float | None = None
+    mapping: Mapping[str, Any] | Mapping[bytes, Any],
+    limits: Limits,
+    *,
+    ttl: Ttl | None = None,
+    codec: CheckedCodec | None = None,
 ) -> list[WriteCall]:
     """Build the calls that write many keys. Not atomic."""
     if not isinstance(mapping, Mapping):
@@ -238,21 +244,23 @@ def put_many(
             f"put_many takes a mapping of keys to values, not {type(mapping).__name__}.",
             hint="Use batch_put(keys, values) for two lists.",
         )
-    return batch_put(list(mapping), list(mapping.values()), limits, ttl=ttl)
+    return batch_put(list(mapping), list(mapping.values()), limits, ttl=ttl, codec=codec)
 
 
 def batch_put(
     keys: Sequence[Text],
-    values: Sequence[Text],
+    values: Sequence[Any],
     limits: Limits,
     *,
-    ttl: float | list[float] | None = None,
+    ttl: Ttls | None = None,
+    codec: CheckedCodec | None = None,
 ) -> list[WriteCall]:
     """Build the calls that write many keys. Not atomic; if a key occurs twice, its last value is written.
 
     `ttl`: one for all keys, or a list with one for each.
     """
-    key_column, value_column = to_column(keys, "key"), to_column(values, "value")
+    key_column = to_column(keys, "key")
+    value_column = to_column(values, "value") if codec is None else codec.encode_many(values)
     if len(key_column) != len(value_column):
         raise InvalidArgument(f"Got {len(key_column)} keys but {len(value_column)} values.")
     ttls = list(map(to_ttl_ms, ttl)) if isinstance(ttl, list) else None
@@ -281,7 +289,7 @@ def delete_many(keys: Iterable[Text], limits: Limits) -> list[WriteCall]:
 
 
 def write(
-    batch: WriteBatch, limits: Limits, *, if_versions: Mapping[str, int] | Mapping[bytes, int] | None = None
+    batch: WriteBatch[Any], limits: Limits, *, if_versions: Mapping[str, int] | Mapping[bytes, int] | None = None
 ) -> list[WriteCall]:
     """Build the call that applies a batch atomically per shard; none for an empty batch. Raises BatchTooLarge."""
     if not isinstance(batch, WriteBatch):
@@ -290,6 +298,8 @@ def write(
     if not keys:
         return []
     bytes_total = sum(map(len, keys)) + sum(map(len, values)) + OPERATION_OVERHEAD_BYTES * len(keys)
+    if ttls := batch.ttls_ms:
+        bytes_total += TTL_BYTES * len(ttls)
     if len(keys) > limits.operations_max or bytes_total > limits.frame_bytes_max - REQUEST_OVERHEAD_BYTES:
         raise BatchTooLarge(
             f"The batch holds {len(keys)} operations and {bytes_total} bytes; an atomic batch may hold "
@@ -300,13 +310,14 @@ def write(
     _check_columns(keys, values, limits)
     versions_by_key = {} if if_versions is None else _checked_versions(if_versions, limits)
     if not versions_by_key:
-        return [WriteCall(_write(batch.kinds, keys, values, want=WANT_VERSIONS))]
+        return [WriteCall(_write(batch.kinds, keys, values, want=WANT_VERSIONS, ttl_ms=ttls or 0))]
     kinds = batch.kinds if isinstance(batch.kinds, bytes) else bytes((batch.kinds,)) * len(keys)
     rows = _write(
         kinds + bytes((CHECK,)) * len(versions_by_key),
         [*keys, *versions_by_key],
         [*values, *[b""] * len(versions_by_key)],
         want=WANT_VERSIONS,
+        ttl_ms=ttls + [0] * len(versions_by_key) if ttls else 0,
         expected=[*[None] * len(keys), *versions_by_key.values()],
     )
     return [WriteCall(rows)]
@@ -369,7 +380,7 @@ def count_existed(calls: Sequence[WriteCall]) -> int:
 def by_key(
     keys: Sequence[Key],
     calls: Sequence[ReadCall],
-    decode: Decode[Out],
+    decode: Callable[[bytes], Item],
     *,
     with_version: bool = False,
     partial: bool = False,
@@ -405,7 +416,7 @@ def _missing_of_reads(calls: Sequence[ReadCall]) -> list[Missing]:
     return [missing_of(problem, b"", None) for problem in problems.values()]
 
 
-def rows_with_versions(call: ReadCall, decode: Decode[Out]) -> list[tuple[Out, int] | None]:
+def rows_with_versions(call: ReadCall, decode: Callable[[bytes], Item]) -> list[tuple[Item, int] | None]:
     """Return (value, version) for each key of a call with versions; None for a key that does not exist."""
     return [
         None if value is None else (decode(value), version)

@@ -34,6 +34,7 @@ from shardkv.client.calls import PageCall
 from shardkv.client.partial import Missing, add_missing, missing_of, wants_partial
 from shardkv.errors import InvalidArgument, RemoteProtocolError
 from shardkv.limits import KIB, MIB, Limits
+from shardkv.value_codec import Item
 from shardkv.wire.checks import check_limit, check_range, next_prefix
 from shardkv.wire.messages import Page, ScanRequest
 from shardkv.write_batch import Text, pack_text
@@ -294,23 +295,23 @@ class AsyncScan(_Progress, AsyncIterator[Row], Generic[Row]):
             await pages.aclose()
 
 
-def pairs_of(decode: Decode[Out]) -> RowsOf[tuple[Out, Out]]:
+def pairs_of(decode: Decode[Out], decode_value: Callable[[bytes], Item]) -> RowsOf[tuple[Out, Item]]:
     """Return a function that builds rows of (key, value), decoded."""
-    if decode is as_given:
-        return lambda page, keys: cast(Iterator[tuple[Out, Out]], zip(keys, page.values or (), strict=False))
+    if decode is as_given and decode_value is as_given:
+        return lambda page, keys: cast(Iterator[tuple[Out, Item]], zip(keys, page.values or (), strict=False))
     return lambda page, keys: (
-        (decode(key), decode(value)) for key, value in zip(keys, page.values or (), strict=False)
+        (decode(key), decode_value(value)) for key, value in zip(keys, page.values or (), strict=False)
     )
 
 
-def expiring_of(decode: Decode[Out]) -> RowsOf[tuple[Out, Out, float]]:
+def expiring_of(decode: Decode[Out], decode_value: Callable[[bytes], Item]) -> RowsOf[tuple[Out, Item, float]]:
     """Return a function that builds rows of (key, value, TTL in seconds), decoded. The TTL is inf for "never"."""
 
-    def rows(page: Page, keys: Iterator[bytes]) -> Iterator[tuple[Out, Out, float]]:
+    def rows(page: Page, keys: Iterator[bytes]) -> Iterator[tuple[Out, Item, float]]:
         read_at = monotonic()
         for key, value, ttl_ms in zip(keys, page.values or (), page.ttls or (), strict=False):
             left_s = max(0.0, ttl_ms / 1000 - (monotonic() - read_at)) if ttl_ms else inf
-            yield decode(key), decode(value), left_s
+            yield decode(key), decode_value(value), left_s
 
     return rows
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, Generic, Literal, NoReturn, Self, TypeVar, cast, overload
+from typing import Any, Generic, Literal, NoReturn, Self, cast, overload
+
+from typing_extensions import TypeVar
 
 from shardkv.client import requests
 from shardkv.client.arguments import (
@@ -26,9 +28,10 @@ from shardkv.client.retries import Attempts, SessionPool
 from shardkv.client.scan import Scan, ScanPlan, expiring_of, keys_of, pairs_of, plan_range, plan_scan
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.locks import Lock
-from shardkv.units import seconds_to_ms
+from shardkv.units import Ttl, Ttls, seconds_to_ms
+from shardkv.value_codec import Codec, CodecName, Item, to_codec
 from shardkv.wire.messages import Page
-from shardkv.write_batch import Text, WriteBatch
+from shardkv.write_batch import In, Text, WriteBatch
 
 Exchange = Callable[[Sequence[ClientCall], float, float], None]
 """Sends calls and completes them. Takes the calls, their timeout in seconds, and their deadline."""
@@ -149,9 +152,11 @@ class BlockingRunner:
 
 Key = TypeVar("Key", str, bytes)
 Default = TypeVar("Default")
+Value = TypeVar("Value", default=Out)
+"""The type of the values that a program reads."""
 
 
-class Client(BlockingRunner, Generic[Out]):
+class Client(BlockingRunner, Generic[Out, Value, In]):
     """A client of one keyspace of a cluster.
 
         with Client("127.0.0.1:7400") as db:
@@ -163,6 +168,8 @@ class Client(BlockingRunner, Generic[Out]):
     `addresses`: "HOST:PORT" of a router, several separated by commas, or a list.
     `timeout`: default timeout of a call, in seconds.
     `decode_responses`: return keys and values as str.
+    `codec`: "json", "msgpack", or an object with `encode` and `decode`, which converts every value. Keys stay as they
+    are. The type of such a client is `Client[key, value read, value written]`.
     `limits`: pass these if the cluster does not use the default limits.
     `connections_max` (blocking client only): maximum number of connections of all threads; calls wait for a free one.
     `retry_writes`: if the answer to a write is lost, retry it within its timeout; the cluster applies it only once.
@@ -186,6 +193,7 @@ class Client(BlockingRunner, Generic[Out]):
         limits: Limits = ...,
         retry_writes: bool = ...,
         direct: bool = ...,
+        codec: None = ...,
     ) -> None: ...
     @overload
     def __init__(
@@ -199,6 +207,63 @@ class Client(BlockingRunner, Generic[Out]):
         limits: Limits = ...,
         retry_writes: bool = ...,
         direct: bool = ...,
+        codec: None = ...,
+    ) -> None: ...
+    @overload
+    def __init__(
+        self: Client[bytes, Any, Any],
+        addresses: str | Iterable[str] | None = ...,
+        *,
+        keyspace: str = ...,
+        timeout: float = ...,
+        decode_responses: Literal[False] = ...,
+        connections_max: int = ...,
+        limits: Limits = ...,
+        retry_writes: bool = ...,
+        direct: bool = ...,
+        codec: CodecName,
+    ) -> None: ...
+    @overload
+    def __init__(
+        self: Client[str, Any, Any],
+        addresses: str | Iterable[str] | None = ...,
+        *,
+        keyspace: str = ...,
+        timeout: float = ...,
+        decode_responses: Literal[True],
+        connections_max: int = ...,
+        limits: Limits = ...,
+        retry_writes: bool = ...,
+        direct: bool = ...,
+        codec: CodecName,
+    ) -> None: ...
+    @overload
+    def __init__(
+        self: Client[bytes, Item, Item],
+        addresses: str | Iterable[str] | None = ...,
+        *,
+        keyspace: str = ...,
+        timeout: float = ...,
+        decode_responses: Literal[False] = ...,
+        connections_max: int = ...,
+        limits: Limits = ...,
+        retry_writes: bool = ...,
+        direct: bool = ...,
+        codec: Codec[Item],
+    ) -> None: ...
+    @overload
+    def __init__(
+        self: Client[str, Item, Item],
+        addresses: str | Iterable[str] | None = ...,
+        *,
+        keyspace: str = ...,
+        timeout: float = ...,
+        decode_responses: Literal[True],
+        connections_max: int = ...,
+        limits: Limits = ...,
+        retry_writes: bool = ...,
+        direct: bool = ...,
+        codec: Codec[Item],
     ) -> None: ...
     def __init__(
         self,
@@ -211,8 +276,10 @@ class Client(BlockingRunner, Generic[Out]):
         limits: Limits = DEFAULT_LIMITS,
         retry_writes: bool = True,
         direct: bool = True,
+        codec: CodecName | Codec[Any] | None = None,
     ) -> None:
         keyspace = to_keyspace(keyspace)
+        self._codec = to_codec(codec)
         transport = BlockingTransport(
             to_addresses(addresses),
             keyspace=keyspace,
@@ -224,15 +291,16 @@ class Client(BlockingRunner, Generic[Out]):
         super().__init__(transport, keyspace=keyspace, timeout=timeout, retry_writes=retry_writes)
         self._limits = limits
         self._decode: Decode[Out] = cast(Decode[Out], as_text if decode_responses else as_given)
+        self._decode_value: Callable[[bytes], Any] = self._decode if self._codec is None else self._codec.decode
 
     # One key
 
     def put(
         self,
         key: Text,
-        value: Text,
+        value: In,
         *,
-        ttl: float | None = None,
+        ttl: Ttl | None = None,
         if_version: int | None = None,
         if_absent: bool = False,
         timeout: float | None = None,
@@ -247,22 +315,25 @@ class Client(BlockingRunner, Generic[Out]):
         Raises ConditionFailed if the condition does not hold; `detail["found"]` is then the current version, and
         nothing was written.
         """
-        call = requests.put(key, value, self._limits, ttl=ttl, if_version=if_version, if_absent=if_absent)
+        data = value if self._codec is None else self._codec.encode(value)
+        call = requests.put(key, data, self._limits, ttl=ttl, if_version=if_version, if_absent=if_absent)
         self._run_one(call, timeout)
         return requests.version_of(call)
 
     @overload
-    def get(self, key: Text, *, with_version: Literal[False] = ..., timeout: float | None = ...) -> Out | None: ...
+    def get(self, key: Text, *, with_version: Literal[False] = ..., timeout: float | None = ...) -> Value | None: ...
     @overload
     def get(
         self, key: Text, default: Default, *, with_version: Literal[False] = ..., timeout: float | None = ...
-    ) -> Out | Default: ...
+    ) -> Value | Default: ...
     @overload
-    def get(self, key: Text, *, with_version: Literal[True], timeout: float | None = ...) -> tuple[Out, int] | None: ...
+    def get(
+        self, key: Text, *, with_version: Literal[True], timeout: float | None = ...
+    ) -> tuple[Value, int] | None: ...
     @overload
     def get(
         self, key: Text, default: Default, *, with_version: Literal[True], timeout: float | None = ...
-    ) -> tuple[Out, int] | Default: ...
+    ) -> tuple[Value, int] | Default: ...
     def get(
         self, key: Text, default: object = None, *, with_version: bool = False, timeout: float | None = None
     ) -> object:
@@ -275,7 +346,7 @@ class Client(BlockingRunner, Generic[Out]):
         value = call.result.values[0]
         if value is None:
             return default
-        return requests.rows_with_versions(call, self._decode)[0] if with_version else self._decode(value)
+        return requests.rows_with_versions(call, self._decode_value)[0] if with_version else self._decode_value(value)
 
     def exists(self, key: Text, *, timeout: float | None = None) -> bool:
         """Return whether `key` exists, without reading its value."""
@@ -300,9 +371,9 @@ class Client(BlockingRunner, Generic[Out]):
         return requests.count_existed([call]) == 1
 
     @overload
-    def pop(self, key: Text, *, timeout: float | None = ...) -> Out | None: ...
+    def pop(self, key: Text, *, timeout: float | None = ...) -> Value | None: ...
     @overload
-    def pop(self, key: Text, default: Default, *, timeout: float | None = ...) -> Out | Default: ...
+    def pop(self, key: Text, default: Default, *, timeout: float | None = ...) -> Value | Default: ...
     def pop(self, key: Text, default: object = None, *, timeout: float | None = None) -> object:
         """Atomically delete `key` and return its value, or `default` if the key does not exist.
 
@@ -312,15 +383,15 @@ class Client(BlockingRunner, Generic[Out]):
         call = requests.pop(key, self._limits)
         self._run_one(call, timeout)
         value = requests.popped(call)
-        return default if value is None else self._decode(value)
+        return default if value is None else self._decode_value(value)
 
     def incr(
         self,
         key: Text,
         by: int = 1,
         *,
-        ttl: float | None = None,
-        ttl_if_new: float | None = None,
+        ttl: Ttl | None = None,
+        ttl_if_new: Ttl | None = None,
         timeout: float | None = None,
     ) -> int:
         """Atomically add `by`, which may be negative, to the integer stored under `key`; return the sum.
@@ -344,7 +415,7 @@ class Client(BlockingRunner, Generic[Out]):
         self._run_one(call, timeout)
         return requests.ttl_of(call)
 
-    def expire(self, key: Text, seconds: float, *, timeout: float | None = None) -> bool:
+    def expire(self, key: Text, seconds: Ttl, *, timeout: float | None = None) -> bool:
         """Expire `key` this many seconds from now; return whether it exists.
 
         The value does not change and is not transferred. The key gets a new version.
@@ -361,7 +432,7 @@ class Client(BlockingRunner, Generic[Out]):
 
     # Locks
 
-    def lock(self, name: Text, *, ttl: float, wait: float | None = None) -> Lock:
+    def lock(self, name: Text, *, ttl: Ttl, wait: float | None = None) -> Lock:
         """Return a lock that is shared by all programs that use this keyspace:
 
             with db.lock("report", ttl=30) as lock:
@@ -380,27 +451,27 @@ class Client(BlockingRunner, Generic[Out]):
 
     # Many keys
 
-    def put_many(self, mapping: Mapping[Key, Text], *, ttl: float | None = None, timeout: float | None = None) -> None:
+    def put_many(self, mapping: Mapping[Key, In], *, ttl: Ttl | None = None, timeout: float | None = None) -> None:
         """Store all pairs of `mapping`. Not atomic; many pairs are sent in several requests.
 
         `ttl`: as in `put`, for all keys. If it fails, the error's `detail` has the number of pairs that were `applied`,
         `refused` and `unknown`, and the `shards` that failed.
         """
-        self._run(requests.put_many(mapping, self._limits, ttl=ttl), timeout)
+        self._run(requests.put_many(mapping, self._limits, ttl=ttl, codec=self._codec), timeout)
 
     def batch_put(
         self,
         keys: Sequence[Text],
-        values: Sequence[Text],
+        values: Sequence[In],
         *,
-        ttl: float | list[float] | None = None,
+        ttl: Ttls | None = None,
         timeout: float | None = None,
     ) -> None:
         """Store `values[i]` under `keys[i]`, like `put_many`. If a key occurs twice, its last value is stored.
 
         `ttl`: as in `put`, for all keys, or a list with one TTL for each key.
         """
-        self._run(requests.batch_put(keys, values, self._limits, ttl=ttl), timeout)
+        self._run(requests.batch_put(keys, values, self._limits, ttl=ttl, codec=self._codec), timeout)
 
     @overload
     def get_many(
@@ -410,7 +481,7 @@ class Client(BlockingRunner, Generic[Out]):
         with_version: Literal[False] = ...,
         on_shard_error: Literal["fail"] = ...,
         timeout: float | None = ...,
-    ) -> dict[Key, Out | None]: ...
+    ) -> dict[Key, Value | None]: ...
     @overload
     def get_many(
         self,
@@ -419,7 +490,7 @@ class Client(BlockingRunner, Generic[Out]):
         with_version: Literal[True],
         on_shard_error: Literal["fail"] = ...,
         timeout: float | None = ...,
-    ) -> dict[Key, tuple[Out, int] | None]: ...
+    ) -> dict[Key, tuple[Value, int] | None]: ...
     @overload
     def get_many(
         self,
@@ -428,7 +499,7 @@ class Client(BlockingRunner, Generic[Out]):
         with_version: Literal[False] = ...,
         on_shard_error: Literal["partial"],
         timeout: float | None = ...,
-    ) -> PartialDict[Key, Out | None]: ...
+    ) -> PartialDict[Key, Value | None]: ...
     @overload
     def get_many(
         self,
@@ -437,7 +508,7 @@ class Client(BlockingRunner, Generic[Out]):
         with_version: Literal[True],
         on_shard_error: Literal["partial"],
         timeout: float | None = ...,
-    ) -> PartialDict[Key, tuple[Out, int] | None]: ...
+    ) -> PartialDict[Key, tuple[Value, int] | None]: ...
     def get_many(
         self,
         keys: Iterable[Key],
@@ -445,7 +516,7 @@ class Client(BlockingRunner, Generic[Out]):
         with_version: bool = False,
         on_shard_error: Literal["fail", "partial"] = "fail",
         timeout: float | None = None,
-    ) -> dict[Key, Out | None] | dict[Key, tuple[Out, int] | None]:
+    ) -> dict[Key, Value | None] | dict[Key, tuple[Value, int] | None]:
         """Return the values of `keys` as a dict, in the order of `keys`; a key that does not exist has the value None.
 
         `with_version`: return (value, version) for each key. `on_shard_error`: "partial" leaves out the keys of
@@ -455,7 +526,7 @@ class Client(BlockingRunner, Generic[Out]):
         key_list, partial = requests.to_key_list(keys), wants_partial(on_shard_error)
         calls = requests.get_many(key_list, self._limits, with_version=with_version, partial=partial)
         self._run(calls, timeout)
-        return requests.by_key(key_list, calls, self._decode, with_version=with_version, partial=partial)
+        return requests.by_key(key_list, calls, self._decode_value, with_version=with_version, partial=partial)
 
     def delete_many(self, keys: Iterable[Text], *, timeout: float | None = None) -> int:
         """Delete all `keys` and return how many existed. Not atomic."""
@@ -465,7 +536,7 @@ class Client(BlockingRunner, Generic[Out]):
 
     def write(
         self,
-        batch: WriteBatch,
+        batch: WriteBatch[In],
         *,
         if_versions: Mapping[str, int] | Mapping[bytes, int] | None = None,
         timeout: float | None = None,
@@ -481,6 +552,8 @@ class Client(BlockingRunner, Generic[Out]):
         InvalidArgument, with the keys, if `if_versions` is used across shards.
         """
         calls = requests.write(batch, self._limits, if_versions=if_versions)
+        if self._codec is not None:
+            batch.require_codec()
         self._run(calls, timeout)
         return requests.common_version(calls)
 
@@ -490,13 +563,13 @@ class Client(BlockingRunner, Generic[Out]):
         *,
         if_versions: Mapping[str, int] | Mapping[bytes, int] | None = None,
         timeout: float | None = None,
-    ) -> Iterator[WriteBatch]:
+    ) -> Iterator[WriteBatch[In]]:
         """Collect puts and deletes, and apply them at exit, atomically per shard. An exception discards them.
 
         `if_versions`: as in `write`.
         """
         self._check_open()
-        batch = WriteBatch()
+        batch: WriteBatch[Any] = WriteBatch(codec=self._codec)
         yield batch
         self.write(batch, if_versions=if_versions, timeout=timeout)
 
@@ -516,7 +589,7 @@ class Client(BlockingRunner, Generic[Out]):
         on_shard_error: Literal["fail", "partial"] = ...,
         with_ttl: Literal[False] = ...,
         timeout: float | None = ...,
-    ) -> Scan[tuple[Out, Out]]: ...
+    ) -> Scan[tuple[Out, Value]]: ...
     @overload
     def scan(
         self,
@@ -546,7 +619,7 @@ class Client(BlockingRunner, Generic[Out]):
         on_shard_error: Literal["fail", "partial"] = ...,
         with_ttl: Literal[True],
         timeout: float | None = ...,
-    ) -> Scan[tuple[Out, Out, float]]: ...
+    ) -> Scan[tuple[Out, Value, float]]: ...
     def scan(
         self,
         start: Text = b"",
@@ -560,7 +633,7 @@ class Client(BlockingRunner, Generic[Out]):
         on_shard_error: Literal["fail", "partial"] = "fail",
         with_ttl: bool = False,
         timeout: float | None = None,
-    ) -> Scan[tuple[Out, Out]] | Scan[tuple[Out, Out, float]] | Scan[Out]:
+    ) -> Scan[tuple[Out, Value]] | Scan[tuple[Out, Value, float]] | Scan[Out]:
         """Iterate over (key, value) of every key in [start, stop), in key order.
 
         `prefix`: only keys with this prefix. `limit`: at most this many keys. `reverse`: start with the highest key.
@@ -587,10 +660,10 @@ class Client(BlockingRunner, Generic[Out]):
         )
         pages = self._pages(plan, timeout)
         if with_ttl:
-            return Scan(plan, pages, expiring_of(self._decode))
+            return Scan(plan, pages, expiring_of(self._decode, self._decode_value))
         if keys_only:
             return Scan(plan, pages, keys_of(self._decode))
-        return Scan(plan, pages, pairs_of(self._decode))
+        return Scan(plan, pages, pairs_of(self._decode, self._decode_value))
 
     def get_range(
         self,
@@ -600,13 +673,13 @@ class Client(BlockingRunner, Generic[Out]):
         limit: int | None = None,
         reverse: bool = False,
         timeout: float | None = None,
-    ) -> Scan[tuple[Out, Out]]:
+    ) -> Scan[tuple[Out, Value]]:
         """Iterate over (key, value) of every key from `start` to `last`, both included, in key order."""
         self._check_open()
         plan = plan_range(
             start, last, limit=limit, reverse=reverse, keys_only=False, keyspace=self.keyspace, limits=self._limits
         )
-        return Scan(plan, self._pages(plan, timeout), pairs_of(self._decode))
+        return Scan(plan, self._pages(plan, timeout), pairs_of(self._decode, self._decode_value))
 
     @overload
     def count(

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from typing import assert_type
+from datetime import timedelta
+from typing import Any, assert_type
 
 from shardkv import Admin, AsyncClient, Client, Limits, Missing, PartialCount, PartialDict, ShardKVError, WriteBatch
 from shardkv.admin import Job, Keyspace, Plan
+from shardkv_node.engine import Engine
 
 
 def one_key(db: Client[bytes]) -> None:
@@ -152,3 +154,26 @@ def operators(admin: Admin) -> None:
     assert_type([shard.bytes for shard in admin.shards()], list[int | None])
     assert_type([job.eta_s for job in admin.watch_job(1)], list[float | None])
     assert_type(admin.status().advice, list[str])
+
+
+class Floats:
+    def encode(self, value: float) -> str:
+        return value.hex()
+
+    def decode(self, data: bytes) -> float:
+        return float.fromhex(data.decode())
+
+
+async def codecs() -> None:
+    assert_type(Client(codec="json"), Client[bytes, Any, Any])
+    Client(codec="msgpack").put("k", {"a": [1]}, ttl=timedelta(hours=1))
+    db = Client(codec=Floats(), decode_responses=True)
+    assert_type(db.get("k"), float | None)
+    assert_type(next(db.scan()), tuple[str, float])
+    db.batch_put(["a", "b"], [1.5, 2.5], ttl=[60, timedelta(days=1)])
+    db.write(WriteBatch(codec=Floats()))
+    assert_type(await AsyncClient(codec=Floats()).get_many(["a"]), dict[str, float | None])
+    assert_type(Engine.open("data").get("k"), bytes | None)
+    with Engine.open("data", codec=Floats()) as engine, engine.snapshot() as snapshot:
+        assert_type(engine.pop("k"), float | None)
+        assert_type(next(snapshot.scan()), tuple[bytes, float])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from shardkv import Admin, AsyncClient, Client, WriteBatch
+from shardkv import Admin, AsyncClient, Client, Codec, WriteBatch
 
 
 def mistakes(db: Client[bytes], text: Client[str], batch: WriteBatch) -> None:
@@ -38,3 +38,11 @@ def operators(admin: Admin) -> None:
     admin.create_keyspace("people", partition="list")  # wrong
     admin.rebalance(dry_run=True).state  # wrong
     admin.move_shard("1", "node-2")  # wrong
+
+
+def codecs(floats: Codec[float]) -> None:
+    Client(codec="pickle")  # wrong
+    db = Client(codec=floats)
+    db.put("k", "text")  # wrong
+    with db.batch() as batch:
+        batch.put("k", "text")  # wrong

@@ -18,21 +18,23 @@ import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import Any, overload
+from typing import Any, Generic, Self, overload
 
 from shardkv.errors import ConfigError, InvalidArgument, ShardKVError, StoreClosed
 from shardkv.forks import call_on_fork
 from shardkv.limits import Limits
 from shardkv.locks import Lock
-from shardkv.units import seconds_to_ms, to_ttl_ms
+from shardkv.units import Ttl, Ttls, seconds_to_ms, to_ttl_ms
+from shardkv.value_codec import Codec, CodecName, Item, to_codec
 from shardkv.wire.checks import check_bounded, check_keys, check_limit, check_values, to_amount
-from shardkv.write_batch import Text, WriteBatch, pack_text
+from shardkv.write_batch import In, Text, WriteBatch, pack_text
 from shardkv_node.engine.embedded.fast_path import StoreGate
 from shardkv_node.engine.embedded.group_commit import WAIT_S, GroupCommit
 from shardkv_node.engine.embedded.reader import (
     Default,
     EngineReader,
     Snapshot,
+    Value,
     as_keys,
     pack_bounds,
     pack_condition,
@@ -42,7 +44,7 @@ from shardkv_node.engine.embedded.reader import (
 from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.manifest.recovery import RecoveryReport
 from shardkv_node.engine.options import Options
-from shardkv_node.engine.rows.columns import DELETE, NO_EXPIRY, PUT, PUT_EXPIRING, pack_u64
+from shardkv_node.engine.rows.columns import DELETE, NO_EXPIRY, PUT, PUT_EXPIRING, expand_kinds, pack_u64
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.store_health import COMPACTION, FLUSH
 from shardkv_node.engine.writes.write_request import WriteRequest
@@ -56,7 +58,7 @@ RANGE_BATCH_KEYS = 1000
 """Keys that `delete_range` removes with one write."""
 
 
-class Engine(EngineReader):
+class Engine(EngineReader[Value], Generic[Value, In]):
     """One ordered map of bytes to bytes, stored in a directory.
 
         with Engine.open("data") as engine:
@@ -66,9 +68,36 @@ class Engine(EngineReader):
     Keys and values are str (stored as UTF-8) or bytes; results are bytes. For many threads of one process.
     """
 
+    @overload
     @classmethod
-    def open(cls, directory: str | os.PathLike[str], *, vfs: Vfs | None = None, **options: Any) -> Engine:
+    def open(
+        cls, directory: str | os.PathLike[str], *, vfs: Vfs | None = None, codec: None = None, **options: Any
+    ) -> Engine: ...
+
+    @overload
+    @classmethod
+    def open(
+        cls, directory: str | os.PathLike[str], *, vfs: Vfs | None = None, codec: CodecName, **options: Any
+    ) -> Engine[Any, Any]: ...
+
+    @overload
+    @classmethod
+    def open(
+        cls, directory: str | os.PathLike[str], *, vfs: Vfs | None = None, codec: Codec[Item], **options: Any
+    ) -> Engine[Item, Item]: ...
+
+    @classmethod
+    def open(
+        cls,
+        directory: str | os.PathLike[str],
+        *,
+        vfs: Vfs | None = None,
+        codec: CodecName | Codec[Any] | None = None,
+        **options: Any,
+    ) -> Engine[Any, Any]:
         """Open the store in `directory`, or create it if there is none. `options`: see `Options`.
+
+        `codec`: "json", "msgpack", or an object with `encode` and `decode`, which converts every value.
 
         Raises `ConfigError`, `StoreLocked`, `Corruption`, `UnsupportedFormat`, `StorageError`.
         """
@@ -76,9 +105,12 @@ class Engine(EngineReader):
         if unknown:
             known = ", ".join(sorted(Options.__dataclass_fields__))
             raise ConfigError([f"Unknown option {name}. Valid: {known}." for name in unknown])
-        return cls(pack_path(directory), Options(**options), vfs)
+        return cls(pack_path(directory), Options(**options), vfs, codec)
 
-    def __init__(self, directory: str, options: Options, vfs: Vfs | None) -> None:
+    def __init__(
+        self, directory: str, options: Options, vfs: Vfs | None, codec: CodecName | Codec[Any] | None = None
+    ) -> None:
+        self._codec = to_codec(codec)
         self.directory = directory
         self._gate = StoreGate()
         self._mutex = self._gate.mutex
@@ -124,7 +156,7 @@ class Engine(EngineReader):
     def __repr__(self) -> str:
         return f"<Engine in {self.directory!r}{' closed' if self._closed else ''}>"
 
-    def __enter__(self) -> Engine:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -135,9 +167,9 @@ class Engine(EngineReader):
     def put(
         self,
         key: Text,
-        value: Text,
+        value: In,
         *,
-        ttl: float | None = None,
+        ttl: Ttl | None = None,
         if_absent: bool = False,
         if_version: int | None = None,
     ) -> int:
@@ -148,19 +180,20 @@ class Engine(EngineReader):
 
         Raises `ConditionFailed` if the condition does not hold.
         """
+        data: Any = value if self._codec is None else self._codec.encode(value)
         if (
-            type(key) is type(value) is bytes
+            type(key) is type(data) is bytes
             and ttl is None
             and if_version is None
             and not if_absent
             and 0 < len(key) <= self._key_bytes_max
-            and len(value) <= self._value_bytes_max
+            and len(data) <= self._value_bytes_max
             and not self._in_child
         ):
-            version = self._commits.put(key, value)
+            version = self._commits.put(key, data)
             if version:
                 return version
-        packed, values = self._pack(key), [pack_text(value, "value")]
+        packed, values = self._pack(key), [pack_text(data, "value")]
         check_values(values, self._limits)
         write = WriteRequest(self._tablet, [packed], PUT, values)
         if ttl is not None:
@@ -194,18 +227,18 @@ class Engine(EngineReader):
         return existed if more else existed == 1
 
     @overload
-    def pop(self, key: Text) -> bytes | None: ...
+    def pop(self, key: Text) -> Value | None: ...
 
     @overload
-    def pop(self, key: Text, default: Default) -> bytes | Default: ...
+    def pop(self, key: Text, default: Default) -> Value | Default: ...
 
     def pop(self, key: Text, default: object = None) -> object:
         """Delete `key` and return the value it had, in one step; or `default` if the key does not exist."""
         write = WriteRequest(self._tablet, [self._pack(key)], DELETE, [b""], want_existed=True, pops=True)
         self._submit(write)
-        return default if write.popped is None else write.popped
+        return default if write.popped is None else self._decode(write.popped)
 
-    def incr(self, key: Text, by: int = 1, *, ttl: float | None = None, ttl_if_new: float | None = None) -> int:
+    def incr(self, key: Text, by: int = 1, *, ttl: Ttl | None = None, ttl_if_new: Ttl | None = None) -> int:
         """Add `by`, which may be negative, to the number stored under `key`, in one step; return the sum.
 
         A number is the decimal text of a signed 64-bit integer, as `str(number)` makes it. A key that does not exist
@@ -226,7 +259,7 @@ class Engine(EngineReader):
         self._submit(write)
         return int(write.values[0])
 
-    def expire(self, key: Text, seconds: float) -> bool:
+    def expire(self, key: Text, seconds: Ttl) -> bool:
         """Expire `key` this many seconds from now; return whether it exists. The key gets a new version."""
         return self._change_ttl(key, seconds_to_ms(seconds))
 
@@ -240,11 +273,11 @@ class Engine(EngineReader):
         self._submit(write)
         return bool(write.existed and write.existed[0])
 
-    def lock(self, name: Text, *, ttl: float, wait: float | None = None) -> Lock:
+    def lock(self, name: Text, *, ttl: Ttl, wait: float | None = None) -> Lock:
         """Return a lock for the threads of this program, kept in the store; see `shardkv.Client.lock`."""
         return Lock(self, name, ttl=ttl, wait=wait)
 
-    def write(self, batch: WriteBatch, *, if_versions: Mapping[Any, int] | None = None) -> int:
+    def write(self, batch: WriteBatch[In], *, if_versions: Mapping[Any, int] | None = None) -> int:
         """Apply all operations of a batch atomically and in order; return their version.
 
         `if_versions`: apply it only if each of these keys, in the batch or not, has this version (0: does not exist).
@@ -257,17 +290,21 @@ class Engine(EngineReader):
         if not len(batch):
             self._check_usable()
             return 0
+        if self._codec is not None:
+            batch.require_codec()
         keys, values = list(batch.keys), list(batch.values)
         check_keys(keys, self._limits)
         check_values(values, self._limits)
         write = WriteRequest(self._tablet, keys, batch.kinds, values)
+        if ttls_ms := batch.ttls_ms:
+            self._set_expiries(write, ttls_ms)
         if if_versions:
             write.conditions = [pack_condition(self._pack(key), version) for key, version in if_versions.items()]
         self._submit(write)
         return write.version
 
     @contextmanager
-    def batch(self, *, if_versions: Mapping[Any, int] | None = None) -> Iterator[WriteBatch]:
+    def batch(self, *, if_versions: Mapping[Any, int] | None = None) -> Iterator[WriteBatch[In]]:
         """Collect puts and deletes, and apply all of them at the end of the block:
 
             with engine.batch() as batch:
@@ -277,35 +314,21 @@ class Engine(EngineReader):
         An exception in the block applies none. `if_versions`: as in `write`.
         """
         self._check_usable()
-        batch = WriteBatch()
+        batch: WriteBatch[Any] = WriteBatch(codec=self._codec)
         yield batch
         self.write(batch, if_versions=if_versions)
 
-    def put_many(self, items: Iterable[tuple[Text, Text]] | dict[Any, Any], *, ttl: float | None = None) -> int:
+    def put_many(self, items: Iterable[tuple[Text, In]] | dict[Any, Any], *, ttl: Ttl | None = None) -> int:
         """Store all pairs atomically; return their version. `ttl`: as in `put`, for all of them."""
         if isinstance(items, dict):
             return self.batch_put(items.keys(), items.values(), ttl=ttl)
         return self.batch_put(*pair_columns(items), ttl=ttl)
 
-    def batch_put(self, keys: Iterable[Text], values: Iterable[Text], *, ttl: float | list[float] | None = None) -> int:
+    def batch_put(self, keys: Iterable[Text], values: Iterable[In], *, ttl: Ttls | None = None) -> int:
         """`put_many` of two lists of the same length. `ttl`: for all keys, or a list with one for each key."""
-        batch = WriteBatch()
-        batch.put_many(keys, values)
-        if isinstance(ttl, list) and len(ttl) != len(batch):
-            raise InvalidArgument(f"Got {len(batch)} keys but {len(ttl)} TTLs.")
-        if ttl is None or not len(batch):
-            return self.write(batch)
-        check_keys(batch.keys, self._limits)
-        check_values(batch.values, self._limits)
-        write = WriteRequest(self._tablet, batch.keys, PUT, batch.values)
-        if isinstance(ttl, list):
-            expiries = [self._expiry_in(to_ttl_ms(each)) for each in ttl]
-            write.kinds = bytes([PUT_EXPIRING if expiry else PUT for expiry in expiries])
-            write.expiries = pack_u64(expiries)
-        else:
-            self._set_expiry(write, to_ttl_ms(ttl))
-        self._submit(write)
-        return write.version
+        batch: WriteBatch[Any] = WriteBatch(codec=self._codec)
+        batch.put_many(keys, values, ttl=ttl)
+        return self.write(batch)
 
     def delete_many(self, keys: Iterable[Text]) -> int:
         """Delete all keys in one step; return how many existed."""
@@ -316,6 +339,16 @@ class Engine(EngineReader):
         """Expire all keys of the write, whose operations are puts, after this time; 0: never."""
         if ttl_ms:
             write.kinds, write.expiries = PUT_EXPIRING, self._expiry_in(ttl_ms)
+
+    def _set_expiries(self, write: WriteRequest, ttls_ms: list[int]) -> None:
+        """Expire each key of the write after its own time; 0: never."""
+        if len(set(ttls_ms)) == 1:
+            self._set_expiry(write, ttls_ms[0])
+            return
+        by_ttl = {ttl_ms: self._expiry_in(ttl_ms) for ttl_ms in set(ttls_ms)}
+        rows = zip(ttls_ms, expand_kinds(write.kinds, len(ttls_ms)), strict=True)
+        write.kinds = bytes([PUT_EXPIRING if ttl_ms else kind for ttl_ms, kind in rows])
+        write.expiries = pack_u64([by_ttl[ttl_ms] for ttl_ms in ttls_ms])
 
     def _expiry_in(self, ttl_ms: int) -> int:
         """Return the expiry of a key that is written now; 0 for a TTL of 0."""
@@ -354,7 +387,7 @@ class Engine(EngineReader):
 
     # --- reading ---
 
-    def snapshot(self) -> Snapshot:
+    def snapshot(self) -> Snapshot[Value]:
         """Return a read-only view of the store as it is now:
 
             with engine.snapshot() as snapshot:

@@ -11,11 +11,14 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
-from typing import Any, Literal, TypeVar, cast, overload
+from typing import Any, Generic, Literal, Self, cast, overload
+
+from typing_extensions import TypeVar
 
 from shardkv.errors import InvalidArgument, InvalidRange
 from shardkv.limits import Limits
 from shardkv.units import ms_to_seconds
+from shardkv.value_codec import CheckedCodec, Item
 from shardkv.wire.checks import check_keys, check_limit, next_prefix, to_version
 from shardkv.write_batch import Text, pack_text, pack_texts
 from shardkv_node.engine.readable_store import Get, GetMany, ReadableStore, StoreSnapshot
@@ -30,9 +33,11 @@ FIRST_PAGE_ROWS_MAX = 1000
 
 Default = TypeVar("Default")
 AnyKey = TypeVar("AnyKey", str, bytes)
+Value = TypeVar("Value", default=bytes)
+"""The type of the values that a program reads."""
 
 
-class EngineReader(ABC):
+class EngineReader(ABC, Generic[Value]):
     """The read operations. A subclass sets the attributes and implements `_check_usable`."""
 
     _mutex: threading.RLock
@@ -40,6 +45,7 @@ class EngineReader(ABC):
     _tablet: int
     _limits: Limits
     _key_bytes_max: int
+    _codec: CheckedCodec | None
     _find: Get
     _find_many: GetMany
     """Any thread may call them. They raise `StoreClosed` after a close."""
@@ -49,16 +55,16 @@ class EngineReader(ABC):
         """Raise `StoreClosed` if the engine or snapshot is closed."""
 
     @overload
-    def get(self, key: Text, *, with_version: Literal[False] = ...) -> bytes | None: ...
+    def get(self, key: Text, *, with_version: Literal[False] = ...) -> Value | None: ...
 
     @overload
-    def get(self, key: Text, default: Default, *, with_version: Literal[False] = ...) -> bytes | Default: ...
+    def get(self, key: Text, default: Default, *, with_version: Literal[False] = ...) -> Value | Default: ...
 
     @overload
-    def get(self, key: Text, *, with_version: Literal[True]) -> tuple[bytes, int] | None: ...
+    def get(self, key: Text, *, with_version: Literal[True]) -> tuple[Value, int] | None: ...
 
     @overload
-    def get(self, key: Text, default: Default, *, with_version: Literal[True]) -> tuple[bytes, int] | Default: ...
+    def get(self, key: Text, default: Default, *, with_version: Literal[True]) -> tuple[Value, int] | Default: ...
 
     def get(self, key: Text, default: object = None, *, with_version: bool = False) -> object:
         """Return the value of `key`, or `default` if the key does not exist.
@@ -70,11 +76,13 @@ class EngineReader(ABC):
         if type(key) is not bytes or not 0 < len(key) <= self._key_bytes_max:
             key = self._pack(key)
         value = self._find(key)
-        return default if value is None else value
+        if value is None:
+            return default
+        return value if self._codec is None else self._codec.decode(value)
 
     def exists(self, key: Text) -> bool:
         """Return whether `key` exists."""
-        return self.get(key) is not None
+        return self._find(self._pack(key)) is not None
 
     def ttl(self, key: Text) -> float | None:
         """Return the seconds until `key` expires: `math.inf` if it never does, None if the key does not exist."""
@@ -84,7 +92,7 @@ class EngineReader(ABC):
             row = self._reads.get_row(self._tablet, packed)
         return None if row is None else ms_to_seconds(row[2])
 
-    def get_versioned(self, key: Text) -> tuple[bytes, int] | None:
+    def get_versioned(self, key: Text) -> tuple[Value, int] | None:
         """Return (value, version), or None if the key does not exist.
 
         Every write has a version: an integer that is greater than those of all earlier writes, and the same for all
@@ -93,9 +101,10 @@ class EngineReader(ABC):
         packed = self._pack(key)
         self._check_usable()
         with self._mutex:
-            return self._reads.get_versioned(self._tablet, packed)
+            row = self._reads.get_versioned(self._tablet, packed)
+        return None if row is None else (self._decode(row[0]), row[1])
 
-    def get_many(self, keys: Iterable[AnyKey]) -> dict[AnyKey, bytes | None]:
+    def get_many(self, keys: Iterable[AnyKey]) -> dict[AnyKey, Value | None]:
         """Return the values of `keys` as a dict, in the order of `keys`; None for a key that does not exist.
 
         All values are from the same moment.
@@ -104,7 +113,7 @@ class EngineReader(ABC):
         packed = pack_texts(given, "key")
         check_keys(packed, self._limits)
         self._check_usable()
-        return dict(zip(given, self._find_many(packed), strict=True))
+        return dict(zip(given, self._decode_all(self._find_many(packed)), strict=True))
 
     def count(self, start: Text = b"", stop: Text | None = None, *, prefix: Text | None = None) -> int:
         """Return the number of keys in [start, stop); `prefix` narrows the range."""
@@ -123,7 +132,7 @@ class EngineReader(ABC):
         reverse: bool = False,
         keys_only: Literal[False] = False,
         with_ttl: Literal[False] = False,
-    ) -> Iterator[tuple[bytes, bytes]]: ...
+    ) -> Iterator[tuple[bytes, Value]]: ...
 
     @overload
     def scan(
@@ -149,7 +158,7 @@ class EngineReader(ABC):
         reverse: bool = False,
         keys_only: Literal[False] = False,
         with_ttl: Literal[True],
-    ) -> Iterator[tuple[bytes, bytes, float]]: ...
+    ) -> Iterator[tuple[bytes, Value, float]]: ...
 
     def scan(
         self,
@@ -161,7 +170,7 @@ class EngineReader(ABC):
         reverse: bool = False,
         keys_only: bool = False,
         with_ttl: bool = False,
-    ) -> Iterator[tuple[bytes, bytes]] | Iterator[bytes] | Iterator[tuple[bytes, bytes, float]]:
+    ) -> Iterator[tuple[bytes, Value]] | Iterator[bytes] | Iterator[tuple[bytes, Value, float]]:
         """Iterate over the (key, value) pairs of [start, stop) in key order.
 
         `prefix`: only keys that begin with it. `limit`: at most this many. `reverse`: the highest key first.
@@ -183,24 +192,30 @@ class EngineReader(ABC):
             # Most scans are short. Their rows are read immediately, without a generator.
             page = self._page(low, high, limit=limit, bytes_max=FIRST_PAGE_BYTES, reverse=reverse, keys_only=keys_only)
             if page.frontier is None or len(page.keys) == limit:
-                return iter(page.keys) if keys_only else zip(page.keys, page.values, strict=True)
+                return iter(page.keys) if keys_only else zip(page.keys, self._decode_all(page.values), strict=True)
         pages = self._pages(low, high, limit, reverse=reverse, keys_only=keys_only)
         if keys_only:
             return chain.from_iterable(page.keys for page in pages)
-        return chain.from_iterable(zip(page.keys, page.values, strict=True) for page in pages)
+        return chain.from_iterable(zip(page.keys, self._decode_all(page.values), strict=True) for page in pages)
 
     def get_range(
         self, start: Text, last: Text, *, limit: int | None = None, reverse: bool = False
-    ) -> Iterator[tuple[bytes, bytes]]:
+    ) -> Iterator[tuple[bytes, Value]]:
         """Iterate over the (key, value) pairs from `start` to `last`, both included, in key order. See `scan`."""
         low, high = pack_bounds(start, last, None)
         return self.scan(low, (high or b"") + b"\0", limit=limit, reverse=reverse)
 
-    def _expiring_rows(self, pages: Iterator[ScanPage]) -> Iterator[tuple[bytes, bytes, float]]:
+    def _decode(self, value: bytes | None) -> Any:
+        return value if value is None or self._codec is None else self._codec.decode(value)
+
+    def _decode_all(self, values: Iterable[bytes | None]) -> Iterable[Any]:
+        return values if self._codec is None else map(self._decode, values)
+
+    def _expiring_rows(self, pages: Iterator[ScanPage]) -> Iterator[tuple[bytes, Value, float]]:
         """Yield the rows of a scan `with_ttl`."""
         for page in pages:
             now_ms = self._reads.time_ms()
-            for key, value, expiry in zip(page.keys, page.values, page.expiries or (), strict=True):
+            for key, value, expiry in zip(page.keys, self._decode_all(page.values), page.expiries or (), strict=True):
                 yield key, value, ms_to_seconds(max(1, expiry - now_ms) if expiry else 0)
 
     def _pages(
@@ -232,20 +247,20 @@ class EngineReader(ABC):
         return packed
 
 
-class Snapshot(EngineReader):
+class Snapshot(EngineReader[Value]):
     """A read-only view of an `Engine` at one moment. Raises `StoreClosed` once it, or its engine, is closed.
 
     A key that expires after that moment remains in the snapshot.
     """
 
-    def __init__(self, engine: EngineReader, snapshot: StoreSnapshot) -> None:
-        self._engine = engine
+    def __init__(self, engine: EngineReader[Value], snapshot: StoreSnapshot) -> None:
+        self._engine, self._codec = engine, engine._codec
         self._snapshot = self._reads = snapshot
         self._mutex, self._tablet = engine._mutex, engine._tablet
         self._limits, self._key_bytes_max = engine._limits, engine._key_bytes_max
         self._pid = os.getpid()
 
-    def __enter__(self) -> Snapshot:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -282,7 +297,7 @@ def as_keys(keys: Iterable[Key]) -> Iterable[Key]:
     return keys
 
 
-def pair_columns(items: Iterable[tuple[Text, Text]]) -> tuple[list[Text], list[Text]]:
+def pair_columns(items: Iterable[tuple[Text, Item]]) -> tuple[list[Text], list[Item]]:
     """Split (key, value) pairs into keys and values. Raises `InvalidArgument`."""
     if not isinstance(items, Iterable):
         raise InvalidArgument(f"Expected pairs of key and value, got {type(items).__name__}.")

@@ -1,0 +1,107 @@
+"""Codecs: the conversion between a program's values and stored bytes, for the clients and the engine. Pure.
+
+Invariants: the built-in codecs store a 64-bit integer as decimal text, so `put`, `get` and `incr` agree on it. A
+failure of any codec raises InvalidArgument. Keys never pass through a codec.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Literal, Protocol, TypeVar
+
+import msgspec
+
+from shardkv.errors import InvalidArgument
+from shardkv.units import format_number, in_range, parse_number
+
+Item = TypeVar("Item")
+CodecName = Literal["json", "msgpack"]
+
+
+class Codec(Protocol[Item]):
+    """An object that converts values of one type to bytes, and back."""
+
+    def encode(self, value: Item, /) -> bytes | str: ...
+
+    def decode(self, data: bytes, /) -> Item: ...
+
+
+class LockValue(str):
+    """The value of a lock's key. It bypasses a program's own codec, which may not accept strings."""
+
+    __slots__ = ()
+
+
+class CheckedCodec:
+    """A codec whose failures raise InvalidArgument."""
+
+    def __init__(self, name: str, encode: Callable[[Any], bytes | str], decode: Callable[[bytes], Any]) -> None:
+        self._name = name
+        self._encode = encode
+        self._decode = decode
+
+    def encode(self, value: Any) -> bytes:
+        """Return the bytes to store for `value`."""
+        try:
+            data = self._encode(value)
+            if type(data) is bytes:
+                return data
+            return data.encode() if isinstance(data, str) else memoryview(data).tobytes()
+        except Exception as error:
+            raise InvalidArgument(
+                f"The codec {self._name} cannot encode this {type(value).__name__}: {error!s:.200}.",
+                hint="Convert the value, or use a codec that supports it.",
+            ) from error
+
+    def encode_many(self, values: Iterable[Any]) -> list[bytes]:
+        """Return the bytes to store for each of `values`."""
+        if isinstance(values, str | bytes | Mapping) or not isinstance(values, Iterable):
+            raise InvalidArgument(f"Expected a list of values, got one {type(values).__name__}.")
+        return list(map(self.encode, values))
+
+    def decode(self, data: bytes) -> Any:
+        """Return the value that `data` stores. An error has the bytes in `detail["value"]`, so `pop` loses nothing."""
+        try:
+            return self._decode(data)
+        except Exception as error:
+            raise InvalidArgument(
+                f"The codec {self._name} cannot decode {data[:40]!r}: {error!s:.200}.",
+                detail={"value": data},
+                hint="Read it with the codec that wrote it, or without a codec.",
+            ) from error
+
+
+def to_codec(codec: CodecName | Codec[Any] | None) -> CheckedCodec | None:
+    """Check the argument `codec`. Raises InvalidArgument."""
+    if codec is None or isinstance(codec, CheckedCodec):
+        return codec
+    if codec == "json":
+        # msgspec's encoder would silently turn NaN into null, and bytes into a string.
+        encoder = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+        return CheckedCodec("json", encoder.encode, msgspec.json.decode)
+    if codec == "msgpack":
+        return CheckedCodec("msgpack", _to_msgpack, _from_msgpack)
+    encode, decode = getattr(codec, "encode", None), getattr(codec, "decode", None)
+    if not (callable(encode) and callable(decode)):
+        raise InvalidArgument(
+            f"Unknown codec {codec!r:.60}.", hint='Pass "json", "msgpack", or an object with encode and decode.'
+        )
+    name = getattr(codec, "__name__", type(codec).__name__)
+    return CheckedCodec(name, lambda value: value if type(value) is LockValue else encode(value), decode)
+
+
+_MSGPACK_INTEGERS = frozenset((*range(0x80), *range(0xCC, 0xD4), *range(0xE0, 0x100)))
+"""First bytes of integers. A test of the value's type would miss enums, which are also encoded as integers."""
+
+
+def _to_msgpack(value: Any) -> bytes:
+    data = msgspec.msgpack.encode(str(value) if type(value) is LockValue else value)
+    if data[0] in _MSGPACK_INTEGERS and in_range(number := msgspec.msgpack.decode(data)):
+        return format_number(number)
+    return data
+
+
+def _from_msgpack(data: bytes) -> Any:
+    number = parse_number(data)
+    return msgspec.msgpack.decode(data) if number is None else number
