@@ -142,6 +142,10 @@ def undecodable(path: str, offset: int, error: Exception) -> Corruption:
     return Corruption("A block does not decompress", path=path, offset=offset, expected="valid data", got=error)
 
 
+def malformed(path: str, offset: int, error: Exception) -> Corruption:
+    return Corruption("A block does not decode", path=path, offset=offset, expected="its columns", got=error)
+
+
 def _check_raw_length(framed: bytes) -> None:
     """Raise `ValueError` if a compressed block claims to be larger than any block is."""
     length = 0

@@ -1,8 +1,9 @@
 """An LRU cache of decoded table blocks, limited in bytes.
 
 Invariant: `charged_bytes` is the sum of all charges, and at most `bytes_max` after every `put`. Memory outside the
-cache that counts toward the same limit is charged here too: cached rows (row_cache.py), and partitions that tables
-keep.
+cache that counts toward the same limit is charged here too: cached rows (row_cache.py), and the parts of partition
+blocks that tables keep in their slots (table_index.py). These are *reserved*: they evict blocks and rows, and reading
+them needs no call. Among them, outlines evict filters, and both evict indexes.
 
 A charge is the memory of a decoded block, Python objects included: several times its size on disk. Callers compute it
 with `columns_charge` and `index_charge`. Any thread may use the cache. Only a look-up needs no lock.
@@ -12,16 +13,21 @@ from __future__ import annotations
 
 import threading
 from collections import OrderedDict
+from collections.abc import Callable, Sequence
 from typing import Any
 
 # A bytes object has 33 bytes of header and padding to 16, and a list 8 for each reference: 48 each on average.
 _OBJECT_BYTES = 48
 _BLOCK_BYTES = 600
+_FILTER_BYTES = 200
 _ENTRY_BYTES = 8
 """Offset of a data block, in an array."""
 
-RESERVED_SHARE = 4
-"""At most 1/RESERVED_SHARE of the cache may be reserved."""
+INDEX, FILTER, OUTLINE = "index", "filter", "outline"
+"""The kinds of reserved memory, which are attributes of a slot."""
+RESERVED_SHARE = 7 / 8
+_RESERVED_SHARES = {INDEX: 1 / 4, FILTER: RESERVED_SHARE, OUTLINE: RESERVED_SHARE}
+"""By kind: the share of the cache that all reserved memory may have when one more is added."""
 ROOM_SHARE = 4
 """New blocks are admitted freely while at least 1/ROOM_SHARE of the cache is free."""
 BYTES_PER_SLOT = 64 * 1024
@@ -42,6 +48,11 @@ def index_charge(entries: int, raw_bytes: int) -> int:
     return _BLOCK_BYTES + raw_bytes + (_OBJECT_BYTES + _ENTRY_BYTES) * entries
 
 
+def filter_charge(words: int) -> int:
+    """Return the memory of a filter."""
+    return _FILTER_BYTES + 8 * words
+
+
 class BlockCache:
     """Cached blocks by int key: the base that the table got from `new_base`, plus the offset of the block."""
 
@@ -50,11 +61,13 @@ class BlockCache:
         "_keys",
         "_next_base",
         "_recent",
+        "_reserved",
         "bytes_max",
         "charged_bytes",
         "hits",
         "lock",
         "misses",
+        "on_reserved",
         "reserved_bytes",
     )
 
@@ -70,6 +83,10 @@ class BlockCache:
         self._blocks: OrderedDict[int, tuple[Any, int]] = OrderedDict()
         self._keys: dict[int, set[int]] = {}
         """By base of the table: the keys of its cached blocks."""
+        self._reserved: dict[str, OrderedDict[object, int]] = {kind: OrderedDict() for kind in _RESERVED_SHARES}
+        """By kind, least important first: the charge of each slot, oldest first."""
+        self.on_reserved: Callable[[], None] = lambda: None
+        """Called when the reserved memory has changed."""
         self._next_base = 0
         self._recent = Recent(bytes_max // BYTES_PER_SLOT)
 
@@ -82,9 +99,11 @@ class BlockCache:
         It is admitted if there is room, or, with `again`, if it was requested recently. So scans across more data than
         fits do not fill the cache with blocks that are read only once.
         """
-        if self.charged_bytes < self.bytes_max - self.bytes_max // ROOM_SHARE:
-            return True
-        return again and self._recent.seen(key)
+        return self.has_room() or (again and self._recent.seen(key))
+
+    def has_room(self) -> bool:
+        """Return whether new blocks are admitted freely."""
+        return self.charged_bytes < self.bytes_max - self.bytes_max // ROOM_SHARE
 
     def new_base(self) -> int:
         """Return a base that no other table has. Offsets are below 2**48."""
@@ -116,21 +135,37 @@ class BlockCache:
             keys.add(key)
             self.charge(charge)
 
-    def reserve(self, size: int) -> bool:
-        """Charge memory that the caller keeps until `release`. Returns False, and charges nothing, if the reservations
-        would exceed their limit."""
-        with self.lock:
-            if self.reserved_bytes + size > self.bytes_max // RESERVED_SHARE:
-                return False
+    def reserve(self, slot: object, kind: str, part: object, size: int) -> None:
+        """Set the attribute `kind` of a slot to `part`, if it fits, until it is evicted or released. Requires: the lock
+        is held."""
+        limit = self.bytes_max * _RESERVED_SHARES[kind] - size
+        if slot in self._reserved[kind] or limit < 0:
+            return
+        if kind != INDEX:
+            for evicted, slots in self._reserved.items():
+                while slots and self.reserved_bytes > limit:
+                    self._take(next(iter(slots)), evicted)
+                if evicted == kind:
+                    break
+        if self.reserved_bytes <= limit:
+            self._reserved[kind][slot] = size
+            setattr(slot, kind, part)
             self.reserved_bytes += size
+            self.on_reserved()
             self.charge(size)
-            return True
 
-    def release(self, size: int) -> None:
-        """Release reserved memory."""
-        with self.lock:
-            self.reserved_bytes -= size
-            self.charge(-size)
+    def release(self, slots: Sequence[object]) -> list[object]:
+        """Empty these slots, and return what they had. Requires: the lock is held."""
+        parts = [self._take(slot, kind) for kind, held in self._reserved.items() for slot in slots if slot in held]
+        self.on_reserved()
+        return parts
+
+    def _take(self, slot: object, kind: str) -> object:
+        size, part = self._reserved[kind].pop(slot), getattr(slot, kind)
+        setattr(slot, kind, None)
+        self.reserved_bytes -= size
+        self.charged_bytes -= size
+        return part
 
     def charge(self, size: int) -> None:
         """Add this many bytes to the charges (negative: subtract), and evict the least recently used blocks if over the

@@ -13,32 +13,29 @@ from collections.abc import Iterator
 from shardkv_node.engine.rows.columns import Columns
 from shardkv_node.engine.rows.source import RangeSource, Span
 from shardkv_node.engine.tables.meta import TableMeta
-from shardkv_node.engine.tables.partition import Partition
 from shardkv_node.engine.tables.reader import Table
+from shardkv_node.engine.tables.table_index import Slot
 
 
 class ClippedTable(RangeSource):
     """A row source with the read methods of `Table`. `meta` has the clip. Several views may share the table."""
 
-    __slots__ = ("_start", "_stop", "meta", "table")
+    __slots__ = ("_start", "_stop", "index", "meta", "table")
 
     def __init__(self, table: Table, meta: TableMeta) -> None:
         self.table = table
+        self.index = table.index
         self.meta = meta
         self._start = meta.start
         self._stop = meta.high
 
-    def find_in(self, partition: Partition, key: bytes) -> tuple[Columns, int] | None:
+    def find_in(self, slot: Slot, key: bytes) -> tuple[Columns, int] | None:
         """As `Table.find_in`."""
-        return self.table.find_in(partition, key) if self._start <= key < self._stop else None
+        return self.table.find_in(slot, key) if self._start <= key < self._stop else None
 
-    def get_in(self, partition: Partition, key: bytes) -> bytes | tuple[Columns, int] | None:
+    def get_in(self, slot: Slot, key: bytes) -> bytes | tuple[Columns, int] | None:
         """As `Table.get_in`."""
-        return self.table.get_in(partition, key) if self._start <= key < self._stop else None
-
-    def partition(self, number: int) -> Partition:
-        """As `Table.partition`."""
-        return self.table.partition(number)
+        return self.table.get_in(slot, key) if self._start <= key < self._stop else None
 
     def partition_stops(self) -> tuple[list[bytes], int]:
         """As `Table.partition_stops`, for the partitions that may have rows inside the clip."""

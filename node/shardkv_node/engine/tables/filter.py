@@ -25,6 +25,9 @@ BITS = [1 << bit for bit in range(_WORD_BITS)]
 """For tests of single bits: most words of absent keys lack the first one. A table of masks would be evicted from the
 processor's cache between two reads, which costs more than the tests."""
 
+EVERY_KEY = array("Q", [(1 << _WORD_BITS) - 1])
+"""Stands in for a filter without words."""
+
 hash_of = xxh3_64_intdigest
 
 
@@ -47,9 +50,8 @@ def build(hashes: Sequence[int], bits_per_key: int) -> array[int]:
     return array("Q", words)
 
 
-def may_have(words: array[int], h: int) -> bool:
-    """Return whether a key with this hash may be in the filter. `TableLookup.get` does the same without a call."""
-    word = words[(h >> 32) * len(words) >> 32]
+def has_bits(word: int, h: int) -> bool:
+    """Return whether a key with this hash may be present, given its word. `TableLookup.get` does the same inline."""
     return all(word & BITS[h >> shift & 63] for shift in (0, 6, 12, 18))
 
 
@@ -66,4 +68,4 @@ def from_bytes(data: bytes) -> array[int]:
     words.frombytes(data)
     if sys.byteorder == "big":
         words.byteswap()
-    return words
+    return words[:]  # without the spare capacity that `frombytes` allocates

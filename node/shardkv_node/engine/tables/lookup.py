@@ -10,41 +10,36 @@ Invariant: the partitions of a segment are those that the key may be in, newest 
 
 from __future__ import annotations
 
-from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
-from itertools import chain
+from itertools import chain, repeat
 
 from xxhash import xxh3_64_intdigest
 
 from shardkv_node.engine.rows.columns import Columns
 from shardkv_node.engine.tables.clipped import ClippedTable
-from shardkv_node.engine.tables.filter import BITS, may_have
-from shardkv_node.engine.tables.partition import Partition
+from shardkv_node.engine.tables.filter import BITS, has_bits
 from shardkv_node.engine.tables.reader import Table
 from shardkv_node.engine.tables.sorted_run import SortedRun
+from shardkv_node.engine.tables.table_index import Slot
 
-_Part = tuple["array[int]", int, Table | ClippedTable, Partition]
-"""A partition that may have a key, with the words of its filter, and their number."""
+_Part = tuple[Table | ClippedTable, Slot]
+"""A partition, and its table."""
 
 
 class _Run:
     """The partitions of all tables of a run, in key order."""
 
-    __slots__ = ("ends", "numbers", "tables")
+    __slots__ = ("ends", "parts")
 
     def __init__(self, run: Table | ClippedTable | SortedRun) -> None:
         self.ends: list[bytes] = []
         """By partition: its exclusive end."""
-        self.tables: list[Table | ClippedTable] = []
-        """By partition: its table."""
-        self.numbers: list[int] = []
-        """By partition: its number in the table."""
+        self.parts: list[_Part] = []
         for table in run.tables if isinstance(run, SortedRun) else [run]:
             stops, first = table.partition_stops()
             self.ends += stops
-            self.tables += [table] * len(stops)
-            self.numbers += range(first, first + len(stops))
+            self.parts += zip(repeat(table), table.index.slots[first : first + len(stops)])
 
 
 class TableLookup:
@@ -58,16 +53,18 @@ class TableLookup:
         self._ends = sorted(chain.from_iterable(run.ends for run in self._runs))
         """By segment: its exclusive end."""
         self._segments: list[tuple[_Part, ...] | None] = [*([None] * len(self._ends)), ()]
-        """By segment: its partitions. None: not read yet, or the tables do not keep all of them in memory. The last
-        entry is for keys above all ends."""
+        """By segment: its partitions. None: not needed yet. The last entry is for keys above all ends."""
 
     def find(self, key: bytes) -> tuple[Columns, int] | None:
         """Return the block with the newest row of the key, and the row's index. It may be a delete. None: no table has
         the key."""
         h = xxh3_64_intdigest(key)
-        for words, _, table, partition in self._parts(bisect_right(self._ends, key)):
-            if may_have(words, h):
-                found = table.find_in(partition, key)
+        high = h >> 32
+        for table, slot in self._parts(bisect_right(self._ends, key)):
+            words = slot.filter
+            word = table.index.filter_word(slot, high) if words is None else words[high * len(words) >> 32]
+            if has_bits(word, h):
+                found = table.find_in(slot, key)
                 if found is not None:
                     return found
         return None
@@ -80,16 +77,17 @@ class TableLookup:
             parts = self._parts(number)
         h = xxh3_64_intdigest(key)
         high, first = h >> 32, BITS[h & 63]
-        for words, count, table, partition in parts:
-            word = words[high * count >> 32]
+        for table, slot in parts:
+            words = slot.filter
+            word = table.index.filter_word(slot, high) if words is None else words[high * len(words) >> 32]
             if word & first and word & BITS[h >> 6 & 63] and word & BITS[h >> 12 & 63] and word & BITS[h >> 18 & 63]:
-                found = table.get_in(partition, key)
+                found = table.get_in(slot, key)
                 if found is not None:
                     return found
         return None
 
     def _parts(self, number: int) -> tuple[_Part, ...]:
-        """Return the partitions of a segment. Keep them if their tables do."""
+        """Return the partitions of a segment."""
         known = self._segments[number]
         if known is not None:
             return known
@@ -97,9 +95,6 @@ class TableLookup:
         for run in self._runs:
             place = bisect_left(run.ends, end)
             if place < len(run.ends):
-                partition = run.tables[place].partition(run.numbers[place])
-                found.append((partition.filter, len(partition.filter), run.tables[place], partition))
-        parts = tuple(found)
-        if all(partition.resident for *_, partition in parts):
-            self._segments[number] = parts
+                found.append(run.parts[place])
+        parts = self._segments[number] = tuple(found)
         return parts

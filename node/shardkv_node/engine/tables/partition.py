@@ -13,13 +13,12 @@ from shardkv_node.engine.tables.format import PartitionBody, PartitionBody1, unp
 _decode = msgspec.msgpack.Decoder(PartitionBody).decode
 _decode_1 = msgspec.msgpack.Decoder(PartitionBody1).decode
 _FORMAT_1 = b"\x94"
-_EVERY_KEY = array("Q", [(1 << 64) - 1])
 
 
 class Partition:
     """A decoded partition block of either format. Every list has one entry per data block."""
 
-    __slots__ = ("checksums", "filter", "last_keys", "offsets", "raw_bytes", "resident", "sizes", "widths")
+    __slots__ = ("checksums", "filter", "last_keys", "offsets", "raw_bytes", "sizes", "widths")
 
     def __init__(
         self,
@@ -38,12 +37,16 @@ class Partition:
         """See block.py. None in format 1, where each block has only its own check."""
         self.widths = widths
         """See rows_body.py. None in format 1."""
-        self.filter = filter_words or _EVERY_KEY
+        self.filter = filter_words or key_filter.EVERY_KEY
         """Has at least one word, see filter.py."""
         self.raw_bytes = raw_bytes
         """Size of the partition block before compression."""
-        self.resident = False
-        """Whether the table keeps the partition in memory while it is open."""
+
+    def take_filter(self) -> array[int]:
+        """Remove the filter and return it, so that the index can be cached without it."""
+        words, self.filter = self.filter, key_filter.EVERY_KEY
+        self.raw_bytes -= 8 * len(words)
+        return words
 
 
 def decode_partition(body: bytes) -> Partition:

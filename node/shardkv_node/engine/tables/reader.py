@@ -3,8 +3,8 @@
 Invariants:
   - Rows are returned only from blocks whose checksum is correct. Any damage raises `Corruption` with path and offset;
     it never makes a key look absent.
-  - A table keeps its top index in memory. Data blocks are in the shared `BlockCache`. Partition blocks stay with the
-    table while those of all tables are a small part of the cache; after that, they are in the cache too.
+  - A table keeps its top index in memory. Data blocks are in the shared `BlockCache`; for partition blocks, see
+    table_index.py.
 
 Long scans and jobs, which have no cache, read many blocks at a time. Gets may come from any thread, even while the
 table is closed; everything else only from the owner of the store.
@@ -29,16 +29,18 @@ from shardkv_node.engine.tables.block import (
     UNDECODABLE,
     bad_checksum,
     crc32c,
+    malformed,
     open_block,
     open_run,
     undecodable,
 )
-from shardkv_node.engine.tables.block_cache import BlockCache, columns_charge, index_charge
+from shardkv_node.engine.tables.block_cache import BlockCache, columns_charge
 from shardkv_node.engine.tables.format import FOOTER_BYTES, Properties, TopIndex, decode_footer
 from shardkv_node.engine.tables.meta import TableMeta
 from shardkv_node.engine.tables.open_files import OpenFiles
-from shardkv_node.engine.tables.partition import Partition, decode_partition
+from shardkv_node.engine.tables.partition import Partition
 from shardkv_node.engine.tables.rows_body import decode_rows, find_value
+from shardkv_node.engine.tables.table_index import Slot, TableIndex
 
 _TAIL_BYTES = 16 * 1024
 _VERIFY_BYTES = 256 * 1024
@@ -54,17 +56,15 @@ class Table(RangeSource):
     __slots__ = (
         "_cache",
         "_cache_base",
-        "_closed",
         "_files",
         "_last_keys",
         "_offsets",
-        "_reserved_bytes",
-        "_resident",
         "_row_bytes",
         "_sizes",
         "_stops",
         "_stored_row_bytes",
         "format_version",
+        "index",
         "meta",
         "path",
         "properties",
@@ -86,12 +86,10 @@ class Table(RangeSource):
         self.format_version = format_version
         self._cache = cache
         self._cache_base = cache.new_base() if cache is not None else 0
-        self._closed = False
         self._files = files
         self._last_keys, self._offsets, self._sizes = index.last_keys, index.offsets, index.sizes
         self._stops = [key + b"\0" for key in index.last_keys]
-        self._resident: list[Partition | None] = [None] * len(index.offsets)
-        self._reserved_bytes = 0
+        self.index = TableIndex(path, index, files, cache, self._cache_base)
         self._row_bytes = max(1, properties.raw_bytes // properties.count)
         """Mean size of a row."""
         self._stored_row_bytes = properties.stored_bytes / properties.count
@@ -131,7 +129,7 @@ class Table(RangeSource):
         try:
             index, properties = _decode_index(index_body), _decode_properties(properties_body)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise _malformed(path, footer.index_offset, error) from error
+            raise malformed(path, footer.index_offset, error) from error
         table = cls(path, meta, cache, files, index, properties, footer.version)
         table._check_tail(footer.index_offset)
         return table
@@ -141,40 +139,39 @@ class Table(RangeSource):
 
         Readers that still have the table can finish.
         """
-        self._closed = True
         self._files.close(self.path)
-        if self._cache is None:
-            return []
-        with self._cache.lock:
-            blocks = [*self._cache.forget(self._cache_base), *self._resident]
-            self._cache.release(self._reserved_bytes)
-            self._reserved_bytes = 0
-            self._resident = [None] * len(self._offsets)
-        return blocks
+        return self.index.close()
 
-    def find_in(self, partition: Partition, key: bytes) -> tuple[Columns, int] | None:
+    def find_in(self, slot: Slot, key: bytes) -> tuple[Columns, int] | None:
         """Return the block that has the key, and the index of its row, which may be a delete. None: the key is absent.
 
         Requires: the key is at or below the last key of this partition, and above that of the previous one.
         """
-        block = bisect_left(partition.last_keys, key)
-        return _row_of(self._data_block(partition, block), key)
+        found = slot.index or self.index.locate(slot, key)
+        if not isinstance(found, tuple):
+            return _row_of(self._data_block(found, bisect_left(found.last_keys, key)), key)
+        offset, size, checksum, _ = found
+        block = self._files.get(self.path).pread(offset, size)
+        return _row_of(self._decode(open_run(block, [size], [checksum], path=self.path, offset=offset), offset), key)
 
-    def get_in(self, partition: Partition, key: bytes) -> bytes | tuple[Columns, int] | None:
+    def get_in(self, slot: Slot, key: bytes) -> bytes | tuple[Columns, int] | None:
         """As `find_in`, but return only the value if all rows of the block are puts without expiry and of equal size.
 
         The value is then cut out of the undecoded block. Blocks of format 2 are not cached here: the row cache keeps
         rows that are read again.
         """
-        widths, checksums = partition.widths, partition.checksums
-        if widths is None or checksums is None:
-            return self.find_in(partition, key)
-        block = bisect_left(partition.last_keys, key)
-        offset, width = partition.offsets[block], widths[block]
+        found = slot.index or self.index.locate(slot, key)
+        if isinstance(found, Partition):
+            widths, checksums = found.widths, found.checksums
+            if widths is None or checksums is None:
+                return self.find_in(slot, key)
+            block = bisect_left(found.last_keys, key)
+            found = found.offsets[block], found.sizes[block], checksums[block], widths[block]
+        offset, size, checksum, width = found
         file = self._files.opened.get(self.path) or self._files.get(self.path)
-        framed = file.pread(offset, partition.sizes[block] - CHECK_BYTES)
-        if crc32c(framed) != checksums[block]:
-            raise bad_checksum(self.path, offset, checksums[block], crc32c(framed))
+        framed = file.pread(offset, size - CHECK_BYTES)
+        if crc32c(framed) != checksum:
+            raise bad_checksum(self.path, offset, checksum, crc32c(framed))
         try:
             body = DECOMPRESS[framed[0]](framed[1:])
         except UNDECODABLE as error:
@@ -195,9 +192,7 @@ class Table(RangeSource):
                 return [], None
         else:
             number = len(ends) - 1 if stop is None else min(bisect_left(self._stops, stop), len(ends) - 1)
-        partition = self._resident[number]
-        if partition is None:
-            partition = self.partition(number)
+        partition = self.index.slots[number].index or self.index.partition(number)
         last_keys, cache = partition.last_keys, self._cache
         count = high = len(last_keys)
         low = bisect_left(last_keys, start)
@@ -277,7 +272,7 @@ class Table(RangeSource):
         verify_file(self._files, self.path, self.meta)
         count, previous = 0, b""
         for number in range(len(self._offsets)):
-            partition = self._read_partition(number)
+            partition = self.index.read(number)[0]
             keys = self._read_blocks(partition, 0, len(partition.offsets))[0].keys
             if (count and keys[0] <= previous) or any(map(bytes.__ge__, keys, keys[1:])):
                 raise self._wrong("Keys out of order", partition.offsets[0], "ascending keys", keys[0])
@@ -289,31 +284,8 @@ class Table(RangeSource):
     # --- blocks ---
 
     def partition(self, number: int) -> Partition:
-        """Return a partition: the positions of its data blocks, and its filter."""
-        cached = self._resident[number]
-        if cached is None and self._cache is not None:
-            cached = self._cache.get(self._cache_base + self._offsets[number])
-        return self._load_partition(number) if cached is None else cached
-
-    def _load_partition(self, number: int) -> Partition:
-        """Read a partition. Keep it while the table is open if the cache can reserve memory for it; otherwise cache
-        it. Without a cache, keep only the latest one: jobs read one after the other."""
-        partition = self._read_partition(number)
-        if self._cache is None:
-            self._resident = [None] * len(self._offsets)
-            self._resident[number] = partition
-            return partition
-        charge = index_charge(len(partition.offsets), partition.raw_bytes)
-        with self._cache.lock:
-            if self._closed or self._resident[number] is not None:  # by another thread in the meantime
-                return partition
-            if self._cache.reserve(charge):
-                self._reserved_bytes += charge
-                self._resident[number] = partition
-                partition.resident = True
-            else:
-                self._cache.put(self._cache_base + self._offsets[number], partition, charge)
-        return partition
+        """Return the index of a partition: the positions of its data blocks."""
+        return self.index.partition(number)
 
     def _data_block(self, partition: Partition, block: int) -> Columns:
         """Return the rows of a data block, or those of its whole group if that is cached."""
@@ -349,23 +321,6 @@ class Table(RangeSource):
         last = bisect_right(offsets, offsets[low] + stored_bytes, low, high)
         return low, min(last + 1, high) if short else max(last - 1, low + 1)
 
-    def _read_partition(self, number: int) -> Partition:
-        offset = self._offsets[number]
-        block = self._files.get(self.path).pread(offset, self._sizes[number])
-        body = open_block(block, path=self.path, offset=offset)
-        try:
-            partition = decode_partition(body)
-        except (msgspec.MsgspecError, ValueError) as error:
-            raise _malformed(self.path, offset, error) from error
-        if partition.last_keys[-1] != self._last_keys[number]:
-            raise self._wrong(
-                "A partition block is not the one its index names",
-                offset,
-                self._last_keys[number],
-                partition.last_keys[-1],
-            )
-        return partition
-
     def _read_blocks(self, partition: Partition, low: int, high: int) -> tuple[Columns, int]:
         """Read the data blocks [low, high) of a partition at once. Returns their rows, and the size of their bodies."""
         offsets, sizes = partition.offsets[low:high], partition.sizes[low:high]
@@ -383,7 +338,7 @@ class Table(RangeSource):
         try:
             return decode_rows(bodies)
         except (msgspec.MsgspecError, ValueError) as error:
-            raise _malformed(self.path, offset, error) from error
+            raise malformed(self.path, offset, error) from error
 
     def _check_tail(self, offset: int) -> None:
         """Check that the properties match the manifest. If not, this is the file of another table."""
@@ -416,7 +371,3 @@ def verify_file(files: OpenFiles, path: str, meta: TableMeta) -> None:
         raise Corruption(
             "Bad checksum of a table", path=path, offset=0, expected=f"{meta.crc32c:08x}", got=f"{crc:08x}"
         )
-
-
-def _malformed(path: str, offset: int, error: Exception) -> Corruption:
-    return Corruption("A block does not decode", path=path, offset=offset, expected="its columns", got=error)

@@ -8,7 +8,8 @@ read from memory after the flush.
 Invariants:
   - a cached value is that of the key's newest row in the tables, unless a memtable has the key. Only puts without an
     expiry are cached. Only readers of the current view add rows, since another one may have other tables or memtables;
-  - the row caches of a store are charged to its `BlockCache`, use its lock, and together use at most half of it.
+  - the row caches of a store are charged to its `BlockCache`, use its lock, and together use at most half of it,
+    and two thirds of what is not reserved.
 
 Once it is full, it admits only rows that are read again soon. The oldest rows are evicted first. Hits are not recorded,
 so frequently read rows are evicted too, and cached again by their next read. A few rows are evicted at a time, from
@@ -149,6 +150,7 @@ class RowCaches:
         self._recent = Recent(self._bytes_max // BYTES_PER_SLOT)
         self._filled: deque[RowCache] = deque()
         """All caches that have rows, and some that had. The next eviction is from the first one."""
+        blocks.on_reserved = self._resize
 
     def new(self) -> RowCache:
         return RowCache(self)
@@ -201,6 +203,12 @@ class RowCaches:
         """Subtract the bytes of removed rows."""
         self._bytes -= size
         self.blocks.charge(-size)
+
+    def _resize(self) -> None:
+        blocks = self.blocks
+        self._bytes_max = min(blocks.bytes_max // SHARE, (blocks.bytes_max - blocks.reserved_bytes) * 2 // 3)
+        while self._bytes > self._bytes_max:
+            self._evict_some()
 
     def _evict_some(self) -> None:
         """Remove the oldest rows of the next tablet."""

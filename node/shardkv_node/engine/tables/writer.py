@@ -17,7 +17,7 @@ from shardkv.errors import InvalidArgument
 from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.rows.columns import DELETE, EMPTY, Columns, concat, expand_u64
 from shardkv_node.engine.tables import filter as key_filter
-from shardkv_node.engine.tables.block import Compressor
+from shardkv_node.engine.tables.block import CODEC_NONE, Compressor
 from shardkv_node.engine.tables.format import (
     PARTITION_BLOCKS,
     PARTITION_BYTES,
@@ -32,6 +32,8 @@ from shardkv_node.engine.tables.meta import TableMeta, TableOptions
 from shardkv_node.engine.tables.rows_body import EncodedRows
 
 _WRITE_BYTES = 64 * 1024
+_RAW_KEYS_BYTES_MAX = 32 * 1024
+"""A partition block is compressed only if its keys exceed this, because lookups read pieces of it (outline.py)."""
 
 
 class _Partition:
@@ -203,7 +205,10 @@ class TableWriter:
         )
         self._top.last_keys.append(partition.last_keys[-1])
         self._top.offsets.append(offset)
-        self._top.sizes.append(self._write_block(self._encode(body)))
+        long_keys = sum(map(len, partition.last_keys)) > _RAW_KEYS_BYTES_MAX
+        block = (self._compressor if long_keys else Compressor(CODEC_NONE)).seal(self._encode(body), offset)
+        self._write(block)
+        self._top.sizes.append(len(block))
         self._partition = _Partition(self.stored_bytes)
 
     def _write_block(self, body: bytes) -> int:

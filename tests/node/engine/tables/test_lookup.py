@@ -37,7 +37,7 @@ def test_a_lookup_finds_the_newest_row_whatever_is_held(cache_bytes: int, clips:
                 columns, row = found
                 assert (columns.keys[row], columns.values[row]) == (key, world.rows[key] or b"")
             assert world.cache.charged_bytes <= cache_bytes
-            assert world.cache.reserved_bytes <= cache_bytes // RESERVED_SHARE
+            assert world.cache.reserved_bytes <= cache_bytes * RESERVED_SHARE
 
 
 @pytest.mark.parametrize("cache_bytes", [30_000, 10_000_000])

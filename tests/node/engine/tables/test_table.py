@@ -22,6 +22,7 @@ from shardkv_node.engine.tables.output import TableOutput
 from shardkv_node.engine.tables.reader import Table
 from shardkv_node.engine.tables.rows_body import decode_rows
 from shardkv_node.engine.tables.sorted_run import SortedRun
+from shardkv_node.engine.tables.table_index import TableIndex
 from shardkv_node.engine.tables.writer import TableWriter
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.table_builders import (
@@ -124,10 +125,8 @@ def test_a_job_reads_each_partition_block_once(reverse: bool, monkeypatch: pytes
     meta = write_table(vfs, PATH, numbered(20_000), options=options(block_bytes=1024))
     table = Table.open(vfs, PATH, meta, None)
     numbers: list[int] = []
-    read_partition = Table._read_partition
-    monkeypatch.setattr(
-        Table, "_read_partition", lambda self, number: numbers.append(number) or read_partition(self, number)
-    )
+    read_partition = TableIndex.read
+    monkeypatch.setattr(TableIndex, "read", lambda self, number: numbers.append(number) or read_partition(self, number))
     chunks = list(table.chunks(b"", None, reverse=reverse))
     assert len(chunks) > 2 * len(numbers) > 2
     assert sorted(numbers) == list(range(len(table.partition_ends())))
@@ -218,7 +217,7 @@ def test_blocks_that_changed_places_are_noticed() -> None:
     rows: dict[bytes, bytes | None] = {b"%04d" % n: b"x" * 12 for n in range(40)}
     meta = write_table(vfs, PATH, rows, options=options(codec=CODEC_NONE, block_bytes=32))
     table = open_table(vfs, PATH, meta)
-    partition = table._read_partition(0)
+    partition = table.partition(0)
     (a, b), size = partition.offsets[2:4], partition.sizes[2]
     assert partition.sizes[3] == size
     data = bytearray(vfs.read_all(PATH))

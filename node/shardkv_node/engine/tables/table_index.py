@@ -1,0 +1,149 @@
+"""The partition blocks of one open table, and which of their parts are in memory.
+
+A partition block has a filter, which every lookup tests, and an index, which only lookups that pass the filter need. So
+they are cached apart, and filters first (block_cache.py). Whatever does not fit is read in small pieces (outline.py).
+
+Any thread may call this. The cache can empty a `Slot` at any time, so read each of its attributes only once.
+"""
+
+from __future__ import annotations
+
+from array import array
+from typing import Any
+
+import msgspec
+
+from shardkv.errors import Corruption
+from shardkv_node.engine.tables.block import malformed, open_block
+from shardkv_node.engine.tables.block_cache import FILTER, INDEX, OUTLINE, BlockCache, filter_charge, index_charge
+from shardkv_node.engine.tables.format import TopIndex
+from shardkv_node.engine.tables.open_files import OpenFiles
+from shardkv_node.engine.tables.outline import OUTLINE_BYTES, BlockEntry, Outline
+from shardkv_node.engine.tables.partition import Partition, decode_partition
+
+FILTER_MISSES_MAX = 64
+"""A filter that was tested on disk this often replaces the oldest one in memory. So the cache follows the reads, and
+spends little time on that if they are spread evenly."""
+
+
+class Slot:
+    """What is in memory of one partition block."""
+
+    __slots__ = ("filter", "index", "misses", "number", "outline")
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+        self.outline: Outline | None = None
+        self.filter: array[int] | None = None
+        self.index: Partition | None = None
+        self.misses = 0
+
+
+class TableIndex:
+    """The partition blocks of the table at `path`. `cache_base`: see `BlockCache.new_base`."""
+
+    __slots__ = ("_cache", "_cache_base", "_closed", "_files", "_latest", "_path", "_top", "slots")
+
+    def __init__(self, path: str, top: TopIndex, files: OpenFiles, cache: BlockCache | None, cache_base: int) -> None:
+        self._path = path
+        self._top = top
+        self._files = files
+        self._cache = cache
+        self._cache_base = cache_base
+        self._closed = False
+        self.slots = list(map(Slot, range(len(top.offsets))))
+        self._latest = 0
+        """Without a cache: the only partition in memory. Jobs read one after the other."""
+
+    def close(self) -> list[Any]:
+        """Remove everything of the table from the cache, and return it."""
+        if self._cache is None:
+            return []
+        with self._cache.lock:
+            self._closed = True
+            return [*self._cache.forget(self._cache_base), *self._cache.release(self.slots)]
+
+    def filter_word(self, slot: Slot, high: int) -> int:
+        """Return the word for a hash with these upper 32 bits, of a filter that is not in memory."""
+        outline = slot.outline
+        if outline is None:
+            words = self._load(slot)[1]
+        else:
+            slot.misses += 1
+            if slot.misses < FILTER_MISSES_MAX:
+                return outline.filter_word(self._files.get(self._path), high)
+            slot.misses = 0
+            words = outline.filter(self._files.get(self._path))
+            self._reserve(slot, FILTER, words, filter_charge(len(words)))
+        return words[high * len(words) >> 32]
+
+    def locate(self, slot: Slot, key: bytes) -> Partition | BlockEntry:
+        """Return the index of a partition if it is cached or there is room for it, else only the entry for the key."""
+        cache, outline = self._cache, slot.outline
+        if cache is not None:
+            cached: Partition | None = cache.get(self._cache_base + self._top.offsets[slot.number])
+            if cached is not None:
+                return cached
+            if outline is not None and not cache.has_room():
+                return outline.block_of(self._files.get(self._path), key)
+        return self._load(slot)[0]
+
+    def partition(self, number: int) -> Partition:
+        """Return the whole index of a partition, as scans need it."""
+        slot = self.slots[number]
+        partition = slot.index
+        if partition is None and self._cache is not None:
+            partition = self._cache.get(self._cache_base + self._top.offsets[number])
+        if partition is None:
+            partition = self.read(number)[0]
+            partition.take_filter()
+            self._keep_index(slot, partition, evict=True)
+        return partition
+
+    def read(self, number: int) -> tuple[Partition, bytes, bytes]:
+        """Read and check a partition block. Returns it decoded, as it is stored, and its raw body."""
+        path, offset, last_key = self._path, self._top.offsets[number], self._top.last_keys[number]
+        block = self._files.get(path).pread(offset, self._top.sizes[number])
+        body = open_block(block, path=path, offset=offset)
+        try:
+            partition = decode_partition(body)
+        except (msgspec.MsgspecError, ValueError) as error:
+            raise malformed(path, offset, error) from error
+        if partition.last_keys[-1] != last_key:
+            what = "A partition block is not the one its index names"
+            raise Corruption(what, path=path, offset=offset, expected=last_key, got=partition.last_keys[-1])
+        return partition, block, body
+
+    def _load(self, slot: Slot) -> tuple[Partition, array[int]]:
+        """Read a partition block for a lookup, and keep what fits. Returns its index and its filter."""
+        partition, block, body = self.read(slot.number)
+        words, has_outline = partition.take_filter(), partition.checksums is not None  # format 1 has none
+        self._reserve(slot, FILTER, words, filter_charge(len(words)))
+        self._keep_index(slot, partition, evict=not has_outline)
+        if has_outline and slot.index is None and slot.outline is None:
+            offset = self._top.offsets[slot.number]
+            try:
+                outline = Outline(self._path, offset, block, body, partition)
+            except msgspec.MsgspecError as error:
+                raise malformed(self._path, offset, error) from error
+            self._reserve(slot, OUTLINE, outline, OUTLINE_BYTES)
+        return partition, words
+
+    def _keep_index(self, slot: Slot, partition: Partition, *, evict: bool) -> None:
+        """Keep an index in its slot, or else among the data blocks. `evict`: even if the cache is full."""
+        cache = self._cache
+        if cache is None:
+            self.slots[self._latest].index = None
+            slot.index, self._latest = partition, slot.number
+            return
+        charge = index_charge(len(partition.offsets), partition.raw_bytes)
+        with cache.lock:
+            self._reserve(slot, INDEX, partition, charge)
+            if slot.index is None and not self._closed and (evict or cache.has_room()):
+                cache.put(self._cache_base + self._top.offsets[slot.number], partition, charge)
+
+    def _reserve(self, slot: Slot, kind: str, part: object, charge: int) -> None:
+        if self._cache is not None:
+            with self._cache.lock:
+                if not self._closed:
+                    self._cache.reserve(slot, kind, part, charge)

@@ -1,0 +1,96 @@
+"""Lookups in tables whose filters and indexes do not fit in the cache."""
+
+from __future__ import annotations
+
+import random
+from types import SimpleNamespace
+
+import pytest
+
+from shardkv.errors import Corruption
+from shardkv_node.engine.tables.block_cache import BlockCache
+from shardkv_node.engine.tables.lookup import TableLookup
+from shardkv_node.engine.tables.outline import Outline
+from shardkv_node.engine.tables.reader import Table
+from shardkv_node.engine.tables.row_cache import RowCaches
+from shardkv_node.engine.tables.table_index import FILTER_MISSES_MAX, TableIndex
+from tests.node.engine.crash_vfs import CrashVfs
+from tests.node.engine.table_builders import WRITERS, options
+
+PATH = "/000001-00000000.sst"
+ROWS = {b"%06d" % n: b"%03d" % (n % 999) for n in range(20_000)}
+"""Eight partitions, with 25 KB of filters."""
+
+
+def table_of(rows, cache=None, **settings):
+    vfs = CrashVfs()
+    meta = WRITERS[2](vfs, PATH, rows, options=options(block_bytes=128, **settings))
+    return Table.open(vfs, PATH, meta, cache), vfs.open_read(PATH)
+
+
+def first_outline(table):
+    partition, block, body = table.index.read(0)
+    return partition, Outline(PATH, partition.offsets[-1] + partition.sizes[-1], block, body, partition)
+
+
+@pytest.mark.parametrize("blocks", [1, 15, 16, 32, 33, 63, 64, 256])
+@pytest.mark.parametrize(("key_bytes", "bits"), [(8, 64), (254, 10), (8, 0)])
+def test_an_outline_gives_the_answers_of_the_whole_block(blocks, key_bytes, bits):
+    chance = random.Random(blocks)
+    rows = {bytes(key_bytes) + chance.randbytes(chance.randrange(1, 5)): bytes(300) for _ in range(blocks)}
+    table, file = table_of(rows, filter_bits_per_key=bits, codec=1)
+    partition, outline = first_outline(table)
+    entries = list(zip(partition.offsets, partition.sizes, partition.checksums, partition.widths, strict=True))
+    assert [outline.block_of(file, key) for key in partition.last_keys] == entries
+    assert [outline.block_of(file, key + b"\0") for key in partition.last_keys[:-1]] == entries[1:]
+    assert outline.filter(file) == partition.filter
+    for high in (0, 2**32 - 1, *(chance.getrandbits(32) for _ in range(20))):
+        assert outline.filter_word(file, high) == partition.filter[high * len(partition.filter) >> 32]
+
+
+def test_damage_after_the_outline_was_computed_is_reported():
+    table, file = table_of(ROWS)
+    outline = first_outline(table)[1]
+    damaged = SimpleNamespace(pread=lambda at, size: bytes([file.pread(at, 1)[0] ^ 1]) + file.pread(at + 1, size - 1))
+    for read in (outline.filter, lambda file: outline.filter_word(file, 7), lambda file: outline.block_of(file, b"0")):
+        with pytest.raises(Corruption, match="checksum"):
+            read(damaged)
+
+
+@pytest.mark.parametrize("cache_bytes", [16_000, 40_000])
+def test_a_small_cache_does_not_make_lookups_decode_partitions(cache_bytes, monkeypatch):
+    cache = BlockCache(cache_bytes)
+    lookup, keys = TableLookup([table_of(ROWS, cache)[0]]), random.Random(1).sample(list(ROWS), 500)
+    for key in keys:
+        lookup.get(key)
+    monkeypatch.delattr(TableIndex, "read")
+    for key in keys:
+        columns, row = lookup.find(key)
+        assert lookup.get(key) == columns.values[row] == ROWS[key]
+        assert lookup.get(key + b"x") is None
+        assert cache.charged_bytes <= cache_bytes
+
+
+def test_filters_take_the_place_of_rows_and_scans_do_not_evict_them():
+    cache = BlockCache(40_000)
+    rows, table = RowCaches(cache).new(), table_of(ROWS, cache)[0]
+    for key in list(ROWS)[:200]:
+        rows.hold(key, b"v")
+    before, lookup = len(rows.values), TableLookup([table])
+    for key in list(ROWS)[::500]:
+        lookup.get(key)
+        table.read(key, None, reverse=False, rows=5, bytes_max=1000)
+        assert cache.charged_bytes <= cache.bytes_max
+    assert all(slot.filter for slot in table.index.slots)
+    assert 0 < len(rows.values) < before / 2
+
+
+def test_a_filter_that_is_tested_often_returns_to_memory():
+    table = table_of(ROWS, BlockCache(16_000))[0]
+    lookup, slot = TableLookup([table]), table.index.slots[0]
+    for key in list(ROWS)[::500]:
+        lookup.get(key)
+    assert slot.filter is None
+    for _ in range(FILTER_MISSES_MAX):
+        lookup.get(b"0")
+    assert slot.filter is not None
