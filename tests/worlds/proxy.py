@@ -3,6 +3,7 @@
     hold()      takes nothing more from one side or both; what is under way arrives after `heal`
     mute()      takes everything and throws it away, and tells neither side when the other one closes: a half-open link
     lose_answers()  does so with what comes back on one connection; the others go on
+    strand()    keeps what current connections send until `heal`, even after `cut_senders`; new connections work
     throttle()  lets bytes through at most so fast
     delay()     lets bytes through so much later
     cut()       resets all connections
@@ -42,6 +43,8 @@ class _Link:
 
     def __init__(self) -> None:
         self.mute = NEITHER
+        self.delivering = asyncio.Event()
+        self.delivering.set()
         self.writers: list[asyncio.StreamWriter] = []
 
     def reset(self) -> None:
@@ -95,6 +98,21 @@ class Proxy:
         if whole:
             whole[int(chance * len(whole))].mute = Way.BACK
 
+    def lose_all_answers(self) -> None:
+        for link in self._links:
+            link.mute |= Way.BACK
+
+    def strand(self) -> None:
+        self.lose_all_answers()
+        for link in self._links:
+            link.delivering.clear()
+
+    def cut_senders(self) -> None:
+        """Reset the near end of stranded connections. The target does not notice."""
+        for link in self._links:
+            if not link.delivering.is_set():
+                _reset(link.writers[0])
+
     def throttle(self, bytes_per_s: float) -> None:
         self._bytes_per_s = bytes_per_s
 
@@ -121,6 +139,8 @@ class Proxy:
         self._delay_s = 0.0
         for flowing in self._flowing.values():
             flowing.set()
+        for link in self._links:
+            link.delivering.set()
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.connections += 1
@@ -146,6 +166,7 @@ class Proxy:
     async def _pump(self, link: _Link, way: Way, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError):
             while piece := await self._next_piece(way, reader):
+                await link.delivering.wait()
                 link.mute |= self._muting
                 if way not in link.mute:
                     self.bytes_passed += len(piece)
