@@ -87,6 +87,7 @@ class GroupWriter(StorePart):
             reported = [*single, *(write for write, _ in refused)] if refused else single
             refused = [*sequenced.refused, *refused]
             group = WriteGroup(reported, sequenced.rows, applied, 0, sequenced.accepted, refused, sequenced.repeated)
+            group.read_limits = sequenced.read_limits
         if group.rows:
             size = self._log.append(group.rows, now)
             if self._catalog.most_level0_tables >= self._options.l0_slow_tables:

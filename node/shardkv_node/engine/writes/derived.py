@@ -11,19 +11,19 @@ from collections.abc import Callable
 from shardkv.errors import InvalidNumber
 from shardkv.units import LEAST, MOST, format_number, in_range, parse_number
 from shardkv_node.engine.rows.columns import DELETE, NO_EXPIRY, PUT, PUT_EXPIRING, expand_kinds, expand_u64
-from shardkv_node.engine.tablets.tablet import Tablet
+from shardkv_node.engine.writes.write_reads import WriteReads
 from shardkv_node.engine.writes.write_request import WriteRequest
 
 Latest = dict[bytes, WriteRequest]
 """For each key in the group so far, the last write that contains it."""
 
 
-def derive(write: WriteRequest, tablet: Tablet, latest: Latest, clock: Callable[[], int]) -> InvalidNumber | None:
+def derive(write: WriteRequest, reads: WriteReads, latest: Latest, clock: Callable[[], int]) -> InvalidNumber | None:
     """Complete a write that needs the value of its key. Returns an error if it cannot be applied."""
     (key,) = write.keys
     earlier = latest.get(key)
     if earlier is None:
-        row = tablet.get_row(key)
+        row = reads.get_row(key)
         found = None if row is None else (row[0], row[2])
     else:
         found = _state_after(earlier, key, clock)

@@ -18,6 +18,7 @@ from shardkv_node.engine.tablets.tablet import Tablet
 from shardkv_node.engine.writes import dedupe
 from shardkv_node.engine.writes.dedupe import DedupeRecord, Records
 from shardkv_node.engine.writes.derived import Latest, derive
+from shardkv_node.engine.writes.write_reads import WriteReads
 from shardkv_node.engine.writes.write_request import WriteRequest
 
 _Pending = dict[bytes, int]
@@ -35,6 +36,8 @@ class SequencedWrites(msgspec.Struct, eq=False):
     """Retries of writes that were already applied, with their original results."""
     rows: list[RowsEntry] = []
     """Rows to log and apply: those of the accepted writes, then the dedupe records."""
+    read_limits: dict[int, int] = {}
+    """As in `WriteGroup`."""
 
 
 def sequence(
@@ -96,17 +99,18 @@ class _Sequencer:
             if rest is None:
                 return
             write = rest
-        failure = self._check(write, tablet) if self._has_checks else None
+        reads = WriteReads(tablet, self.result.read_limits) if self._has_checks else None
+        failure = None if reads is None else self._check(write, reads)
         if failure is not None:
             self.result.refused.append((write, failure))
             if token is not None and write.again:
                 self._records[number][token[0]] = dedupe.refusal_of(write, token[1], failure)
             return
         self._last = write.version = version = self._last + 1
-        if self._has_checks:
+        if reads is not None:
             if self._has_derived:
                 self._latest[number].update(dict.fromkeys(write.keys, write))
-            _note_outcome(write, tablet, self._pending[number], version, self._clock)
+            _note_outcome(write, reads, self._pending[number], version, self._clock)
         if token is not None:
             self._records[number][token[0]] = dedupe.record_of(write, token[1], version, before)
         self.result.rows.append(RowsEntry(number, version, write.keys, write.kinds, write.expiries, write.values))
@@ -170,13 +174,13 @@ class _Sequencer:
         self._partial_retries.append((write, rest, known_rows))
         return rest
 
-    def _check(self, write: WriteRequest, tablet: Tablet) -> ShardKVError | None:
+    def _check(self, write: WriteRequest, reads: WriteReads) -> ShardKVError | None:
         """Return the reason to refuse the write, or None. Completes a write that needs the value of its key."""
         pending = self._pending.setdefault(write.tablet, {})
-        failure = _failed_condition(write, tablet, pending) if write.conditions else None
+        failure = _failed_condition(write, reads, pending) if write.conditions else None
         if failure is None and self._has_derived:
             latest = self._latest.setdefault(write.tablet, {})
-            return derive(write, tablet, latest, self._clock) if write.needs_value else None
+            return derive(write, reads, latest, self._clock) if write.needs_value else None
         return failure
 
 
@@ -211,12 +215,12 @@ def _refusal(number: int, tablet: Tablet | None) -> ShardKVError:
     )
 
 
-def _failed_condition(write: WriteRequest, tablet: Tablet, pending: _Pending) -> ConditionFailed | None:
+def _failed_condition(write: WriteRequest, reads: WriteReads, pending: _Pending) -> ConditionFailed | None:
     """Return the error for the first condition that does not hold, or None."""
     for key, expected in write.conditions:
         found = pending.get(key)
         if found is None:
-            found = tablet.version_of(key)
+            found = reads.version_of(key)
         if found != expected:
             return ConditionFailed(
                 f"The key {key[:40]!r} {_has(found)}; the write expected that it {_has(expected)}. "
@@ -232,7 +236,7 @@ def _has(version: int) -> str:
 
 
 def _note_outcome(
-    write: WriteRequest, tablet: Tablet, pending: _Pending, version: int, clock: Callable[[], int]
+    write: WriteRequest, reads: WriteReads, pending: _Pending, version: int, clock: Callable[[], int]
 ) -> None:
     """Set `existed` if requested, and record the new versions of the keys in `pending`."""
     n = len(write.keys)
@@ -251,6 +255,6 @@ def _note_outcome(
     existed = []
     for key, after in zip(write.keys, versions, strict=True):
         before = pending.get(key)
-        existed.append(tablet.get(key) is not None if before is None else before > 0)
+        existed.append(reads.exists(key) if before is None else before > 0)
         pending[key] = after
     write.existed = existed

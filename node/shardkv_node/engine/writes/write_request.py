@@ -175,3 +175,6 @@ class WriteGroup(msgspec.Struct, eq=False):
     """Single writes that were refused, with the reasons."""
     repeated: Sequence[WriteRequest] = ()
     """Retries that were not logged, with their original results."""
+    read_limits: dict[int, int] = {}
+    """By tablet: the earliest expiry of the live rows on which these writes depend, in ms since 1970. From then until
+    the group is applied, reads of the tablet must wait; see write_reads.py."""

@@ -1,0 +1,41 @@
+"""The rows of a tablet on which one write depends.
+
+A write that found a key alive, such as the extension of a lock, may be applied after that key's expiry. A read in
+between would find the key expired, and a later one would find it again. So from the earliest expiry among these rows
+until the group is applied, reads of the tablet must wait: see `WriteGroup.read_limits`.
+
+Invariant: a key that was found alive stays so for the rest of its write, however long that takes.
+"""
+
+from __future__ import annotations
+
+from shardkv_node.engine.tablets.tablet import Tablet
+
+
+class WriteReads:
+    """Reads one tablet for one write, and lowers the tablet's entry in `limits` to each expiry that it finds."""
+
+    __slots__ = ("_limits", "_rows", "_tablet")
+
+    def __init__(self, tablet: Tablet, limits: dict[int, int]) -> None:
+        self._tablet = tablet
+        self._limits = limits
+        self._rows: dict[bytes, tuple[bytes, int, int] | None] = {}
+
+    def get_row(self, key: bytes) -> tuple[bytes, int, int] | None:
+        """Return what `Tablet.get_row` does."""
+        if key not in self._rows:
+            self._rows[key] = row = self._tablet.get_row(key)
+            if row is not None and row[2]:
+                number = self._tablet.number
+                self._limits[number] = min(row[2], self._limits.get(number, row[2]))
+        return self._rows[key]
+
+    def version_of(self, key: bytes) -> int:
+        """Return the version of the key, or 0 if it does not exist."""
+        row = self.get_row(key)
+        return 0 if row is None else row[1]
+
+    def exists(self, key: bytes) -> bool:
+        """Return whether the key exists. This sets no limit: the answer does not change what is written."""
+        return (self._rows[key] if key in self._rows else self._tablet.get(key)) is not None
