@@ -45,6 +45,7 @@ class ClusterSection(msgspec.Struct, frozen=True, kw_only=True):
     """A cluster on this machine. `partition` and `shards` cannot be changed after creation."""
 
     nodes: Annotated[int, msgspec.Meta(ge=1, le=256)] = 3
+    replicas: Literal[1, 3, 5] = 1
     routers: Annotated[int, msgspec.Meta(ge=1, le=64)] = 1
     partition: Literal["hash", "range"] = "hash"
     shards: Annotated[int, msgspec.Meta(ge=1, le=SHARDS_MAX)] = 16
@@ -203,6 +204,9 @@ def load_config(path: str | Path | None = None, options: Mapping[str, object] | 
         problems += _inconsistencies(config)
     if problems:
         raise ConfigError(problems, where=where)
+    if config.cluster.replicas > config.cluster.nodes:
+        cluster = msgspec.structs.replace(config.cluster, nodes=config.cluster.replicas)
+        config = msgspec.structs.replace(config, cluster=cluster)
     if split_count := len(set(config.cluster.split_at) - {""}):
         return msgspec.structs.replace(config, cluster=msgspec.structs.replace(config.cluster, shards=split_count + 1))
     return config
@@ -299,6 +303,11 @@ def _inconsistencies(config: Config) -> list[str]:
     split_count = len(set(cluster.split_at) - {""})
     smallest_frame = limits.key_bytes_max + limits.value_bytes_max + KIB
     rules = [
+        (
+            cluster.replicas > cluster.nodes and "cluster.nodes" in config.given,
+            f"[cluster] replicas = {cluster.replicas} needs at least {cluster.replicas} nodes, but nodes is "
+            f"{cluster.nodes}. Use more nodes or fewer replicas.",
+        ),
         (
             split_count and cluster.partition == "hash",
             "[cluster] split_at needs partition = 'range', but partition is 'hash'.",

@@ -17,7 +17,7 @@ from shardkv.config import RouterSection
 from shardkv.errors import ShardKVError
 from shardkv.metadata.client import MetaClient
 from shardkv.startup import EXIT_OK, ServerSettings, advertised, listen_on_port, listen_on_socket
-from shardkv.topology.documents import RouterDocument, ShardDocument, TopologyBound
+from shardkv.topology.documents import FEATURES, RouterDocument, ShardDocument, TopologyBound
 from shardkv.topology.view import Topology
 from shardkv.transport.address import format_address
 from shardkv.transport.loop import run_until
@@ -103,7 +103,7 @@ class RouterProcess:
             own_port = await listen(0, reuse_port=False) if settings.reuse_port else 0
             port = await listen(settings.port, reuse_port=settings.reuse_port)
             own = advertised(settings.bind, own_port or port, settings.advertise)
-        self._registered = await register_router(self._meta, RouterDocument(settings.name, own, os.getpid()))
+        self._registered = await register_router(self._meta, RouterDocument(settings.name, own, os.getpid(), FEATURES))
         log.info("router_serving name=%s address=%s", settings.name, own)
 
     async def _sign_off(self) -> None:

@@ -275,16 +275,20 @@ class Admin:
         partition: Partition = "hash",
         shards: int = 16,
         split_at: Sequence[Text] = (),
+        replicas: int | None = None,
         timeout: float | None = None,
         token: str | None = None,
     ) -> Keyspace:
         """Create a keyspace and wait until it is ready.
 
         `split_at`: for a range keyspace, the keys at which further shards start; `shards` is then ignored.
+        `replicas`: copies of each shard, 1, 3 or 5; by default the number that the cluster was created with.
 
         Raises DeadlineExceeded if it is not ready in time; creation continues in the background.
         """
         args = {"name": name, "partition": partition, "shards": shards, "split_at": to_column(split_at, "key")}
+        if replicas is not None:
+            args["replicas"] = replicas
         self._connection.change("create_keyspace", args, token, dict)
         keyspace = self._wait_keyspace(name, "serving", timeout)
         assert keyspace is not None

@@ -74,6 +74,7 @@ def cluster() -> None:
 
 @cluster.command(short_help="Start a cluster, or restart a stopped one.")
 @click.option("--nodes", type=int, help="Number of storage nodes.  [default: 3]")
+@click.option("--replicas", type=int, help="Copies of each shard: 1, 3 or 5.  [default: 1]")
 @click.option("--routers", type=int, help="Number of routers, which share the port.  [default: 1]")
 @shape_options
 @_data_dir
@@ -101,6 +102,7 @@ def up(
     \b
     Example:
       shardkv cluster up
+      shardkv cluster up --replicas 3
       shardkv cluster up --nodes 1 --port 7500 --data-dir /tmp/one
       shardkv cluster up --partition range --split-at m --detach
     """

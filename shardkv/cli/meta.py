@@ -79,6 +79,7 @@ def rebuild(directory: str, accepted: tuple[str, ...], store: str) -> int:
 @click.option("--name", default="meta", help="Name of this process; unique among those that share an etcd.")
 @click.option("--port", default=7401, type=click.IntRange(0, 65535), help="Port; 0 picks a free one.")
 @click.option("--nodes", type=int, help="Number of nodes to wait for before shards are placed.  [default: 3]")
+@click.option("--replicas", type=int, help="Copies of each shard: 1, 3 or 5.  [default: 1]")
 @shape_options
 @server_options
 def run(store: str | None, data_dir: str | None, **given: Any) -> None:
@@ -101,6 +102,7 @@ def run(store: str | None, data_dir: str | None, **given: Any) -> None:
         initial = ClusterDocument(
             cluster_id="",
             nodes_wanted=cluster.nodes,
+            replicas=cluster.replicas,
             partition=cluster.partition,
             shards=cluster.shards,
             split_at=[key.encode() for key in sorted(set(cluster.split_at) - {""})],
@@ -116,5 +118,5 @@ def run(store: str | None, data_dir: str | None, **given: Any) -> None:
         )
         return lambda stop: run_meta(options, stop)
 
-    shape = {f"cluster.{key}": given[key] for key in ("nodes", "partition", "shards", "split_at")}
+    shape = {f"cluster.{key}": given[key] for key in ("nodes", "replicas", "partition", "shards", "split_at")}
     run_server("metadata process", create, given, {"metadata.store": store, **shape})

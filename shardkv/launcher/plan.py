@@ -107,7 +107,12 @@ def _node_names(initial_count: int, before: ProcessesFile | None) -> tuple[str, 
 def _shape_of(section: ClusterSection) -> ClusterFile:
     split_at = sorted(set(section.split_at) - {""})
     return ClusterFile(
-        nodes=section.nodes, partition=section.partition, shards=section.shards, split_at=split_at, port=0
+        nodes=section.nodes,
+        partition=section.partition,
+        shards=section.shards,
+        split_at=split_at,
+        port=0,
+        replicas=section.replicas,
     )
 
 
@@ -120,6 +125,12 @@ def _check_shape(config: Config, known: ClusterFile, layout: Layout, nodes_now: 
             f"{where} {counted(known.nodes, 'node')}{now}; --nodes does not change that.",
             hint="Omit it: once the cluster is up, `shardkv cluster add-node` and `shardkv cluster remove-node "
             "NAME` change it. Or choose another --data-dir.",
+        )
+    if "cluster.replicas" in given and requested.replicas != known.replicas:
+        raise LaunchError(
+            f"{where} {counted(known.replicas, 'replica')}; --replicas does not change that.",
+            hint=f"Omit it: once the cluster is up, `shardkv keyspace set NAME --replicas {requested.replicas}` "
+            "changes it for a keyspace.",
         )
     differs = {
         "partition": "cluster.partition" in given and requested.partition != known.partition,
@@ -150,6 +161,8 @@ def _meta(plan: ClusterPlan) -> ProcessSpec:
     data_dir = plan.layout.from_inside(plan.layout.data_of(META))
     arguments = ["--data-dir", data_dir, "--socket", socket_of(file.sockets, META)]
     arguments += ["--nodes", str(file.nodes), "--partition", file.partition, "--shards", str(file.shards)]
+    if file.replicas > 1:
+        arguments += ["--replicas", str(file.replicas)]
     for key in file.split_at:
         arguments += ["--split-at", key]
     return _spec(plan, META, "meta", ["shardkv", "meta", "run"], arguments)

@@ -86,6 +86,7 @@ class ClusterFile(msgspec.Struct, frozen=True, kw_only=True):
     """TCP port of the metadata process in versions without Unix sockets."""
     sockets: str = ""
     """Folder of the Unix sockets."""
+    replicas: int = 1
 
 
 class ProcessRecord(msgspec.Struct, kw_only=True):

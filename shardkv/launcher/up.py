@@ -48,6 +48,8 @@ class Started(msgspec.Struct, frozen=True):
     adopted: list[str]
     seconds: float
     problems: Mapping[str, str] = {}
+    replicas: frozenset[int] = frozenset()
+    """The numbers of replicas that its keyspaces have."""
 
 
 def summary(started: Started) -> str:
@@ -70,6 +72,7 @@ def summary(started: Started) -> str:
             f"shardkv is ready after {started.seconds:.1f} s: {file.partition}, {file.shards} shards.{adopted}",
             f"  address         {plan.address}{' (same port as last time)' if plan.port_kept else ''}",
             f"  data directory  {layout.directory}",
+            f"  copies          {_copies_text(started)}",
             "",
             table(header, rows),
             "",
@@ -77,6 +80,16 @@ def summary(started: Started) -> str:
             f"Try this: {command} put hello world && {command} get hello",
         ]
     )
+
+
+def _copies_text(started: Started) -> str:
+    counts = sorted(started.replicas or {started.plan.file.replicas})
+    text = f"{' or '.join(map(str, counts))} of each shard"
+    if counts == [1]:
+        return f"{text}: losing a node's directory loses its data"
+    durability = started.plan.config.engine.durability
+    note = f"; replicated writes are always synced, even with durability {durability}"
+    return f"{text}, all on this machine{note if durability != 'always' else ''}"
 
 
 def command_name() -> str:
@@ -130,7 +143,8 @@ def run_cluster(
             if ready is not None:
                 _forget_old_routers(plan, supervisor)
                 seconds = time.monotonic() - start_time
-                on_ready(Started(plan, ready.addresses, supervisor.pids(), adopted, seconds, ready.problems))
+                replicas = frozenset(each.get("replicas", 1) for each in ready.keyspaces.values())
+                on_ready(Started(plan, ready.addresses, supervisor.pids(), adopted, seconds, ready.problems, replicas))
                 _watch(plan, supervisor, signals)
             _stop(plan, supervisor, signals, report)
     finally:

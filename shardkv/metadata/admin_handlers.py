@@ -32,10 +32,10 @@ from shardkv.control.status import (
     describe_status,
 )
 from shardkv.errors import InvalidArgument, MetadataUnavailable, ShardKVError, UnknownOperation
-from shardkv.metadata.meta_addresses import METAS, registered_metas
+from shardkv.metadata.meta_addresses import registered_metas
 from shardkv.metadata.report_poller import NodeReports
 from shardkv.metadata.store import steady_ms, wall_ms
-from shardkv.topology.documents import ROUTERS, NodeDocument
+from shardkv.topology.documents import METAS, ROUTERS, NodeDocument
 from shardkv.transport.channel import Channel
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, Compact, CompactReply, MetaCompare, MetaPut, MetaTxn, Op

@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-import msgspec
-
 from shardkv.errors import DiskFull, OutcomeUnknown, ShardKVError, UnavailableError
 from shardkv.metadata.store import MetaStore, StoreView
+from shardkv.topology.documents import FEATURES, METAS, MetaDocument, encode_document
 from shardkv.transport.loop import Backoff
 from shardkv.wire.messages import MetaCompare, MetaPut
 
-METAS = "metas/"
 REMOVE_TIMEOUT_S = 0.5
 
 
@@ -29,7 +27,7 @@ class MetaRegistration:
 
     async def register(self, address: str) -> None:
         """Register the process; retry until the store is available. Raises StorageError."""
-        put = MetaPut(self._key, msgspec.msgpack.encode({"address": address}))
+        put = MetaPut(self._key, encode_document(MetaDocument(address, FEATURES)))
         backoff = Backoff()
         while self._revision is None:
             try:
@@ -48,7 +46,4 @@ class MetaRegistration:
 
 def registered_metas(view: StoreView) -> dict[str, str]:
     """Return the registered addresses by name, sorted by name."""
-    found = {entry.key.removeprefix(METAS): entry.value for entry in view.entries(METAS)}
-    return {
-        name: msgspec.msgpack.decode(value)["address"] for name, value in sorted(found.items()) if value is not None
-    }
+    return {name: meta.address for name, meta in sorted(view.topology.metas.items())}

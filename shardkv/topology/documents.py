@@ -5,7 +5,7 @@ of the owner raises its epoch, and so does an aborted change. Documents are msgp
 default, which is not stored; no stored field is ever renamed.
 
 Keys:  cluster   keyspaces/<name>   shards/<id>   nodes/<name>   routers/<name>   wanted/<node>
-       jobs/<id>   counters/<name>   settings/controller
+       metas/<name>   jobs/<id>   counters/<name>   settings/controller
 
 shardkv/control/SHARD_CHANGES.md describes how changes and jobs use their fields.
 """
@@ -39,6 +39,7 @@ KEYSPACES = "keyspaces/"
 SHARDS = "shards/"
 NODES = "nodes/"
 ROUTERS = "routers/"
+METAS = "metas/"
 WANTED = "wanted/"
 JOBS = "jobs/"
 COUNTERS = "counters/"
@@ -213,6 +214,14 @@ class RouterDocument(msgspec.Struct, frozen=True):
     """`FEATURES` of its version."""
 
 
+class MetaDocument(msgspec.Struct, frozen=True):
+    """A metadata process."""
+
+    address: str
+    features: int = 0
+    """`FEATURES` of its version."""
+
+
 class DesiredNodeDocument(msgspec.Struct, frozen=True, omit_defaults=True):
     """The desired state of a node. A node without this document is active."""
 
@@ -317,6 +326,7 @@ _decoders: dict[str, msgspec.msgpack.Decoder[msgspec.Struct]] = {
     SHARDS: msgspec.msgpack.Decoder(ShardDocument),
     NODES: msgspec.msgpack.Decoder(NodeDocument),
     ROUTERS: msgspec.msgpack.Decoder(RouterDocument),
+    METAS: msgspec.msgpack.Decoder(MetaDocument),
     WANTED: msgspec.msgpack.Decoder(DesiredNodeDocument),
     JOBS: msgspec.msgpack.Decoder(JobDocument),
     COUNTERS: msgspec.msgpack.Decoder(CounterDocument),

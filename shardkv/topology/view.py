@@ -22,6 +22,7 @@ from shardkv.topology.documents import (
     COUNTERS,
     JOBS,
     KEYSPACES,
+    METAS,
     NODES,
     ROUTERS,
     SHARDS,
@@ -32,6 +33,7 @@ from shardkv.topology.documents import (
     DesiredNodeDocument,
     JobDocument,
     KeyspaceDocument,
+    MetaDocument,
     NodeDocument,
     Partition,
     RouterDocument,
@@ -49,6 +51,7 @@ TABLES = {
     SHARDS: "shards",
     NODES: "nodes",
     ROUTERS: "routers",
+    METAS: "metas",
     KEYSPACES: "keyspace_documents",
     WANTED: "wanted",
     JOBS: "jobs",
@@ -118,6 +121,7 @@ class Topology(msgspec.Struct, frozen=True):
     shards: ShardMap = msgspec.field(default_factory=ShardMap)
     nodes: SharedMap[str, NodeDocument] = msgspec.field(default_factory=SharedMap)
     routers: SharedMap[str, RouterDocument] = msgspec.field(default_factory=SharedMap)
+    metas: SharedMap[str, MetaDocument] = msgspec.field(default_factory=SharedMap)
     keyspace_documents: SharedMap[str, KeyspaceDocument] = msgspec.field(default_factory=SharedMap)
     unfinished_keyspaces: dict[str, KeyspaceDocument] = {}
     """Keyspaces that are being created or dropped."""

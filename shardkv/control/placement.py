@@ -1,0 +1,75 @@
+"""Where the replicas of new shards go, and whether a cluster can have replicas at all."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from shardkv.control.replicas import placed
+from shardkv.errors import InvalidArgument
+from shardkv.topology.documents import REPLICA_COUNTS, REPLICATION, ShardDocument
+from shardkv.topology.view import Topology
+from shardkv.units import counted
+
+UPGRADE_HINT = "Upgrade and restart them. If one is gone permanently, use `shardkv cluster forget` or `remove-node`."
+
+
+def upgrade_problem(topology: Topology) -> str:
+    """Return why shards cannot have replicas or move yet; empty if they can.
+
+    An older program drops the fields that it does not know, and an older node would serve a replicated shard alone.
+    """
+    tables = (topology.members, topology.routers, topology.metas)
+    outdated = sorted(name for table in tables for name, each in table.items() if not each.features & REPLICATION)
+    return f"These processes run a version without replication: {', '.join(outdated)}." if outdated else ""
+
+
+def check_replicas(topology: Topology, copies: int, nodes: int) -> None:
+    """Raise InvalidArgument unless a keyspace can have this many copies on this many active nodes."""
+    if copies not in REPLICA_COUNTS:
+        raise InvalidArgument(f"A keyspace can have 1, 3 or 5 replicas, not {copies}.")
+    if copies > nodes:
+        raise InvalidArgument(
+            f"{copies} replicas need {copies} nodes, but the cluster has {counted(nodes, 'active node')}.",
+            hint="Add nodes with `shardkv cluster add-node`, or choose fewer replicas.",
+        )
+    if copies > 1 and (problem := upgrade_problem(topology)):
+        raise InvalidArgument(problem, hint=UPGRADE_HINT)
+
+
+def missing_shards(
+    topology: Topology, shards: Sequence[ShardDocument], nodes: Sequence[str], copies: int
+) -> Iterator[ShardDocument]:
+    """Yield those of a new keyspace's shards that do not exist yet, with their followers.
+
+    A follower goes to the host with the fewest copies of the shard, and there to the node with the fewest of the
+    keyspace. Followers rotate, so that the shards of a failed primary spread over the other nodes.
+    """
+    held = Counter(node for shard in shards for node in topology.shards.get(shard.id, shard).holders)
+    hosts = {name: topology.nodes[name].host for name in nodes}
+    for number, shard in enumerate(shards):
+        if shard.id in topology.shards:
+            continue
+        if copies == 1:
+            yield shard
+            continue
+        turn = number // len(nodes)
+        others = _rotated(_rotated(nodes, nodes.index(shard.node))[1:], turn)
+        followers = _followers(shard.node, others, copies - 1, hosts, held)
+        held.update(followers)
+        yield placed(shard, [topology.nodes[name] for name in (shard.node, *sorted(followers, key=others.index))])
+
+
+def _followers(primary: str, others: list[str], count: int, hosts: dict[str, str], held: Counter[str]) -> list[str]:
+    followers: list[str] = []
+    on_host = Counter([hosts[primary]])
+    for _ in range(count):
+        free = (name for name in others if name not in followers)
+        followers.append(min(free, key=lambda name: (on_host.get(hosts[name], 0), held[name])))
+        on_host[hosts[followers[-1]]] += 1
+    return followers
+
+
+def _rotated(names: Sequence[str], by: int) -> list[str]:
+    by %= len(names)
+    return [*names[by:], *names[:by]]
