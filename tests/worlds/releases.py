@@ -1,0 +1,82 @@
+"""Earlier releases, installed from the git history into `.venv/releases/` on first use.
+
+Each gets a virtual environment with its own source and the dependencies of the running one, so no network is needed.
+Run its programs in a directory other than the checkout, whose `shardkv` would come first on the import path.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+import tomllib
+import venv
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+CACHE = Path(sys.prefix) / "releases"
+FIRST, SECOND = "c7a054f", "84aae8c"
+"""Both call themselves 0.1.0. They speak versions 1 and 2 of the wire protocol."""
+
+
+@dataclass(frozen=True)
+class Installation:
+    """A virtual environment with the programs `python` and `shardkv`."""
+
+    directory: Path
+
+    @property
+    def python(self) -> str:
+        return str(self.directory / "bin/python")
+
+    @property
+    def shardkv(self) -> str:
+        return str(self.directory / "bin/shardkv")
+
+    @property
+    def source(self) -> Path:
+        """The files of a release."""
+        return self.directory / "source"
+
+    def install(self, source: Path) -> None:
+        """Install this source tree in place of the current one, as `pip install --upgrade` would."""
+        if not os.path.exists(self.python):
+            venv.create(self.directory, symlinks=True)
+        paths = [source, source / "node", source / "router", sysconfig.get_path("purelib")]
+        packages = next(self.directory.glob("lib/*/site-packages"))
+        (packages / "shardkv.pth").write_text("".join(f"{path}\n" for path in paths))
+        entry = tomllib.loads((source / "pyproject.toml").read_text())["project"]["scripts"]["shardkv"]
+        module, function = entry.split(":")
+        script = f"#!{self.python}\nfrom {module} import {function}\n\nraise SystemExit({function}())\n"
+        Path(self.shardkv).write_text(script)
+        os.chmod(self.shardkv, 0o755)
+
+    def run(self, program: str, *arguments: str) -> str:
+        """Run Python source code, which must succeed, and return its output."""
+        done = subprocess.run(
+            [self.python, "-I", "-c", program, *arguments], capture_output=True, text=True, timeout=180
+        )
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+
+def release(commit: str) -> Installation:
+    """Return the shared installation of a release. Skips the test if the history does not have it."""
+    installation = Installation(CACHE / f"{commit}-{sysconfig.get_python_version()}")
+    CACHE.mkdir(exist_ok=True)
+    with (CACHE / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not os.path.exists(installation.shardkv):
+            archive = shutil.which("git") and subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True)
+            if not archive or archive.returncode:
+                pytest.skip(f"release {commit} is not in the git history; use a full clone")
+            installation.source.mkdir(parents=True, exist_ok=True)
+            subprocess.run(["tar", "-x"], input=archive.stdout, cwd=installation.source, check=True)
+            installation.install(installation.source)
+    return installation
