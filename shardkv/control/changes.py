@@ -31,6 +31,11 @@ from shardkv.topology.documents import (
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaCompare, MetaPut, MetaTxn
 
+FULL_COMPARES = 100
+FULL_BYTES = 1024 * 1024
+"""By default, etcd accepts 128 compares and 1.5 MiB. The rest is for the step that fills a transaction, and for what
+the leader and admin commands add to it."""
+
 
 class TransactionBuilder:
     """Collects the puts and compares of one transaction."""
@@ -38,7 +43,7 @@ class TransactionBuilder:
     def __init__(self, topology: Topology) -> None:
         self.topology = topology
         self._compares: dict[str, int] = {}
-        self._puts: dict[str, msgspec.Struct | None] = {}
+        self._puts: dict[str, bytes | None] = {}
 
     def require_unchanged(self, *keys: str) -> None:
         """Apply the transaction only if these keys are unchanged since the view."""
@@ -47,7 +52,7 @@ class TransactionBuilder:
 
     def put(self, key: str, document: msgspec.Struct) -> None:
         self.require_unchanged(key)
-        self._puts[key] = document
+        self._puts[key] = encode_document(document)
 
     def delete(self, key: str) -> None:
         self.require_unchanged(key)
@@ -55,6 +60,11 @@ class TransactionBuilder:
 
     def put_shard(self, shard: ShardDocument) -> None:
         self.put(f"{SHARDS}{shard.id}", shard)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether further steps must go into another transaction."""
+        return len(self._compares) >= FULL_COMPARES or sum(map(len, filter(None, self._puts.values()))) >= FULL_BYTES
 
     def __bool__(self) -> bool:
         """Whether there is anything to write."""
@@ -66,10 +76,7 @@ class TransactionBuilder:
     def txn(self) -> MetaTxn:
         return MetaTxn(
             [MetaCompare(key, revision) for key, revision in self._compares.items()],
-            [
-                MetaPut(key, None if document is None else encode_document(document))
-                for key, document in self._puts.items()
-            ],
+            [MetaPut(key, value) for key, value in self._puts.items()],
         )
 
 

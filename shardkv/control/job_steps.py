@@ -6,7 +6,9 @@ and a cancelled job starts nothing. Results are derived from the shards; none ar
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable
+from itertools import accumulate
 from typing import Any
 
 import msgspec
@@ -42,6 +44,14 @@ STARTS_MAX = 20
 """Changes started per transaction."""
 LIST_MAX = 1_000
 """Moves and shards in each list of a job. Older ones are removed from the list."""
+PLAN_BYTES_MAX = 256 * 1024
+"""Size of the moves in a job's document, which must fit into a transaction that is otherwise full."""
+
+
+def _first_stage(moves: list[PlannedMove]) -> list[PlannedMove]:
+    """The moves that fit into the job's document, together with their ids in the list of finished moves."""
+    sizes = accumulate(len(msgspec.msgpack.encode((move, move.shard))) for move in moves)
+    return moves[: bisect_left(list(sizes), PLAN_BYTES_MAX)]
 
 
 class JobRun:
@@ -91,6 +101,13 @@ class JobRun:
     def _start(self, moves: list[PlannedMove]) -> None:
         self._set(state="running", moves=moves, started_ms=self._wall_ms)
 
+    def _start_stage(self, moves: list[PlannedMove]) -> None:
+        """Start a plan. Of one that is too large to store, start a part; the rest is planned again after it."""
+        stage = _first_stage(moves)
+        args = {name: value for name, value in self._job.args.items() if name != "moves_left"}
+        self._set(args=args | {"moves_left": len(moves) - len(stage)} if stage != moves else args)
+        self._start(stage)
+
     # Kinds of jobs
 
     def _add(self) -> None:
@@ -101,13 +118,20 @@ class JobRun:
             elif not self._cluster.is_up(node):
                 self._set(problem=f"Node {node} has not joined yet.")
             elif not self._needs_reports():
-                self._start(self._cluster.plan_rebalance(only_to=node))
+                self._start_stage(self._cluster.plan_rebalance(only_to=node, moves_max=self._moves_max()))
         self._run_moves()
 
     def _rebalance(self) -> None:
         if self._job.state == "planned" and not self._needs_reports():
-            self._start(self._job.moves or self._cluster.plan_rebalance(moves_max=self._job.args.get("moves_max")))
+            if self._job.moves:
+                self._start(self._job.moves)
+            else:
+                self._start_stage(self._cluster.plan_rebalance(moves_max=self._moves_max()))
         self._run_moves()
+
+    def _moves_max(self) -> int | None:
+        limit: int | None = self._job.args.get("moves_left", self._job.args.get("moves_max"))
+        return limit
 
     def _needs_reports(self) -> bool:
         """Whether to wait for reports: without the sizes of the shards, the plan would be poor."""
@@ -194,6 +218,9 @@ class JobRun:
         lost = lost[:STARTS_MAX]
         for number, shard in enumerate(lost):
             abandon(self._builder, shard, available[number % len(available)])
+            if self._builder.is_full:
+                lost = lost[: number + 1]
+                break
         self._cluster.reserve(lost)
         self._set(skipped=[*self._job.skipped, *(shard.id for shard in lost)][-LIST_MAX:])
 
@@ -293,6 +320,8 @@ class JobRun:
         if len(finished) + len(skipped) == len(self._job.moves):
             if alone and skipped:
                 self._end("failed", f"Shard {self._job.moves[0].shard} was split, merged, dropped or moved meanwhile.")
+            elif "moves_left" in self._job.args:
+                self._set(state="planned", moves=[], done=[], skipped=[], started_ms=0)
             else:
                 self._end("done")
 
@@ -314,7 +343,7 @@ class JobRun:
 
     def _may_start(self, shard: ShardDocument) -> bool:
         """Whether a change of this shard is due. Fails the job after too many attempts."""
-        if self._job.state in ENDED or self._started >= STARTS_MAX:
+        if self._job.state in ENDED or self._started >= STARTS_MAX or self._builder.is_full:
             return False
         if shard.id in self._cluster.reserved or shard.dropped:
             return False

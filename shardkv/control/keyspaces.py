@@ -32,7 +32,7 @@ from shardkv.wire.messages import MetaTxn
 
 DEFAULT_KEYSPACE = "default"
 PUTS_MAX = 60
-"""Puts per transaction. With as many compares, and those of the nodes, this stays below the 128 of etcd's default."""
+"""Shards per transaction, unless it is full earlier."""
 LOOPBACK = ("unix:", "127.", "[::1]", "localhost:")
 
 
@@ -86,7 +86,9 @@ def _first_piece(
     placing = PendingPlacement(count, split_keys, next_shard_id(topology), active_nodes(topology))
     builder = TransactionBuilder(topology)
     builder.put(SHARD_ID_COUNTER, CounterDocument(placing.first_id + count))
-    return _place_some(builder, KeyspaceDocument(name, partition, shards=count, placing=placing), placing)
+    keyspace = KeyspaceDocument(name, partition, shards=count, placing=placing)
+    builder.put(f"{KEYSPACES}{name}", keyspace)
+    return _place_some(builder, keyspace, placing)
 
 
 def _place_some(builder: TransactionBuilder, keyspace: KeyspaceDocument, placing: PendingPlacement) -> MetaTxn:
@@ -94,12 +96,13 @@ def _place_some(builder: TransactionBuilder, keyspace: KeyspaceDocument, placing
     keyspace usable."""
     placed = place_keyspace(keyspace.name, keyspace.partition, **msgspec.structs.asdict(placing))
     missing = [shard for shard in placed if shard.id not in builder.topology.shards]
-    for shard in missing[:PUTS_MAX]:
+    builder.require_unchanged(f"{KEYSPACES}{keyspace.name}")
+    for count, shard in enumerate(missing):
+        if count == PUTS_MAX or builder.is_full:
+            return builder.txn()
         builder.require_unchanged(f"{WANTED}{shard.node}")
         builder.put_shard(shard)
-    if len(missing) <= PUTS_MAX:
-        keyspace = msgspec.structs.replace(keyspace, placing=None)
-    builder.put(f"{KEYSPACES}{keyspace.name}", keyspace)
+    builder.put(f"{KEYSPACES}{keyspace.name}", msgspec.structs.replace(keyspace, placing=None))
     return builder.txn()
 
 
@@ -180,7 +183,7 @@ def _mark_dropped(builder: TransactionBuilder, shards: Iterable[ShardDocument]) 
     """Mark shards as dropped and end their changes; both shards of a merge are marked together."""
     marked: set[int] = set()
     for shard in [shard for shard in shards if not shard.dropped]:
-        if len(builder) >= PUTS_MAX - 1:
+        if len(builder) >= PUTS_MAX - 1 or builder.is_full:
             return
         carrier_shards = carriers(builder.topology, shard.id, shard.change.id) if shard.change else [shard]
         for each in carrier_shards:
