@@ -6,8 +6,8 @@ changes of owners. Nodes and routers register again when they start.
 Invariants: every shard gets an epoch above all known ones, so requests from before the rebuild are refused. If the data
 of a shard's newest owner is missing, the shard stays with that node, unavailable, until its directory is back. It is
 replaced by an older copy, or created empty, only if the user accepts the loss of that node by name. The new store is
-installed by a single rename, and the old one is kept. In etcd, a single transaction writes it, and only where nothing
-was before.
+installed by a single rename, and the old one is kept. In etcd, it is written only where no cluster is, and
+becomes usable with its last transaction.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ from shardkv.data_directory import DirectoryLock, make_directory, sync_directory
 from shardkv.errors import InvalidArgument, StorageError
 from shardkv.metadata.sqlite_store import SqliteStore
 from shardkv.metadata.store import EMBEDDED, LOCK_FILE, StoreSpec, parse_store
-from shardkv.topology.documents import NODES, ShardDocument, decode_document
+from shardkv.topology.documents import NODES, CounterDocument, ShardDocument, decode_document, encode_document
+from shardkv.topology.history import REBUILD_COUNTER, lost_change, rebuilds
 from shardkv.wire.messages import MetaPut
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.manifest.identity import read_identity
@@ -109,7 +110,8 @@ def rebuild(directory: str, accepted: Collection[str] = (), *, store: str = EMBE
         report = Report(newest.cluster_id, [node.name for node in nodes], newest.revision)
         present = {node.name for node in nodes}
         absent_nodes = {key.removeprefix(NODES) for key, _, _ in newest.entries if key.startswith(NODES)} - present
-        puts: list[MetaPut] = []
+        puts = [MetaPut(REBUILD_COUNTER, encode_document(CounterDocument(rebuilds(newest.view()) + 1)))]
+        replaced = {REBUILD_COUNTER, *(f"{NODES}{name}" for name in present.union(accepted))}
         for key, value, _ in newest.entries:
             document = decode_document(key, value)
             if isinstance(document, ShardDocument):
@@ -117,7 +119,7 @@ def rebuild(directory: str, accepted: Collection[str] = (), *, store: str = EMBE
                 report.shards += 1
                 value = msgspec.msgpack.encode(document)
             # Nodes that are present register again; lost ones are removed.
-            if not (key.startswith(NODES) and key.removeprefix(NODES) in present.union(accepted)):
+            if key not in replaced:
                 puts.append(MetaPut(key, value))
         seen = [newest.revision, *(node.revision for node in nodes)]
         seen += [label.since for node in nodes for label in node.labels if label.is_staging]
@@ -163,7 +165,13 @@ def _newest(root: Path, nodes: list[_Node]) -> SavedTopology:
             f"No node in {root} has saved a topology ({TOPOLOGY_FILE}).",
             hint="Name the data directory of the cluster. Nodes of versions before this one did not save any.",
         )
-    return max(saved, key=lambda one: one.revision)
+    # A node that missed a change may have saved a restored backup that lacks it, at any revision.
+    newest, *others = sorted(saved, key=lambda one: one.revision)
+    view = newest.view()
+    for other in others:
+        if other != newest and not lost_change(view, other_view := other.view()):
+            newest, view = other, other_view
+    return newest
 
 
 def _with_owner(

@@ -12,17 +12,17 @@ import logging
 import os
 import socket
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from shardkv.data_directory import prepare_directory
 from shardkv.disk_room import Ballast, takes_writes
-from shardkv.errors import DeadlineExceeded, ShardKVError, StoreMismatch, UnavailableError
+from shardkv.errors import DeadlineExceeded, ShardKVError, UnavailableError
 from shardkv.metadata.client import MetaClient
 from shardkv.metadata.registration import register_node
 from shardkv.startup import EXIT_OK, ServerSettings, listen_inside
 from shardkv.topology.documents import CLUSTER_KEY, ClusterDocument, NodeDocument, decode_document
-from shardkv.topology.view import Topology
-from shardkv.transport.loop import run_until
+from shardkv.transport.loop import run_until, until_first
 from shardkv.transport.server import Server
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call
@@ -36,6 +36,7 @@ from shardkv_node.committer import Committer
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.store import Store
 from shardkv_node.long_calls import CompactService
+from shardkv_node.metadata_guard import MetadataGuard
 from shardkv_node.ownership import Ownership
 from shardkv_node.service import NodeService
 from shardkv_node.state_files import FenceFile, NodeIdentity
@@ -86,6 +87,7 @@ class NodeProcess:
             incoming=os.path.join(settings.data_dir, "incoming"),
             fence_abort_s=settings.fence_abort_ms / 1000,
         )
+        self._guard = MetadataGuard(context, Path(settings.data_dir))
         self._reconciler = Reconciler(context)
         self._moves = MoveService(self._reconciler.source_of)
         self._compacting = CompactService(self._store)
@@ -162,7 +164,8 @@ class NodeProcess:
         address = await listen_inside(self._server, settings.bind, settings.port, settings.advertise, settings.socket)
         self._meta.start()
         self._identity.join(await self._cluster_id(), self._identity.file.incarnation)
-        await register_node(
+        register = partial(
+            register_node,
             self._meta,
             NodeDocument(
                 name=settings.name,
@@ -175,11 +178,12 @@ class NodeProcess:
             ),
             self._identity.file.start_ids,
         )
+        await register()
         self._identity.registered()
         log.info(
             "node_registered name=%s incarnation=%d address=%s", settings.name, self._identity.file.incarnation, address
         )
-        await self._meta.follow(self._follow)
+        await until_first(self._meta.follow(self._guard.offer), self._guard.keep_registered(register))
 
     async def _check_store_periodically(self) -> None:
         """Periodically let the store retry failed background work, and stop the node if the store is poisoned."""
@@ -200,18 +204,6 @@ class NodeProcess:
                     if isinstance(document, ClusterDocument):
                         return document.cluster_id
             await asyncio.sleep(CLUSTER_ID_POLL_INTERVAL_S)
-
-    def _follow(self, topology: Topology) -> None:
-        registered = topology.nodes.get(self._settings.name)
-        if registered is not None and registered.incarnation > self._identity.file.incarnation:
-            self._end(
-                StoreMismatch(
-                    f"A later start ({registered.incarnation}) of node {self._settings.name} is registered; this is "
-                    f"start {self._identity.file.incarnation}."
-                )
-            )
-            return
-        self._views.publish(topology)
 
 
 def _log_recovery(store: Store) -> None:

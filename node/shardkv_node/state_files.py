@@ -30,6 +30,8 @@ IDENTITY_FILE, FENCES_FILE = "node.json", "fences.json"
 TOPOLOGY_FILE, TOPOLOGY_CHANGES_FILE = "topology.msgpack", "topology.changes"
 FORMAT = 1
 """The format of each file."""
+STARTS_KEPT = 100
+"""Ids of registered starts that a node remembers. A restored backup of the metadata store has an earlier one."""
 
 T = TypeVar("T")
 
@@ -47,8 +49,8 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
     cluster_id: str | None
     incarnation: int
     start_ids: list[str] = []
-    """Random ids of the last start known to be registered and of all later starts, this one last. If the registered
-    start belongs to this directory, it has one of them."""
+    """Random ids of the latest registered starts and of all later ones, this one last. If the registered start
+    belongs to this directory, it has one of them."""
 
 
 class NodeIdentity:
@@ -56,8 +58,8 @@ class NodeIdentity:
 
     Invariant: the incarnation on disk is raised durably before the one in the metadata store, so a directory that is
     behind the store is an old copy. After enough restarts an old copy would catch up. Therefore each start also gets a
-    random id, and the file lists the ids since the last registered start, including that one. If the store has another
-    id, it has seen a later state of this directory.
+    random id, and the file lists the latest ones. If the store has another id, it has seen a later state of this
+    directory.
     """
 
     def __init__(self, directory: str, name: str) -> None:
@@ -85,8 +87,8 @@ class NodeIdentity:
         return previous
 
     def registered(self) -> None:
-        """Record that this start is registered, and drop the ids of earlier ones."""
-        self._store(msgspec.structs.replace(self.file, start_ids=self.file.start_ids[-1:]))
+        """Record that this start is registered, and drop the oldest ids."""
+        self._store(msgspec.structs.replace(self.file, start_ids=self.file.start_ids[-STARTS_KEPT:]))
 
     def join(self, cluster_id: str, incarnation: int) -> None:
         """Record the cluster and the incarnation. Raises StoreMismatch if the directory belongs to another cluster."""
@@ -124,7 +126,7 @@ class FenceFile:
         self._vfs = OsVfs()
         contents = _read(self._vfs, self._path, _Fences) or _Fences(format=FORMAT, revision=0, fences=[])
         self.revision = self._saved_revision = contents.revision
-        """Highest revision that the node has acted on."""
+        """Highest revision that the node has acted on since the metadata store was last restored."""
         self._fences = set(contents.fences)
         self._adding: set[Fence] = set()
         self._write_lock = asyncio.Lock()
@@ -144,7 +146,7 @@ class FenceFile:
 
     async def save(self) -> None:
         """Write the revision to disk, if it has changed. Raises StorageError."""
-        if self.revision > self._saved_revision:
+        if self.revision != self._saved_revision:
             async with self._write_lock:
                 await self._write(self._fences)
 
@@ -189,6 +191,9 @@ class SavedTopology(msgspec.Struct, array_like=True, frozen=True):
     revision: int
     entries: list[tuple[str, bytes, int]]
     """Entries of the metadata store as (key, document, revision), without routers."""
+
+    def view(self) -> Topology:
+        return Topology().with_entries(self.revision, self.entries)
 
 
 class SavedChanges(msgspec.Struct, array_like=True, frozen=True):

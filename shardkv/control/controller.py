@@ -183,6 +183,10 @@ class Controller:
     def tick(self, topology: Topology, now_ms: int, wall_ms: int) -> list[MetaTxn]:
         """Return the transactions to apply now. `now_ms`: monotonic time; `wall_ms`: wall-clock time, for documents."""
         cluster = self._cluster_state(topology, now_ms)
+        if any(
+            last.report and last.report.outdated and cluster.is_up(name) for name, last in self._last_reports.items()
+        ):
+            return []  # any decision would rest on owners that may be wrong
         jobs = sorted(topology.jobs.values(), key=lambda each: each.id)
         txns = [
             keyspaces.place_default(topology),
@@ -219,9 +223,9 @@ class Controller:
             progress[change.id] = self._progress_of(cluster, change)
             problem = abort_reason(cluster, shard, progress[change.id][1])
             job = topology.jobs.get(change.job)
-            if problem and len(aborts) < WRITES_MAX:
+            if problem and not aborts.is_full:
                 add_abort(aborts, carrier_shards, problem)
-            elif not problem and job is not None and len(adjustments) < WRITES_MAX:
+            elif not problem and job is not None and not adjustments.is_full:
                 paused, rate = job.state == "paused", cluster.rate_of(job)
                 if (change.paused, change.rate_bytes_s) != (paused, rate):
                     adjust(adjustments, carrier_shards, paused=paused, rate_bytes_s=rate)
@@ -268,6 +272,8 @@ def _remove_parents(cluster: ClusterState) -> MetaTxn | None:
     in_jobs = {number for job in topology.jobs.values() if job.state not in ENDED for number in _shards_of(job)}
     builder = TransactionBuilder(topology)
     for shard in with_parents[:WRITES_MAX]:
+        if builder.is_full:
+            break
         parents = [parent for parent in shard.parents if parent in in_jobs or cluster.is_held(parent)]
         if parents != shard.parents and not cluster.unreported(topology.revision_of(f"{SHARDS}{shard.id}")):
             builder.put_shard(msgspec.structs.replace(shard, parents=parents))

@@ -54,3 +54,7 @@ class NodeReport(msgspec.Struct, frozen=True):
     """Wall-clock time of its machine, in milliseconds since 1970."""
     only: list[int] | None = None
     """If set, `shards` has only those of these shards that it serves, and says nothing about others."""
+    outdated: str = ""
+    """What the metadata store lacks, if the node ignores it as outdated."""
+    version: str = "0.1.0"
+    """Its version of shardkv. 0.1.0 does not send it."""

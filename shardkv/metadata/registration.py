@@ -11,6 +11,7 @@ unknown, the next transaction on the same key resolves it. A read that shows the
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 
 from shardkv.control.node_steps import is_newest_directory
@@ -19,6 +20,8 @@ from shardkv.metadata.client import MetaClient
 from shardkv.topology.documents import NODES, NodeDocument, decode_document, encode_document
 from shardkv.transport.loop import Backoff
 from shardkv.wire.messages import MetaCompare, MetaPut
+
+log = logging.getLogger(__name__)
 
 _RETRIED_ERRORS = (UnavailableError, DeadlineExceeded, OutcomeUnknown, StorageError)
 
@@ -33,7 +36,7 @@ async def register_node(client: MetaClient, document: NodeDocument, start_ids: S
     ClusterMismatch, VersionMismatch.
     """
     key = f"{NODES}{document.name}"
-    backoff = Backoff()
+    backoff, logged = Backoff(), ""
     while True:
         try:
             registered, revision = await _registered(client, key)
@@ -46,7 +49,10 @@ async def register_node(client: MetaClient, document: NodeDocument, start_ids: S
                 return
         except StoreMismatch:
             raise
-        except _RETRIED_ERRORS:
+        except _RETRIED_ERRORS as error:
+            if error.message != logged:
+                logged = error.message
+                log.warning("registration_delayed reason=%r", logged)
             await backoff.pause()
 
 

@@ -175,6 +175,8 @@ class MetaService:
         if self._unreachable is not None:
             raise self._unreachable
         since = min(request.since, REVISION_MAX)
+        if not since:  # the client may have seen newer data at another process
+            await self.catch_up()
         if since > self.view.revision and await self.catch_up() < since:
             revision = await self.catch_up()
             if revision < since:

@@ -29,7 +29,8 @@ def test_a_directory_stays_with_its_cluster_and_its_node(tmp_path: Path) -> None
         NodeIdentity(str(tmp_path), "node-2")
 
 
-def test_a_directory_knows_the_starts_it_drew_since_the_last_one_that_was_registered(tmp_path: Path) -> None:
+def test_a_directory_knows_its_latest_starts(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("shardkv_node.state_files.STARTS_KEPT", 2)
     drawn = []
     for _ in range(3):
         identity = NodeIdentity(str(tmp_path), "node-1")
@@ -38,4 +39,4 @@ def test_a_directory_knows_the_starts_it_drew_since_the_last_one_that_was_regist
     assert len(set(drawn)) == 3
     assert NodeIdentity(str(tmp_path), "node-1").file.start_ids == drawn
     identity.registered()
-    assert NodeIdentity(str(tmp_path), "node-1").file.start_ids == drawn[-1:]
+    assert NodeIdentity(str(tmp_path), "node-1").file.start_ids == drawn[-2:]

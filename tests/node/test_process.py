@@ -163,7 +163,7 @@ async def test_a_node_reports_the_shards_asked_for_once_it_has_carried_out_a_rev
             waiting = sent(peer, call(Op.STATUS, ReportRequest(revision + 1, 5_000, [1])))
             await asyncio.sleep(0.05)
             assert not waiting.done()
-            await world.put_document(ShardDocument(1, "default", 0, None, 2, "node-1", dropped=True))
+            await world.put_document(msgspec.structs.replace(world.node._views.newest.shards[1], epoch=2, dropped=True))
             report = msgspec.msgpack.decode((await waiting).payload)["report"]
             assert (report["revision"] > revision, report["shards"], report["only"]) == (True, [], [1])
         late = call(Op.STATUS, ReportRequest(revision + 1_000, 20, []))

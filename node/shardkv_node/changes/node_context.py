@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
@@ -34,11 +35,13 @@ class TopologyWatch:
 
     A view is *confirmed* if it comes from the metadata store. It is *predicted* if the node computed it from the
     previous view and a transaction of its own that was applied; it may then lack earlier transactions of others.
-    Invariant: the revision of the view never decreases; the confirmed view of a revision replaces the predicted one.
+    Invariant: only `start_over` lowers the revision; the confirmed view of a revision replaces the predicted one.
     """
 
     def __init__(self) -> None:
         self.newest = Topology()
+        self.outdated = ""
+        """Why the node ignores the views of the metadata store; empty if it does not."""
         self._confirmed_revision = 0
         self._replaced = asyncio.Event()
         """Set once `newest` is replaced; each view has its own event."""
@@ -49,6 +52,11 @@ class TopologyWatch:
             self._confirmed_revision = topology.revision
             if topology.revision >= self.newest.revision:
                 self._replace(topology)
+
+    def start_over(self, topology: Topology) -> None:
+        """Publish a view from a store that was restored: it lacks no change of shards, whatever its revision."""
+        self._confirmed_revision = topology.revision
+        self._replace(topology)
 
     def predict(self, txn: MetaTxn, revision: int) -> None:
         """Publish the expected result of a transaction of this node that was applied at `revision`."""
@@ -84,8 +92,7 @@ class ChangeResolver:
     for the view from the metadata store.
 
     Invariants: a transaction whose reply was lost is resent unmodified, so it is applied at most once; a rejected one
-    is rebuilt from a view at least as new as the rejection. A change counts as over only if a view shows it, or if the
-    transaction was applied.
+    is rebuilt from the newest view. A change counts as over only if a view shows it, or if the transaction was applied.
     """
 
     def __init__(self, meta: MetaClient, views: TopologyWatch) -> None:
@@ -127,7 +134,8 @@ class ChangeResolver:
                 failpoint(step)
                 self._views.predict(txn, reply.revision)
                 return True
-            await self._views.wait_confirmed(reply.revision)
+            with suppress(TimeoutError):  # only the process that rejected it is sure to send a view of that revision
+                await asyncio.wait_for(self._views.wait_confirmed(reply.revision), TXN_TIMEOUT_S)
             txn, backoff = build(self._views.newest), Backoff()
         return False
 

@@ -128,6 +128,8 @@ class Reconciler:
         self._tasks: dict[str, ChangeTask | MoveSource] = {}
         """Running change tasks, by change id."""
         self._tablet_index = TabletIndex()
+        self._acting_on: Topology | None = None
+        """The view that is being carried out, or else the last one."""
         self._carried_out: Topology | None = None
         self._finished = asyncio.Event()
         """Set, and then replaced, when a view has been carried out."""
@@ -191,17 +193,15 @@ class Reconciler:
             await asyncio.sleep(SAVE_INTERVAL_S)
             try:
                 await self._context.fences.save()
-                await self._save(self._carried_out)
+                await self._save()
             except StorageError as error:
                 log.warning("revision_not_saved reason=%r", error.message)
 
-    async def _save(self, topology: Topology | None) -> None:
-        """Write the topology to disk, unless it or a newer one is already there. Raises StorageError."""
+    async def _save(self) -> None:
+        """Write the view that the node acts on to disk, unless it is already there. Raises StorageError."""
         async with self._saving:
-            saved = self._file.saved
-            if topology is None or topology.cluster is None or topology is saved:
-                return
-            if saved is None or topology.revision >= saved.revision:
+            topology = self._acting_on
+            if topology is not None and topology.cluster is not None and topology is not self._file.saved:
                 await self._context.in_thread(partial(self._file.save, topology))
 
     # Steps
@@ -219,12 +219,13 @@ class Reconciler:
         )
         if steps is None:
             return
+        self._acting_on = topology
         self._context.fences.note_revision(topology.revision)
         self._stop_serving(diff, [step for step in steps if isinstance(step, Serve)])
         joined = {step.change.id: step for step in steps if isinstance(step, JoinChange)}
         await self._stop_tasks_except(joined)
         if any(self._needs_saved_topology(step) for step in steps):
-            await self._save(topology)
+            await self._save()
         await self._change_tablets(steps)
         self._note_reports(diff, steps)
         for step in steps:

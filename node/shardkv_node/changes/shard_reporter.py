@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from time import monotonic, time_ns
 from typing import Any
 
+from shardkv import __version__
 from shardkv.control.node_report import NodeReport, ShardReport
 from shardkv.errors import ShardKVError
 from shardkv.topology.documents import TopologyBound
@@ -133,6 +134,8 @@ class ShardReporter:
             free_bytes=_free_bytes(self._store.directory),
             wall_ms=time_ns() // 1_000_000,
             only=only,
+            outdated=self._context.views.outdated,
+            version=__version__,
         )
 
     def _describe(self, shard: int) -> ShardReport:

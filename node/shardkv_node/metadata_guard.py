@@ -1,0 +1,85 @@
+"""`MetadataGuard`: stands between the metadata store and a node, and holds back views that are outdated.
+
+Invariant: the node only gets views that contain its current start and every change of shards that it has seen, in this
+start or an earlier one. The revision of such a view may be lower than that of the last one, if the store was restored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import msgspec
+
+from shardkv.errors import StoreMismatch
+from shardkv.topology.history import OUTDATED_HINT, lost_change
+from shardkv.topology.view import Topology
+from shardkv_node.changes.node_context import NodeContext
+from shardkv_node.state_files import read_topology
+
+log = logging.getLogger(__name__)
+
+
+class MetadataGuard:
+    """Checks the views for the node with this data directory, and publishes those that pass."""
+
+    def __init__(self, context: NodeContext, directory: Path) -> None:
+        self._context = context
+        self._known = _saved_topology(directory)
+        """The last view that passed."""
+        self._revision = max(self._known.revision, context.fences.revision)
+        self._started = False
+        self._unregistered = asyncio.Event()
+
+    def offer(self, topology: Topology) -> None:
+        """Publish a view from the store, unless it is outdated: a running node then continues with the one it has.
+
+        Raises StoreMismatch if the first view is outdated, or if a later start of this node is registered.
+        """
+        if not self._is_registered(topology):
+            self._unregistered.set()
+            return
+        views, problem = self._context.views, lost_change(self._known, topology)
+        if self._known.cluster is None and topology.revision < self._revision:  # there is nothing else to compare
+            problem = f"It is at revision {topology.revision}, and this node has seen {self._revision}."
+        if problem and not self._started:
+            raise StoreMismatch(f"The metadata store is outdated. {problem}", hint=OUTDATED_HINT)
+        if problem and problem != views.outdated:
+            log.error("metadata_outdated reason=%r hint=%r", problem, OUTDATED_HINT)
+        views.outdated = problem
+        if problem:
+            return
+        if topology.revision <= self._revision:
+            self._context.fences.revision = topology.revision
+            views.start_over(topology)
+        else:
+            views.publish(topology)
+        self._known, self._revision, self._started = topology, topology.revision, True
+
+    def _is_registered(self, topology: Topology) -> bool:
+        me = self._context.me()
+        registered = topology.nodes.get(me.name)
+        if registered is not None and registered.incarnation > me.incarnation:
+            raise StoreMismatch(
+                f"A later start ({registered.incarnation}) of node {me.name} is registered; this is "
+                f"start {me.incarnation}."
+            )
+        return registered is not None and registered.incarnation == me.incarnation
+
+    async def keep_registered(self, register: Callable[[], Awaitable[None]]) -> None:
+        """Call `register` whenever the store has lost the registration of this start. Runs until cancelled."""
+        while True:
+            await self._unregistered.wait()
+            self._unregistered.clear()
+            await register()
+
+
+def _saved_topology(directory: Path) -> Topology:
+    try:
+        saved = read_topology(directory)
+        return Topology() if saved is None else saved.view()
+    except (msgspec.MsgspecError, ValueError, OSError) as error:
+        log.warning("saved_topology_unreadable reason=%r", str(error))
+        return Topology()

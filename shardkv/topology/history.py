@@ -1,0 +1,68 @@
+"""Recognizes outdated metadata, such as a restored backup, by what its documents say.
+
+The revision of a store cannot tell. That of etcd goes back in a restore, jumps ahead with `--bump-revision`, and rises
+with the writes of other applications. But within one history, shard ids are never reused, a deleted shard never
+returns, and an epoch has one owner and never decreases. Only `meta rebuild` starts a new history, and it counts itself.
+
+Jobs, settings and registrations are not compared: no data depends on them.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from shardkv.topology.documents import SHARD_ID_COUNTER, SHARDS
+from shardkv.topology.view import Topology
+
+REBUILD_COUNTER = "counters/rebuild"
+OUTDATED_HINT = "It was probably restored from an old backup. Stop the cluster and run `shardkv meta rebuild`."
+
+
+def lost_change(known: Topology, offered: Topology) -> str:
+    """Describe a change of shards that `known` has and `offered` lacks. Empty: `offered` can follow `known`."""
+    if rebuilds(offered) != rebuilds(known):
+        return "It is from before the last rebuild." if rebuilds(offered) < rebuilds(known) else ""
+    ids_used = _count(known, SHARD_ID_COUNTER)
+    if _count(offered, SHARD_ID_COUNTER) < ids_used:
+        return f"It is from before shard {ids_used - 1} was created."
+    for number in sorted(offered.shards.changed_since(known.shards)):
+        if number not in known.shards:
+            if number < ids_used and not _is_planned(known, number):
+                return f"It has shard {number}, which was split, merged or dropped."
+        elif number in offered.shards and not _shard_follows(known, offered, number):
+            was, now = known.shards[number], offered.shards[number]
+            return (
+                f"It has shard {number} on {now.node} at epoch {now.epoch}, and lacks a change that left it on "
+                f"{was.node} at epoch {was.epoch}."
+            )
+    return ""
+
+
+def rebuilds(topology: Topology) -> int:
+    """Return how often the metadata has been rebuilt."""
+    return _count(topology, REBUILD_COUNTER)
+
+
+def _count(topology: Topology, key: str) -> int:
+    counter = topology.counters.get(key)
+    return counter.next if counter is not None else 0
+
+
+def _is_planned(topology: Topology, shard: int) -> bool:
+    """Whether the id is reserved for a new keyspace, a split or a merge."""
+    placements = (each.placing for each in topology.unfinished_keyspaces.values() if each.placing)
+    changes = (each.change for each in topology.shards.changing.values() if each.change)
+    return any(0 <= shard - each.first_id < each.shards for each in placements) or any(
+        shard in change.children for change in changes
+    )
+
+
+def _shard_follows(known: Topology, offered: Topology, number: int) -> bool:
+    was, now, key = known.shards[number], offered.shards[number], f"{SHARDS}{number}"
+    if (was.keyspace, was.start, was.stop) != (now.keyspace, now.start, now.stop):
+        return False
+    if now.epoch != was.epoch:  # aborts raise the epochs of a restored backup too, but do not repeat a lost move
+        return now.epoch > was.epoch and (now.owned_since >= was.owned_since or now.last_change == was.last_change)
+    if offered.revision_of(key) > known.revision_of(key):
+        return now.node == was.node
+    return msgspec.structs.replace(now, parents=was.parents) == was
