@@ -21,21 +21,10 @@ from shardkv.limits import Limits
 from shardkv.transport.channel import Channel
 from shardkv.wire.frames import Read, Reply, Rows, Values, Written, error_of, problem
 from shardkv.wire.rows import Gathered, RowAnswer, answer_to, answers_to, fits, keep, mask_of, split
+from shardkv_router.retry import Wait, latest_answer_time
 
 if TYPE_CHECKING:
     from shardkv_router.forwarding import Forwarder
-
-PAUSE_INITIAL_S = 0.02
-PAUSE_MAX_S = 0.16
-"""Pause before retrying with a node that does not know yet that it owns the shard. It doubles with each retry."""
-MARGIN_SHARE = 0.1
-"""Share of a request's timeout that is reserved for returning the answer, up to MARGIN_MAX_S."""
-MARGIN_MAX_S = 0.1
-
-
-def latest_answer_time(deadline: float, now: float) -> float:
-    """Return when to answer, at the latest, so that the answer arrives before `deadline`."""
-    return deadline - min(MARGIN_MAX_S, MARGIN_SHARE * max(0.0, deadline - now))
 
 
 class Requester(Protocol):
@@ -58,9 +47,8 @@ class ClientRequest(msgspec.Struct, eq=False):
     deadline: float | None
     keyspace: str
     _received_at: float
-    park_until: float | None = None
-    """Time at which rows that wait for their shard fail. Set when the first row starts to wait."""
-    pause_s: float = PAUSE_INITIAL_S
+    wait: Wait | None = None
+    """Set when the first row starts to wait for its shard."""
     done: bool = False
     resent: bool = False
     """Whether rows were retried, or failed while in flight. Such rows may get a second answer."""

@@ -20,12 +20,9 @@ from collections.abc import Iterable, Sequence
 from shardkv.config import RouterSection
 from shardkv.errors import (
     DeadlineExceeded,
-    Draining,
     OutcomeUnknown,
     ProtocolError,
-    RoutingError,
     ShardKVError,
-    UnavailableError,
     UnknownKeyspace,
     from_wire,
 )
@@ -36,8 +33,9 @@ from shardkv.transport.admission import overloaded
 from shardkv.transport.channel import Channel
 from shardkv.wire.frames import Read, Rows, Write, route_of, shard_of
 from shardkv.wire.rows import join, join_key
-from shardkv_router.client_request import PAUSE_MAX_S, ClientRequest, NodeRequest, RowSlice
+from shardkv_router.client_request import ClientRequest, NodeRequest, RowSlice
 from shardkv_router.node_calls import NodeCalls, NodeLinks, timeout_error, with_shard
+from shardkv_router.retry import Retry, Wait, draining_error, when_to_retry
 
 PARKED_RETRY_S = 0.5
 """Retry pause for a client whose request cannot be parked: about as long as a node takes to restart."""
@@ -79,13 +77,13 @@ class Forwarder:
     def update(self, topology: Topology) -> None:
         """Use a newer topology: retry waiting rows, and rows in flight to the previous owner of a shard."""
         old_topology, self._topology = self._topology, topology
-        self.calls.topology = topology
         moved = {
             route_of(shard.id, shard.epoch)
             for number in topology.shards.changed_since(old_topology.shards)
             if (shard := old_topology.shards.get(number)) is not None
             and ((now := topology.shards.get(number)) is None or now.epoch != shard.epoch)
         }
+        self.calls.update(topology, moved)
         retried: list[RowSlice] = []
         for row_slice, timer in self._retry_timers.values():
             timer.cancel()
@@ -127,7 +125,7 @@ class Forwarder:
                 if request.deadline <= now:
                     self._fail((request, places), DeadlineExceeded("The deadline passed before the request was sent."))
                     continue
-                if places is not None or request.park_until is not None:  # time has passed since it was received
+                if places is not None or request.wait is not None:  # time has passed since it was received
                     rows.deadline_ms = max(1, int((request.deadline - now) * 1000))
             try:
                 view = keyspaces.get(request.keyspace) or self._topology.keyspace(request.keyspace)
@@ -196,48 +194,35 @@ class Forwarder:
         if not places:
             return
         row_slice = request, places
-        if isinstance(error, Draining):
-            self._park(row_slice, None)
-        elif isinstance(error, OutcomeUnknown):
-            if isinstance(request.rows, Write):
+        if isinstance(request.rows, Write):
+            if isinstance(error, OutcomeUnknown):
                 error = with_shard(error, routes)
                 request.mark_unknown(places, error)
-            if request.repeatable:
-                self._retry_or_fail(row_slice)
-            else:
-                self._fail(row_slice, error)
-        elif isinstance(error, ProtocolError) and isinstance(request.rows, Write):  # it may have been applied
-            request.mark_unknown(places, with_shard(OutcomeUnknown(error.message), routes))
+            elif isinstance(error, ProtocolError):  # it may have been applied
+                request.mark_unknown(places, with_shard(OutcomeUnknown(error.message), routes))
+        retry = when_to_retry(error, repeatable=request.repeatable, may_park=request.may_park)
+        if retry is Retry.NEVER:
             self._fail(row_slice, error)
-        elif isinstance(error, RoutingError):
-            self._retry_on_new_topology(row_slice, routes)
-        elif isinstance(error, UnavailableError) and error.code == UnavailableError.code:  # never sent
-            self._retry_or_fail(row_slice)
-        else:
-            self._fail(row_slice, error)
-
-    def _retry_or_fail(self, row_slice: RowSlice) -> None:
-        if self._draining or self._expired(row_slice[0]):
+        elif self._draining or self._expired(request):
             self._fail_unavailable(row_slice)
-        else:
+        elif retry is Retry.WHEN_CONNECTED:
             self._loop.call_soon(self.place, [row_slice])
+        elif retry is Retry.AFTER_RESTART:
+            self._park(row_slice, None)
+        else:
+            self._retry_on_new_topology(row_slice, routes)
 
     def _retry_on_new_topology(self, row_slice: RowSlice, routes: Sequence[int]) -> None:
         """Retry rows once there is a newer topology than the one they were sent with, or after a pause."""
-        request, _ = row_slice
-        if self._draining or self._expired(request):
-            self._fail_unavailable(row_slice)
-            return
         shards = self._topology.shards
         known = {route_of(shard.id, shard.epoch) for route in set(routes) if (shard := shards.get(shard_of(route)))}
         if not known.issuperset(routes):
             self._loop.call_soon(self.place, [row_slice])
             return
         self._retries_started += 1
-        left_s = (request.park_until or 0.0) - self._loop.time()
-        timer = self._loop.call_later(min(request.pause_s, left_s), self._retry, self._retries_started)
+        pause_s = self._wait_of(row_slice[0]).next_pause_s(self._loop.time())
+        timer = self._loop.call_later(pause_s, self._retry, self._retries_started)
         self._retry_timers[self._retries_started] = row_slice, timer
-        request.pause_s = min(2 * request.pause_s, PAUSE_MAX_S)
 
     def _retry(self, number: int) -> None:
         row_slice, _ = self._retry_timers.pop(number)
@@ -278,17 +263,18 @@ class Forwarder:
 
     def _expired(self, request: ClientRequest) -> bool:
         """Return whether a request may not wait for its shards any longer. The first call starts the wait."""
-        now = self._loop.time()
-        if request.park_until is None:
-            latest = now + self._options.park_ms / 1000
-            request.park_until = latest if request.answer_by is None else min(latest, request.answer_by)
-        return now >= request.park_until
+        return self._wait_of(request).is_over(self._loop.time())
+
+    def _wait_of(self, request: ClientRequest) -> Wait:
+        if request.wait is None:
+            request.wait = Wait(self._loop.time(), self._options.park_ms, request.answer_by)
+        return request.wait
 
     def _fail_unavailable(self, row_slice: RowSlice) -> None:
         """Answer rows that may not wait any longer, with the reason why their shard is unavailable."""
         request, _ = row_slice
         if self._draining:
-            self._fail(row_slice, Draining("This router is shutting down.", hint="Retry; another one takes over."))
+            self._fail(row_slice, draining_error())
             return
         for shard, places in self._by_shard(row_slice):
             self._fail((request, places), self._links.unavailable(shard))

@@ -17,14 +17,12 @@ import msgspec
 from shardkv.config import RouterSection
 from shardkv.errors import (
     DeadlineExceeded,
-    Draining,
     InvalidArgument,
     OutcomeUnknown,
-    Overloaded,
     RemoteProtocolError,
-    RoutingError,
     ShardKVError,
     ShardUnavailable,
+    StaleEpoch,
     UnavailableError,
 )
 from shardkv.limits import Limits
@@ -36,11 +34,15 @@ from shardkv.transport.loop import Tasks
 from shardkv.wire.frames import Call, Message, Reply, payload_of, route_of, shard_of
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op
-from shardkv_router.client_request import PAUSE_INITIAL_S, PAUSE_MAX_S, latest_answer_time
+from shardkv_router.retry import Retry, Wait, draining_error, latest_answer_time, when_to_retry
 
 log = logging.getLogger(__name__)
 
 M = TypeVar("M", bound=Message)
+
+DELETE_GRACE_S = 0.25
+"""How long a delete still waits for the previous owner of its shard. After a move that node answers at once, and the
+outcome is known."""
 
 
 class NodeLinks:
@@ -114,7 +116,7 @@ class ShardReplaced(ShardUnavailable):
 
 
 class NodeCalls:
-    """Calls to nodes. The `Forwarder` sets `topology` and `draining`, and calls `wake` when a node is available."""
+    """Calls to nodes. The `Forwarder` sets `draining`, and calls `update` and `wake`."""
 
     def __init__(self, links: NodeLinks, options: RouterSection) -> None:
         self._links = links
@@ -124,6 +126,18 @@ class NodeCalls:
         """Completes when there is a newer topology or a node becomes available."""
         self.topology = Topology()
         self.draining = False
+        self._in_flight: dict[asyncio.Future[Reply | ShardKVError], tuple[Op, Sequence[ShardDocument]]] = {}
+
+    def update(self, topology: Topology, moved: set[int]) -> None:
+        """Use a newer topology, and end the calls with a route in `moved`: their node may never answer."""
+        self.topology = topology
+        for reply, (op, shards) in self._in_flight.items():
+            if any(route_of(shard.id, shard.epoch) in moved for shard in shards):
+                message = f"A shard of node {shards[0].node} got a new epoch before the node answered."
+                if op == Op.DELETE_RANGE:
+                    self._loop.call_later(DELETE_GRACE_S, reply_into(reply), OutcomeUnknown(message))
+                else:
+                    reply_into(reply)(StaleEpoch(message))
 
     def wake(self) -> None:
         """Retry waiting calls now: there is a newer topology, or a node became available."""
@@ -140,17 +154,18 @@ class NodeCalls:
         *,
         repeatable: bool = True,
         may_park: bool = True,
+        on_unknown: Callable[[], Message] | None = None,
     ) -> M:
         """Run an operation on one shard, through restarts and moves, and return the reply.
 
         `repeatable`: the operation may be retried even if it may have been applied. `may_park`: wait for an unavailable
-        shard. Raises ShardReplaced if the shard was split or merged, and the errors of its node.
+        shard. `on_unknown`: returns the message that replaces one with an unknown outcome.
+
+        Raises ShardReplaced if the shard was split or merged, and the errors of its node.
         """
         now = self._loop.time()
-        park_until = now + self._options.park_ms / 1000
         answer_by = None if deadline is None else latest_answer_time(deadline, now)
-        park_until = park_until if answer_by is None else min(park_until, answer_by)
-        pause_s = PAUSE_INITIAL_S
+        wait = Wait(now, self._options.park_ms, answer_by)
         unknown_error: OutcomeUnknown | None = None
         while True:
             shard = self.topology.shards.get(shard_id)
@@ -160,57 +175,66 @@ class NodeCalls:
                 if shard is None:
                     raise self._links.unavailable(None)
                 route = route_of(shard.id, shard.epoch)
-                payload = await self.call_once(shard, op, message, answer_by, route=route)
+                payload = await self.call_once([shard], op, message, answer_by, route=route)
                 break
             except ShardKVError as error:
                 problem = error
             if isinstance(problem, OutcomeUnknown) and op == Op.DELETE_RANGE:
                 unknown_error = with_shard(problem, [route])
-            is_unavailable = isinstance(problem, RoutingError | UnavailableError | OutcomeUnknown)
-            may_retry = is_unavailable and not isinstance(problem, Overloaded)
-            must_stop = self.draining or self._loop.time() >= park_until
-            if unknown_error is not None and (must_stop or not may_retry or not repeatable):
-                raise unknown_error
-            if not may_retry:
-                raise problem
+                message = message if on_unknown is None else on_unknown()
+            if when_to_retry(problem, repeatable=repeatable, may_park=may_park) is Retry.NEVER:
+                raise unknown_error or problem
             if self.draining:
-                raise Draining("This router is shutting down.", hint="Retry; another one takes over.")
-            if (not may_park and not isinstance(problem, RoutingError)) or self._loop.time() >= park_until:
-                raise problem if isinstance(problem, UnavailableError) else self._links.unavailable(shard)
-            await self._wait(min(pause_s, park_until - self._loop.time()))
-            pause_s = min(2 * pause_s, PAUSE_MAX_S)
+                raise unknown_error or draining_error()
+            if not await self.pause(wait):
+                reason = problem if isinstance(problem, UnavailableError) else self._links.unavailable(shard)
+                raise unknown_error or reason
         try:
             return kind.decode(payload)
         except InvalidArgument as error:
             raise RemoteProtocolError(f"The node of shard {shard_id} answered with something else: {error}") from None
 
     async def call_once(
-        self, shard: ShardDocument, op: Op, message: Any, answer_by: float | None, *, route: int | None = None
+        self,
+        shards: Sequence[ShardDocument],
+        op: Op,
+        message: Any,
+        answer_by: float | None,
+        *,
+        route: int | None = None,
     ) -> msgspec.Raw:
-        """Send a call to the node of `shard`, without retries, and return the payload of the reply.
+        """Send a call to the node of `shards`, without retries, and return the payload of the reply.
 
         Raises ShardUnavailable if the node is unavailable. If it does not answer by `answer_by`, raises OutcomeUnknown
-        for a delete and DeadlineExceeded otherwise.
+        for a delete and DeadlineExceeded otherwise. If one of the shards gets a new epoch first, raises OutcomeUnknown
+        for a delete and StaleEpoch otherwise.
         """
+        shard = shards[0]
+        for one in shards:  # a page over several shards may have started with an older topology
+            if (now := self.topology.shards.get(one.id)) is None or now.epoch != one.epoch:
+                raise StaleEpoch(f"Shard {one.id} has a new epoch.")
         peer = self._links.usable(shard.node)
         if peer is None:
             raise self._links.unavailable(shard)
         timeout_ms = None if answer_by is None else max(1, int((answer_by - self._loop.time()) * 1000))
         reply_future: asyncio.Future[Reply | ShardKVError] = self._loop.create_future()
         request_id = peer.send(Call(0, 0, 0, timeout_ms, op, message, route), reply_into(reply_future))
+        self._in_flight[reply_future] = op, shards
         try:
             async with asyncio.timeout_at(answer_by):
                 return payload_of(await reply_future)
         except TimeoutError:
             raise timeout_error(shard, writes=op == Op.DELETE_RANGE) from None
         finally:
+            del self._in_flight[reply_future]
             peer.forget(request_id)
 
-    async def _wait(self, pause_s: float) -> None:
-        """Wait until the pause is over or `wake` is called."""
+    async def pause(self, wait: Wait) -> bool:
+        """Wait for the next retry, or until `wake` is called. Returns False if there is no time for a retry."""
         if self._changed.done():
             self._changed = self._loop.create_future()
-        await asyncio.wait([self._changed], timeout=pause_s)
+        await asyncio.wait([self._changed], timeout=wait.next_pause_s(self._loop.time()))
+        return not wait.is_over(self._loop.time())
 
 
 def timeout_error(shard: ShardDocument, *, writes: bool) -> ShardKVError:

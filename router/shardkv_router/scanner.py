@@ -25,9 +25,9 @@ from shardkv.topology.documents import ShardDocument
 from shardkv.topology.scatter import DISPENSABLE, as_read, missing_shard
 from shardkv.topology.view import KeyspaceView, Topology
 from shardkv.wire.messages import Op, Page, ScanRequest
-from shardkv_router.client_request import PAUSE_INITIAL_S, PAUSE_MAX_S, latest_answer_time
 from shardkv_router.forwarding import Forwarder
 from shardkv_router.node_calls import NodeLinks
+from shardkv_router.retry import Retry, Wait, draining_error, latest_answer_time, when_to_retry
 
 Errors = tuple[type[ShardKVError], ...]
 Answer = TypeVar("Answer")
@@ -56,18 +56,19 @@ class Scanner:
         Ends at the latest shortly before the deadline. Raises UnknownKeyspace, ShardUnavailable, DeadlineExceeded.
         """
         now = self._loop.time()
-        park_until = now + self._options.park_ms / 1000
-        answer_by = park_until if deadline is None else latest_answer_time(deadline, now)
-        retry_until, pause_s = min(park_until, answer_by), PAUSE_INITIAL_S
+        answer_by = now + self._options.park_ms / 1000 if deadline is None else latest_answer_time(deadline, now)
+        calls, wait = self._forwarder.calls, Wait(now, self._options.park_ms, answer_by)
         skippable = DISPENSABLE if scan.partial else ()
         while True:
             try:
                 return await self._attempt(topology().keyspace(keyspace), scan, answer_by, skippable)
-            except _AWAY as error:
-                if self._loop.time() + pause_s >= retry_until:
+            except ShardKVError as error:
+                if when_to_retry(error, repeatable=True, may_park=not scan.partial) is Retry.NEVER:
+                    raise
+                if calls.draining:
+                    raise draining_error() from error
+                if not await calls.pause(wait):
                     raise as_read(error) from error
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, PAUSE_MAX_S)
 
     async def _attempt(self, view: KeyspaceView, scan: ScanRequest, deadline: float, skippable: Errors) -> Page:
         shards = view.shards_in(scan.start, scan.stop)
@@ -144,7 +145,7 @@ class Scanner:
         node_scan = ScanRequest(
             scan.start, scan.stop, scan.reverse, scan.keys_only, limit, page_bytes, pairs, with_ttls=scan.with_ttls
         )
-        page = Page.decode(await self._forwarder.calls.call_once(shards[0], Op.SCAN, node_scan, deadline))
+        page = Page.decode(await self._forwarder.calls.call_once(shards, Op.SCAN, node_scan, deadline))
         if page.shards != [shard.id for shard in shards]:
             node = shards[0].node
             raise RemoteProtocolError(f"Node {node} was queried for shards {pairs} but answered for {page.shards}.")

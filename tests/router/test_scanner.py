@@ -11,7 +11,7 @@ from shardkv.errors import DeadlineExceeded, RemoteProtocolError, ShardUnavailab
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Request
 from shardkv.wire.messages import Page, ScanRequest
-from shardkv_router import client_request
+from shardkv_router import retry
 from tests.router.world import Node, hold, refuse, reply_ok, router_world, until
 
 
@@ -104,8 +104,8 @@ async def test_when_no_shard_can_be_read_a_partial_page_lacks_everything(partiti
 
 @pytest.mark.parametrize("partition", ["hash", "range"])
 async def test_a_stopped_node_is_named_before_the_deadline(partition: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_request, "MARGIN_SHARE", 0.97)
-    monkeypatch.setattr(client_request, "MARGIN_MAX_S", 100)
+    monkeypatch.setattr(retry, "MARGIN_SHARE", 0.97)
+    monkeypatch.setattr(retry, "MARGIN_MAX_S", 100)
 
     node = Node("node-1", hold)
     async with router_world(node, partition=partition) as world:  # type: ignore[arg-type]
