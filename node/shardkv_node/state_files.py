@@ -22,7 +22,7 @@ from shardkv.control.node_steps import Fence
 from shardkv.data_directory import decode_state
 from shardkv.errors import StoreMismatch
 from shardkv.names import check_name
-from shardkv.topology.documents import ROUTERS, encode_document
+from shardkv.topology.documents import METAS, ROUTERS, encode_document
 from shardkv.topology.view import Topology
 from shardkv_node.engine.files.vfs import OsVfs, WritableFile
 
@@ -301,7 +301,7 @@ def _changed_entries(topology: Topology, before: Topology) -> list[tuple[str, by
     return [
         (key, None if document is None else encode_document(document), topology.revision_of(key))
         for key, document in topology.changed_since(before).items()
-        if not key.startswith(ROUTERS)
+        if not key.startswith((ROUTERS, METAS))
     ]
 
 

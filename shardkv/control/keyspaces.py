@@ -12,6 +12,7 @@ from typing import Literal
 import msgspec
 
 from shardkv.control.changes import TransactionBuilder, carriers, next_shard_id
+from shardkv.control.placement import check_replicas, missing_shards, upgrade_problem
 from shardkv.errors import InvalidArgument
 from shardkv.limits import SHARDS_MAX
 from shardkv.names import check_name
@@ -37,11 +38,17 @@ LOOPBACK = ("unix:", "127.", "[::1]", "localhost:")
 
 
 def create_keyspace(
-    topology: Topology, name: str, partition: Partition = "hash", *, shards: int = 16, split_at: Sequence[bytes] = ()
+    topology: Topology,
+    name: str,
+    partition: Partition = "hash",
+    *,
+    shards: int = 16,
+    split_at: Sequence[bytes] = (),
+    replicas: int | None = None,
 ) -> MetaTxn:
     """Return the first transaction of a new keyspace; `place_piece` returns the others.
 
-    Raises InvalidArgument if the keyspace exists, its name or shape is invalid, or there is no active node.
+    Raises InvalidArgument if the keyspace exists, its name or shape is invalid, or there are too few active nodes.
     """
     if name in topology.keyspace_documents:
         dropping = topology.keyspace_documents[name].dropped
@@ -54,7 +61,10 @@ def create_keyspace(
         raise InvalidArgument(f"A new keyspace can have at most {SHARDS_MAX:,} shards.")
     if not active_nodes(topology):
         raise InvalidArgument("There is no node to place a keyspace on.", hint="Start a node first.")
-    return _first_piece(topology, name, partition, shards, split_at)
+    if replicas is None:
+        replicas = topology.cluster.replicas if topology.cluster is not None else 1
+    check_replicas(topology, replicas, len(active_nodes(topology)))
+    return _first_piece(topology, name, partition, shards, split_at, replicas)
 
 
 def active_nodes(topology: Topology) -> list[str]:
@@ -78,7 +88,7 @@ def starter_of(topology: Topology, node: str) -> Literal["launcher", "operator"]
 
 
 def _first_piece(
-    topology: Topology, name: str, partition: Partition, shards: int, split_at: Sequence[bytes]
+    topology: Topology, name: str, partition: Partition, shards: int, split_at: Sequence[bytes], replicas: int
 ) -> MetaTxn:
     """Reserve shard ids, and place the first shards."""
     split_keys = sorted(set(split_at) - {b""})
@@ -86,7 +96,7 @@ def _first_piece(
     placing = PendingPlacement(count, split_keys, next_shard_id(topology), active_nodes(topology))
     builder = TransactionBuilder(topology)
     builder.put(SHARD_ID_COUNTER, CounterDocument(placing.first_id + count))
-    keyspace = KeyspaceDocument(name, partition, shards=count, placing=placing)
+    keyspace = KeyspaceDocument(name, partition, shards=count, placing=placing, replicas=replicas)
     builder.put(f"{KEYSPACES}{name}", keyspace)
     return _place_some(builder, keyspace, placing)
 
@@ -95,12 +105,12 @@ def _place_some(builder: TransactionBuilder, keyspace: KeyspaceDocument, placing
     """Place the next shards, provided that their nodes are not removed in the meantime. The last ones make the
     keyspace usable."""
     placed = place_keyspace(keyspace.name, keyspace.partition, **msgspec.structs.asdict(placing))
-    missing = [shard for shard in placed if shard.id not in builder.topology.shards]
+    missing = missing_shards(builder.topology, placed, placing.nodes, keyspace.replicas)
     builder.require_unchanged(f"{KEYSPACES}{keyspace.name}")
     for count, shard in enumerate(missing):
         if count == PUTS_MAX or builder.is_full:
             return builder.txn()
-        builder.require_unchanged(f"{WANTED}{shard.node}")
+        builder.require_unchanged(*(f"{WANTED}{node}" for node in shard.holders))
         builder.put_shard(shard)
     builder.put(f"{KEYSPACES}{keyspace.name}", msgspec.structs.replace(keyspace, placing=None))
     return builder.txn()
@@ -125,10 +135,12 @@ def place_default(topology: Topology) -> MetaTxn | None:
     cluster = topology.cluster
     if cluster is None or DEFAULT_KEYSPACE in topology.keyspace_documents or len(topology.nodes) < cluster.nodes_wanted:
         return None
-    if SHARD_ID_COUNTER in topology.counters or not active_nodes(topology):  # it was placed once, and dropped since
+    if SHARD_ID_COUNTER in topology.counters:  # it was placed once, and dropped since
+        return None
+    if len(active_nodes(topology)) < cluster.replicas or (cluster.replicas > 1 and upgrade_problem(topology)):
         return None
     split_keys = cluster.split_at if cluster.partition == "range" else []
-    return _first_piece(topology, DEFAULT_KEYSPACE, cluster.partition, cluster.shards, split_keys)
+    return _first_piece(topology, DEFAULT_KEYSPACE, cluster.partition, cluster.shards, split_keys, cluster.replicas)
 
 
 def place_piece(topology: Topology) -> MetaTxn | None:
@@ -137,8 +149,10 @@ def place_piece(topology: Topology) -> MetaTxn | None:
         placing = keyspace.placing
         if placing is None or keyspace.dropped:
             continue
-        nodes = [name for name in placing.nodes if desired_state(topology, name) == "active"] or active_nodes(topology)
-        if nodes:
+        nodes = [name for name in placing.nodes if desired_state(topology, name) == "active"]
+        if len(nodes) < keyspace.replicas:
+            nodes = active_nodes(topology)
+        if len(nodes) >= keyspace.replicas:
             return _place_some(TransactionBuilder(topology), keyspace, msgspec.structs.replace(placing, nodes=nodes))
     return None
 

@@ -163,7 +163,11 @@ class MetaService:
             "nodes": {name: msgspec.structs.asdict(node) for name, node in self.topology.nodes.items()},
             "routers": {name: msgspec.structs.asdict(router) for name, router in self.topology.routers.items()},
             "keyspaces": {
-                name: {"partition": view.partition, "shards": len(view.shards)}
+                name: {
+                    "partition": view.partition,
+                    "shards": len(view.shards),
+                    "replicas": self.topology.keyspace_documents[name].replicas,
+                }
                 for name, view in self.topology.keyspaces.items()
             },
         }
@@ -318,6 +322,11 @@ def _check_shape(existing: ClusterDocument, requested: ClusterDocument) -> None:
             "the initial number of nodes cannot be changed.",
             hint=f"Request {existing.nodes_wanted} and use `shardkv cluster add-node` or `remove-node`, "
             "or use another data directory.",
+        )
+    if requested.replicas not in (1, existing.replicas):
+        raise StoreMismatch(
+            f"This cluster was created with replicas = {existing.replicas}, but {requested.replicas} are requested.",
+            hint=f"Omit the option, and use `shardkv keyspace set NAME --replicas {requested.replicas}`.",
         )
     existing_shape, requested_shape = _shape(existing), _shape(requested)
     if existing_shape != requested_shape:

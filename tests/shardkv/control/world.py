@@ -6,9 +6,9 @@ from typing import Any
 
 import msgspec
 
-from shardkv.control.keyspaces import create_keyspace
+from shardkv.control.keyspaces import create_keyspace, place_piece
 from shardkv.control.node_report import NodeReport, ShardReport
-from shardkv.topology.documents import NodeDocument, Partition, ShardDocument, encode_document
+from shardkv.topology.documents import FEATURES, NodeDocument, Partition, ShardDocument, encode_document
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaTxn
 
@@ -18,7 +18,7 @@ class Book:
 
     def __init__(self, *nodes: str, shards: int = 4, partition: Partition = "hash") -> None:
         self.topology = Topology()
-        self.put(**{f"nodes/{name}": NodeDocument(name, "s", 1, f"{name}:1", 1) for name in nodes})
+        self.put(**{f"nodes/{name}": NodeDocument(name, "s", 1, f"{name}:1", 1, features=FEATURES) for name in nodes})
         if shards:
             assert self.apply(create_keyspace(self.topology, "default", partition, shards=shards))
 
@@ -45,3 +45,18 @@ class Book:
         shards = [ShardReport(number, (sizes or {}).get(number, 100)) for number in mine]
         incarnation = self.topology.nodes[node].incarnation
         return NodeReport(node, incarnation, self.topology.revision, **{"shards": shards, **fields})
+
+    def join(self, name: str, host: str = "") -> None:
+        self.put(**{f"nodes/{name}": NodeDocument(name, f"s-{name}", 1, f"{name}:1", 1, host, features=FEATURES)})
+
+
+def replicated_book(hosts, *, shards: int = 12, replicas: int = 3) -> Book:
+    """A cluster with the nodes n1, n2, ... on these hosts."""
+    book = Book(shards=0)
+    for number, host in enumerate(hosts, 1):
+        book.join(f"n{number}", host)
+    txn = create_keyspace(book.topology, "default", shards=shards, replicas=replicas)
+    while txn is not None:
+        assert book.apply(txn)
+        txn = place_piece(book.topology)
+    return book
