@@ -25,6 +25,7 @@ from shardkv.cli.options import (
     wants_json,
     with_target,
 )
+from shardkv.cli.terminal import echo, escaped_bytes
 from shardkv.units import counted
 
 _default = click.option(
@@ -72,6 +73,8 @@ def put(target: ClientOptions, /, key: bytes, value: bytes, **options: Any) -> N
 def get(target: ClientOptions, key: bytes, *, default: bytes | None, with_version: bool) -> int:
     """Print the value of KEY, byte for byte. Exits with 1 if the key does not exist.
 
+    On a terminal, control characters are escaped.
+
     \b
     Example:
       shardkv get user:1000
@@ -90,16 +93,14 @@ def get(target: ClientOptions, key: bytes, *, default: bytes | None, with_versio
 
 
 def _print_value(value: bytes, version: int | None = None) -> None:
-    """Print a value unchanged, with a newline if stdout is a terminal. In the shell, escape it to one line."""
+    """Print a value unchanged, or on a terminal escaped and with a newline. In the shell, escape it to one line."""
     if in_shell():
         click.echo(printable(value) if version is None else f"{version}\t{printable(value)}")
         return
     if version is not None:
         value = b"%d\t%b" % (version, value)
     sys.stdout.flush()
-    sys.stdout.buffer.write(value)
-    if sys.stdout.isatty():
-        sys.stdout.buffer.write(b"\n")
+    sys.stdout.buffer.write(escaped_bytes(value) + b"\n" if sys.stdout.isatty() else value)
     sys.stdout.buffer.flush()
 
 
@@ -298,5 +299,5 @@ def ping(target: ClientOptions) -> None:
 
 def not_found(key: bytes) -> int:
     """Report a missing key on stderr, and return the exit code."""
-    click.echo(f"Not found: {key.decode(errors='backslashreplace')}", err=True)
+    echo(f"Not found: {key.decode(errors='backslashreplace')}", err=True)
     return NOT_FOUND

@@ -15,6 +15,7 @@ from typing import Any
 import click
 
 from shardkv.cli.options import keyspaces
+from shardkv.cli.terminal import echo
 from shardkv.errors import ConditionFailed, ConfigError, RequestError, ShardKVError
 
 NOT_FOUND, USAGE, UNAVAILABLE, INTERRUPTED = 1, 2, 3, 130
@@ -37,8 +38,8 @@ COMMANDS = {
     "delete-range": ("shardkv.cli.ranges:delete_range", "Delete the keys in a range."),
     "lock": ("shardkv.cli.lock:lock", "Run a command while holding a lock."),
     "ping": ("shardkv.cli.key_commands:ping", "Measure the round trip to the router."),
-    "import": ("shardkv.cli.import_export:import_command", "Import a JSONL, CSV or TSV file."),
-    "export": ("shardkv.cli.import_export:export", "Export keys and values to a JSONL file."),
+    "import": ("shardkv.cli.importing.command:import_command", "Import a JSON, CSV or TSV file."),
+    "export": ("shardkv.cli.export:export", "Export a keyspace to a JSONL file."),
     "shell": ("shardkv.cli.shell:shell", "Start an interactive shell with history and completion."),
     "bench": ("shardkv.cli.bench:bench", "Measure throughput and latency of a workload."),
     "shard": ("shardkv.cli.admin_commands:shard", "List, split, merge and move shards."),
@@ -133,7 +134,7 @@ def main(arguments: list[str] | None = None, *, obj: dict[str, Any] | None = Non
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 0
     except ShardKVError as error:
-        click.echo(f"Error: {error}", err=True)
+        echo(f"Error: {error}", err=True)
         if isinstance(error, ConditionFailed):
             return NOT_FOUND
         return USAGE if isinstance(error, RequestError | ConfigError) else UNAVAILABLE

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 import click
 
 from shardkv.cli.progress import cancel_slow_message, message_when_slow
+from shardkv.cli.terminal import echo
 from shardkv.server_command import combined
 from shardkv.units import parse_size
 
@@ -235,15 +236,15 @@ def wants_json() -> bool:
 def show(fields: object, text: object = None) -> None:
     """Print the result of a command: `fields` with --json, else `text`, if any."""
     if wants_json():
-        click.echo(as_json(fields))
+        echo(as_json(fields), json=True)
     elif text is not None:
-        click.echo(text)
+        echo(str(text))
 
 
 def announce(target: ClientOptions, action: str) -> None:
     """Print to stderr what is about to change, and in which cluster. Not in the shell, which names its cluster once."""
     if not in_shell():
-        click.echo(f"{action} {target}.", err=True)
+        echo(f"{action} {target}.", err=True)
 
 
 def confirm(message: str, *, yes: bool) -> None:
@@ -339,7 +340,7 @@ def keys(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[An
             matches = list(
                 db.scan(prefix=incomplete, limit=COMPLETED_KEYS_MAX, keys_only=True, timeout=COMPLETION_TIMEOUT_S)
             )
-        return [CompletionItem(key.decode()) for key in matches]
+        return [CompletionItem(key.decode()) for key in matches if key.decode().isprintable()]
     except (ShardKVError, click.ClickException, UnicodeError):
         return []
 

@@ -27,6 +27,7 @@ from shardkv.cli.options import (
     yes_option,
 )
 from shardkv.cli.progress import cancel_slow_message
+from shardkv.cli.terminal import escaped_bytes
 from shardkv.errors import DeadlineExceeded, InvalidRange, OutcomeUnknown
 from shardkv.units import counted
 from shardkv.wire.checks import check_bounded
@@ -108,11 +109,13 @@ def list_range(target: ClientOptions, /, start: bytes, last: bytes, **options: A
 
 def _print_rows(rows: Iterable[Any], *, keys_only: bool = False) -> None:
     out, line = sys.stdout.buffer, as_line if wants_json() else _line
+    needs_escapes = wants_json() and out.isatty()
     sys.stdout.flush()
     for number, row in enumerate(rows):
         if not number:
             cancel_slow_message()
-        out.write(line(row, None) if keys_only else line(*row))
+        text = line(row, None) if keys_only else line(*row)
+        out.write(escaped_bytes(text, json=True) if needs_escapes else text)
     out.flush()
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import google_crc32c
 import pytest
 
-from shardkv.cli.import_export import _output
+from shardkv.cli.export import open_output
 from shardkv.control.node_steps import Fence
 from shardkv.data_directory import DirectoryLock
 from shardkv.launcher.state import ClusterFile, Layout, read_state, write_state
@@ -108,6 +108,6 @@ def test_a_new_cluster_is_found_again_with_its_shape_and_its_metadata(tmp_path: 
 
 def test_an_export_takes_its_name_once_it_is_on_disk(tmp_path: Path, disk: SyncedDisk) -> None:
     exported = tmp_path / "export.jsonl"
-    with _output(str(exported)) as out:
+    with open_output(str(exported)) as out:
         out.write(b"rows")
     assert disk.durable_bytes(exported) == exported.read_bytes() == b"rows"

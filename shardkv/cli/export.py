@@ -1,0 +1,188 @@
+"""`shardkv export`: writes the rows of a keyspace as JSON lines.
+
+Invariants: a regular file changes only once the export is complete, and keeps its mode. An empty export does not
+replace a file that is not empty. Pipes and devices are written directly.
+"""
+
+from __future__ import annotations
+
+import gzip
+import io
+import math
+import os
+import shutil
+import stat
+import sys
+import tempfile
+import time
+import zlib
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from pathlib import Path
+from typing import IO, TYPE_CHECKING
+
+import click
+
+from shardkv.cli.options import BYTES, ClientOptions, as_json, as_line, json_option, wants_json, with_target
+from shardkv.cli.progress import RowProgress, cancel_slow_message
+from shardkv.cli.terminal import echo, escaped_bytes
+from shardkv.data_directory import sync_directory
+from shardkv.errors import InvalidArgument, ShardKVError
+from shardkv.system import sync_file
+from shardkv.units import counted
+
+if TYPE_CHECKING:
+    from shardkv.client.sync import Client
+
+ROWS_PER_UPDATE = 1_000
+"""Rows between two updates of the progress bar."""
+OTHER_FORMATS = {
+    *(".csv", ".tsv", ".xls", ".xlsx", ".ods", ".json", ".xml", ".yaml", ".yml", ".toml", ".parquet", ".sql"),
+    *(".db", ".sqlite", ".rdb", ".zip", ".tar", ".tgz", ".bz2", ".xz", ".zst", ".lz4"),
+}
+DESCRIPTORS = ("/dev/stdout", "/dev/stderr", "/dev/fd/", "/proc/self/fd/")
+"""Names of files that the shell has opened. Replacing such a file would undo a `>>`."""
+
+
+@click.command()
+@click.option("--prefix", type=BYTES, help="Only keys that begin with this.")
+@click.argument("file", type=click.Path(dir_okay=False, readable=False, writable=True, allow_dash=True))
+@json_option("Print the number of rows as a JSON object.")
+@with_target
+def export(target: ClientOptions, file: str, *, prefix: bytes | None) -> None:
+    """Export one keyspace to FILE as JSON lines, in key order. Pass `-` to write to standard output.
+
+    Binary data is written as base64, in "key_b64" and "value_b64". The row of a key with a TTL has "expires_at_ms", a
+    time in milliseconds since 1970. A FILE that ends in .gz is compressed.
+
+    \b
+    Example:
+      shardkv export backup.jsonl
+      shardkv export --keyspace shop shop.jsonl.gz
+      shardkv export --prefix city:IS: - | head
+    """
+    if (suffix := Path(file.lower().removesuffix(".gz")).suffix) in OTHER_FORMATS:
+        echo(f"Warning: {file} will contain JSON lines, not what {suffix} suggests. Use .jsonl or .jsonl.gz.", err=True)
+    with target.client() as db:
+        with open_output(file) as out:
+            # The bar could disturb the output of a terminal, or of the next command in a pipe.
+            to_file = stat.S_ISREG(os.fstat(out.fileno()).st_mode)
+            with _compressed(out, file) as packed, RowProgress("Exporting", None, visible=to_file) as progress:
+                rows = _write_rows(db, prefix, packed, progress)
+            if not rows and not _is_stream(file) and _has_content(file):
+                raise InvalidArgument(
+                    f"Nothing to export. {file} is not empty and was not overwritten.",
+                    hint="Check --prefix and --keyspace, or delete the file.",
+                )
+        if wants_json():
+            click.echo(as_json({"exported": rows}), err=file in ("-", "/dev/stdout"))
+        else:
+            click.echo(f"Exported {counted(rows, 'row')}.", err=True)
+        _name_other_keyspaces(db)
+
+
+def _write_rows(db: Client[bytes], prefix: bytes | None, out: IO[bytes], progress: RowProgress) -> int:
+    rows, on_terminal = 0, out.isatty()
+    for key, value, ttl in db.scan(prefix=prefix, with_ttl=True):
+        line = as_line(key, value, None if ttl == math.inf else ttl + time.time())
+        out.write(escaped_bytes(line, json=True) if on_terminal else line)
+        rows += 1
+        if rows == 1:
+            cancel_slow_message()
+        if rows % ROWS_PER_UPDATE == 0:
+            progress.show(0, rows)
+    return rows
+
+
+def _name_other_keyspaces(db: Client[bytes]) -> None:
+    try:
+        others = sorted(set(db.status().get("keyspaces", ())) - {db.keyspace})
+    except ShardKVError as error:
+        echo(f"Only keyspace {db.keyspace} was exported. Cannot list the others: {error.message}", err=True)
+        return
+    if others:
+        echo(
+            f"Left out {counted(len(others), 'keyspace')}: {', '.join(others)}. Export each with --keyspace.", err=True
+        )
+
+
+def _compressed(out: IO[bytes], file: str) -> AbstractContextManager[IO[bytes]]:
+    if not file.lower().endswith(".gz"):
+        return nullcontext(out)
+    return io.BufferedWriter(gzip.GzipFile("", "wb", compresslevel=6, fileobj=out, mtime=0))
+
+
+def _has_content(file: str) -> bool:
+    """Whether a regular file exists, and is neither empty nor the compressed form of nothing."""
+    with suppress(OSError, EOFError, zlib.error), gzip.open(file) as unpacked:
+        return bool(unpacked.read(1))
+    return os.path.exists(file) and os.path.getsize(file) > 0
+
+
+def _is_stream(file: str) -> bool:
+    return file == "-" or file.startswith(DESCRIPTORS) or (os.path.exists(file) and not os.path.isfile(file))
+
+
+@contextmanager
+def open_output(file: str) -> Iterator[IO[bytes]]:
+    """Open the target of an export. Raises InvalidArgument if it cannot be written."""
+    try:
+        if file == "-":
+            sys.stdout.flush()
+            yield sys.stdout.buffer
+            sys.stdout.buffer.flush()
+        else:
+            with open(file, "ab") if _is_stream(file) else _staged(Path(os.path.realpath(file))) as out:
+                yield out
+    except OSError as error:
+        if file == "-" and isinstance(error, BrokenPipeError):  # as in `export - | head`
+            raise
+        raise InvalidArgument(
+            f"Cannot write {file}: {error.strerror}.", hint="The export failed. Choose another file."
+        ) from error
+
+
+def _staged(path: Path) -> AbstractContextManager[IO[bytes]]:
+    """Return a temporary file whose contents become those of `path` at the end of the block."""
+    try:
+        old = path.stat()
+    except FileNotFoundError:
+        return _renamed(path, None)
+    if not os.access(path.parent, os.W_OK):
+        return _copied(path, None)
+    return _copied(path, path.parent) if old.st_nlink > 1 else _renamed(path, old)
+
+
+@contextmanager
+def _renamed(path: Path, old: os.stat_result | None) -> Iterator[IO[bytes]]:
+    temporary = path.with_name(f"{path.name[:50]}.{os.urandom(4).hex()}.tmp")
+    with open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, 0o600 if old else 0o666)) as out:
+        try:
+            if old is not None and sys.platform != "win32":
+                with suppress(OSError):  # users may change the group, but only root the owner
+                    os.fchown(out.fileno(), -1, old.st_gid)
+                    os.fchown(out.fileno(), old.st_uid, -1)
+                with suppress(PermissionError):  # a file system without modes
+                    os.fchmod(out.fileno(), stat.S_IMODE(old.st_mode))
+            yield out
+            out.flush()
+            sync_file(out.fileno())
+            out.close()
+            os.replace(temporary, path)
+        finally:
+            with suppress(OSError):
+                temporary.unlink()
+    with suppress(PermissionError):  # a folder that the user may write but not read
+        sync_directory(path.parent)
+
+
+@contextmanager
+def _copied(path: Path, folder: Path | None) -> Iterator[IO[bytes]]:
+    """Overwrite the file in place: a rename would miss its other hard links, and needs a writable folder."""
+    with tempfile.TemporaryFile(dir=folder) as staged:
+        yield staged
+        staged.seek(0)
+        with open(path, "wb") as out:
+            shutil.copyfileobj(staged, out)
+            out.flush()
+            sync_file(out.fileno())

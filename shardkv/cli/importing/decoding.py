@@ -1,0 +1,121 @@
+"""Turns a file into chunks of UTF-8: recognizes gzip and Unicode encodings by content. Never seeks, so pipes work.
+
+Invariant: an 8-bit encoding is never guessed, because every guess would succeed. UTF-8 passes through unchecked.
+"""
+
+from __future__ import annotations
+
+import codecs
+import re
+import zlib
+from collections.abc import Iterator
+from functools import partial
+from itertools import chain
+from typing import BinaryIO
+
+from shardkv.errors import InvalidArgument
+
+CHUNK_BYTES = 256 * 1024
+HEAD_BYTES = 256
+GZIP = b"\x1f\x8b"
+MARKS = {  # UTF-32 first, because its mark starts with that of UTF-16
+    codecs.BOM_UTF32_LE: "UTF-32-LE",
+    codecs.BOM_UTF32_BE: "UTF-32-BE",
+    codecs.BOM_UTF16_LE: "UTF-16-LE",
+    codecs.BOM_UTF16_BE: "UTF-16-BE",
+}
+NOT_TEXT = {
+    rb"PK\x03\x04": ("a workbook or another zip archive", "Save the sheet as CSV, or unpack the archive."),
+    rb"\xd0\xcf\x11\xe0": ("an Excel workbook", "Save the sheet as CSV."),
+    rb"\x28\xb5\x2f\xfd": ("compressed with zstd", "Run `zstdcat FILE | shardkv import -`."),
+    rb"\xfd7zXZ\x00": ("compressed with xz", "Run `xzcat FILE | shardkv import -`."),
+    rb"BZh[1-9]1AY&SY": ("compressed with bzip2", "Run `bzcat FILE | shardkv import -`."),
+}
+ENCODING_HINT = "Pass its encoding, such as --encoding cp1252, or save the file as UTF-8."
+
+
+class Undecodable(Exception):
+    """The rest of a file is unreadable. `lines_ahead`: complete lines between the last chunk and the fault."""
+
+    def __init__(self, why: str, hint: str, lines_ahead: int = 0) -> None:
+        self.why, self.hint, self.lines_ahead = why, hint, lines_ahead
+
+
+def utf8_chunks(file: BinaryIO, encoding: str | None, detected: list[str]) -> Iterator[bytes]:
+    """Yield the text of the file as UTF-8, and add what was recognized to `detected`. Raises Undecodable."""
+    head, chunks = _peek(iter(partial(file.read, CHUNK_BYTES), b""))
+    if head.startswith(GZIP):
+        detected.append("gzip")
+        head, chunks = _peek(_gunzip(chunks))
+    for magic, (what, hint) in NOT_TEXT.items():
+        if re.match(magic, head):
+            raise Undecodable(f"the file is {what}", hint)
+    name = None if encoding is None else _canonical(encoding)
+    found = _wide_encoding(head)
+    if found and name in (None, found[:6].lower()):  # "utf-16" leaves the byte order open
+        encoding = found
+    if encoding is None or name in ("utf-8", "utf-8-sig"):
+        if head.startswith(codecs.BOM_UTF8):
+            detected.append("UTF-8 with a byte order mark")
+        yield from chunks
+    else:
+        detected.append(encoding)
+        yield from _transcode(chunks, encoding)
+
+
+def _canonical(encoding: str) -> str:
+    try:
+        "a".encode(encoding)  # also rejects codecs that are not for text, such as base64
+    except (LookupError, ValueError):
+        raise InvalidArgument(f"Unknown encoding {encoding!r}.", hint="Examples: utf-8, utf-16, cp1252.") from None
+    return codecs.lookup(encoding).name
+
+
+def _peek(chunks: Iterator[bytes]) -> tuple[bytes, Iterator[bytes]]:
+    """Return the first bytes, and all chunks."""
+    head = b""
+    for chunk in chunks:
+        head += chunk
+        if len(head) >= HEAD_BYTES:
+            break
+    return head[:HEAD_BYTES], chain([head], chunks)
+
+
+def _wide_encoding(head: bytes) -> str | None:
+    """Recognize UTF-16 or UTF-32 by its mark, or UTF-16 by the zero bytes in the first line."""
+    for mark, name in MARKS.items():
+        if head.startswith(mark):
+            return name
+    line = head[: max(4, len(head.partition(b"\n")[0]))]
+    even, odd = line[::2].count(0), line[1::2].count(0)
+    return "UTF-16-LE" if odd > 2 * even else "UTF-16-BE" if even > 2 * odd else None
+
+
+def _gunzip(chunks: Iterator[bytes]) -> Iterator[bytes]:
+    """Decompress all members of a gzip file, in chunks of bounded size."""
+    hint = "Copy or create the file again."
+    member = zlib.decompressobj(16 + zlib.MAX_WBITS)
+    for data in chunks:
+        while data := data.lstrip(b"\0") if member.eof else data:  # zeros may pad a member
+            if member.eof:
+                member = zlib.decompressobj(16 + zlib.MAX_WBITS)
+            try:
+                yield member.decompress(data, CHUNK_BYTES)
+            except zlib.error as error:
+                raise Undecodable(f"the gzip data is damaged ({error})", hint) from None
+            data = member.unused_data if member.eof else member.unconsumed_tail
+    if not member.eof:
+        raise Undecodable("the gzip data is cut off", hint)
+
+
+def _transcode(chunks: Iterator[bytes], encoding: str) -> Iterator[bytes]:
+    decoder = codecs.getincrementaldecoder(encoding)()
+    try:
+        for chunk in chunks:
+            yield decoder.decode(chunk).encode()
+        yield decoder.decode(b"", final=True).encode()
+    except UnicodeDecodeError as error:
+        lines = error.object[: error.start].decode(encoding, "replace").count("\n")
+        raise Undecodable(f"it is not {encoding} text ({error.reason})", ENCODING_HINT, lines) from None
+    except UnicodeError as error:
+        raise Undecodable(f"it is not {encoding} text ({error})", ENCODING_HINT) from None

@@ -1,0 +1,141 @@
+"""The records of JSON lines, and of a JSON array, which is read one object at a time.
+
+Invariants: fields keep their JSON text, and duplicate names are rejected. `whole` means that rows are stored whole.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any, NoReturn
+
+import msgspec
+
+from shardkv.cli.importing.lines import BOM, Lines
+from shardkv.cli.importing.rows import Columns, check_sizes, first_duplicate, quoted
+from shardkv.limits import DEFAULT_LIMITS
+
+DEPTH_MAX = 10_000
+_NOT_SPACE = re.compile(rb"[^ \t\r\n]")
+_FLAT = rb'[^"{}]++|"(?:[^"\\]++|\\.)*+"'
+_TO_BRACE = re.compile(rb"(?:%b|\{(?:%b)*+\})*+([{}])" % (_FLAT, _FLAT), re.DOTALL)
+"""Text up to the next brace that is neither in a string nor part of an innermost object."""
+
+
+def line_records(lines: Lines, *, whole: bool) -> Iterator[tuple[Columns, str]]:
+    """Iterate over the fields of the object on each line, and its text."""
+    for line in lines:
+        text = line.removeprefix(BOM).rstrip("\r\n")  # each of several joined files may start with a mark
+        if text and not text.isspace():
+            yield _parse(text, lines, whole=whole), text
+
+
+def array_records(lines: Lines, *, start: int, whole: bool) -> Iterator[tuple[Columns, str]]:
+    """Iterate over the fields of each object, and its text. `lines` is at the offset `start`, or after an object."""
+    if lines.offset == start:
+        _take_symbol(lines)
+        symbol = _take_symbol(lines) if _next_symbol(lines) == b"]" else b","
+    else:
+        symbol = _take_symbol(lines)
+    while symbol == b"," and (symbol := _next_symbol(lines)):
+        if symbol != b"{":
+            _take_symbol(lines)
+            raise lines.bad("it is not a JSON object", "Each item of the array must be an object.")
+        text = lines.take_text(_object_size(lines))
+        yield _parse(text, lines, whole=whole), text
+        symbol = _take_symbol(lines)
+    if not symbol:
+        raise lines.bad("the file ends inside the JSON array", "Check that the file is complete.")
+    if symbol != b"]":
+        raise lines.bad("a comma is missing in the JSON array")
+    if _take_symbol(lines):
+        raise lines.bad("text follows the JSON array", "Import one array at a time.")
+
+
+def _next_symbol(lines: Lines) -> bytes:
+    """Take white space, and return the next byte without taking it; b"" at the end."""
+    while (found := _NOT_SPACE.search(lines.ahead)) is None:
+        lines.take(len(lines.ahead))
+        if not lines.read_more():
+            return b""
+    if found.start():
+        lines.take(found.start())
+    return bytes(lines.ahead[:1])
+
+
+def _take_symbol(lines: Lines) -> bytes:
+    return bytes(lines.take(len(_next_symbol(lines))))
+
+
+def _object_size(lines: Lines) -> int:
+    """Return the size of the object that starts `lines.ahead`. For a broken one, enough to make the parser say why."""
+    size = depth = 1
+    while 0 < depth <= DEPTH_MAX:
+        if found := _TO_BRACE.match(lines.ahead, size):
+            size, depth = found.end(), depth + (1 if found[1] == b"{" else -1)
+        elif not lines.read_more():
+            return len(lines.ahead)
+    return size
+
+
+def _parse(text: str, lines: Lines, *, whole: bool) -> Columns:
+    try:
+        if len(text) > DEFAULT_LIMITS.value_bytes_max:
+            _check_value_size(text, whole=whole)
+        if _check_json(text) is not _OBJECT:
+            raise ValueError("it is not a JSON object")
+        return _decode_columns(text)
+    except RecursionError:
+        raise lines.bad("it is nested too deeply") from None
+    except json.JSONDecodeError as error:
+        raise lines.bad(
+            f"it is not JSON ({error.msg} at character {error.colno})",
+            "The file must have one object per line, or one array of objects.",
+            line=lines.number + error.lineno - 1,
+        ) from None
+    except msgspec.DecodeError:
+        raise lines.bad("it contains half of a surrogate pair, which is not valid text") from None
+    except ValueError as error:
+        raise lines.bad(str(error)) from None
+
+
+class _Value(msgspec.Struct):
+    value: msgspec.Raw
+
+
+def _check_value_size(text: str, *, whole: bool) -> None:
+    """Refuse a value that is too large before it is parsed, which takes many times its size."""
+    with suppress(msgspec.DecodeError):
+        value = text.encode() if whole else bytes(msgspec.json.decode(text, type=_Value).value)
+        if not value.startswith(b'"'):
+            check_sizes(1, len(msgspec.json.format(value, indent=-1)))
+        elif len(value) - 2 - value.count(b"\\") - 4 * value.count(b"\\u") > DEFAULT_LIMITS.value_bytes_max:
+            raise ValueError(f"its value has more than {DEFAULT_LIMITS.value_bytes_max:,} bytes")
+
+
+_OBJECT = object()
+"""Stands for a JSON object that was checked."""
+_decode_columns = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+def _check_names(pairs: list[tuple[str, Any]]) -> object:
+    """Reject an object with a duplicate name. The fields are discarded: `_decode_columns` reads them."""
+    if len(dict(pairs)) < len(pairs):
+        raise ValueError(f"it contains the name {quoted(first_duplicate(name for name, _ in pairs))} twice")
+    return _OBJECT
+
+
+def _reject_constant(constant: str) -> NoReturn:
+    raise ValueError(f"it contains {constant}, which is not a JSON number")
+
+
+_ignore_number: Callable[[str], Any] = dict[str, Any]().get
+"""Replaces the conversion of numbers, so that they may have any length. A C function, because it is fast."""
+_check_json = json.JSONDecoder(
+    object_pairs_hook=_check_names,
+    parse_int=_ignore_number,
+    parse_float=_ignore_number,
+    parse_constant=_reject_constant,
+).decode

@@ -1,0 +1,205 @@
+"""Builds the key and value of a row from the columns of a record. Pure.
+
+Invariants: a record that cannot be stored exactly raises ValueError with the reason. Numbers keep their notation. Case
+and surrounding spaces are ignored only in looking up a column.
+
+Without a key template, a row has `key` and `value` (or `key_b64` and `value_b64`), and optionally `expires_at_ms`, as
+written by `shardkv export`. With a template, the key is built from the columns, and the value is the row as JSON.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import json
+import re
+import string
+import unicodedata
+from collections.abc import Callable, Iterable
+from decimal import Decimal
+from itertools import islice
+from typing import Any, NamedTuple
+
+import msgspec
+
+from shardkv.errors import InvalidArgument
+from shardkv.limits import DEFAULT_LIMITS
+
+STORED_NAMES = {"key", "key_b64", "value", "value_b64", "expires_at_ms"}
+
+Columns = dict[str, Any]
+"""Fields by name: str for CSV and TSV, msgspec.Raw (the original JSON text) for JSONL."""
+
+
+class Row(NamedTuple):
+    """A row to store. `expires_at_ms`: milliseconds since 1970, or 0 for never."""
+
+    key: bytes
+    value: bytes
+    expires_at_ms: int = 0
+
+
+def check_sizes(key_bytes: int, value_bytes: int) -> None:
+    """Raise ValueError for a key or value that the client would refuse."""
+    if not key_bytes:
+        raise ValueError("its key is empty")
+    if key_bytes > DEFAULT_LIMITS.key_bytes_max:
+        raise ValueError(f"its key has {key_bytes:,} bytes; the limit is {DEFAULT_LIMITS.key_bytes_max:,}")
+    if value_bytes > DEFAULT_LIMITS.value_bytes_max:
+        raise ValueError(f"its value has {value_bytes:,} bytes; the limit is {DEFAULT_LIMITS.value_bytes_max:,}")
+
+
+def folded(name: str) -> str:
+    """Return the form in which column names are compared."""
+    return unicodedata.normalize("NFC", name.strip().casefold())
+
+
+def _look_up(columns: Columns, name: str) -> Any:
+    """Return the field of the column with this name, else of the only one with a similar name, else None."""
+    if name in columns:
+        return columns[name]
+    wanted = folded(name)
+    similar = [column for column in columns if folded(column) == wanted]
+    if len(similar) > 1:
+        raise ValueError(f"{quoted(name)} could be any of its columns {listed(similar)}; spell the name exactly")
+    return columns[similar[0]] if similar else None
+
+
+def listed(names: Iterable[str]) -> str:
+    """Format the first names for a message."""
+    first = [quoted(name) for name in islice(names, 9)]
+    return ", ".join(first[:8] + ["..."] * (len(first) > 8)) or "nothing"
+
+
+def first_duplicate(names: Iterable[str]) -> str:
+    """Return the first duplicate. There must be one."""
+    seen = set[str]()
+    return next(name for name in names if name in seen or seen.add(name))  # type: ignore[func-returns-value]
+
+
+def quoted(text: str) -> str:
+    return json.dumps(text[:60], ensure_ascii=False)
+
+
+def stored_row(columns: Columns, text: str) -> Row:
+    """Build a row from the columns `key` and `value`. Raises ValueError with the reason."""
+    if not columns.keys() <= STORED_NAMES:
+        known = {folded(name): field for name, field in columns.items() if folded(name) in STORED_NAMES}
+        if known.keys() & {"key", "key_b64"}:
+            if len(known) < len(columns):
+                other = min(columns.keys() - STORED_NAMES, key=lambda name: (folded(name) in known, name))
+                raise ValueError(f"besides key and value, it has {quoted(other)}; use --key to store whole rows")
+            columns = known
+    return Row(_field(columns, "key"), _field(columns, "value"), _expiry(columns.get("expires_at_ms")))
+
+
+def _field(columns: Columns, name: str) -> bytes:
+    """Return a key or value: strings as they are, other fields as JSON. Raises ValueError with the reason."""
+    coded, field = columns.get(f"{name}_b64"), columns.get(name)
+    if coded is not None and field is not None:
+        raise ValueError(f'it has both "{name}" and "{name}_b64"')
+    if coded is not None:
+        try:
+            return base64.b64decode(_scalar_text(coded) or "", validate=True)
+        except (binascii.Error, ValueError) as error:
+            raise ValueError(f'its "{name}_b64" is not base64 ({error})') from None
+    if field is None or _json_of(field) == "null":
+        raise ValueError(f'it has no "{name}" but {listed(columns)}; use --key for other rows')
+    text = _scalar_text(field)
+    if text is None and name == "key":
+        raise ValueError('its "key" is neither a string nor a number')
+    return _encoded(msgspec.json.format(_json_of(field), indent=-1) if text is None else text)
+
+
+def _expiry(field: Any) -> int:
+    """Return the time in `expires_at_ms`, or 0 if there is none."""
+    text = "" if field is None or _json_of(field) == "null" else _scalar_text(field)
+    if text == "":
+        return 0
+    if text is None or re.fullmatch("[0-9]{1,18}", text, re.ASCII) is None:
+        raise ValueError('its "expires_at_ms" is not a number of milliseconds since 1970')
+    return int(text)
+
+
+def _json_of(field: Any) -> str:
+    """Return the JSON text of a field of a JSONL file, or an empty string for a field of another file."""
+    return bytes(field).decode() if isinstance(field, msgspec.Raw) else ""
+
+
+def _scalar_text(field: Any) -> str | None:
+    """Return a string, or the original text of a number. None for other fields."""
+    if isinstance(field, str):
+        return field
+    raw = _json_of(field)
+    if raw.startswith('"'):
+        return str(json.loads(raw))
+    return raw if raw[:1] in set("-0123456789") else None
+
+
+def templated(template: str) -> tuple[Callable[[Columns, str], Row], list[str]]:
+    """Return a function that builds rows with a key from `template`, and the whole row as JSON for their value.
+
+    `template`: a column name, or text with {column} in it. Also returns the names of these columns.
+    """
+    pattern = template if "{" in template else f"{{{template}}}"
+    try:
+        parts = list(string.Formatter().parse(pattern))
+    except ValueError as error:
+        raise InvalidArgument(f"Invalid key template {template!r}: {error}.", hint="Use {column}.") from None
+    if not all(name for _, name, _, _ in parts if name is not None):
+        raise InvalidArgument(f"The key template {template!r} contains no column.", hint="Use {column}.")
+    for _, _, spec, conversion in parts:
+        if conversion or (spec and not _is_supported(spec)):
+            raise InvalidArgument(
+                f"The key {template!r} has a format that is not supported.",
+                hint="Write {column:05d} for integers, {column:010.2f} for others, {column:>8s} for text.",
+            )
+
+    def to_row(columns: Columns, text: str) -> Row:
+        key = "".join(
+            literal + ("" if name is None else _format_column(name, columns, spec or ""))
+            for literal, name, spec, _ in parts
+        )
+        return Row(_encoded(key), msgspec.json.format(text.strip(), indent=-1).encode())
+
+    return to_row, [name for _, name, _, _ in parts if name]
+
+
+_INTEGER = re.compile("[+-]?[0-9]+", re.ASCII)
+_NUMBER = re.compile(r"[+-]?[0-9]+(\.[0-9]*)?([eE][+-]?[0-9]{1,3})?", re.ASCII)
+
+
+def _is_supported(spec: str) -> bool:
+    """Whether a format is valid and names its type, since strings and numbers are padded differently."""
+    sample: Any = {"s": "x", "d": 1, "x": 1, "X": 1, "o": 1, "b": 1}.get(spec[-1], Decimal(1))
+    if spec[-1] not in "sdxXobeEfF" or re.search(r"\d{4}", spec) or re.fullmatch(r"0\d*s", spec):
+        return False
+    try:
+        format(sample, spec)
+    except ValueError:
+        return False
+    return True
+
+
+def _format_column(name: str, columns: Columns, spec: str) -> str:
+    """Return the text that a column adds to the key. Raises ValueError with the reason."""
+    field = _look_up(columns, name)
+    if field is None:
+        raise ValueError(f"it has no column {quoted(name)}, which its key needs, only {listed(columns)}")
+    text = _scalar_text(field)
+    if not text:
+        raise ValueError(f"it has no text or number in the column {quoted(name)}, which its key needs")
+    if not spec or spec[-1] == "s":
+        return format(text, spec)
+    is_integer = spec[-1] not in "eEfF"
+    if len(text) > 1000 or (_INTEGER if is_integer else _NUMBER).fullmatch(text) is None:
+        expected = "an integer" if is_integer else "a number"
+        raise ValueError(f'its "{name}" is {quoted(text)}, which is not {expected} as required by :{spec}')
+    return format(int(text) if is_integer else Decimal(text), spec)
+
+
+def _encoded(text: str) -> bytes:
+    try:
+        return text.encode()
+    except UnicodeEncodeError:
+        raise ValueError("it contains half of a surrogate pair, which is not valid text") from None

@@ -1,0 +1,185 @@
+"""`Table`: the records of a CSV or TSV file.
+
+Invariants: names and cells stay as they are written. Every skipped line is in `notes()`. A row is checked against the
+limits before the csv module splits it, because a cell takes far more memory than its text.
+"""
+
+from __future__ import annotations
+
+import csv
+import json
+import re
+from collections import Counter
+from collections.abc import Iterator
+from itertools import islice
+
+from shardkv.cli.importing.header import Header
+from shardkv.cli.importing.lines import BOM, ROW_BYTES_MAX, BadRow, Lines
+from shardkv.cli.importing.rows import Columns, first_duplicate, folded, listed, quoted
+from shardkv.limits import DEFAULT_LIMITS
+from shardkv.units import counted
+
+COLUMNS_MAX = 500_000
+SIZE_HINT = "Shorten it, or look for a quote that is never closed."
+QUOTES_HINT = "If quotes are ordinary text in this file, pass --quotes text."
+
+_as_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
+
+
+class Table:
+    """Reads the header when it is created, and the records when it is iterated. Raises BadRow.
+
+    `quotes`: the value of --quotes. `whole`: rows are stored whole, so records need their JSON text.
+    """
+
+    def __init__(self, lines: Lines, header: Header, *, quotes: str | None, whole: bool) -> None:
+        self._lines, self._delimiter, self._whole = lines, header.delimiter, whole
+        self._quoting = quotes != "text"
+        self._doubts_quotes = quotes is None and header.delimiter == "\t"
+        self._skipped = Counter[str]()
+        self._first_lines: dict[str, int] = {}
+        self._remarks: dict[str, int] = {}
+        self._row_line = 0
+        """The first line of the row that is being read; 0 between rows."""
+        self._could_be_rows = False
+        """Whether the row spans several lines, each of which would be a complete row if quotes were text."""
+        self._names: list[str] = []
+        self._titles = [line.strip() for line in islice(lines, header.lines_above)]
+        self._header_text = ""
+        self._names = next(self._rows(), [])
+        self._width = self._check_header()
+        """The number of columns, without the unnamed ones that spreadsheets add at the end."""
+
+    def _check_header(self) -> int:
+        names = list(self._names)
+        if not any(names):
+            raise BadRow(f"{self._lines.name} has no header line.", hint="The first line must name the columns.")
+        if names.count("") > 1 or not self._whole:
+            while not names[-1]:
+                names.pop()
+        if names.count("") > 1:
+            raise self._lines.bad("several columns have no name", "Name them, or pass --header-line.")
+        if len(set(names)) < len(names):
+            raise self._lines.bad(f"two columns have the name {quoted(first_duplicate(names))}", "Rename one of them.")
+        return len(names)
+
+    def require(self, needed: list[str]) -> None:
+        """Raise BadRow unless the header has these columns."""
+        for name in needed:
+            if {folded(name), f"{name}_b64"}.isdisjoint(map(folded, self._names)):
+                raise self._lines.bad(
+                    f"it has no column {quoted(name)}, only {listed(self._names)}",
+                    "Name the key's column with --key. If these are not the columns, use --delimiter or --header-line.",
+                )
+
+    def __iter__(self) -> Iterator[tuple[Columns, str]]:
+        """Iterate over the cells of each row by column name, and the row as JSON."""
+        names, width, lines = self._names, self._width, self._lines
+        for cells in self._rows():
+            if not any(map(str.strip, cells) if width > 1 else cells):
+                self._skip("empty row")
+            elif cells == names and width > 1:
+                self._skip("repeated header")
+            elif len(cells) not in (width, len(names)) or any(cells[width:]):
+                raise lines.bad(f"it has {counted(len(cells), 'column')} but the header has {width:,}")
+            else:
+                if cells == names:  # in a list of words, "word" is one of them
+                    self._remarks.setdefault("equals the header, and was imported as a row.", lines.number)
+                columns = dict(zip(names, cells[:width], strict=False))
+                yield columns, _as_json(columns) if self._whole else ""
+
+    def notes(self) -> list[str]:
+        """Describe what was skipped or interpreted so far."""
+        notes = [
+            f"Skipped {counted(count, what)} ({'first on ' * (count > 1)}line {self._first_lines[what]})."
+            for what, count in self._skipped.items()
+        ]
+        if self._titles:
+            titles = listed(filter(None, self._titles))
+            notes.insert(0, f"Skipped {counted(len(self._titles), 'line')} above the header, with {titles}.")
+        return notes + [f"Line {line} {remark}" for remark, line in self._remarks.items()]
+
+    def _skip(self, what: str) -> None:
+        self._skipped[what] += 1
+        self._first_lines.setdefault(what, self._lines.number)
+
+    def _rows(self) -> Iterator[list[str]]:
+        cell_max = ROW_BYTES_MAX if "value_b64" in map(folded, self._names) else DEFAULT_LIMITS.value_bytes_max
+        csv.field_size_limit(cell_max)
+        reader = csv.reader(
+            self._feed(),
+            delimiter=self._delimiter,
+            strict=True,
+            quoting=csv.QUOTE_MINIMAL if self._quoting else csv.QUOTE_NONE,
+        )
+        try:
+            for cells in reader:
+                if self._could_be_rows:
+                    raise self._lines.bad(
+                        f"a quote joins it with the lines up to {self._lines.number}, which also look like rows",
+                        f"{QUOTES_HINT} If they enclose cells, pass --quotes csv.",
+                        line=self._row_line,
+                    )
+                self._row_line = 0
+                yield cells
+        except csv.Error as error:
+            if "field limit" in str(error):
+                why = f"it has a cell of more than {cell_max >> 20} MiB"
+                raise self._lines.bad(why, SIZE_HINT, line=self._row_line) from None
+            if "new-line" in str(error):
+                raise self._lines.bad("it has a stray line break", "Use one kind of line ending.") from None
+            why = "a quote is never closed" if "end of data" in str(error) else "text follows a closing quote"
+            hint = f"Correct the line. {QUOTES_HINT}"
+            raise self._lines.bad(f"it is not valid ({why})", hint, line=self._row_line) from None
+
+    def _feed(self) -> Iterator[str]:
+        """Yield lines to the csv module, as long as their row is within the limits."""
+        lines, first, start, cells, like_rows = self._lines, "", 0, 0, False
+        for line in lines:
+            if self._row_line:  # a row continues only inside quotes
+                cells += self._count_delimiters('"' + line) if '"' in line else 0
+                self._could_be_rows = like_rows = like_rows and (self._is_complete(line) or line.isspace())
+                if first:
+                    cells, first = cells + self._count_delimiters(first), ""
+                if lines.offset - start > ROW_BYTES_MAX:
+                    why = f"it is the start of a row of more than {ROW_BYTES_MAX >> 20} MiB"
+                    raise lines.bad(why, SIZE_HINT, line=self._row_line)
+            elif self._repeats_start(line):
+                continue
+            else:
+                self._row_line, start = lines.number, lines.offset - len(line)
+                cells, first = (self._count_delimiters(line), "") if len(line) >= COLUMNS_MAX else (0, line)
+                like_rows = self._doubts_quotes and self._is_complete(line)
+                if self._doubts_quotes and (line[0] == '"' or '\t"' in line):
+                    self._remarks.setdefault(f"has a quoted cell, which is read as in CSV. {QUOTES_HINT}", lines.number)
+            if cells >= COLUMNS_MAX:
+                raise lines.bad(f"it has more than {COLUMNS_MAX:,} columns", line=self._row_line)
+            yield line
+
+    def _repeats_start(self, line: str) -> bool:
+        """Skip a title, or a header with a byte order mark, of another file that was appended to this one."""
+        if not self._names:
+            self._header_text = line.strip()
+        elif self._titles or line[0] == BOM:
+            text = line.removeprefix(BOM).strip()
+            if line[0] == BOM and text == self._header_text:
+                self._skip("repeated header")
+                return True
+            if text and text in self._titles:
+                self._skip("repeated title line")
+                return True
+        return False
+
+    def _is_complete(self, line: str) -> bool:
+        return line.count(self._delimiter) + 1 == len(self._names)
+
+    def _count_delimiters(self, line: str) -> int:
+        """Count the delimiters outside of quotes, up to COLUMNS_MAX."""
+        if not self._quoting or '"' not in line:
+            return line.count(self._delimiter)
+        delimiter = re.escape(self._delimiter)
+        cell = re.compile(f'(?:(?:"[^"]*+")++|(?!")[^{delimiter}]*+){delimiter}')
+        count = position = 0
+        while count < COLUMNS_MAX and (found := cell.match(line, position)):
+            count, position = count + 1, found.end()
+        return count

@@ -1,0 +1,200 @@
+"""Files as people have them give the rows of a clean file, or an error that names the cause."""
+
+from __future__ import annotations
+
+import csv
+import gzip
+import io
+import json
+import os
+import random
+import re
+import subprocess
+import sys
+
+import pytest
+import xxhash
+
+from shardkv.cli.importing import command, decoding, lines, table
+from shardkv.cli.importing.reader import Reader, ReadOptions
+from shardkv.errors import InvalidArgument
+
+CSV = "id,name\n1,Crème\n2,Tray\n"
+ITEMS = [{"id": "1", "name": "Crème"}, {"id": "2", "name": "Tray"}]
+JSONL = "".join(json.dumps(item) + "\n" for item in ITEMS)
+UNPAIRED = 'id\tname\n1\t"Wait\n2\tpipe 12"\n'
+
+
+def as_bytes(content):
+    return content if isinstance(content, bytes) else content.encode()
+
+
+def items_of(content, name="a.csv", key="id", **options):
+    return [
+        json.loads(row.value) for row in Reader(io.BytesIO(as_bytes(content)), name, ReadOptions(key=key, **options))
+    ]
+
+
+FORMS = [
+    (CSV.replace(",", ";"), (), "semicolons"),
+    (CSV.replace(",", "\t").encode("utf-16"), (), "UTF-16-LE, columns separated by tabs"),
+    (CSV.encode("utf-16-be"), (), "UTF-16-BE"),
+    (CSV.encode("cp1252"), ("--encoding", "cp1252"), "cp1252"),
+    (CSV.replace(",", "^"), ("--delimiter", "^"), "'^'"),
+    (gzip.compress(CSV[:9].encode()) + gzip.compress(CSV[9:].encode()), (), "gzip"),
+    ("sep=:\n" + CSV.replace(",", ":"), (), '1 line above the header, with "sep=:"'),
+    ("ID\n" + CSV.replace(",", ";"), (), "1 line above"),
+    ("Stock, May\n\n" + CSV, (), "2 lines above"),
+    ("Stock, May\n" + CSV, ("--header-line", "2"), "1 line above"),
+    (CSV.replace("2,", "id,name\n2,"), (), "1 repeated header (line 3)"),
+    ('\ufeff"id",name\n1,Crème\n\ufeff"id",name\n2,Tray', (), "1 repeated header"),
+    ("Stock\n" + CSV.replace("2,", "Stock\nid,name\n2,"), (), "1 repeated title line"),
+    (CSV + ",\n\n , \n", (), "3 empty rows (first on line 4)"),
+    (CSV.replace("\n", ",,\r"), (), "commas"),
+    (json.dumps(ITEMS, indent=2), (), "a JSON array"),
+    ("\ufeff" + JSONL, (), "byte order mark, JSON lines"),
+]
+
+
+@pytest.mark.parametrize(("content", "options", "says"), FORMS, ids=[form[2] for form in FORMS])
+def test_a_form_gives_the_rows_of_a_clean_file(run, router, content, options, says):
+    done = run("import", "-", "--key", "id", *options, stdin=as_bytes(content))
+    assert (done.code, says in done.err) == (0, True), done.err
+    assert {key: json.loads(value) for key, value in router.store.items()} == {b"1": ITEMS[0], b"2": ITEMS[1]}
+
+
+REFUSED = [
+    (CSV.encode("cp1252"), "line 2: it is not UTF-8.*--encoding"),
+    (CSV.encode("utf-16")[:-1], "line 3: it is not UTF-16"),
+    (UNPAIRED, "line 2: a quote joins.*--quotes text"),
+    ('id,name\n1,"a\n2,b\n', "line 2.*never closed"),
+    (b"PK\x03\x04....", "workbook.*as CSV"),
+    (gzip.compress(CSV.encode())[:-4], "cut off"),
+    (gzip.compress(CSV.encode()) + b"more", "damaged"),
+    ("code,language\nid,Indonesian\nen,English\n", 'line 1: it has no column "id", only "code", "language"'),
+    ("ID,Id\n1,2\n", "could be any"),
+    ("id,name,,\n1,a,lost,\n", "line 2: it has 4 columns"),
+    (f"id\n1\n{'k' * 70_000}\n", "line 3: its key has 70,000 bytes"),
+    ('[{"id":1},\n{"id":2}', "line 2: the file ends inside"),
+    ('[{"id":1}\n{"id":2}]', "line 2: a comma is missing"),
+    ('[{"id":1}]\n[{"id":2}]', "line 2: text follows"),
+    ('[\n{\n"id":}]', "line 3: it is not JSON"),
+]
+
+
+@pytest.mark.parametrize(("content", "says"), REFUSED, ids=[says for _, says in REFUSED])
+def test_a_doubtful_file_is_refused(content, says):
+    with pytest.raises(InvalidArgument, match=says):
+        items_of(content)
+
+
+def test_the_user_decides_what_quotes_mean():
+    assert [item["name"] for item in items_of(UNPAIRED, quotes="text")] == ['"Wait', 'pipe 12"']
+    assert [item["name"] for item in items_of(UNPAIRED, quotes="csv")] == ["Wait\n2\tpipe 12"]
+
+
+def test_detection_changes_no_stored_row():
+    assert items_of(" ID ,Name,\n 1 ,a;b;c;d,\n") == [{" ID ": " 1 ", "Name": "a;b;c;d", "": ""}]
+    assert items_of("id\nid\n \nid;x\n") == [{"id": "id"}, {"id": " "}, {"id": "id;x"}]
+    assert items_of("[n],id\n1,2\n") == [{"[n]": "1", "id": "2"}]
+    assert items_of(JSONL, "plain.jsonl.gz") == items_of(JSONL, "export.csv", key="ID") == ITEMS
+    assert [row.key for row in Reader(io.BytesIO(b"ID,id\n1,2\n"), "a.csv", ReadOptions(key="id"))] == [b"2"]
+    assert list(Reader(io.BytesIO(b"Key, VALUE\na, 1\n"), "a.csv", ReadOptions())) == [(b"a", b" 1", 0)]
+
+
+def random_file(rng):
+    items = [{"id": str(n), "text": "".join(rng.choices('a"\\{}[],;\t\n é😀', k=rng.randrange(40)))} for n in range(12)]
+    if rng.random() < 0.5:
+        items = [item | {"more": [{"x": {"y": item["text"]}}, {}]} for item in items]
+        text = json.dumps(items, indent=rng.choice([None, 1]), ensure_ascii=rng.random() < 0.5)
+    else:
+        writer = csv.DictWriter(out := io.StringIO(), ["id", "text"], delimiter=rng.choice(",;\t|"))
+        writer.writeheader()
+        writer.writerows(items)
+        text = out.getvalue()
+    data = text.encode(rng.choice(["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"]))
+    return items, gzip.compress(data) if rng.random() < 0.3 else data
+
+
+def test_random_files_at_any_chunk_boundary(monkeypatch):
+    for seed in range(150):
+        rng = random.Random(seed)
+        items, data = random_file(rng)
+        for module in (decoding, lines):
+            monkeypatch.setattr(module, "CHUNK_BYTES", rng.randrange(16, 60))
+        assert items_of(data, quotes="csv") == items, seed
+        at = rng.randrange(len(data))
+        try:
+            items_of(data[:at] + rng.randbytes(rng.randrange(3)) + data[at + 1 :])
+        except InvalidArgument as error:
+            assert error.message.startswith("a.csv"), seed
+
+
+def test_only_delimiters_outside_quotes_count_as_columns(monkeypatch):
+    monkeypatch.setattr(table, "COLUMNS_MAX", 5)
+    assert len(items_of('id,a\n1,",,,,,,"",,,,,\n,,,,,,"\n')) == 1
+    for row in ("1,2,3,4,5,6", '1",2,3,4,5,6"', '"\n",' * 6):
+        with pytest.raises(InvalidArgument, match="line 2: it has more than 5 columns"):
+            items_of(f"id,a\n{row}\n")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("start", "piece", "count", "end"),
+    [
+        ("key,value\n", "12,", 8_000_000, "\n"),
+        ("key,value\n", '"1\n2",' + "12," * 99, 200_000, ""),
+        ('key,value\na,"', "x" * 99 + "\n", 500_000, ""),
+        ('key,value\na,"😀', "x", 24_000_000, '"\n'),
+        ('{"key":"😀","value":"😀', "x", 24_000_000, '"}'),
+        ('{"key":"a","value":[', "[],", 8_000_000, "1]}"),
+        ('[{"key":"a","value":[', "{},", 20_000_000, ""),
+    ],
+    ids=range(7),
+)
+def test_input_past_a_limit_is_refused_within_300_mb(router, start, piece, count, end):
+    capped = ["prlimit", f"--data={300 << 20}", sys.executable, "-m", "shardkv", "import", "-"]
+    data = gzip.compress((start + piece * count + end).encode(), 1)
+    done = subprocess.run(capped, input=data, capture_output=True, check=False)
+    assert done.returncode == 2, done.stderr.decode()
+    assert re.search(rb"line \d: .*(limit|more than|longer than)", done.stderr)
+
+
+def test_repeated_keys_are_reported(run, router, monkeypatch):
+    monkeypatch.setattr(command, "BATCH_ROWS", 2)
+    done = run("import", "-", "--json", stdin=b"key,value\na,1\na,2\nb,3\nc,4\nb,5\na,6\n")
+    assert json.loads(done.out) == {"imported": 6, "expired": 0, "repeated": 3}
+    assert "  a: line 7 replaced line 2\n  b: line 6 replaced line 4\n" in done.err
+    assert router.store == {b"a": b"6", b"b": b"5", b"c": b"4"}
+
+
+def test_a_compressed_array_resumes(run, router, tmp_path, monkeypatch):
+    monkeypatch.setattr(command, "BATCH_ROWS", 2)
+    source = tmp_path / "rows"
+    for last, code in (({}, 2), ({"id": 4}, 0)):
+        router.store.clear()
+        source.write_bytes(gzip.compress(json.dumps([*ITEMS, {"id": 3}, last]).encode("utf-16")))
+        assert run("import", str(source), "--key", "id", "--resume").code == code
+    assert list(router.store) == [b"3", b"4"]
+
+
+def test_the_progress_file_of_an_earlier_release_resumes(run, router, tmp_path):
+    done = "\ufeffid,name\n1,a\n".encode()
+    (tmp_path / "a.csv").write_bytes(done + b"2,b\n")
+    options = {"format": "csv", "key": "id", "prefix": "", "keyspace": "default"}
+    progress = {"rows": 1, "offset": len(done), "digest": xxhash.xxh3_64_hexdigest(done), "options": options}
+    (tmp_path / "a.csv.shardkv-progress").write_text(json.dumps(progress))
+    assert run("import", str(tmp_path / "a.csv"), "--key", "id", "--resume").code == 0
+    assert list(router.store) == [b"2"]
+
+
+def test_an_import_needs_no_progress_file(run, router, tmp_path):
+    (tmp_path / "a.csv").write_bytes(CSV.encode())
+    (tmp_path / "a.csv.shardkv-progress.tmp").mkdir()  # unlike a mode, this also stops root
+    assert "cannot be resumed" in run("import", str(tmp_path / "a.csv"), "--key", "id").err
+    reading, writing = os.pipe()
+    os.write(writing, b"key,value\n3,x\n")
+    os.close(writing)
+    assert run("import", f"/dev/fd/{reading}").code == 0
+    os.close(reading)
+    assert list(router.store) == [b"1", b"2", b"3"]
