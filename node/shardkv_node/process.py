@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import shutil
 import socket
 from collections.abc import Callable
 from functools import partial
@@ -39,6 +40,7 @@ from shardkv_node.long_calls import CompactService
 from shardkv_node.metadata_guard import MetadataGuard
 from shardkv_node.ownership import Ownership
 from shardkv_node.service import NodeService
+from shardkv_node.slow_requests import explain
 from shardkv_node.state_files import FenceFile, NodeIdentity
 
 log = logging.getLogger(__name__)
@@ -97,17 +99,33 @@ class NodeProcess:
             self._ownership,
             self._committer,
             settings.limits,
-            more={**self._moves.handlers, Op.COMPACT: self._compacting.handle, Op.STATUS: self._answer_status},
+            more={
+                **self._moves.handlers,
+                Op.COMPACT: self._compacting.handle,
+                Op.STATUS: self._answer_status,
+                Op.METRICS: self._answer_metrics,
+            },
             report=self._reporter.status,
             on_gone=self._reconciler.on_gone,
         )
         self._server = Server(self._service, me=self.me, limits=settings.limits)
+        meter = self._server.meter
+        meter.slow_log.explain = lambda request: explain(request, settings.name, self._store, self._views.newest)
+        self._reporter.latency = meter.latency
 
     def _answer_status(self, connection: ServerConnection, request: Call, deadline: float | None) -> None:
         if bytes(request.payload) == bytes(NOTHING):
             connection.reply(request.id, self._service.status())
         else:
             self._reporter.answer(connection, request)
+
+    def _answer_metrics(self, connection: ServerConnection, request: Call, deadline: float | None) -> None:
+        details = self._service.status()
+        del details["shards"], details["report"]  # they grow with the number of shards
+        with contextlib.suppress(OSError):
+            details["disk"] = shutil.disk_usage(self._settings.data_dir)._asdict()
+        sync = self._store.log.sync_times.histogram
+        connection.reply(request.id, self._server.meter.report(len(self._server.connections), details, sync))
 
     def _post(self, work: Callable[[], None]) -> None:
         """Run `work` on the event loop. Called from threads of the store."""

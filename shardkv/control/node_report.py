@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from shardkv.metrics import Latency
 from shardkv.topology.documents import TopologyBound
 
 
@@ -58,3 +59,4 @@ class NodeReport(msgspec.Struct, frozen=True):
     """What the metadata store lacks, if the node ignores it as outdated."""
     version: str = "0.1.0"
     """Its version of shardkv. 0.1.0 does not send it."""
+    latency: Latency | None = None

@@ -10,11 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Callable
-from contextlib import suppress
 from operator import sub
 from time import monotonic, process_time, time_ns
 from typing import Any, NamedTuple
@@ -204,7 +202,6 @@ class Meter:
 
 
 def _resident_bytes() -> int:
-    """Return the resident memory of this process; 0 if /proc cannot be read. Importing psutil would add megabytes."""
-    with suppress(OSError), open("/proc/self/statm") as file:
-        return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    return 0
+    import psutil  # only a process that is monitored pays for it
+
+    return int(psutil.Process().memory_info().rss)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import shutil
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from time import monotonic, time_ns
@@ -17,6 +18,7 @@ from typing import Any
 from shardkv import __version__
 from shardkv.control.node_report import NodeReport, ShardReport
 from shardkv.errors import ShardKVError
+from shardkv.metrics import Latency
 from shardkv.topology.documents import TopologyBound
 from shardkv.transport.loop import Tasks
 from shardkv.transport.server import reply_with
@@ -60,6 +62,8 @@ class ShardReporter:
         self._stats: dict[int, _ShardStats] = {}
         self._unmeasured: list[int] = []
         """Shards whose size is still to be measured in this pass."""
+        self.latency: Callable[[], Latency | None] = lambda: None
+        """Returns the latency that the server of this node measures."""
         self._waiting = Tasks()
         """Requests that wait until a topology is carried out."""
 
@@ -134,6 +138,7 @@ class ShardReporter:
             free_bytes=_free_bytes(self._store.directory),
             wall_ms=time_ns() // 1_000_000,
             only=only,
+            latency=self.latency(),
             outdated=self._context.views.outdated,
             version=__version__,
         )

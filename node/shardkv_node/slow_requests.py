@@ -1,0 +1,34 @@
+"""The node's account of a slow request: its shards, and what a write had to wait for."""
+
+from __future__ import annotations
+
+from shardkv.errors import InvalidArgument
+from shardkv.topology.view import Topology
+from shardkv.transport.slow_log import Explanation
+from shardkv.wire.frames import Call, Request, Write, shard_of
+from shardkv.wire.messages import Op, ScanRequest
+from shardkv_node.engine.store import Store
+
+
+def explain(request: Request, node: str, store: Store, topology: Topology) -> Explanation:
+    """Explain a request that is being answered."""
+    shards = sorted(_shards_of(request))
+    keyspace = next((shard.keyspace for shard in map(topology.shards.get, shards) if shard is not None), "")
+    if not isinstance(request, Write):
+        return Explanation(keyspace, shards, [node])
+    waits = {
+        "sync": store.log.sync_times.recent_slow() if store.options.durability == "always" else [],
+        "stall": store.admission.backpressure.recent_waits(),
+    }
+    return Explanation(keyspace, shards, [node], waits, otherwise="commit")
+
+
+def _shards_of(request: Request) -> set[int]:
+    if not isinstance(request, Call):
+        return {shard_of(route) for route in set(request.routes or ())}
+    if request.op != Op.SCAN:
+        return set() if request.route is None else {shard_of(request.route)}
+    try:
+        return {shard for shard, _ in ScanRequest.decode(request.payload).shards or ()}
+    except InvalidArgument:
+        return set()
