@@ -100,7 +100,8 @@ class RangeSteps:
     """Answers COUNT and DELETE_RANGE for a node's service. Each request covers a bounded number of keys.
 
     Invariants: a frontier is returned only for a range that was covered; for a delete, only after its write was
-    applied. The node keeps no state between requests: the sender continues at the frontier.
+    applied. The sender continues at the frontier. A retried delete is written even if it finds no keys, so that
+    earlier attempts are refused from then on: see engine/writes/dedupe.py.
     """
 
     def __init__(self, store: Store, ownership: Ownership, committer: Committer, limits: Limits, steps: Steps) -> None:
@@ -144,12 +145,15 @@ class RangeSteps:
         limit = STEP_ROWS if request_args.limit is None else min(request_args.limit, STEP_ROWS)
         while (page := self._page(request.route, request_args.start, request_args.stop, limit)) is None:
             yield
-        if not page.keys:
+        if not page.keys and not (request_args.session and request_args.again):
             connection.reply(request.id, DeleteRangeReply(0, page.frontier))
             return
         done = partial(_answer_delete, connection, request.id, page.frontier)
         tablet = self._ownership.tablets[request.route or 0]
         write = WriteRequest(tablet, page.keys, DELETE, [b""] * len(page.keys), want_existed=True, done=done)
+        if request_args.session is not None:
+            write.token = request_args.session, request_args.number
+            write.is_attempt, write.again = True, request_args.again
         self._committer.submit(write, deadline)
 
     def _page(self, route: int | None, start: bytes, stop: bytes | None, limit: int) -> ScanPage | None:

@@ -12,14 +12,16 @@ split or merged, its part starts over on its successors.
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
-from shardkv.errors import RemoteProtocolError, ShardKVError, ShardUnavailable
+from shardkv.errors import InvalidArgument, RemoteProtocolError, ShardKVError, ShardUnavailable
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.scatter import DISPENSABLE, missing_shard
 from shardkv.topology.view import KeyspaceView
+from shardkv.wire.frames import SESSION_ID_BYTES
 from shardkv.wire.messages import Count, CountReply, DeleteRange, DeleteRangeReply, Op
 from shardkv_router.forwarding import Forwarder
 from shardkv_router.node_calls import NodeCalls, ShardReplaced
@@ -31,6 +33,8 @@ SHARDS_AT_ONCE = 16
 """Maximum number of shards that one request queries concurrently."""
 STEP_KEYS = 1000
 """Number of deleted keys after which a step ends instead of continuing with the next shard of a range keyspace."""
+ATTEMPT_BITS = 32
+"""In the number of a delete that a node gets, the low bits count the router's retries, and the others the client's."""
 
 
 class Ranges:
@@ -115,7 +119,9 @@ class Ranges:
 
         The detail of every error has the number of keys `deleted` before it.
         """
-        deletion = _Deletion(self._calls, request, deadline)
+        if request.number << ATTEMPT_BITS >= 1 << 63:
+            raise InvalidArgument(f"The number of a range delete must be below 2^31, got {request.number}.")
+        deletion = _Deletion(self._calls, request, deadline, request.session or os.urandom(SESSION_ID_BYTES))
         while deletion.remaining != 0:
             try:
                 frontier = await deletion.run(view())
@@ -135,6 +141,9 @@ class _Deletion:
     _calls: NodeCalls
     _request: DeleteRange
     _deadline: float | None
+    _session: bytes
+    _lost: int = 0
+    """Number of requests to nodes whose outcome is unknown."""
     deleted: int = 0
     """Number of keys deleted so far."""
 
@@ -181,14 +190,30 @@ class _Deletion:
 
     async def _delete_from(self, shard: ShardDocument) -> bytes | None:
         request = self._request
-        step, repeatable = DeleteRange(request.start, request.stop, self.remaining), request.limit is None
+        step, repeatable = self._step(), request.limit is None
         reply = await self._calls.call(
-            Op.DELETE_RANGE, step, shard.id, self._deadline, DeleteRangeReply, repeatable=repeatable
+            Op.DELETE_RANGE,
+            step,
+            shard.id,
+            self._deadline,
+            DeleteRangeReply,
+            repeatable=repeatable,
+            on_unknown=self._retry,
         )
         self.deleted += reply.deleted
         if reply.frontier is not None:
             _check_progress(request.start, reply.frontier, shard.id)
         return reply.frontier
+
+    def _step(self) -> DeleteRange:
+        request = self._request
+        number, again = request.number << ATTEMPT_BITS | self._lost, request.again or self._lost > 0
+        return DeleteRange(request.start, request.stop, self.remaining, self._session, number, again)
+
+    def _retry(self) -> DeleteRange:
+        """Return a step that supersedes all earlier ones."""
+        self._lost += 1
+        return self._step()
 
 
 def _check_progress(start: bytes, frontier: bytes, shard_id: int) -> None:

@@ -14,94 +14,22 @@ from itertools import accumulate, chain, compress
 from typing import Any, TypeVar
 
 from shardkv.client.arguments import as_given, to_column
-from shardkv.client.calls import ClientCall, CountCall, PartialReadCall, ReadCall, State, WriteCall
-from shardkv.client.outcome import ConnectionLost
+from shardkv.client.calls import ClientCall, CountCall, PartialReadCall, ReadCall, WriteCall
 from shardkv.client.partial import Missing, PartialCount, PartialDict, missing_of
+from shardkv.client.range_delete import DeleteRangeCall
 from shardkv.client.scan import to_bounds
 from shardkv.errors import (
     BatchTooLarge,
     InvalidArgument,
-    OutcomeUnknown,
     RemoteProtocolError,
-    RouterUnavailable,
-    ShardKVError,
-    from_wire,
 )
 from shardkv.limits import MIB, Limits
 from shardkv.units import Ttl, Ttls, format_number, ms_to_seconds, to_ttl_ms
 from shardkv.value_codec import CheckedCodec, Item
 from shardkv.wire.checks import check_bounded, check_keys, check_limit, check_values, to_amount, to_version
 from shardkv.wire.frames import KEEP_TTL, WANT_EXISTED, WANT_NO_VALUES, WANT_TTLS, WANT_VERSIONS, Read, Write
-from shardkv.wire.messages import NOTHING, DeleteRange, DeleteRangeReply, Kind, Op, ShardProblem, decode_any
+from shardkv.wire.messages import NOTHING, Kind, Op, ShardProblem, decode_any
 from shardkv.write_batch import Text, WriteBatch, pack_text
-
-
-class DeleteRangeCall(ClientCall):
-    """A delete of the keys in [start, stop), at most `limit` of them. Each step starts where the previous one ended.
-
-    Invariants: `deleted` is the number of deleted keys that the cluster reported, including those in errors. If the
-    answer to a step is lost, a step without a limit is retried, and the keys it had already deleted are not counted; a
-    step with a limit is not retried, because it could delete more keys than allowed.
-    """
-
-    def __init__(self, start: bytes, stop: bytes | None, limit: int | None) -> None:
-        super().__init__(Op.DELETE_RANGE, NOTHING, DeleteRangeReply.decode)
-        self._start = start
-        self._stop = stop
-        self._remaining = limit
-        self._outcome_unknown = False
-        """Whether the answer to a step was lost."""
-        self.deleted = 0
-        self._request_step()
-
-    def on_result(self, result: DeleteRangeReply) -> None:
-        self._count(result.deleted)
-        self.error = None
-        if result.frontier is None or self._remaining == 0:
-            self._finish()
-            return
-        if result.frontier <= self._start:
-            raise RemoteProtocolError(f"A step of a delete covered nothing: it ended at {result.frontier[:40]!r}.")
-        self._start = result.frontier
-        self._request_step()
-
-    def on_refusal(self, error: ShardKVError) -> None:
-        self._count(error.detail.get("deleted", 0))
-        if self._remaining == 0:
-            self._finish()
-            return
-        self._request_step()
-        super().on_refusal(error)
-
-    def on_connection_lost(self, lost: ConnectionLost) -> None:
-        if not lost.sent:
-            super().on_connection_lost(lost)
-            return
-        self._outcome_unknown = True
-        self.error = RouterUnavailable(lost.reason)
-        if self._remaining is not None or lost.timed_out:
-            self.state = State.FAILED
-
-    def explained(self, error: ShardKVError) -> ShardKVError:
-        """Add the number of keys deleted before the error. Returns OutcomeUnknown if there may have been more."""
-        message, hint = error.message, error.hint
-        if self._outcome_unknown or isinstance(error, OutcomeUnknown):
-            message += f" At least {self.deleted} keys of the range were deleted."
-            hint = "Call delete_range again to continue, if all keys of the range may be deleted."
-        elif self.deleted:
-            message += f" {self.deleted} keys of the range were deleted before that."
-            hint = "Call delete_range again to continue."
-        code = OutcomeUnknown.code if self._outcome_unknown else error.code
-        return from_wire(code, message, {**error.detail, "deleted": self.deleted}, hint)
-
-    def _count(self, deleted: int) -> None:
-        self.deleted += deleted
-        if self._remaining is not None:
-            self._remaining = max(0, self._remaining - deleted)
-
-    def _request_step(self) -> None:
-        self._message = DeleteRange(self._start, self._stop, self._remaining)
-
 
 REQUEST_OPERATIONS = 1_000
 REQUEST_BYTES = 1 * MIB

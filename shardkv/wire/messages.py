@@ -12,7 +12,15 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from shardkv.errors import InvalidArgument, ShardKVError
-from shardkv.wire.frames import COLUMN_LENGTH_HARD_MAX, UNDECODABLE, Column, Message, encode, reason_of
+from shardkv.wire.frames import (
+    COLUMN_LENGTH_HARD_MAX,
+    SESSION_ID_BYTES,
+    UNDECODABLE,
+    Column,
+    Message,
+    encode,
+    reason_of,
+)
 
 PROTOCOL_VERSION = 2
 MAGIC = "shardkv"
@@ -179,6 +187,12 @@ class DeleteRange(Message):
     start: bytes
     stop: bytes | None
     limit: int | None
+    session: Annotated[bytes, msgspec.Meta(min_length=SESSION_ID_BYTES, max_length=SESSION_ID_BYTES)] | None = None
+    """Random, and the same for all requests of one delete."""
+    number: Annotated[int, msgspec.Meta(ge=0)] = 0
+    """Rises with each request of the session, also with a retry."""
+    again: bool = False
+    """An earlier request of the session may still be in flight. Each shard that this one reaches will refuse it."""
 
 
 class DeleteRangeReply(Message):

@@ -23,7 +23,8 @@ BROKEN = ConnectionLost("The connection broke.", sent=True)
 def asked(call: DeleteRangeCall) -> DeleteRange:
     payload = sent(call).payload
     assert isinstance(payload, DeleteRange)
-    return payload
+    step = payload
+    return DeleteRange(step.start, step.stop, step.limit)
 
 
 def test_each_step_begins_where_the_one_before_ended():
