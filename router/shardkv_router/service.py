@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from shardkv.errors import InvalidArgument, ShardKVError
+from shardkv.errors import InvalidArgument, ShardKVError, UnavailableError
 from shardkv.limits import Limits
 from shardkv.topology.scatter import build_routes_reply
 from shardkv.topology.view import KeyspaceView, Topology
@@ -25,6 +25,7 @@ from shardkv.wire.messages import (
     READING_VERBS,
     Count,
     DeleteRange,
+    DeleteRangeReply,
     Op,
     RoutesReply,
     RoutesRequest,
@@ -42,6 +43,8 @@ ClusterStatus = Callable[[], Any]
 CallMeta = Callable[[msgspec.Raw, float], Awaitable[msgspec.Raw]]
 """Passes an admin request to the metadata process, with a timeout in seconds."""
 ADMIN_TIMEOUT_S = 10.0
+TICKS_TO_SEE_A_CLOSE = 5
+"""The event loop reads the rest of a stream, its end, and reports the loss in separate ticks."""
 
 
 class RouterService:
@@ -146,7 +149,18 @@ class RouterService:
         check_range(args.start, args.stop, self._limits)
         if args.limit is not None and args.limit < 1:
             raise InvalidArgument("A delete of a range must have a limit of at least one key, or none.")
-        self._reply_with(connection, request.id, self._ranges.delete(view, args, deadline))
+
+        async def delete() -> DeleteRangeReply:
+            if args.session is None:
+                # Nodes cannot tell whether this step was superseded. If its client gave up while this router was
+                # paused, the end of the connection is right behind the request.
+                for _ in range(TICKS_TO_SEE_A_CLOSE):
+                    await asyncio.sleep(0)
+                if connection.closed:
+                    raise UnavailableError("The client that requested the delete has disconnected.")
+            return await self._ranges.delete(view, args, deadline)
+
+        self._reply_with(connection, request.id, delete())
 
     def _status(self, connection: ServerConnection, request: Call, deadline: float | None) -> None:
         self._reply_with(connection, request.id, self._cluster_status())
