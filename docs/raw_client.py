@@ -26,7 +26,8 @@ class RawClient:
         return answer
 
     def put(self, key, value):
-        *_, problems = self.request(WRITE, None, 0, PUT, [key], [value])
+        answer = self.request(WRITE, None, 0, PUT, [key], [value])
+        problems = answer[4] if len(answer) > 4 else []  # after versions, existed, sums and places
         if problems:
             raise RuntimeError(problems)
 
