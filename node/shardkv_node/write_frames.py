@@ -230,6 +230,8 @@ class _PlainAnswers(msgspec.Struct, eq=False):
             versions: int | list[int] | None = None
             if frame.want & WANT_VERSIONS:
                 versions = list(writes.versions[start:stop]) if frame.apart else writes.versions[start]
+                if not frame.apart and len(frame.keys) > 1 and len(set(frame.routes or ())) > 1:
+                    versions = [writes.versions[start]] * len(frame.keys)  # one number would promise atomicity
             start = stop
             connection.answer(Written(frame.id, 0, versions))
 

@@ -155,7 +155,8 @@ def fits(answer: RowAnswer, count: int, want: int) -> bool:
         return False
     if isinstance(answer, Values):
         ttls = answer.ttls
-        return len(answer.values) == count and (len(ttls) == count if ttls is not None else not want & WANT_TTLS)
+        has_ttls = len(ttls) == count if ttls is not None else not (want & WANT_TTLS and count)
+        return len(answer.values) == count and has_ttls
     existed, sums, values = answer.existed, answer.sums, answer.values
     return (
         (existed is None or len(existed) == count)
@@ -253,7 +254,7 @@ def _pick(column: Any, places: Sequence[int]) -> Any:
 class Gathered:
     """Combines answers to parts of a frame to the answer to the whole frame."""
 
-    __slots__ = ("_existed", "_extra", "_main", "_other", "frame", "left", "problems")
+    __slots__ = ("_existed", "_extra", "_main", "_one_shard", "_other", "frame", "left", "problems")
 
     def __init__(self, frame: Rows) -> None:
         count = len(frame.keys)
@@ -268,6 +269,8 @@ class Gathered:
         """Versions of a read, sums of a write. None: there are none."""
         self._extra: list[Any] | None = None
         """TTLs of a read, popped values of a write. None: there are none."""
+        self._one_shard = count == 1
+        """Whether one answer had one version for all rows. Versions of different shards can be equal too."""
         self._existed = bytearray(count) if isinstance(frame, Write) and frame.want & WANT_EXISTED else None
         if isinstance(frame, Read):
             self._other = [0] * count if frame.want & WANT_VERSIONS else None
@@ -294,6 +297,8 @@ class Gathered:
         else:
             versions = answer.versions
             _put(self._main, places, versions if type(versions) is list else repeat(versions))
+            if type(versions) is int and len(places) == len(self._main):
+                self._one_shard = True
             if self._existed is not None and answer.existed is not None:
                 _put(self._existed, places, answer.existed)
             if answer.sums is not None:
@@ -318,7 +323,7 @@ class Gathered:
         if isinstance(self.frame, Read):
             return Values(0, 0, self._main, self._other, None, problems, self._extra)
         versions: Any = self._main if self.frame.want & WANT_VERSIONS else None
-        if versions is not None and versions.count(versions[0]) == len(versions):
+        if versions and (self._one_shard or self.frame.apart) and versions.count(versions[0]) == len(versions):
             versions = versions[0]
         existed = None if self._existed is None else bytes(self._existed)
         return Written(0, 0, versions, existed, self._other, None, problems, self._extra)
