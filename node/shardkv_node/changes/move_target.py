@@ -53,6 +53,7 @@ from shardkv.wire.messages import (
     Op,
 )
 from shardkv_node.changes.change_task import ChangeTask
+from shardkv_node.changes.clock_shift import begin_with_shift
 from shardkv_node.changes.failpoints import failpoint
 from shardkv_node.changes.node_context import NodeContext
 from shardkv_node.engine.files.vfs import OsVfs, reported
@@ -168,8 +169,6 @@ FENCE_LAG_INITIAL_S = 0.03
 FENCE_LAG_MAX_S = 1.0
 FENCE_LAG_DOUBLES_AFTER_S = 5.0
 """The allowed lag doubles each time this passes in the tail phase, up to FENCE_LAG_MAX_S, so that the move ends."""
-CLOCK_SKEW_MS_MIN = 500
-"""Smallest clock difference for which expiry times are adjusted; smaller ones cannot be measured reliably."""
 STALL_POLL_INTERVAL_S = 0.01
 
 _RETRIED = (UnavailableError, OutcomeUnknown, DeadlineExceeded)
@@ -210,11 +209,9 @@ class MoveTarget(ChangeTask):
         self.progress.rounds += 1
         await self._wait_unpaused()
         client = await self._connect()
-        reply = await client.begin()
+        reply, shift_ms = await begin_with_shift(client.begin, self._context.store.time_ms)
         failpoint("target.ship")
         manifest = decode_manifest(reply.manifest)
-        ahead_ms = self._context.store.time_ms() - reply.clock_ms if reply.clock_ms else 0
-        shift_ms = ahead_ms if abs(ahead_ms) >= CLOCK_SKEW_MS_MIN else 0
         if shift_ms:
             log.warning("clocks_differ source=%s ahead_ms=%d", self.step.source, -shift_ms)
         staging = self._context.store.incoming.begin_staging(
