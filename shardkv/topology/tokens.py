@@ -36,6 +36,13 @@ def _tag(key: bytes) -> bytes:
     return key[open_at + 1 : close_at] if close_at > open_at + 1 else key
 
 
+def has_one_tag(start: bytes, stop: bytes | None) -> bool:
+    """Return whether all keys in [start, stop) have the `{tag}` of `start`, because they share a prefix with it."""
+    open_at = start.find(b"{")
+    close_at = start.find(b"}", open_at + 1)
+    return open_at >= 0 and close_at > open_at + 1 and stop is not None and stop <= start[:close_at] + b"~"  # "}" + 1
+
+
 TOKEN_OF: dict[Partition, Callable[[bytes], TopologyBound]] = {"hash": hash_token, "range": bytes}
 TOKENS_OF: dict[Partition, Callable[[Sequence[bytes]], Iterable[TopologyBound]]] = {
     "hash": hash_tokens,

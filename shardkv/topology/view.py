@@ -42,7 +42,7 @@ from shardkv.topology.documents import (
     decode_document,
 )
 from shardkv.topology.shard_map import ShardMap
-from shardkv.topology.tokens import TOKEN_OF, TOKENS_OF
+from shardkv.topology.tokens import TOKEN_OF, TOKENS_OF, has_one_tag
 from shardkv.wire.frames import route_of
 
 DEFAULT_SETTINGS = ControllerSettings()
@@ -92,9 +92,9 @@ class KeyspaceView:
         return list(map(bisect_right, repeat(self.later_starts), self._tokens(keys)))
 
     def shards_in(self, start: bytes, stop: bytes | None) -> list[ShardDocument]:
-        """Return the shards that may have keys in [start, stop), in token order. In a hash keyspace: all shards."""
+        """Return the shards that may have keys in [start, stop), in token order."""
         if self.partition == "hash":
-            return self.shards
+            return [self.shard_for(start)] if has_one_tag(start, stop) else self.shards
         first = bisect_right(self._starts, start) - 1
         last = len(self.shards) if stop is None else max(first + 1, bisect_left(self._starts, stop))
         return self.shards[first:last]
