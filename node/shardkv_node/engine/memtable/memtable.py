@@ -202,7 +202,7 @@ class Memtable(RangeSource):
         """
         while True:
             cells = self._cells
-            if not self._full_parts:
+            if not self._full_parts or not keys:
                 found: list[bytes | None] = list(map(cells.get, keys))
             else:
                 gets = [part.get for part in (cells, *self._full_parts)]
