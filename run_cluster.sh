@@ -25,10 +25,15 @@ make_environment() {
     python3 -m venv "$venv" || fail "Could not create the environment. Remove $venv and try again."
 }
 
+pip_install() {
+    "$venv/bin/python" -m pip install --quiet --disable-pip-version-check --editable "$here${extra:+[$extra]}"
+}
+
 install_project() {
     "$venv/bin/python" -c 'import pip' 2>/dev/null || make_environment
     echo "Installing shardkv into $venv (once) ..." >&2
-    "$venv/bin/python" -m pip install --quiet --disable-pip-version-check --editable "$here${extra:+[$extra]}" ||
+    # The second attempt needs no Cython, which a package index may lack.
+    pip_install || (export SHARDKV_PURE_PYTHON=1 && pip_install) ||
         fail "The installation failed; see the output of pip above. Fix the problem and run this again."
     # Precompiled programs start in half the time, even where PYTHONDONTWRITEBYTECODE is set, as in containers.
     "$venv/bin/python" -m compileall -q "$here/shardkv" "$here/router" "$here/node" || true
@@ -36,7 +41,7 @@ install_project() {
 }
 
 [ -x "$venv/bin/python" ] || make_environment
-wanted="$(cksum <"$here/pyproject.toml") $here"
+wanted="$(cat "$here/pyproject.toml" "$here/node/shardkv_node/engine/tables/_merger.pyx" 2>/dev/null | cksum) $here"
 if [ ! -x "$venv/bin/shardkv" ] || [ "$(cat "$stamp" 2>/dev/null)" != "$wanted" ]; then
     install_project
 fi

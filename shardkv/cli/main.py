@@ -14,6 +14,7 @@ from typing import Any
 
 import click
 
+from shardkv import __version__
 from shardkv.cli.options import keyspaces
 from shardkv.cli.terminal import echo
 from shardkv.errors import ConditionFailed, ConfigError, RequestError, ShardKVError
@@ -84,11 +85,25 @@ class LazyGroup(click.Group):
             formatter.write_dl([(name, summary) for name, (_, summary) in COMMANDS.items()])
 
 
+def _print_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
+    if wanted and not ctx.resilient_parsing:
+        click.echo(f"shardkv, version {__version__}")
+        click.echo(f"merge: {import_module('shardkv_node.engine.tables.merger').description}")
+        ctx.exit()
+
+
 @click.group(
     cls=LazyGroup,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120, "show_default": True},
 )
-@click.version_option(package_name="shardkv", prog_name="shardkv")
+@click.option(
+    "--version",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_print_version,
+    help="Show the version and exit.",
+)
 @click.option("--router", metavar="HOST:PORT", help="Router address; comma-separated for several.")
 @click.option("--keyspace", metavar="NAME", shell_complete=keyspaces, help="Keyspace to use.  [default: default]")
 @click.pass_context

@@ -10,8 +10,9 @@ the half to which the topology routes it (`hash_token`).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import compress
+from typing import Any
 
 from shardkv.topology.tokens import hash_token
 from shardkv_node.engine.compaction.flush import run_flush
@@ -27,6 +28,7 @@ from shardkv_node.engine.compaction.job import (
 from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.rows.columns import Columns
 from shardkv_node.engine.rows.merge import merge_newest, merge_rounds, take
+from shardkv_node.engine.tables import merger
 from shardkv_node.engine.tables.block_cache import BlockCache
 from shardkv_node.engine.tables.clipped import view
 from shardkv_node.engine.tables.meta import JobResult
@@ -44,6 +46,11 @@ OPEN_FILES_MAX = 32
 def run_compaction(vfs: Vfs, job: CompactionJob, output: TableOutput, pause: Pause) -> None:
     """Write the merged rows to `output`."""
     with OpenFiles(vfs, OPEN_FILES_MAX) as files:
+        if merger.compiled is not None and job.split is None:
+            sources = [_compiled_runs(vfs, job, run, files) for run in job.runs]
+            merge = merger.compiled.Merger(sources, drop_tombstones=job.drop_tombstones, now_ms=job.now_ms)
+            output.add_merged(job.tablet, merge, pause)
+            return
         runs = open_runs(vfs, job.runs, files)
         for parts in merge_rounds(runs, job.start, job.stop, gather_bytes=_GATHER_BYTES):
             rows = merge_newest(parts, drop_tombstones=job.drop_tombstones, now_ms=job.now_ms)
@@ -53,6 +60,13 @@ def run_compaction(vfs: Vfs, job: CompactionJob, output: TableOutput, pause: Pau
                 output.add(other_tablet, others)
             output.add(job.tablet, rows)
             pause(output.stored_bytes)
+
+
+def _compiled_runs(vfs: Vfs, job: CompactionJob, run: Sequence[CompactionInput], files: OpenFiles) -> Iterator[Any]:
+    for table in run:
+        inside = table.meta.clip(job.start, job.stop)
+        if inside is not None:
+            yield from merger.runs_of(Table.open(vfs, table.path, table.meta, None, files), inside.low, inside.high)
 
 
 def open_runs(

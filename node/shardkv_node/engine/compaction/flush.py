@@ -7,12 +7,13 @@ its newest.
 
 from __future__ import annotations
 
-from shardkv_node.engine.compaction.job import FlushJob
+from shardkv_node.engine.compaction.job import FlushJob, no_pause
 from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.log.entries import RowsEntry, join_rows
 from shardkv_node.engine.log.row_runs import clip, read_rows
 from shardkv_node.engine.rows.columns import Columns, end_expired
 from shardkv_node.engine.rows.merge import newest_rows, take
+from shardkv_node.engine.tables import merger
 from shardkv_node.engine.tables.output import TableOutput
 
 _WRITE_ROWS = 2048
@@ -41,6 +42,10 @@ def _collect(vfs: Vfs, job: FlushJob) -> dict[int, list[RowsEntry]]:
 
 def _write_newest(output: TableOutput, tablet: int, runs: list[RowsEntry], now_ms: int) -> None:
     """Write the newest row of each key of a tablet, in key order."""
+    if merger.compiled is not None:
+        source = iter([merger.compiled.Run.of_entries(runs)])
+        output.add_merged(tablet, merger.compiled.Merger([source], drop_tombstones=False, now_ms=now_ms), no_pause)
+        return
     rows = join_rows(runs)
     keys, places = newest_rows(rows.keys)
     newest = take(Columns(rows.keys, rows.kinds, rows.versions, rows.expiries, rows.values), places, keys)

@@ -8,7 +8,9 @@ store deletes them.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 from shardkv.errors import StorageError
 from shardkv_node.engine.files.filenames import table_name
@@ -18,6 +20,9 @@ from shardkv_node.engine.tables.meta import JobResult, TableMeta, TableOptions
 from shardkv_node.engine.tables.open_files import OpenFiles
 from shardkv_node.engine.tables.reader import verify_file
 from shardkv_node.engine.tables.writer import TableWriter
+
+if TYPE_CHECKING:
+    from shardkv_node.engine.tables._merger import Merger
 
 
 class TableOutput:
@@ -64,6 +69,15 @@ class TableOutput:
             if writer.full:
                 self._end_table(tablet)
             rows = rows.slice(added, len(rows))
+
+    def add_merged(self, tablet: int, merger: Merger, pause: Callable[[int], None]) -> None:
+        """Write all rows of a compiled merge (merger.py) to tables of their own. `pause`: see `compaction.run`."""
+        while merger.next_key is not None:
+            writer = self._writers.get(tablet) or self._start_table(tablet)
+            writer.add_merged(merger)
+            if writer.full or merger.next_key is None:
+                self._end_table(tablet)
+            pause(self.stored_bytes)
 
     def _start_table(self, tablet: int) -> TableWriter:
         path = os.path.join(self._directory, table_name(self._file_number, self._job_id))

@@ -44,6 +44,8 @@ from shardkv_node.engine.tables.table_index import Slot, TableIndex
 
 _TAIL_BYTES = 16 * 1024
 _VERIFY_BYTES = 256 * 1024
+_BODIES_MAX = 16
+_BODIES_BYTES = 96 * 1024
 GROUP_BLOCKS = 8
 """Data blocks are cached in groups of this many, decoded together: some 200 rows of 100 bytes."""
 _decode_index = msgspec.msgpack.Decoder(TopIndex).decode
@@ -246,6 +248,19 @@ class Table(RangeSource):
                 edge = None
         return parts, edge
 
+    def bodies(self, start: bytes, stop: bytes) -> Iterator[tuple[int, list[bytes]]]:
+        """Yield the raw data blocks that may have keys in [start, stop), a few at a time, with the offset of the
+        first."""
+        step = max(1, min(_BODIES_MAX, _BODIES_BYTES // self._row_bytes))
+        for number in range(bisect_left(self._last_keys, start), len(self._last_keys)):
+            partition = self.partition(number)
+            last_keys = partition.last_keys
+            end = min(bisect_left(last_keys, stop) + 1, len(last_keys))
+            for low in range(bisect_left(last_keys, start), end, step):
+                yield partition.offsets[low], self._read_bodies(partition, low, min(low + step, end))
+            if last_keys[-1] >= stop:
+                return
+
     def partition_ends(self) -> list[bytes]:
         """Return the last key of each partition, ascending."""
         return self._last_keys
@@ -323,16 +338,18 @@ class Table(RangeSource):
 
     def _read_blocks(self, partition: Partition, low: int, high: int) -> tuple[Columns, int]:
         """Read the data blocks [low, high) of a partition at once. Returns their rows, and the size of their bodies."""
+        bodies = self._read_bodies(partition, low, high)
+        return self._decode(bodies, partition.offsets[low]), sum(map(len, bodies))
+
+    def _read_bodies(self, partition: Partition, low: int, high: int) -> list[bytes]:
         offsets, sizes = partition.offsets[low:high], partition.sizes[low:high]
         base = offsets[0]
         span = self._files.get(self.path).pread(base, offsets[-1] + sizes[-1] - base)
         checksums = partition.checksums
         if checksums is None:
             places = zip(offsets, sizes, strict=True)
-            bodies = [open_block(span[at - base : at - base + size], path=self.path, offset=at) for at, size in places]
-        else:
-            bodies = open_run(span, sizes, checksums[low:high], path=self.path, offset=base)
-        return self._decode(bodies, base), sum(map(len, bodies))
+            return [open_block(span[at - base : at - base + size], path=self.path, offset=at) for at, size in places]
+        return open_run(span, sizes, checksums[low:high], path=self.path, offset=base)
 
     def _decode(self, bodies: list[bytes], offset: int) -> Columns:
         try:

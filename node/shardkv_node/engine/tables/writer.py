@@ -9,6 +9,7 @@ Python code runs once per block, not per row, except for the filter, which has o
 from __future__ import annotations
 
 import os
+from typing import TYPE_CHECKING
 
 import google_crc32c
 import msgspec
@@ -30,6 +31,9 @@ from shardkv_node.engine.tables.format import (
 )
 from shardkv_node.engine.tables.meta import TableMeta, TableOptions
 from shardkv_node.engine.tables.rows_body import EncodedRows
+
+if TYPE_CHECKING:
+    from shardkv_node.engine.tables._merger import Merger
 
 _WRITE_BYTES = 64 * 1024
 _RAW_KEYS_BYTES_MAX = 32 * 1024
@@ -64,6 +68,7 @@ class TableWriter:
         self._compressor = Compressor(options.codec)
         self._encode = msgspec.msgpack.Encoder().encode
         self._pending = EMPTY
+        self._merger: Merger | None = None
         self._partition = _Partition(0)
         self._top = TopIndex([], [], [])
         self._buffer: list[bytes] = []
@@ -99,6 +104,18 @@ class TableWriter:
             self._last_key = columns.keys[added - 1]
         return added
 
+    def add_merged(self, merger: Merger) -> None:
+        """Add the next blocks of a compiled merge, at most one partition. Requires: `add` is not used."""
+        if self._merger is None:
+            self._merger, self._first_key = merger, merger.next_key
+        partition, block_bytes, bytes_max = self._partition, self._options.block_bytes, self._options.table_bytes_max
+        while partition is self._partition and self.stored_bytes < bytes_max and (block := merger.block(block_bytes)):
+            body, width, last_key = block
+            if self._last_key is not None and last_key <= self._last_key:
+                raise InvalidArgument(f"Rows for the table {self._path} are out of order at {last_key!r}.")
+            self._last_key = last_key
+            self._write_body(body, width, last_key)
+
     def finish(self) -> TableMeta:
         """Complete and sync the file. Requires: at least one row was added."""
         if self._first_key is None or self._last_key is None:
@@ -107,6 +124,9 @@ class TableWriter:
             encoded = EncodedRows(self._pending)
             self._write_data_block(encoded, 0, len(self._pending))
             self._count_rows(encoded, self._pending)
+        if self._merger is not None:
+            (self._min_version, self._max_version), counts = self._merger.take_counts()
+            self._count, self._tombstones, self._expiring, self._raw_bytes, self._last_expiry = counts
         self._end_partition()
         properties = Properties(
             self._tablet,
@@ -155,10 +175,13 @@ class TableWriter:
     def _write_data_block(self, encoded: EncodedRows, low: int, high: int) -> None:
         """Write the rows [low, high) as a block."""
         body, width = encoded.body(low, high)
+        self._partition.keys += encoded.keys[low:high]
+        self._write_body(body, width, encoded.keys[high - 1])
+
+    def _write_body(self, body: bytes, width: int, last_key: bytes) -> None:
         block, checksum = self._compressor.seal_listed(body, self.stored_bytes)
-        partition, keys = self._partition, encoded.keys[low:high]
-        partition.keys += keys
-        partition.last_keys.append(keys[-1])
+        partition = self._partition
+        partition.last_keys.append(last_key)
         partition.sizes.append(len(block))
         partition.checksums.append(checksum)
         partition.widths.append(width)
@@ -194,14 +217,18 @@ class TableWriter:
         partition, offset = self._partition, self.stored_bytes
         if not partition.sizes:
             return
-        hashes = list(map(key_filter.hash_of, partition.keys))
+        bits = self._options.filter_bits_per_key
+        if self._merger is not None:
+            words = self._merger.take_filter(bits)
+        else:
+            words = key_filter.to_bytes(key_filter.build(list(map(key_filter.hash_of, partition.keys)), bits))
         body = PartitionBody(
             partition.last_keys,
             partition.offset,
             pack_u32(partition.sizes),
             pack_u32(partition.checksums),
             pack_u32(partition.widths),
-            key_filter.to_bytes(key_filter.build(hashes, self._options.filter_bits_per_key)),
+            words,
         )
         self._top.last_keys.append(partition.last_keys[-1])
         self._top.offsets.append(offset)

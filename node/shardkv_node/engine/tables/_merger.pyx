@@ -1,0 +1,383 @@
+# cython: language_level=3, auto_pickle=False, infer_types=True
+"""Merges rows into bodies of data blocks without a Python object for each row. Optional, see merger.py.
+
+It does no I/O and knows neither codecs nor checksums. Invariants: every read of a body is checked against its end, and
+a `Row` points only into objects that its `Run` keeps.
+"""
+
+cimport cython
+from cpython.bytes cimport PyBytes_FromStringAndSize
+from cpython.mem cimport PyMem_Free, PyMem_Realloc
+from libc.stdint cimport uint8_t as u8, uint64_t as u64
+from libc.string cimport memcmp, memcpy, memset
+
+from xxhash import xxh3_64_intdigest
+
+cdef extern from *:
+    const unsigned long SOURCE_CRC32  # of this file; defined by hatch_build.py
+
+source_crc32 = SOURCE_CRC32
+
+cdef enum:  # as in rows/columns.py and rows_body.py
+    PUT = 1
+    DELETE = 2
+    BLOCK_ROWS = 8
+    LARGE_BLOCKS = 2
+    ROWS_AT = 6
+
+cdef struct Text:
+    const u8 *at
+    size_t size
+
+cdef struct Row:
+    Text key, value
+    u64 version, expiry, kind
+
+cdef struct Place:
+    u64 prefix  # the first 8 bytes of the key, which decide most comparisons
+    Row *row
+
+cdef struct Column:
+    const u8 *each  # NULL: `common` applies to all rows
+    u64 common
+
+
+@cython.final
+cdef class Buffer:
+    """Bytes that grow at the end. `number` and `text` append msgpack, `little` a little-endian integer."""
+
+    cdef u8 *at
+    cdef size_t size, capacity
+
+    def __dealloc__(self):
+        PyMem_Free(self.at)
+
+    cdef u8 *grow(self, size_t size) except NULL:
+        """Append this many bytes, and return where they start."""
+        if self.size + size >= self.capacity:
+            moved = <u8 *>PyMem_Realloc(self.at, 2 * self.size + size + 64)
+            if moved == NULL:
+                raise MemoryError
+            self.at, self.capacity = moved, 2 * self.size + size + 64
+        self.size += size
+        return self.at + self.size - size
+
+    cdef void number(self, u8 tag, u64 number, int width):
+        cdef int place
+        at = self.grow(1 + width)
+        at[0] = tag
+        for place in range(width):
+            at[width - place] = <u8>(number >> 8 * place)
+
+    cdef void little(self, u64 number, int width):
+        cdef int place
+        at = self.grow(width)
+        for place in range(width):
+            at[place] = <u8>(number >> 8 * place)
+
+    cdef void text(self, Text text):
+        cdef int order = (text.size > 0xFF) + (text.size > 0xFFFF)
+        self.number(0xC4 + order, text.size, 1 << order)
+        memcpy(self.grow(text.size), text.at, text.size)
+
+    cdef void column(self, Buffer column, int width):
+        """Append a column in msgpack, collapsed if all rows are equal, and empty it."""
+        cdef u64 first = little(column.at, width)
+        cdef int order = (first >> 8 > 0) + (first >> 16 > 0) + (first >> 32 > 0)
+        if memcmp(column.at, column.at + width, column.size - width):
+            self.text(Text(column.at, column.size))
+        elif first < 0x80:
+            self.number(first, 0, 0)
+        else:
+            self.number(0xCC + order, first, 1 << order)
+        column.size = 0
+
+
+cdef inline u64 little(const u8 *at, int width) noexcept:
+    cdef u64 number = 0
+    cdef int place
+    for place in range(width):
+        number |= <u64>at[place] << 8 * place
+    return number
+
+
+cdef inline const u8 *skip(Text *rest, size_t size) except NULL:
+    if size > rest.size:
+        raise ValueError("it ends too early")
+    rest.at += size
+    rest.size -= size
+    return rest.at - size
+
+
+cdef inline u64 read_number(Text *rest, int width) except? 0xFFFFFFFFFFFFFFFF:
+    cdef u64 number = 0
+    cdef int place
+    at = skip(rest, width)
+    for place in range(width):
+        number = number << 8 | at[place]
+    return number
+
+
+cdef inline int read_text(Text *rest, Text *text) except -1:
+    cdef u8 tag = skip(rest, 1)[0]
+    if not 0xC4 <= tag <= 0xC6:
+        raise ValueError("expected bytes")
+    text.size = read_number(rest, 1 << tag - 0xC4)
+    text.at = skip(rest, text.size)
+    return 0
+
+
+cdef Column read_column(Text *rest, size_t size):
+    cdef Text text
+    if rest.size and rest.at[0] < 0x80:
+        return Column(NULL, read_number(rest, 1))
+    if rest.size and 0xCC <= rest.at[0] <= 0xCF:
+        return Column(NULL, read_number(rest, 1 << skip(rest, 1)[0] - 0xCC))
+    read_text(rest, &text)
+    if text.size != size:
+        raise ValueError("its columns differ in length")
+    return Column(text.at, 0)
+
+
+cdef Column column_of(object column, size_t size):
+    if isinstance(column, int):
+        return Column(NULL, column)
+    if text_of(column).size != size:
+        raise ValueError("its columns differ in length")
+    return Column(text_of(column).at, 0)
+
+
+cdef void set_columns(Row *rows, size_t count, Column kinds, Column versions, Column expiries) noexcept:
+    cdef size_t n
+    for n in range(count):
+        rows[n].kind = kinds.each[n] if kinds.each else kinds.common
+        rows[n].version = little(versions.each + 8 * n, 8) if versions.each else versions.common
+        rows[n].expiry = little(expiries.each + 8 * n, 8) if expiries.each else expiries.common
+
+
+cdef inline Text text_of(bytes text):
+    return Text(<const u8 *>text, len(text))
+
+
+cdef inline size_t packed_size(Text text) noexcept:
+    return text.size + (2 if text.size <= 0xFF else 3 if text.size <= 0xFFFF else 5)
+
+
+cdef inline int compare(Text one, Text two) noexcept:
+    return memcmp(one.at, two.at, min(one.size, two.size)) or (one.size > two.size) - (one.size < two.size)
+
+
+cdef inline int order(Place *one, Place *two) noexcept:
+    if one.prefix == two.prefix:
+        return compare(one.row.key, two.row.key)
+    return 1 - 2 * (one.prefix < two.prefix)
+
+
+cdef void sort(Place *places, Place *spare, size_t count) noexcept:
+    """Stable merge sort."""
+    cdef size_t half = count // 2, left = 0, right = half
+    cdef bint later
+    if count < 2:
+        return
+    sort(places, spare, half)
+    sort(places + half, spare, count - half)
+    memcpy(spare, places, half * sizeof(Place))
+    while left < half and right < count:
+        later = order(places + right, spare + left) < 0
+        places[left + right - half] = (places + right if later else spare + left)[0]
+        right += later
+        left += 1 - later
+    memcpy(places + left + right - half, spare + left, (half - left) * sizeof(Place))
+
+
+@cython.final
+cdef class Run:
+    """Rows in key order, one for each key. Create it with `of_bodies` or `of_entries`."""
+
+    cdef list kept
+    cdef Buffer rows, places
+    cdef Place *head
+    cdef Place *end
+
+    def __cinit__(self):
+        self.kept, self.rows, self.places = [], Buffer(), Buffer()
+
+    @staticmethod
+    def of_bodies(list bodies not None, bytes start not None, bytes stop not None):
+        """Return the rows with keys in [start, stop) of consecutive bodies of format 2. Raises `ValueError`."""
+        cdef Run run = Run()
+        cdef size_t count, n
+        run.kept += bodies
+        for body in bodies:
+            rest = text_of(body)
+            if read_number(&rest, 2) != 0x94DD:
+                raise ValueError("it is no data block")
+            count = read_number(&rest, 4)
+            if not count or count % 2 or count > rest.size:
+                raise ValueError("wrong number of rows")
+            count //= 2
+            rows = <Row *>run.rows.grow(count * sizeof(Row))
+            for n in range(count):
+                read_text(&rest, &rows[n].key)
+                read_text(&rest, &rows[n].value)
+            kinds = read_column(&rest, count)
+            versions = read_column(&rest, 8 * count)
+            set_columns(rows, count, kinds, versions, read_column(&rest, 8 * count))
+            if rest.size:
+                raise ValueError("bytes after its end")
+        run.index()
+        while run.head < run.end and compare(run.head.row.key, text_of(start)) < 0:
+            run.head += 1
+        while run.head < run.end and compare(run.end[-1].row.key, text_of(stop)) >= 0:
+            run.end -= 1
+        return run
+
+    @staticmethod
+    def of_entries(list entries):
+        """Return the last row of each key of these `RowsEntry` or `Columns`, which must not change afterwards."""
+        cdef Run run = Run()
+        cdef Buffer spare = Buffer()
+        cdef size_t count, n
+        cdef list keys, values
+        run.kept += entries
+        for entry in entries:
+            keys, values, count = entry.keys, entry.values, len(entry.keys)
+            rows = <Row *>run.rows.grow(count * sizeof(Row))
+            for n in range(count):
+                rows[n].key, rows[n].value = text_of(keys[n]), text_of(values[n])
+            kinds, versions = column_of(entry.kinds, count), column_of(entry.versions, 8 * count)
+            set_columns(rows, count, kinds, versions, column_of(entry.expiries, 8 * count))
+        run.index()
+        count = run.end - run.head
+        sort(run.head, <Place *>spare.grow(count // 2 * sizeof(Place)), count)
+        run.end = run.head
+        for n in range(count):
+            if n + 1 == count or order(run.head + n, run.head + n + 1):
+                run.end[0] = run.head[n]
+                run.end += 1
+        return run
+
+    cdef void index(self):
+        cdef size_t count = self.rows.size // sizeof(Row), n, byte
+        cdef u64 prefix
+        self.head = <Place *>self.places.grow(count * sizeof(Place))
+        self.end = self.head + count
+        for n in range(count):
+            row, prefix = <Row *>self.rows.at + n, 0
+            for byte in range(min(8, row.key.size)):
+                prefix |= <u64>row.key.at[byte] << 56 - 8 * byte
+            self.head[n] = Place(prefix, row)
+
+
+@cython.final
+cdef class Merger:
+    """The newest rows of `sources`, oldest first, each an iterator of `Run`s in key order. See `merge_newest`."""
+
+    cdef list sources, runs
+    cdef Run owner  # keeps `row` valid
+    cdef Row *row  # the next one; NULL: none is left
+    cdef Buffer body, kinds, versions, expiries, hashes
+    cdef bint drop_tombstones
+    cdef u64 now_ms, min_version, max_version, count, tombstones, expiring, raw_bytes, last_expiry
+
+    def __cinit__(self, sources, *, bint drop_tombstones, u64 now_ms):
+        self.sources, self.drop_tombstones, self.now_ms = list(sources), drop_tombstones, now_ms
+        self.runs = [Run() for _ in self.sources]
+        self.body, self.kinds, self.versions, self.expiries, self.hashes = [Buffer() for _ in range(5)]
+        self.advance()
+
+    @property
+    def next_key(self):
+        """The key of the next row, or None at the end."""
+        return self.row.key.at[: self.row.key.size] if self.row else None
+
+    cdef int advance(self) except -1:
+        """Move `row` to the newest row of the next key that is kept."""
+        cdef Run run, best
+        cdef Py_ssize_t n
+        cdef int sign
+        self.row = NULL
+        while not self.row:
+            best = None
+            for n in range(len(self.runs) - 1, -1, -1):
+                run = <Run>self.runs[n]
+                while run is not None and run.head == run.end:
+                    run = next(self.sources[n], None)
+                    self.runs[n] = run
+                if run is not None:
+                    sign = -1 if best is None else order(run.head, best.head)
+                    if sign < 0:
+                        best = run
+                    elif sign == 0:  # a newer source has the key
+                        run.head += 1
+            if best is None:
+                break
+            row = best.head.row
+            best.head += 1
+            if 0 < row.expiry <= self.now_ms:
+                row.kind, row.expiry, row.value.size = DELETE, 0, 0
+            if row.kind != DELETE or not self.drop_tombstones:
+                self.owner, self.row = best, row
+        return 0
+
+    def block(self, size_t block_bytes):
+        """Return (body, width, last key) of the next block, cut as by `EncodedRows`, or None at the end."""
+        if not self.row:
+            return None
+        cdef size_t count = 0, size, key_size = self.row.key.size, value_size = self.row.value.size
+        cdef size_t width = packed_size(self.row.key) + packed_size(self.row.value)
+        body, hash_of = self.body, xxh3_64_intdigest
+        body.size = 0
+        body.grow(ROWS_AT)
+        while self.row:
+            row, size = self.row, body.size - ROWS_AT
+            if count and size >= block_bytes:
+                size += packed_size(row.key) + packed_size(row.value)
+                if count >= BLOCK_ROWS or size > LARGE_BLOCKS * block_bytes:
+                    break
+            if row.kind != PUT or row.expiry or row.key.size != key_size or row.value.size != value_size:
+                width = 0
+            body.text(row.key)
+            body.text(row.value)
+            self.kinds.little(row.kind, 1)
+            self.versions.little(row.version, 8)
+            self.expiries.little(row.expiry, 8)
+            key = PyBytes_FromStringAndSize(<const char *>row.key.at, row.key.size)
+            self.hashes.little(hash_of(key), 8)
+            self.min_version = min(self.min_version, row.version) if self.count else row.version
+            self.max_version = max(self.max_version, row.version)
+            self.last_expiry = max(self.last_expiry, row.expiry)
+            self.tombstones += row.kind == DELETE
+            self.expiring += row.expiry > 0
+            self.raw_bytes += row.key.size + row.value.size
+            self.count += 1
+            count += 1
+            self.advance()
+        body.column(self.kinds, 1)
+        body.column(self.versions, 8)
+        body.column(self.expiries, 8)
+        size, body.size = body.size, 0
+        body.number(0x94, 0, 0)
+        body.number(0xDD, 2 * count, 4)
+        return body.at[:size], width, key
+
+    def take_filter(self, size_t bits_per_key):
+        """Return the filter over the keys since the last call; see filter.py."""
+        cdef size_t keys = self.hashes.size // 8, count = (keys * bits_per_key + 63) // 64, n
+        cdef int shift
+        cdef Buffer words = Buffer()
+        memset(words.grow(8 * count), 0, 8 * count)
+        for n in range(keys if count else 0):
+            h = little(self.hashes.at + 8 * n, 8)
+            word = words.at + 8 * ((h >> 32) * count >> 32)
+            for shift in range(0, 24, 6):
+                word[h >> shift + 3 & 7] |= 1 << (h >> shift & 7)
+        self.hashes.size = 0
+        return words.at[: words.size]
+
+    def take_counts(self):
+        """Return what `TableMeta` counts, for the rows since the last call."""
+        versions = self.min_version, self.max_version
+        counts = self.count, self.tombstones, self.expiring, self.raw_bytes, self.last_expiry
+        self.max_version = self.count = self.tombstones = self.expiring = self.raw_bytes = self.last_expiry = 0
+        return versions, counts
