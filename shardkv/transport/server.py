@@ -17,13 +17,14 @@ from typing import Any, Protocol
 
 from shardkv.errors import LocalProtocolError, ShardKVError, UnavailableError, UnknownOperation
 from shardkv.limits import DEFAULT_LIMITS, Limits
-from shardkv.transport.address import listening_socket, remove_socket, resolvable
+from shardkv.transport.address import resolvable
 from shardkv.transport.admission import LOAD_CHECK_INTERVAL_S, LOAD_CHECK_TIME_SHARE, Admission
 from shardkv.transport.frame_connection import FrameConnection
 from shardkv.transport.loop import tick_of
 from shardkv.transport.meter import Meter
 from shardkv.transport.outbox import LingeringClose
 from shardkv.transport.server_connection import Incoming, ServerConnection
+from shardkv.transport.socket_file import SocketFile
 from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op
@@ -107,7 +108,7 @@ class Server:
         """Path of the Unix socket it listens on."""
         self.shares_port = False
         """Whether it listens on a port that other processes may listen on, too."""
-        self._listeners: list[asyncio.Server] = []
+        self._listeners: list[asyncio.Server | SocketFile] = []
         self._sweeper: asyncio.TimerHandle | None = None
 
     async def listen(self, host: str, port: int, *, reuse_port: bool = False) -> int:
@@ -128,11 +129,12 @@ class Server:
     async def listen_on_socket(self, path: str) -> None:
         """Listen on a Unix socket, and announce it to clients that connect over TCP from this machine. Raises
         OSError."""
-        sock = listening_socket(path)
-        self._add(await self.loop.create_unix_server(lambda: self.new_connection(self), sock=sock, backlog=BACKLOG))
+        listener = SocketFile(path, lambda: self.new_connection(self), backlog=BACKLOG)
+        await listener.open()
+        self._add(listener)
         self.socket = path
 
-    def _add(self, listener: asyncio.Server) -> None:
+    def _add(self, listener: asyncio.Server | SocketFile) -> None:
         self._listeners.append(listener)
         if self._sweeper is None:
             self._sweep()
@@ -143,8 +145,6 @@ class Server:
         self.draining = self.busy = True
         for listener in self._listeners:
             listener.close()
-        if self.socket is not None:
-            remove_socket(self.socket)
         end = self.loop.time() + grace_s
         while any(connection.in_flight for connection in self.connections) and self.loop.time() < end:
             await asyncio.sleep(0.01)
