@@ -7,7 +7,7 @@
             ...
 
 Invariants: when a call returns, its writes are as durable as the `durability` option says; the store is used only under
-the mutex, except for `get`, which needs none; a child created by `os.fork` cannot use it, because the log and the lock
+the mutex, except for `get`, which needs none; a forked child cannot use it, because the log and the lock
 belong to the parent.
 """
 
@@ -20,8 +20,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Generic, Self, overload
 
+from shardkv.data_directory import real_directory
 from shardkv.errors import ConfigError, InvalidArgument, ShardKVError, StoreClosed
-from shardkv.forks import call_on_fork
+from shardkv.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.limits import Limits
 from shardkv.locks import Lock
 from shardkv.units import Ttl, Ttls, seconds_to_ms, to_ttl_ms
@@ -41,7 +42,7 @@ from shardkv_node.engine.embedded.reader import (
     pack_path,
     pair_columns,
 )
-from shardkv_node.engine.files.vfs import Vfs
+from shardkv_node.engine.files.vfs import OsVfs, Vfs, reported
 from shardkv_node.engine.manifest.recovery import RecoveryReport
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.rows.columns import DELETE, NO_EXPIRY, PUT, PUT_EXPIRING, expand_kinds, pack_u64
@@ -111,7 +112,11 @@ class Engine(EngineReader[Value], Generic[Value, In]):
         self, directory: str, options: Options, vfs: Vfs | None, codec: CodecName | Codec[Any] | None = None
     ) -> None:
         self._codec = to_codec(codec)
+        notice_fork()
         self.directory = directory
+        if vfs is None or isinstance(vfs, OsVfs):
+            with reported("find", directory):  # the working directory and links may change later
+                directory = real_directory(directory)
         self._gate = StoreGate()
         self._mutex = self._gate.mutex
         self._progress = threading.Condition(self._mutex)
@@ -188,6 +193,7 @@ class Engine(EngineReader[Value], Generic[Value, In]):
             and not if_absent
             and 0 < len(key) <= self._key_bytes_max
             and len(data) <= self._value_bytes_max
+            and SAME_PROCESS[0]
             and not self._in_child
         ):
             version = self._commits.put(key, data)
@@ -431,6 +437,7 @@ class Engine(EngineReader[Value], Generic[Value, In]):
 
     def close(self) -> None:
         """Complete the writes in flight, sync, and release the directory. Any thread can call it, also twice."""
+        notice_fork()
         if self._in_child:
             return
         with self._mutex, self._gate:
@@ -508,6 +515,8 @@ class Engine(EngineReader[Value], Generic[Value, In]):
         self._check_usable()
 
     def _check_usable(self) -> None:
+        if not SAME_PROCESS[0]:
+            notice_fork()
         if self._closed:
             raise self._store.health.closed_error()
         if self._in_child:

@@ -16,6 +16,7 @@ from typing import Any, Generic, Literal, Self, cast, overload
 from typing_extensions import TypeVar
 
 from shardkv.errors import InvalidArgument, InvalidRange
+from shardkv.forks import SAME_PROCESS, notice_fork
 from shardkv.limits import Limits
 from shardkv.units import ms_to_seconds
 from shardkv.value_codec import CheckedCodec, Item
@@ -75,6 +76,8 @@ class EngineReader(ABC, Generic[Value]):
             return self.get_versioned(key) or default
         if type(key) is not bytes or not 0 < len(key) <= self._key_bytes_max:
             key = self._pack(key)
+        if not SAME_PROCESS[0]:
+            notice_fork()
         value = self._find(key)
         if value is None:
             return default

@@ -166,7 +166,20 @@ def reported(operation: str, path: str) -> Iterator[None]:
 class OsVfs(Vfs):
     """The file system of the machine. Child processes do not inherit the descriptors."""
 
+    _locks: tuple[tuple[str, FileLock], ...] = ()
+    """The locked directories, each with a trailing slash."""
+
+    def _check_in_place(self, path: str) -> None:
+        """Raise `StorageError` if `path` is in a locked directory that is no longer there. Another store may be."""
+        for directory, lock in self._locks:
+            if path.startswith(directory) and lock.is_displaced():
+                raise StorageError(
+                    f"The store at {directory[:-1]}, or its lock file, was deleted, moved or replaced while in use.",
+                    hint="Close the store, and open it where its files are now.",
+                )
+
     def create(self, path: str) -> WritableFile:
+        self._check_in_place(path)
         with reported("create", path):
             return _OsWritableFile(path, os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
 
@@ -179,10 +192,12 @@ class OsVfs(Vfs):
             return os.stat(path).st_size
 
     def rename(self, source: str, target: str) -> None:
+        self._check_in_place(source)
         with reported("rename", source):
             os.rename(source, target)
 
     def link(self, source: str, target: str) -> bool:
+        self._check_in_place(target)
         try:
             os.link(source, target)
         except OSError as error:
@@ -192,6 +207,7 @@ class OsVfs(Vfs):
         return True
 
     def remove(self, path: str) -> None:
+        self._check_in_place(path)
         with reported("remove", path):
             os.unlink(path)
 
@@ -209,6 +225,7 @@ class OsVfs(Vfs):
         return True
 
     def make_dirs(self, path: str) -> None:
+        self._check_in_place(path)
         with reported("create the directory", path):
             os.makedirs(path, 0o700, exist_ok=True)
             check_directory(path)
@@ -219,9 +236,12 @@ class OsVfs(Vfs):
 
     def lock(self, path: str) -> FileLock:
         with reported("lock", path):
-            return FileLock(path, f"The store at {os.path.dirname(path) or '.'}")
+            lock = FileLock(path, f"The store at {os.path.dirname(path) or '.'}")
+        self._locks = (*self._locks, (os.path.join(os.path.dirname(path), ""), lock))
+        return lock
 
     def free_bytes(self, directory: str) -> int:
+        self._check_in_place(os.path.join(directory, ""))
         with reported("check the free space of", directory):
             return shutil.disk_usage(directory).free
 
