@@ -2,6 +2,7 @@
 
 Flushes and other jobs each have a worker, because a compaction can take minutes and a flush must not wait for it. A
 worker runs one job at a time, in the order submitted. It is started for its first job, and stopped when idle.
+If no worker can be started, the thread that would pass it the jobs runs them itself.
 
 Invariants:
   - every submitted job is answered exactly once through `post`, except that there are no answers after `close`;
@@ -11,10 +12,11 @@ Invariants:
 
 from __future__ import annotations
 
+import logging
 import os
 import queue
-import sys
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -23,21 +25,23 @@ import msgspec
 
 from shardkv.errors import ShardKVError, StorageError
 from shardkv_node.engine.compaction.compaction import run
-from shardkv_node.engine.compaction.job import FlushJob, Job
-from shardkv_node.engine.compaction.worker_process import EXIT_WAIT_S, WorkerProcess
+from shardkv_node.engine.compaction.job import FlushJob, Job, Pause, no_pause
+from shardkv_node.engine.compaction.worker_process import EXIT_WAIT_S, WorkerProcess, worker_command
 from shardkv_node.engine.compaction.worker_protocol import Outcome, job_error
 from shardkv_node.engine.files.filenames import parse_table_name
 from shardkv_node.engine.files.vfs import OsVfs, Vfs
 
 ATTEMPTS_MAX = 3
 RETRY_PAUSE_S = 0.2
+WITHOUT_WORKER_S = 300.0
+"""Time until the next attempt to start a worker, after that failed."""
 IDLE_S = 10.0
 """Idle time after which a worker is stopped. A worker uses some 15 MB and starts in a tenth of a second."""
 
 Done = Callable[[Outcome], None]
 Post = Callable[[Callable[[], None]], None]
 
-WORKER_COMMAND = (sys.executable, "-P", "-m", "shardkv_node.engine.compaction.worker")
+log = logging.getLogger(__name__)
 
 
 class JobRunner:
@@ -53,7 +57,7 @@ class JobRunner:
         *,
         inline: bool = False,
         vfs: Vfs | None = None,
-        command: tuple[str, ...] = WORKER_COMMAND,
+        command: tuple[str, ...] = (),
         retry_pause_s: float = RETRY_PAUSE_S,
         idle_s: float = IDLE_S,
     ) -> None:
@@ -82,9 +86,9 @@ class JobRunner:
             worker.close()
 
 
-def _run_inline(vfs: Vfs, job: Job) -> Outcome:
+def _run_inline(vfs: Vfs, job: Job, pause: Pause = no_pause) -> Outcome:
     try:
-        return run(vfs, job)
+        return run(vfs, job, pause)
     except ShardKVError as error:
         return error
     except Exception as error:  # noqa: BLE001
@@ -106,6 +110,9 @@ class _Worker:
         self._lock = threading.Lock()
         """Guards `process`."""
         self.process: WorkerProcess | None = None
+        self._without_worker_until = 0.0
+        self._running_here = threading.Lock()
+        """Held while the thread runs a job itself."""
 
     def submit(self, job: Job, done: Done) -> None:
         if self._closed.is_set():
@@ -122,7 +129,8 @@ class _Worker:
 
     def close(self) -> None:
         self._closed.set()
-        self._stop_process()
+        with self._running_here:  # no job may write once the store is unlocked
+            self._stop_process()
         self._jobs.put(None)
         if self._thread is not None and self._thread is not threading.current_thread():
             self._thread.join(EXIT_WAIT_S)
@@ -146,7 +154,9 @@ class _Worker:
 
     def _run_with_retries(self, job: Job) -> Outcome:
         """Run the job, on up to `ATTEMPTS_MAX` processes if they die."""
-        problem = ""
+        if time.monotonic() < self._without_worker_until:
+            return self._run_here(job)
+        problem, killed = "", False
         for attempt in range(ATTEMPTS_MAX):
             if attempt:
                 if self._closed.wait(self._retry_pause_s):
@@ -163,14 +173,32 @@ class _Worker:
             if outcome is not None:
                 return outcome
             problem = f"the worker ended before the job did ({process.exit_reason()})"
+            killed |= process.was_killed
             self._stop_process()
             if not self._closed.is_set():
                 _delete_outputs(self._vfs, job)
+        if not killed and not self._closed.is_set():  # a job that kills workers could kill this process, too
+            log.warning("no_storage_worker reason=%r next='run its jobs in this process'", problem)
+            self._without_worker_until = time.monotonic() + WITHOUT_WORKER_S
+            return self._run_here(msgspec.structs.replace(job, job_id=os.urandom(4).hex()))
         return StorageError(
             f"A storage job failed {ATTEMPTS_MAX} times: {problem}.",
             detail={"job": type(job).__name__, "attempts": ATTEMPTS_MAX},
             hint="Check the log for the reason; usually the machine ran out of memory.",
         )
+
+    def _run_here(self, job: Job) -> Outcome:
+        """Run the job in this thread, at its rate. `close` aborts it at its next pause."""
+        started, closed = time.monotonic(), StorageError("The store was closed during a storage job.")
+
+        def pause(written_bytes: int) -> None:
+            if self._closed.wait(
+                started + written_bytes / job.bytes_per_s - time.monotonic() if job.bytes_per_s else 0
+            ):
+                raise closed
+
+        with self._running_here:
+            return closed if self._closed.is_set() else _run_inline(self._vfs, job, pause)
 
     def _started_process(self) -> WorkerProcess | None:
         """Return the process, and start it if necessary. None: the worker was closed."""
@@ -178,7 +206,7 @@ class _Worker:
             if self._closed.is_set():
                 return None
             if self.process is None:
-                self.process = WorkerProcess(self._command)
+                self.process = WorkerProcess(self._command or worker_command())
             return self.process
 
     def _stop_process(self) -> None:

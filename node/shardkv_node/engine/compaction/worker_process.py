@@ -12,6 +12,7 @@ from typing import BinaryIO, cast
 
 import msgspec
 
+from shardkv.interpreter import python_environment, python_executable
 from shardkv_node.engine.compaction.job import Job
 from shardkv_node.engine.compaction.worker_protocol import (
     Outcome,
@@ -24,6 +25,11 @@ from shardkv_node.engine.compaction.worker_protocol import (
 EXIT_WAIT_S = 2.0
 
 
+def worker_command() -> tuple[str, ...]:
+    """Return the command that starts a worker. Raises `OSError` if there is no interpreter."""
+    return python_executable(), "-P", "-m", "shardkv_node.engine.compaction.worker"
+
+
 class WorkerProcess:
     """A worker process, which runs one job at a time. Raises `OSError` if the command cannot be started.
 
@@ -32,7 +38,7 @@ class WorkerProcess:
 
     def __init__(self, command: tuple[str, ...]) -> None:
         self._process = subprocess.Popen(
-            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, close_fds=True, start_new_session=True
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=python_environment(), start_new_session=True
         )
         self._requests = cast(BinaryIO, self._process.stdin)
         self._replies = cast(BinaryIO, self._process.stdout)
@@ -40,6 +46,11 @@ class WorkerProcess:
     @property
     def pid(self) -> int:
         return self._process.pid
+
+    @property
+    def was_killed(self) -> bool:
+        """Whether a signal ended it."""
+        return (self._process.poll() or 0) < 0
 
     def run(self, job: Job) -> Outcome | None:
         """Run the job, and return its outcome. None: the worker exited before, or sent no valid reply.

@@ -18,9 +18,9 @@ import psutil
 import pytest
 
 from shardkv.errors import Corruption, StorageError
-from shardkv_node.engine.compaction import runner as job_runner
 from shardkv_node.engine.compaction.job import CompactionInput, CompactionJob, FlushJob, SegmentSpan
 from shardkv_node.engine.compaction.runner import JobRunner
+from shardkv_node.engine.compaction.worker_process import worker_command
 from shardkv_node.engine.compaction.worker_protocol import (
     Outcome,
     decode_job,
@@ -47,7 +47,7 @@ if not os.path.exists(marker):
 from shardkv_node.engine.compaction.worker import main
 main()
 """
-ALWAYS_DIES = "import sys; sys.stdin.buffer.read(4); sys.exit(3)"
+ALWAYS_DIES = "import os, sys; sys.stdin.buffer.read(4); os.kill(os.getpid(), 9)"
 ROWS = 20_000
 """Of a compaction that takes a while."""
 NEVER_ANSWERS = "import sys; sys.stdin.buffer.read()"
@@ -73,7 +73,7 @@ def running(
     runner = JobRunner(
         owner.posted.put,
         inline=inline,
-        command=command or job_runner.WORKER_COMMAND,
+        command=command or worker_command(),
         retry_pause_s=0.01,
         idle_s=idle_s,
     )
@@ -129,7 +129,7 @@ def test_a_worker_does_jobs_and_ends_with_the_runner(tmp_path: Path) -> None:
 
 
 def test_a_worker_that_is_told_what_it_does_not_know_ends_instead_of_standing_there() -> None:
-    process = subprocess.Popen(job_runner.WORKER_COMMAND, stdin=subprocess.PIPE, stderr=subprocess.PIPE)
+    process = subprocess.Popen(worker_command(), stdin=subprocess.PIPE, stderr=subprocess.PIPE)
     assert process.stdin is not None and process.stderr is not None
     try:
         write_message(process.stdin, msgspec.msgpack.encode(["a job of another release"]))
@@ -245,14 +245,16 @@ def test_a_worker_that_always_dies_is_an_error_in_the_end(tmp_path: Path) -> Non
         runner.submit(some_job(tmp_path), owner.outcomes.append)
         outcome = owner.wait()[0]
     assert isinstance(outcome, StorageError)
-    assert "failed 3 times" in str(outcome) and "exit code 3" in str(outcome)
+    assert "failed 3 times" in str(outcome) and "signal 9" in str(outcome)
 
 
-def test_a_worker_that_cannot_start_is_an_error(tmp_path: Path) -> None:
+@pytest.mark.parametrize("program", ["/no/such/program", "false"])
+def test_without_a_worker_the_job_is_done_here(tmp_path: Path, program: str, caplog: pytest.LogCaptureFixture) -> None:
     owner = Owner()
-    with running(owner, (str(tmp_path / "no-such-program"),)) as runner:
+    with running(owner, (program,)) as runner:
         runner.submit(some_job(tmp_path), owner.outcomes.append)
-        assert isinstance(owner.wait()[0], StorageError)
+        check_result(tmp_path, owner.wait()[0])
+    assert "no_storage_worker" in caplog.text
 
 
 @pytest.mark.parametrize("inline", [False, True])
@@ -340,8 +342,9 @@ def test_a_worker_dies_with_a_parent_that_was_killed(tmp_path: Path) -> None:
     script = tmp_path / "parent.py"
     script.write_text(
         "import subprocess, sys\n"
-        "from shardkv_node.engine.compaction.runner import WORKER_COMMAND\n"
-        "p = subprocess.Popen(WORKER_COMMAND, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True)\n"
+        "from shardkv_node.engine.compaction.worker_process import worker_command\n"
+        "p = subprocess.Popen(worker_command(), stdin=subprocess.PIPE, stdout=subprocess.PIPE,"
+        " start_new_session=True)\n"
         "print(p.pid, flush=True)\n"
         "sys.stdin.read()\n"
     )
