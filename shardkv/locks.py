@@ -4,6 +4,10 @@ A lock is stored as a key. The program that creates the key holds the lock until
 The version of the key is the fencing number.
 
 Invariant: only the holder deletes or extends the key, because its writes require the version of its previous write.
+
+Threads or tasks may share a lock object, so it remembers the acquisition of each. A call acts on the caller's own, even
+if that has expired. A caller without one, such as a thread that only extends the lock, acts on the latest. In a forked
+child, the acquisitions of the parent count as not held.
 """
 
 from __future__ import annotations
@@ -13,10 +17,12 @@ import math
 import os
 import random
 import socket
+import threading
 import time
 from collections.abc import Awaitable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Generic, Protocol, Self, TypeVar
+from weakref import WeakKeyDictionary
 
 from shardkv.errors import ConditionFailed, InvalidArgument, LockHeld, LockLost, ShardKVError
 from shardkv.units import Ttl, seconds_to_ms, to_seconds
@@ -48,6 +54,20 @@ class _Store(Protocol[Number, Flag, Seconds]):
 Store = TypeVar("Store")
 
 
+class _Acquisition:
+    """One acquisition of a lock. With `fence` 0, it stands for a lock that is not held."""
+
+    def __init__(self, fence: int, mutex: Any) -> None:
+        self.fence = fence
+        self.version = fence
+        """Version of the key after this holder's last write; 0: not held."""
+        self.mutex = mutex
+        """Held during each write, because the next one needs its version."""
+        self.released = False
+        """Whether a release was tried, or its block has ended."""
+        self.pid = os.getpid()
+
+
 class _Lock(Generic[Store]):
     """The common part of `Lock` and `AsyncLock`."""
 
@@ -59,20 +79,57 @@ class _Lock(Generic[Store]):
         self.name = name
         self._label = repr(name if isinstance(name, str) else bytes(name).decode(errors="backslashreplace"))
         self.ttl = to_seconds(ttl)
-        self.fence = 0
-        """Fencing number of this object's last acquisition, greater than that of any earlier holder. 0: never held."""
         self._store = store
         self._wait = wait
-        self._version = 0
-        """Version of the key after this holder's last write; 0: not held."""
+        self._latest = _Acquisition(0, None)
+        self._by_caller: WeakKeyDictionary[object, _Acquisition] = WeakKeyDictionary()
+        self._blocks: list[object] = []
+        """The callers that are in a `with` block, the oldest first."""
+
+    @property
+    def fence(self) -> int:
+        """Fencing number of the caller's acquisition, greater than that of any earlier holder. 0: never held."""
+        return (self._own() or self._latest).fence
+
+    def _caller(self) -> object:
+        return threading.current_thread()
+
+    def _new_mutex(self) -> Any:
+        return threading.RLock()
+
+    def _own(self) -> _Acquisition | None:
+        """Return the caller's acquisition, unless the caller is done with it."""
+        caller = self._caller()
+        own = self._by_caller.get(caller)
+        return own if own and (own.version or not own.released or caller in self._blocks) else None
+
+    def _acquisition(self) -> _Acquisition:
+        """Return the acquisition that `extend` and `release` act on."""
+        return self._if_ours(self._own() or self._latest)
+
+    def _if_ours(self, held: _Acquisition | None) -> _Acquisition:
+        """Return `held` if this process acquired it, else one that is not held."""
+        return held if held and held.fence and held.pid == os.getpid() else _Acquisition(0, self._new_mutex())
+
+    def _leave_block(self) -> _Acquisition:
+        """Return the acquisition of the block that ends.
+
+        Some frameworks end a block in another thread or task than the one that entered it. That counts as the oldest
+        block: only the newest can still hold the lock, which is then released when all have ended.
+        """
+        for caller in (self._caller(), *self._blocks):
+            with suppress(ValueError):
+                self._blocks.remove(caller)
+                return self._if_ours(self._by_caller.get(caller))
+        return self._acquisition()
 
     def __repr__(self) -> str:
-        state = f"held, fence {self.fence}" if self._version else "not held"
+        state = f"held, fence {self.fence}" if self._acquisition().version else "not held"
         return f"<{type(self).__name__} {self._label}: {state}>"
 
     def _retry_pauses(self) -> Iterator[float]:
         """Yield the pause after each failed attempt. Raises LockHeld when the wait is over."""
-        if self._version:
+        if self._if_ours(self._own()).version:
             raise InvalidArgument(f"The lock {self._label} is held by this object already.", hint="Release it first.")
         deadline = None if self._wait is None else time.monotonic() + self._wait
         pause_s = PAUSE_INITIAL_S
@@ -89,7 +146,8 @@ class _Lock(Generic[Store]):
         """Record the version of the new key. Returns False if the lock may have expired before the answer arrived."""
         if time.monotonic() - started_at >= self.ttl:
             return False
-        self._version = self.fence = version
+        held = self._by_caller[self._caller()] = _Acquisition(version, self._new_mutex())
+        self._latest = held
         return True
 
     def _check_expires(self, ttl: float | None) -> None:
@@ -100,30 +158,31 @@ class _Lock(Generic[Store]):
             )
 
     @contextmanager
-    def _as_holder(self) -> Iterator[int]:
+    def _as_holder(self, held: _Acquisition) -> Iterator[int]:
         """Yield the version that the key must have. Raises LockLost if it has another one, or the lock is not held."""
-        if not self._version:
+        if not held.version:
             raise LockLost(f"The lock {self._label} is not held by this object.")
         try:
-            yield self._version
+            yield held.version
         except ConditionFailed:
-            self._version = 0
+            held.version = 0
             raise LockLost(
                 f"The lock {self._label} expired before it was released or extended. Another program may have held it.",
                 hint="Use a longer ttl, or extend the lock while you work.",
             ) from None
 
     @contextmanager
-    def _at_exit(self, *, failed: bool) -> Iterator[None]:
+    def _at_exit(self, held: _Acquisition, *, failed: bool) -> Iterator[None]:
         """Release the lock in this block, at the end of a `with` block.
 
         Raises LockLost if the lock was lost, unless the `with` block `failed` anyway. Other errors are logged: a lock
         that could not be released expires.
         """
+        held.released = True
         try:
             yield
         except ShardKVError as problem:
-            self._version = 0
+            held.version = 0
             if isinstance(problem, LockLost) and not failed:
                 raise
             log.warning("lock_not_released name=%s expires_within_s=%g reason=%s", self._label, self.ttl, problem)
@@ -147,25 +206,33 @@ class Lock(_Lock[_Store[int, object, float | None]]):
 
     def extend(self, ttl: Ttl | None = None) -> None:
         """Hold the lock for `ttl` seconds from now, or for its own TTL. Raises LockLost if it has expired."""
-        ttl = self.ttl if ttl is None else to_seconds(ttl)
-        with self._as_holder() as version:
-            self._version = self._store.put(self.name, _holder(), ttl=ttl, if_version=version)
+        held, ttl = self._acquisition(), self.ttl if ttl is None else to_seconds(ttl)
+        with held.mutex, self._as_holder(held) as version:
+            held.version = self._store.put(self.name, _holder(), ttl=ttl, if_version=version)
 
     def release(self) -> None:
         """Release the lock. Raises LockLost if it has expired."""
-        with self._as_holder() as version:
+        held = self._acquisition()
+        with held.mutex:
+            self._release(held)
+
+    def _release(self, held: _Acquisition) -> None:
+        held.released = True
+        with self._as_holder(held) as version:
             self._store.delete(self.name, if_version=version)
-        self._version = 0
+        held.version = 0
 
     def __enter__(self) -> Self:
         self.acquire()
+        self._blocks.append(self._caller())
         return self
 
     def __exit__(self, *failure: object) -> None:
-        """Release the lock. Raises LockLost if it has expired, unless the block failed anyway."""
-        with self._at_exit(failed=failure[0] is not None):
-            if self._version:  # otherwise the block released it, or got LockLost
-                self.release()
+        """Release what this block acquired. Raises LockLost if that has expired, unless the block failed anyway."""
+        held = self._leave_block()
+        with held.mutex, self._at_exit(held, failed=failure[0] is not None):
+            if held.version:  # otherwise the block released it, or got LockLost
+                self._release(held)
 
 
 class AsyncLock(_Lock[_Store[Awaitable[int], Awaitable[object], Awaitable[float | None]]]):
@@ -188,25 +255,53 @@ class AsyncLock(_Lock[_Store[Awaitable[int], Awaitable[object], Awaitable[float 
 
     async def extend(self, ttl: Ttl | None = None) -> None:
         """Hold the lock for `ttl` seconds from now, or for its own TTL. Raises LockLost if it has expired."""
-        ttl = self.ttl if ttl is None else to_seconds(ttl)
-        with self._as_holder() as version:
-            self._version = await self._store.put(self.name, _holder(), ttl=ttl, if_version=version)
+        import asyncio
+
+        # If the caller is cancelled, the release still needs the new version.
+        await asyncio.shield(self._extend(self._acquisition(), self.ttl if ttl is None else to_seconds(ttl)))
+
+    async def _extend(self, held: _Acquisition, ttl: float) -> None:
+        async with held.mutex:
+            with self._as_holder(held) as version:
+                held.version = await self._store.put(self.name, _holder(), ttl=ttl, if_version=version)
 
     async def release(self) -> None:
         """Release the lock. Raises LockLost if it has expired."""
-        with self._as_holder() as version:
+        held = self._acquisition()
+        async with held.mutex:
+            await self._release(held)
+
+    async def _release(self, held: _Acquisition) -> None:
+        held.released = True
+        with self._as_holder(held) as version:
             await self._store.delete(self.name, if_version=version)
-        self._version = 0
+        held.version = 0
 
     async def __aenter__(self) -> Self:
         await self.acquire()
+        self._blocks.append(self._caller())
         return self
 
     async def __aexit__(self, *failure: object) -> None:
-        """Release the lock. Raises LockLost if it has expired, unless the block failed anyway."""
-        with self._at_exit(failed=failure[0] is not None):
-            if self._version:  # otherwise the block released it, or got LockLost
-                await self.release()
+        """Release what this block acquired. Raises LockLost if that has expired, unless the block failed anyway."""
+        held = self._leave_block()
+        async with held.mutex:
+            with self._at_exit(held, failed=failure[0] is not None):
+                if held.version:  # otherwise the block released it, or got LockLost
+                    await self._release(held)
+
+    def _caller(self) -> object:
+        import asyncio
+
+        try:
+            return asyncio.current_task() or threading.current_thread()
+        except RuntimeError:  # `fence` is read outside of the event loop
+            return threading.current_thread()
+
+    def _new_mutex(self) -> Any:
+        import asyncio
+
+        return asyncio.Lock()
 
 
 def _holder() -> str:
