@@ -1,24 +1,28 @@
 """`shardkv lock`: runs a command while holding a lock of the cluster.
 
-Invariant: the command does not outlive the lock. It is stopped if the lock is lost or cannot be extended in time.
+Invariant: nothing that the command started outlives the lock. lock_guard.py enforces that.
 """
 
 from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import time
 from contextlib import ExitStack
 
 import click
 
+from shardkv.cli.lock_guard import STOP_GRACE_S, GuardedCommand
 from shardkv.cli.options import BYTES, ClientOptions, printable, with_target
 from shardkv.cli.progress import cancel_slow_message, message_when_slow
 from shardkv.errors import LockLost, ShardKVError
 from shardkv.locks import Lock
+from shardkv.system import IS_UNIX
 
-STOP_GRACE_S = 5.0
+LOST_GRACE_S = 0.1
+"""Time between SIGTERM and SIGKILL if the lock is lost already."""
+TTL_SHARE_USED = 0.95
+"""The rest of the TTL is for killing the command, and for clocks that run at different rates."""
 FENCE_VARIABLE = "SHARDKV_FENCE"
 
 
@@ -32,15 +36,22 @@ def lock(target: ClientOptions, name: bytes, command: tuple[str, ...], *, ttl: f
     """Run COMMAND while holding the lock NAME. Only one program can hold a lock at a time.
 
     Put options before NAME. The lock is extended for as long as COMMAND runs. If the lock is lost, COMMAND is stopped.
+    Processes that COMMAND leaves behind are stopped before the lock is released.
     COMMAND finds the fencing number of the lock in the environment variable SHARDKV_FENCE.
 
-    Exits with the exit code of COMMAND, or with 1 if another program holds the lock or the lock was lost.
+    Exits with the exit code of COMMAND, or with 1 if another program holds the lock or the lock was lost. Exits
+    with 127 if COMMAND does not exist, and with 126 if it cannot be run.
 
     \b
     Example:
       shardkv lock nightly-report ./report.sh
-      shardkv lock --wait 0 nightly-report ./report.sh --verbose
+      shardkv lock --wait 0 nightly-report -- ./report.sh --verbose
     """
+    command = command[1:] if command[0] == "--" else command
+    if not command:
+        raise click.UsageError("Missing COMMAND after `--`.")
+    if not IS_UNIX:
+        raise click.UsageError("`shardkv lock` needs Linux or macOS. In Python, use `Client.lock`.")
     target.timeout_s = min(target.timeout_s, ttl / 3)
     cancel_slow_message()
     with target.client() as db, ExitStack() as at_end:
@@ -48,45 +59,42 @@ def lock(target: ClientOptions, name: bytes, command: tuple[str, ...], *, ttl: f
         with message_when_slow(f"Waiting for the lock {printable(name)} at {target.router} ..."):
             at_end.enter_context(held)
         environment = {**os.environ, FENCE_VARIABLE: str(held.fence)}
+        at_end.callback(signal.signal, signal.SIGCHLD, signal.signal(signal.SIGCHLD, signal.SIG_DFL))
+        running = GuardedCommand(command, environment, _extend(held), notice_s=min(STOP_GRACE_S, ttl / 6))
         try:
-            process = subprocess.Popen(command, env=environment)
-        except OSError as error:
-            raise click.ClickException(f"Cannot run {command[0]}: {error.strerror}.") from None
-        before = signal.signal(signal.SIGTERM, lambda *_: process.terminate())
-        try:
-            code = _wait(process, held)
+            for number in (signal.SIGTERM, signal.SIGHUP):
+                if signal.getsignal(number) != signal.SIG_IGN:
+                    before = signal.signal(number, lambda received, _: running.send_signal(received))
+                    at_end.callback(signal.signal, number, before)
+            _hold(held, running)
         finally:
-            _stop(process)
-            signal.signal(signal.SIGTERM, before)
-    return code if code >= 0 else 128 - code
+            code = running.close()
+    return code
 
 
-def _wait(process: subprocess.Popen[bytes], held: Lock) -> int:
-    """Extend the lock until the process ends, and return its exit code.
+def _extend(held: Lock) -> float:
+    """Extend the lock, and return the time (monotonic) until which it is certainly held."""
+    started_at = time.monotonic()
+    held.extend()
+    return started_at + held.ttl * TTL_SHARE_USED
+
+
+def _hold(held: Lock, running: GuardedCommand) -> None:
+    """Extend the lock until the command has ended.
 
     Raises LockLost, or another ShardKVError if the lock cannot be extended in time.
     """
-    extended_at = time.monotonic()
-    while True:
+    problem: ShardKVError | None = None
+    while not running.wait(held.ttl / (30 if problem else 4)):
         try:
-            return process.wait(held.ttl / 3)
-        except subprocess.TimeoutExpired:
-            started_at = time.monotonic()
-        try:
-            held.extend()
-            extended_at = started_at
+            running.set_deadline(_extend(held))
+            problem = None
         except LockLost:
+            running.set_deadline(time.monotonic() + LOST_GRACE_S)
             raise
-        except ShardKVError:
-            if time.monotonic() - extended_at > held.ttl / 3 * 2:
-                raise
-
-
-def _stop(process: subprocess.Popen[bytes]) -> None:
-    if process.poll() is None:
-        process.terminate()
-        try:
-            process.wait(STOP_GRACE_S)
-        except subprocess.TimeoutExpired:
-            process.kill()
-            process.wait()
+        except ShardKVError as error:
+            problem = error
+    if running.out_of_time:
+        raise problem or LockLost(
+            "The command was stopped, because its lock was not extended in time.", hint="Use a longer --ttl."
+        )

@@ -1,0 +1,174 @@
+"""The guard of `shardkv lock`: a process that runs the command, and ends all of it before the lock expires.
+
+    shardkv lock (extends the lock) -> guard -> command -> its descendants
+
+`shardkv lock` may be killed, or paused past the TTL. So it sends each new expiry to the guard, which needs nothing else
+to act. The command stays in the process group of `shardkv lock`, and keeps its terminal. The guard leaves that group,
+so that it survives a signal to all of it.
+
+Invariant: the guard exits only after the command and all its descendants have ended.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import struct
+import subprocess
+import time
+import traceback
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import NoReturn
+
+from shardkv.cli.process_tree import ProcessTree, reap_children
+from shardkv.system import wait_ready, wakeup_pipe
+
+STOP_GRACE_S = 5.0
+"""Time between SIGTERM and SIGKILL, if the lock lasts that long."""
+POLL_INTERVAL_S = 0.05
+WAIT_MAX_S = 3600.0
+EXIT_GUARD_FAILED, EXIT_CANNOT_RUN, EXIT_NO_COMMAND = 125, 126, 127
+"""As in shells and timeout(1)."""
+_ORDER = struct.Struct("@di")
+"""To the guard: the time (monotonic) by which all must have ended, and a signal for the command or 0."""
+_OUT_OF_TIME = b"t"
+"""From the guard: it stops the command because the lock is about to expire."""
+
+
+class GuardedCommand:
+    """A running command, as `shardkv lock` sees it. Must be closed.
+
+    It is killed at `deadline` (monotonic), and gets SIGTERM `notice_s` before.
+    """
+
+    def __init__(self, command: Sequence[str], environment: Mapping[str, str], deadline: float, notice_s: float):
+        self.out_of_time = False
+        """Whether it was stopped because of the deadline."""
+        self._deadline = deadline
+        self._tree = ProcessTree()
+        self._link, theirs = socket.socketpair()
+        self._pid = os.fork()
+        if not self._pid:
+            self._link.close()
+            _Guard(theirs, deadline, notice_s).run(command, environment)
+        theirs.close()
+
+    def set_deadline(self, deadline: float) -> None:
+        self._deadline = deadline
+        self.send_signal(0)
+
+    def send_signal(self, number: int) -> None:
+        """Send a signal to the command's first process."""
+        with suppress(OSError):  # the guard has ended
+            self._link.sendall(_ORDER.pack(self._deadline, number))
+
+    def wait(self, timeout_s: float) -> bool:
+        """Wait for the end of the guard. Returns False if it still runs."""
+        while wait_ready([self._link.fileno()], min(timeout_s, WAIT_MAX_S)):
+            if not _receive(self._link, 1):
+                return True
+            self.out_of_time = True
+        return False
+
+    def close(self) -> int:
+        """Stop what still runs, wait for its end, and return the command's exit code, as a shell reports it."""
+        with suppress(OSError):
+            self._link.shutdown(socket.SHUT_WR)
+        code = -1
+        try:
+            code = os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1])
+        finally:
+            if code < 0 or code == EXIT_GUARD_FAILED:  # also after a second Ctrl-C
+                self._tree.kill()
+            self._tree.close()
+            self._link.close()
+        return _shell_code(code)
+
+
+class _Guard:
+    """The forked process."""
+
+    def __init__(self, link: socket.socket, deadline: float, notice_s: float) -> None:
+        self._link = link
+        self._linked = True
+        self._deadline = deadline
+        self._notice_s = notice_s
+        self._code: int | None = None
+
+    def run(self, command: Sequence[str], environment: Mapping[str, str]) -> NoReturn:
+        code = EXIT_GUARD_FAILED
+        try:
+            code = self._run(command, environment)
+        except Exception:  # noqa: BLE001
+            traceback.print_exc()
+        finally:
+            os._exit(code)
+
+    def _run(self, command: Sequence[str], environment: Mapping[str, str]) -> int:
+        self._signals, writer = wakeup_pipe()
+        signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+        for number in (signal.SIGCHLD, signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            if signal.getsignal(number) != signal.SIG_IGN:  # as with nohup: the command inherits that
+                signal.signal(number, lambda *_: None)
+        tree = ProcessTree()
+        try:
+            self._process = subprocess.Popen(command, env=environment)
+        except OSError as error:
+            os.write(2, os.fsencode(f"Error: Cannot run {command[0]}: {error.strerror}.\n"))
+            return EXIT_NO_COMMAND if isinstance(error, FileNotFoundError) else EXIT_CANNOT_RUN
+        try:
+            os.setpgid(0, 0)
+            self._watch(tree)
+            tree.terminate()
+            kill_at = time.monotonic() + STOP_GRACE_S
+            while tree.running() and (left_s := min(kill_at, self._deadline) - time.monotonic()) > 0:
+                self._wait(min(left_s, POLL_INTERVAL_S))
+        finally:
+            tree.kill()
+        self._wait(0)
+        return _shell_code(self._process.wait() if self._code is None else self._code)
+
+    def _watch(self, tree: ProcessTree) -> None:
+        """Wait until the command or `shardkv lock` ends, or the deadline is near."""
+        self._wait(0)
+        while self._code is None and self._linked:
+            left_s = self._deadline - self._notice_s - time.monotonic()
+            if left_s <= 0:
+                with suppress(OSError):
+                    self._link.send(_OUT_OF_TIME)
+                return
+            if not tree.inherits_orphans:
+                tree.running()
+            self._wait(min(left_s, WAIT_MAX_S if tree.inherits_orphans else POLL_INTERVAL_S))
+
+    def _wait(self, timeout_s: float) -> None:
+        """Wait for orders and ended children, and handle them."""
+        link = [self._link.fileno()] if self._linked else []
+        wait_ready([self._signals, *link], timeout_s)
+        with suppress(BlockingIOError):
+            os.read(self._signals, 1024)
+        codes = reap_children()
+        if self._code is None:
+            self._code = codes.get(self._process.pid)
+        while self._linked and wait_ready(link, 0):
+            order = _receive(self._link, _ORDER.size)
+            self._linked = bool(order)
+            if order:
+                self._deadline, number = _ORDER.unpack(order)
+                if number and self._code is None:
+                    with suppress(OSError):
+                        os.kill(self._process.pid, number)
+
+
+def _receive(link: socket.socket, size: int) -> bytes:
+    """Receive one message. Empty: the other side has ended."""
+    try:
+        return link.recv(size, socket.MSG_WAITALL)
+    except ConnectionError:
+        return b""
+
+
+def _shell_code(code: int) -> int:
+    return code if code >= 0 else 128 - code
