@@ -6,14 +6,15 @@ the first start; options that differ from it are rejected.
 
 from __future__ import annotations
 
+import functools
 import random
-import sys
 from pathlib import Path
 
 import msgspec
 
 from shardkv.config import ClusterSection, Config
 from shardkv.errors import LaunchError
+from shardkv.interpreter import python_executable
 from shardkv.launcher.sockets import free_port, socket_of
 from shardkv.launcher.state import ClusterFile, Layout, ProcessesFile
 from shardkv.names import check_name, is_name
@@ -89,6 +90,7 @@ def make_plan(
         port = known.port if known is not None else free_port(section.bind, near=random.randint(*ANY_PORTS))
     shape = _shape_of(section) if known is None else known
     file = msgspec.structs.replace(shape, port=port, sockets=str(sockets))
+    config_file = config_file and str(Path(config_file).absolute())
     removed = tuple(before.removed) if before is not None else ()
     port_kept = known is not None and "cluster.port" not in config.given and port != section.port
     return ClusterPlan(layout, file, section.routers, section.bind, config, config_file, nodes, removed, port_kept)
@@ -194,9 +196,18 @@ def _router(plan: ClusterPlan, number: int) -> ProcessSpec:
     return _spec(plan, name, "router", ["shardkv_router", "run"], arguments)
 
 
+@functools.cache
+def _python() -> str:
+    """Return the interpreter for all processes. Raises LaunchError."""
+    try:
+        return python_executable()
+    except FileNotFoundError as error:
+        raise LaunchError(f"Cannot start a cluster: {error.strerror}.") from error
+
+
 def _spec(plan: ClusterPlan, name: str, role: str, program: list[str], arguments: list[str]) -> ProcessSpec:
     log = plan.layout.log_of(name)
     common = ["--log-file", plan.layout.from_inside(log)]
     if plan.config_file is not None:
-        common += ["--config", str(Path(plan.config_file).absolute())]
-    return ProcessSpec(name, role, (sys.executable, "-P", "-m", *program, *arguments, *common), log)
+        common += ["--config", plan.config_file]
+    return ProcessSpec(name, role, (_python(), "-P", "-m", *program, *arguments, *common), log)

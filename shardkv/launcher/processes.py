@@ -6,9 +6,7 @@ a pidfd or start time since then. A process that has reused the pid, here or in 
 
 from __future__ import annotations
 
-import errno
 import os
-import select
 import signal
 import subprocess
 from collections.abc import Container, Iterable
@@ -17,10 +15,14 @@ from itertools import pairwise
 from pathlib import Path
 from typing import IO
 
+import psutil
+
+from shardkv import system
 from shardkv.data_directory import make_directory, open_private
 from shardkv.errors import LaunchError
+from shardkv.interpreter import python_environment
 from shardkv.launcher.plan import ProcessSpec
-from shardkv.launcher.state import Layout, ProcessRecord, as_text, birth_of
+from shardkv.launcher.state import Layout, ProcessRecord, as_text
 
 LOG_END_BYTES = 4096
 POLL_INTERVAL_S = 0.1
@@ -31,8 +33,9 @@ _ROLE_OF_MODULE = {"shardkv": "meta", "shardkv_node": "node", "shardkv_router": 
 class RunningProcess:
     """A running process, started by this launcher or adopted.
 
-    It is held by a pidfd, which becomes readable when the process ends. Kernels before 5.3 have none: there a child
-    keeps its pid until it is reaped, and the start time of other processes is compared before each signal.
+    It is held by a pidfd, which becomes readable when the process ends. macOS and Linux before 5.3 have none:
+    there a child keeps its pid until it is reaped, and the start time of other processes is compared before each
+    signal.
     """
 
     def __init__(self, pid: int, birth: str, popen: subprocess.Popen[bytes] | None = None) -> None:
@@ -41,25 +44,25 @@ class RunningProcess:
         self.birth = birth
         self.reaped = False
         self._popen = popen
-        self.fd = _open_pidfd(pid)
+        self.fd = system.open_pidfd(pid)
 
     def send(self, number: signal.Signals) -> None:
         """Send a signal, unless the process has ended."""
         with suppress(ProcessLookupError):
             if self.fd is not None:
-                signal.pidfd_send_signal(self.fd, number)
+                system.signal_pidfd(self.fd, number)
             elif not self.ended():
                 os.kill(self.pid, number)
 
     def ended(self) -> bool:
         if self.fd is not None:
-            return bool(select.select([self.fd], [], [], 0)[0])
+            return system.wait_ready([self.fd], 0)
         if self._popen is not None:
             return self._popen.poll() is not None
         try:
-            return birth_of(self.pid) != self.birth
+            return system.birth_of(self.pid) != self.birth
         except OSError:
-            return False  # /proc cannot be read now, for example without free file descriptors: assume that it runs
+            return False  # it cannot be read now, for example without free file descriptors: assume that it runs
 
     def reap(self) -> int | None:
         """Release an ended process and return its exit code: negative for a signal, None if it was adopted."""
@@ -71,18 +74,6 @@ class RunningProcess:
         self.reaped = True
         if self.fd is not None:
             os.close(self.fd)
-
-
-def _open_pidfd(pid: int) -> int | None:
-    """Open a pidfd; None if the kernel, the sandbox or Python does not support it. Raises OSError."""
-    try:
-        return os.pidfd_open(pid)
-    except AttributeError:
-        return None
-    except OSError as error:
-        if error.errno in (errno.ENOSYS, errno.EPERM):
-            return None
-        raise
 
 
 def start(spec: ProcessSpec, directory: Path) -> RunningProcess:
@@ -99,9 +90,10 @@ def start(spec: ProcessSpec, directory: Path) -> RunningProcess:
                 stdout=log,
                 stderr=log,
                 cwd=directory,
+                env=python_environment(),
                 start_new_session=True,
             )
-        return RunningProcess(popen.pid, birth_of(popen.pid) or "", popen)
+        return RunningProcess(popen.pid, system.birth_of(popen.pid) or "", popen)
     except (OSError, ValueError, subprocess.SubprocessError) as error:
         if popen is not None:
             popen.kill()
@@ -128,8 +120,8 @@ def recognize(pid: int, layout: Layout) -> ProcessRecord | None:
     if name is None:
         return None
     try:
-        birth = birth_of(pid)
-        if birth is None or not os.path.samefile(f"/proc/{pid}/cwd", layout.directory):
+        birth = system.birth_of(pid)
+        if birth is None or not system.works_in(pid, layout.directory):
             return None
     except OSError:
         return None
@@ -163,27 +155,34 @@ def find_running(layout: Layout) -> list[ProcessRecord]:
     The recorded list is not enough: it lacks a process that was started just before its launcher was killed, and that
     process would keep its data directory locked.
     """
-    records = (recognize(int(entry), layout) for entry in os.listdir("/proc") if entry.isdigit())
+    records = (recognize(pid, layout) for pid in psutil.pids())
     return [record for record in records if record is not None]
 
 
-def cluster_at(port: int) -> Path | None:
-    """Return the data directory of the launched cluster whose router uses `port`, or None."""
-    for entry in filter(str.isdigit, os.listdir("/proc")):
-        command = command_of(int(entry))
-        if _name_in(command) and command[3] == "shardkv_router" and dict(pairwise(command)).get("--port") == str(port):
-            try:
-                return Path(os.readlink(f"/proc/{entry}/cwd"))
-            except OSError:
-                continue
-    return None
+def cluster_at(port: int) -> tuple[Path, list[int]] | None:
+    """Return the data directory of the launched cluster whose router uses `port`, or None.
+
+    If that directory was deleted, the list has the pids of the cluster's processes.
+    """
+    launched: dict[int, str] = {}
+    router = None
+    for pid in psutil.pids():
+        if _name_in(command := command_of(pid)):
+            with suppress(OSError, psutil.Error):
+                launched[pid] = psutil.Process(pid).cwd().removesuffix(" (deleted)")
+                if command[3] == "shardkv_router" and dict(pairwise(command)).get("--port") == str(port):
+                    router = pid
+    if router is None:
+        return None
+    directory = launched[router]
+    return Path(directory), [pid for pid, cwd in launched.items() if cwd == directory and not system.works_in(pid, cwd)]
 
 
 def command_of(pid: int) -> list[str]:
     """Return the command line of a process, escaped like `as_text`. Empty if the process has ended."""
     try:
-        return Path(f"/proc/{pid}/cmdline").read_bytes().decode(errors="backslashreplace").split("\0")[:-1]
-    except OSError:
+        return [as_text(argument) for argument in psutil.Process(pid).cmdline()]
+    except (OSError, psutil.Error):
         return []
 
 
@@ -203,7 +202,7 @@ def wait_for_end(processes: Iterable[RunningProcess], timeout_s: float, *more_fd
     fds = [process.fd for process in processes]
     if None in fds:
         timeout_s = min(timeout_s, POLL_INTERVAL_S)
-    select.select([*more_fds, *(fd for fd in fds if fd is not None)], [], [], max(0.0, timeout_s))
+    system.wait_ready([*more_fds, *(fd for fd in fds if fd is not None)], timeout_s)
 
 
 def reap_inherited(own: Container[int]) -> None:
@@ -211,14 +210,8 @@ def reap_inherited(own: Container[int]) -> None:
 
     Stops at the first ended process in `own`, which its `RunningProcess` reaps; the next call continues.
     """
-    while True:
-        try:
-            ended = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-            if ended is None or ended.si_pid in own:
-                return
-            os.waitpid(ended.si_pid, 0)
-        except ChildProcessError:
-            return
+    while (pid := system.ended_child()) is not None and pid not in own:
+        os.waitpid(pid, 0)
 
 
 def last_log_line(log: Path) -> str:

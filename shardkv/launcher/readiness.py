@@ -19,6 +19,7 @@ from shardkv.client.blocking_connection import BlockingConnection, reason_of
 from shardkv.errors import ShardKVError, UnavailableError
 from shardkv.launcher.plan import META
 from shardkv.limits import DEFAULT_LIMITS
+from shardkv.system import wakeup_pipe
 from shardkv.topology.documents import WANTED, DesiredNodeDocument
 from shardkv.topology.view import Topology
 from shardkv.transport.address import parse_address
@@ -141,7 +142,7 @@ class DesiredNodesWatcher:
 
     def __init__(self, meta_address: str) -> None:
         self._address = meta_address
-        self.fd, self._writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        self.fd, self._writer = wakeup_pipe()
         self._lock = threading.Lock()
         self._closed = threading.Event()
         self._topology = Topology()

@@ -19,8 +19,9 @@ from shardkv.errors import LaunchError, StorageError
 from shardkv.launcher.plan import META, address_of
 from shardkv.launcher.processes import RunningProcess, find_running, is_running, take_over, wait_for_end
 from shardkv.launcher.sockets import remove_folder
-from shardkv.launcher.state import ClusterFile, Layout, ProcessesFile, ProcessRecord, birth_of, read_state, write_state
+from shardkv.launcher.state import ClusterFile, Layout, ProcessesFile, ProcessRecord, read_state, write_state
 from shardkv.launcher.supervisor import KILL_WAIT_S, stop_in_order
+from shardkv.system import birth_of, memory_of
 
 RESTART_ORDER = ("node", "router", "meta")
 """All roles. A cluster needs at least one process of each to serve."""
@@ -81,13 +82,13 @@ def cluster_status(layout: Layout, *, memory: bool = True) -> dict[str, Any]:
 
 
 def memory_bytes(pid: int) -> int | None:
-    """Return the memory use of a process and its workers (PSS: shared pages count in part), or None if it has ended."""
+    """Return the memory use of a process and its workers, or None if it has ended."""
     import psutil
 
     try:
         process = psutil.Process(pid)
         family = [process, *process.children(recursive=True)]
-        return sum(member.memory_full_info().pss for member in family)
+        return sum(map(memory_of, family))
     except psutil.Error:
         return None
 

@@ -20,6 +20,7 @@ from shardkv.data_directory import close_to_others, make_directory
 from shardkv.errors import LaunchError
 from shardkv.launcher.state import Layout
 from shardkv.names import NAME_BYTES_MAX
+from shardkv.system import first_ephemeral_port
 from shardkv.transport.address import listening_socket, remove_socket, resolvable
 
 SUFFIX = ".sock"
@@ -59,6 +60,13 @@ def _candidates(layout: Layout) -> Iterator[Path]:
 def socket_of(folder: str | Path, process: str) -> str:
     """Return the path of the socket of a process."""
     return os.path.join(folder, f"{process}{SUFFIX}")
+
+
+def restore_folder(layout: Layout, folder: str) -> None:
+    """Create the folder outside of the data directory again if it was deleted. The processes restore their sockets."""
+    if not os.path.lexists(folder) and _is_fallback(folder, layout):
+        with suppress(OSError):
+            make_directory(Path(folder))
 
 
 def remove_folder(layout: Layout, folder: str) -> None:
@@ -112,7 +120,6 @@ def _problem(folder: Path) -> str:
 # unused port in that range can end up connected to itself, and so occupy the port.
 
 _PORT_MIN = 1024
-_EPHEMERAL_FILE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 
 def check_port(host: str, port: int) -> None:
@@ -132,7 +139,7 @@ def check_port(host: str, port: int) -> None:
 
 def free_port(host: str, *, near: int) -> int:
     """Return the first free port at or after `near`, continuing from the lowest. Raises LaunchError."""
-    lowest, highest = _PORT_MIN, _ephemeral_start() - 1
+    lowest, highest = _PORT_MIN, max(first_ephemeral_port(), _PORT_MIN + 1000) - 1
     first = min(max(near, lowest), highest)
     for port in itertools.chain(range(first, highest + 1), range(lowest, first)):
         if not _bind_errno(host, port):
@@ -156,11 +163,3 @@ def _bind_errno(host: str, port: int) -> int:
             code: int | None = error.errno
             return code or errno.EINVAL
     return 0
-
-
-def _ephemeral_start() -> int:
-    try:
-        first = int(_EPHEMERAL_FILE.read_text().split()[0])
-    except (OSError, ValueError, IndexError):
-        return 32768
-    return max(first, _PORT_MIN + 1000)

@@ -24,6 +24,7 @@ import msgspec
 
 from shardkv.data_directory import close_to_others, decode_state, make_directory, open_private, sync_directory
 from shardkv.errors import StorageError
+from shardkv.system import sync_file
 
 FORMAT = 1
 State = TypeVar("State", "ClusterFile", "ProcessesFile")
@@ -33,7 +34,11 @@ class Layout:
     """The paths in the data directory of a cluster."""
 
     def __init__(self, directory: str | Path) -> None:
-        self.directory = Path(directory).resolve()
+        try:
+            self.directory = Path(directory).resolve()
+        except FileNotFoundError as error:
+            message = f"Cannot find {directory}: the working directory was deleted."
+            raise StorageError(message, hint="Change to another directory.") from error
         self.run = self.directory / "run"
         self.lock = self.run / "launcher.lock"
         self.cluster_file = self.run / "cluster.json"
@@ -62,7 +67,7 @@ class Layout:
     def from_inside(self, path: Path) -> str:
         """Return `path` relative to the data directory, which is the working directory of all processes.
 
-        So the length and characters of its path do not matter to them, and it can be renamed.
+        So the length and characters of its path do not matter to them.
         """
         return str(path.relative_to(self.directory))
 
@@ -142,27 +147,11 @@ def write_private(path: Path, data: bytes) -> None:
         with open(new_path, "xb", opener=open_private) as file:
             file.write(data)
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         os.replace(new_path, path)
         sync_directory(path.parent)
     except OSError as error:
         raise StorageError(f"Cannot write {path}: {error.strerror}.") from error
-
-
-def birth_of(pid: int) -> str | None:
-    """Return when process `pid` was started, as `boot id/clock ticks since boot`, or None if it does not run.
-
-    Ticks since boot do not change when the wall clock is set. Source: field 22 of /proc/PID/stat, see proc(5). The
-    fields are counted from the end of the command name, which may contain any character. Raises OSError if /proc cannot
-    be read.
-    """
-    try:
-        fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    except (FileNotFoundError, ProcessLookupError):
-        return None
-    zombie_or_dead = fields[0] in "ZXx"
-    return None if zombie_or_dead else f"{boot}/{fields[19]}"
 
 
 def as_text(path: str) -> str:

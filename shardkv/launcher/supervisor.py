@@ -20,6 +20,7 @@ import msgspec
 
 from shardkv.config import LauncherSection
 from shardkv.errors import InvalidArgument, LaunchError, StorageError
+from shardkv.launcher.lost_data import check_metadata
 from shardkv.launcher.plan import ClusterPlan, ProcessSpec, node_spec, process_specs
 from shardkv.launcher.processes import (
     RunningProcess,
@@ -123,9 +124,13 @@ class Child:
 
 
 class Supervisor:
-    """The supervisor of one cluster. `report` receives messages for the user."""
+    """The supervisor of one cluster. `report` receives messages for the user.
 
-    def __init__(self, plan: ClusterPlan, *, report: Report) -> None:
+    Once `displaced()` is true, the data directory is no longer this cluster's: nothing is started or written there.
+    """
+
+    def __init__(self, plan: ClusterPlan, *, report: Report, displaced: Callable[[], bool] = lambda: False) -> None:
+        self.displaced = displaced
         self._plan = plan
         self._report = report
         self._grace_s = plan.config.launcher.stop_grace_ms / 1000
@@ -216,8 +221,12 @@ class Supervisor:
 
     def _start(self, child: Child) -> None:
         """Start a process. A failed start is handled like a crash."""
+        if self.displaced():
+            return
         child.served, child.restart_at = False, None
         try:
+            if child.spec.role == "meta":
+                self._check_metadata()
             child.running = start(child.spec, self._plan.layout.directory)
         except LaunchError as error:
             self._on_crash(child, None, error.message.removeprefix(f"{child.spec.name} "))
@@ -225,6 +234,12 @@ class Supervisor:
         child.record.pid, child.record.birth = child.running.pid, child.running.birth
         if child.record.state not in STICKY_STATES:
             child.record.state = "starting"
+
+    def _check_metadata(self) -> None:
+        try:
+            check_metadata(self._plan, [child.record for child in self.children.values()])
+        except (LaunchError, OSError) as error:
+            raise LaunchError(f"was not started. {error}") from error
 
     # Monitoring
 
@@ -334,7 +349,7 @@ class Supervisor:
         records = [child.record for child in self.children.values()]
         file = ProcessesFile(bind=self._plan.bind, processes=records, removed=sorted(self._removed))
         contents = msgspec.json.encode(file)
-        if contents == self._saved:
+        if contents == self._saved or self.displaced():
             return
         try:
             write_state(self._plan.layout.processes_file, file)

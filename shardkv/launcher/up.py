@@ -4,7 +4,8 @@
 
 Invariants: a data directory has at most one launcher. A start succeeds if one process of each role serves, or if any
 process was adopted; the launcher reports and restarts the others. A failed start stops all processes and says why. Once
-the cluster is up, only a signal stops it: if the launcher itself crashes, the processes keep running.
+the cluster is up, only a stop request or the loss of its data directory stops it: if the launcher itself crashes, the
+processes keep running.
 """
 
 from __future__ import annotations
@@ -12,7 +13,6 @@ from __future__ import annotations
 import os
 import shlex
 import signal
-import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -24,12 +24,15 @@ import msgspec
 from shardkv.config import Config
 from shardkv.data_directory import DirectoryLock, make_secret
 from shardkv.errors import LaunchError, StorageError, StoreLocked, UnsupportedFormat
-from shardkv.launcher.plan import META, ClusterPlan, make_plan
+from shardkv.interpreter import python_executable
+from shardkv.launcher.lost_data import check_metadata, displaced_error
+from shardkv.launcher.plan import ClusterPlan, make_plan
 from shardkv.launcher.processes import cluster_at
-from shardkv.launcher.sockets import check_port, remove_folder, socket_folder
+from shardkv.launcher.sockets import check_port, remove_folder, restore_folder, socket_folder
 from shardkv.launcher.state import ClusterFile, Layout, ProcessesFile, read_state, write_private, write_state
 from shardkv.launcher.supervisor import Report, Supervisor
 from shardkv.startup import check_bind, open_files_max
+from shardkv.system import wakeup_pipe
 from shardkv.transport.address import SOCKET
 from shardkv.units import table
 
@@ -94,19 +97,25 @@ def _copies_text(started: Started) -> str:
 
 def command_name() -> str:
     """Return the shortest way to run this installation's `shardkv` from the current directory."""
-    installed = Path(sys.executable).parent / "shardkv"
+    installed = Path(python := python_executable()).parent / "shardkv"
     if not installed.exists():
-        return f"{shlex.quote(sys.executable)} -m shardkv"
+        return f"{shlex.quote(python)} -m shardkv"
     on_path = (path for folder in os.get_exec_path() if os.access(path := os.path.join(folder, "shardkv"), os.X_OK))
-    if Path(next(on_path, "")).resolve() == installed.resolve():
+    if Path(next(on_path, "/")).resolve() == installed.resolve():
         return "shardkv"
-    relative = os.path.relpath(installed)
+    relative = str(installed)
+    with suppress(FileNotFoundError):  # the working directory was deleted
+        relative = os.path.relpath(installed)
     return shlex.quote(relative if len(relative) < len(str(installed)) else str(installed))
 
 
 READY_POLL_INTERVAL_S = 0.03
 RESTART_POLL_INTERVAL_S = 0.15
-IDLE_TIMEOUT_S = 3600.0
+IDLE_TIMEOUT_S = 1.0
+"""Interval at which the launcher checks its data directory, its socket folder and its parent."""
+DELETED_CLUSTER_WAIT_S = 10.0
+PARENT_VARIABLE = "SHARDKV_STOP_WITH_PARENT"
+"""Environment variable with the pid of the launcher's parent, if the cluster must stop when that process ends."""
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
@@ -131,8 +140,8 @@ def run_cluster(
                 config_file = str(layout.config_file)
                 write_private(layout.config_file, config.standard_input)
             plan = make_plan(config, layout, known, config_file, before, sockets=sockets)
-            _check_metadata(plan)
-            supervisor = Supervisor(plan, report=report)
+            check_metadata(plan, before.processes if before is not None else ())
+            supervisor = Supervisor(plan, report=report, displaced=lock.is_displaced)
             adopted = _start(plan, supervisor, before)
             try:
                 ready = _wait_until_ready(plan, supervisor, signals, start_time, adopted=bool(adopted))
@@ -147,6 +156,8 @@ def run_cluster(
                 on_ready(Started(plan, ready.addresses, supervisor.pids(), adopted, seconds, ready.problems, replicas))
                 _watch(plan, supervisor, signals)
             _stop(plan, supervisor, signals, report)
+            if lock.is_displaced():
+                raise displaced_error(layout)
     finally:
         lock.release()
 
@@ -174,24 +185,6 @@ def _read_processes(layout: Layout, report: Report) -> ProcessesFile | None:
         return None
 
 
-def _check_metadata(plan: ClusterPlan) -> None:
-    """Raise LaunchError if nodes have data but the metadata store is lost.
-
-    A new store would belong to a new cluster, which these nodes cannot join.
-    """
-    layout = plan.layout
-    if plan.config.metadata.store != "embedded" or any(layout.data_of(META).glob("*.sqlite3")):
-        return
-    files = layout.directory.glob("*/node.json")
-    joined = sorted(path.parent.name for path in files if b'"cluster_id":"' in path.read_bytes())
-    if joined:
-        raise LaunchError(
-            f"The metadata store in {layout.data_of(META)} is lost, but there is data of {', '.join(joined)}.",
-            hint="Restore it from a backup, or rebuild it from the data of the nodes: "
-            f"`shardkv meta rebuild {shlex.quote(str(layout.directory))}`",
-        )
-
-
 def _start(plan: ClusterPlan, supervisor: Supervisor, before: ProcessesFile | None) -> list[str]:
     """Adopt running processes, and start the others. Return the names of adopted ones."""
     layout = plan.layout
@@ -210,14 +203,28 @@ def _check_routers_port(plan: ClusterPlan) -> None:
     try:
         check_port(plan.bind, plan.file.port)
     except LaunchError as error:
-        directory = cluster_at(plan.file.port)
-        if directory is None:
-            raise
+        deadline = time.monotonic() + DELETED_CLUSTER_WAIT_S
+        while (found := cluster_at(plan.file.port)) and found[1] and time.monotonic() < deadline:
+            time.sleep(RESTART_POLL_INTERVAL_S)  # its launcher, if it has one, is about to stop it
+        if found is None:
+            check_port(plan.bind, plan.file.port)
+            return
+        directory, pids = found
+        if pids:
+            raise LaunchError(
+                f"Port {plan.file.port} is taken by a shardkv cluster whose data directory {directory} was deleted.",
+                hint=f"`kill {' '.join(map(str, pids))}` stops it.",
+            ) from error
         raise LaunchError(
             f"Port {plan.file.port} is taken by another shardkv cluster, the one in {directory}.",
             hint=f"`shardkv cluster down --data-dir {shlex.quote(str(directory))}` stops it; "
             "or choose another port with --port.",
         ) from error
+
+
+def _must_stop(supervisor: Supervisor, signals: _Signals) -> bool:
+    orphaned = os.environ.get(PARENT_VARIABLE) not in (None, str(os.getppid()))
+    return signals.stop_requested() or supervisor.displaced() or orphaned
 
 
 def _wait_until_ready(
@@ -230,7 +237,7 @@ def _wait_until_ready(
     from shardkv.launcher.readiness import check_health
 
     timeout_s = plan.config.launcher.ready_timeout_ms / 1000
-    while not signals.stop_requested():
+    while not _must_stop(supervisor, signals):
         supervisor.watch(signals.fd, timeout_s=READY_POLL_INTERVAL_S)
         health = check_health(plan.meta_address, supervisor.pids())
         supervisor.note_registered(health.registered)
@@ -288,7 +295,8 @@ def _watch(plan: ClusterPlan, supervisor: Supervisor, signals: _Signals) -> None
 
     watcher = DesiredNodesWatcher(plan.meta_address)
     try:
-        while not signals.stop_requested():
+        while not _must_stop(supervisor, signals):
+            restore_folder(plan.layout, plan.file.sockets)
             any_starting = supervisor.any_starting
             timeout_s = RESTART_POLL_INTERVAL_S if any_starting else IDLE_TIMEOUT_S
             supervisor.watch(signals.fd, watcher.fd, timeout_s=timeout_s)
@@ -329,7 +337,7 @@ class _Signals:
 @contextmanager
 def _signals() -> Iterator[_Signals]:
     """Redirect stop signals to a pipe. Signals that were ignored before, as with nohup, stay ignored."""
-    reader, writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    reader, writer = wakeup_pipe()
     signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
     ignored = {number for number in (signal.SIGHUP, signal.SIGINT) if signal.getsignal(number) == signal.SIG_IGN}
     before = {number: signal.signal(number, _do_nothing) for number in {*STOP_SIGNALS, signal.SIGCHLD} - ignored}

@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from shardkv.launcher.running_cluster import cluster_status, launcher_pid
-from shardkv.launcher.state import Layout, birth_of
+from shardkv.launcher.state import Layout
+from shardkv.system import birth_of
 from shardkv.transport.address import parse_address
 from tests.shardkv.conftest import Run
 from tests.worlds.cluster import ClusterWorld, cluster_world, shardkv, until

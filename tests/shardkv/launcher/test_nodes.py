@@ -10,7 +10,8 @@ import pytest
 from shardkv import Admin
 from shardkv.errors import LaunchError
 from shardkv.launcher.running_cluster import cluster_status, restart_rolling
-from shardkv.launcher.state import Layout, birth_of
+from shardkv.launcher.state import Layout
+from shardkv.system import birth_of
 from tests.worlds.cluster import ClusterWorld, cluster_world, until
 
 CONFIG = """
