@@ -11,11 +11,11 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
+import os
 import signal
 import subprocess
-import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -36,8 +36,6 @@ restart_most_ms = 100  # however often the tests kill a node
 [engine]
 durability = "os"
 """
-_PR_SET_PDEATHSIG = 1
-"""Option of prctl(2). It makes the launcher stop the cluster if pytest is killed."""
 
 
 class ShardkvCluster:
@@ -141,46 +139,78 @@ def _shardkv_running(
     pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[tuple[str, Path, Iterator[int]]]:
     """Start the cluster. Returns its address, its data directory, and numbers for its keyspaces."""
-    import ctypes
-
+    from shardkv.errors import LaunchError
+    from shardkv.interpreter import python_environment, python_executable
     from shardkv.launcher.running_cluster import stop_cluster
     from shardkv.launcher.state import Layout
+    from shardkv.launcher.up import PARENT_VARIABLE
 
     directory = tmp_path_factory.mktemp("shardkv")
     data_dir, config, output = directory / "data", directory / "shardkv.toml", directory / "launcher.log"
     nodes = str(pytestconfig.getini("shardkv_nodes"))
     options = ["--port", "0", "--data-dir", str(data_dir), "--nodes", nodes, "--config", str(config)]
     config.write_text(CONFIG)
+    pid = os.getpid()
     with output.open("wb") as file:
         launcher = subprocess.Popen(
-            [sys.executable, "-m", "shardkv", "cluster", "up", *options],
+            [python_executable(), "-P", "-m", "shardkv", "cluster", "up", *options],
             stdin=subprocess.DEVNULL,
             stdout=file,
             stderr=file,
             start_new_session=True,
-            preexec_fn=functools.partial(ctypes.CDLL(None).prctl, _PR_SET_PDEATHSIG, signal.SIGTERM),
+            cwd=directory,
+            env={**python_environment(), PARENT_VARIABLE: str(pid)},
         )
     try:
         yield _wait_serving(launcher, data_dir, output, int(nodes)), data_dir, itertools.count(1)
     finally:
-        if launcher.poll() is None:
-            stop_cluster(Layout(data_dir), grace_s=10)
-        launcher.wait()
+        if os.getpid() == pid:  # a forked child leaves the cluster to its parent
+            launcher.terminate()
+            launcher.wait()
+            with contextlib.suppress(LaunchError):  # its data directory was deleted
+                stop_cluster(Layout(data_dir), grace_s=10)  # a killed launcher leaves its processes running
+
+
+ClusterFactory = Callable[[], contextlib.AbstractContextManager[ShardkvCluster]]
+"""The type of the fixture `shardkv_cluster_factory`."""
+
+
+@pytest.fixture(scope="session")
+def shardkv_cluster_factory(_shardkv_running: tuple[str, Path, Iterator[int]]) -> ClusterFactory:
+    """`shardkv_cluster` for fixtures of any scope: `with shardkv_cluster_factory() as cluster: yield cluster`.
+
+    Each block gets an empty keyspace of the same cluster, and is cleaned up like a test.
+    """
+    return functools.partial(_with_new_keyspace, *_shardkv_running)
 
 
 @pytest.fixture
-def shardkv_cluster(_shardkv_running: tuple[str, Path, Iterator[int]]) -> Iterator[ShardkvCluster]:
+def shardkv_cluster(shardkv_cluster_factory: ClusterFactory) -> Iterator[ShardkvCluster]:
     """A real shardkv cluster with an empty keyspace for this test.
 
     `shardkv_cluster.client()` connects to it; `kill_node()`, `pause_node()` and `add_node()` change it.
     """
-    address, data_dir, numbers = _shardkv_running
-    keyspace = f"test-{next(numbers)}"
-    with contextlib.ExitStack() as cleanup:
-        with _admin(address) as admin:
-            admin.create_keyspace(keyspace)
-        cleanup.callback(_drop, address, keyspace)
+    with shardkv_cluster_factory() as cluster:
+        yield cluster
+
+
+@contextlib.contextmanager
+def _with_new_keyspace(address: str, data_dir: Path, numbers: Iterator[int]) -> Iterator[ShardkvCluster]:
+    from shardkv.errors import LaunchError
+    from shardkv.launcher.state import Layout
+
+    if not Layout(data_dir).lock.exists():
+        raise LaunchError(f"The data directory {data_dir} of the cluster for the tests was deleted or moved.")
+    pid, cleanup = os.getpid(), contextlib.ExitStack()
+    keyspace = f"test-{pid}-{next(numbers)}"  # forked children continue with the same numbers
+    with _admin(address) as admin:
+        admin.create_keyspace(keyspace)
+    cleanup.callback(_drop, address, keyspace)
+    try:
         yield ShardkvCluster(address, keyspace, data_dir, cleanup)
+    finally:
+        if os.getpid() == pid:
+            cleanup.close()
 
 
 def _drop(address: str, keyspace: str) -> None:
