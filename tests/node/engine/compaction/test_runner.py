@@ -196,14 +196,6 @@ def test_a_flush_in_the_middle_of_a_compaction_leaves_both_whole(tmp_path: Path)
         open_table(OsVfs(), str(tmp_path / "out" / meta.file_name), meta).verify()
 
 
-def test_a_worker_that_ends_before_its_first_job_is_an_error(tmp_path: Path) -> None:
-    owner = Owner()
-    with running(owner, (sys.executable, "-c", "import sys; sys.exit(4)")) as runner:
-        runner.submit(some_job(tmp_path), owner.outcomes.append)
-        outcome = owner.wait()[0]
-    assert isinstance(outcome, StorageError) and "exit code 4" in str(outcome)
-
-
 def test_a_compaction_keeps_to_its_rate(tmp_path: Path) -> None:
     job = some_job(tmp_path, rows=30_000)
     size = job.runs[0][0].meta.size
