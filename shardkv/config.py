@@ -10,13 +10,15 @@
     [logs]      the log file of each process
 
 Every key has a default here; the files in `configs/` explain them. The name of a key contains its unit: `bytes`, which
-also takes a size with a unit ("64M"), or `ms`.
+also takes a size with a unit ("64M"), or `ms`. A key that ends in `_dir` or `_file` is a path, and may start with `~`.
 
 Invariant: a Config is always valid. All problems of a file are reported together, each with its location.
 """
 
 from __future__ import annotations
 
+import codecs
+import os
 import sys
 import typing
 from collections.abc import Iterable, Mapping
@@ -28,10 +30,13 @@ import msgspec
 
 from shardkv.errors import ConfigError
 from shardkv.limits import KIB, MIB, SHARDS_MAX, Count, Limits
+from shardkv.paths import expand_home
 from shardkv.units import parse_size
 
 STANDARD_INPUT = "-"
 """In place of the path of a configuration file."""
+FILE_BYTES_MAX = 16 * MIB
+"""Enough for the split keys of the largest keyspace."""
 
 Port = Annotated[int, msgspec.Meta(ge=0, le=65535)]
 Tables = Annotated[int, msgspec.Meta(ge=1, le=1 << 20)]
@@ -217,9 +222,10 @@ def load_config(path: str | Path | None = None, options: Mapping[str, object] | 
 
 def _read_text(path: str | Path) -> bytes:
     if path == STANDARD_INPUT:
-        return sys.stdin.buffer.read()
+        return sys.stdin.buffer.read(FILE_BYTES_MAX + 1)
     try:
-        return Path(path).read_bytes()
+        with open(path, "rb") as file:
+            return file.read(FILE_BYTES_MAX + 1)
     except OSError as error:
         raise ConfigError([f"Cannot read the file: {error.strerror}."], where=str(path)) from error
 
@@ -227,11 +233,15 @@ def _read_text(path: str | Path) -> bytes:
 def _parse_tables(text: bytes, where: str, problems: list[str]) -> dict[str, dict[str, Any]]:
     import tomllib
 
+    if len(text) > FILE_BYTES_MAX:
+        raise ConfigError([f"The file is larger than {FILE_BYTES_MAX // MIB} MiB. Pass a TOML file."], where=where)
+    encoding = "utf-16" if text.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
     try:
-        document = tomllib.loads(text.decode())
+        document = tomllib.loads(text.decode(encoding))
     except UnicodeDecodeError as error:
-        raise ConfigError(["The file is not UTF-8 text."], where=where) from error
-    except tomllib.TOMLDecodeError as error:
+        line = error.object[: error.start].count(b"\n") + 1
+        raise ConfigError([f"The file is not UTF-8 text in line {line}. Save it as UTF-8."], where=where) from error
+    except (ValueError, RecursionError) as error:
         raise ConfigError([f"The file is not valid TOML: {error}."], where=where) from error
     tables = {}
     for name, table in document.items():
@@ -255,12 +265,24 @@ def _section(name: str, kind: type[Any], table: Mapping[str, Any], problems: lis
         try:
             if isinstance(value, str) and "bytes" in key.split("_"):
                 value = parse_size(value)
+            elif isinstance(value, str) and key.endswith(("_dir", "_file")):
+                value = _path(value)
             values[key] = msgspec.convert(value, types[key])
         except msgspec.ValidationError as error:
             problems.append(f"[{name}] {key} = {value!r}: {_expected(types[key], error)}.")
         except ValueError as error:
             problems.append(f"[{name}] {key}: {error}")
     return kind(**values)
+
+
+def _path(text: str) -> str:
+    """Check and expand a path. Raises ValueError with a sentence."""
+    try:
+        if b"\0" in os.fsencode(text):
+            raise ValueError("A path cannot contain NUL.")
+    except UnicodeEncodeError:
+        raise ValueError(f"This locale cannot spell {text!a}. Use a UTF-8 locale, or set PYTHONUTF8=1.") from None
+    return expand_home(text)
 
 
 def _suggestion(wrong: str, known: Iterable[str], form: str = "{!r}") -> str:

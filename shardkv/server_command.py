@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, TypeVar
 
 import click
 
+from shardkv.paths import expand_home
+
 if TYPE_CHECKING:
     from shardkv.config import Config
     from shardkv.transport.loop import Main
@@ -15,7 +17,11 @@ if TYPE_CHECKING:
 C = TypeVar("C", bound=Callable[..., Any])
 
 config_option = click.option(
-    "--config", "config_file", metavar="FILE", help="TOML configuration file, or `-`; options take precedence."
+    "--config",
+    "config_file",
+    type=expand_home,
+    metavar="FILE",
+    help="TOML configuration file, or `-`; options take precedence.",
 )
 durability_option = click.option(
     "--durability",
@@ -80,7 +86,9 @@ def run_server(
             check_bind(cluster.bind, insecure=cluster.insecure)
         if socket is None:
             advertised(cluster.bind, 0, advertise)  # raises InvalidArgument, before the port is known
-        configure_logging(name, log_file=Path(log_file) if log_file else None, **msgspec.structs.asdict(config.logs))
+        configure_logging(
+            name, log_file=Path(expand_home(log_file)) if log_file else None, **msgspec.structs.asdict(config.logs)
+        )
         if cluster.secret_file and kind == "metadata process" and config.metadata.store == "embedded":
             make_secret(Path(cluster.secret_file))
         secret = read_secret(cluster.secret_file) if cluster.secret_file else None

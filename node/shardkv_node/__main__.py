@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from shardkv.paths import expand_home
 from shardkv.server_command import durability_option, run_server, server_options
 
 if TYPE_CHECKING:
@@ -52,7 +53,7 @@ def run(meta: str, data_dir: str, memtable_bytes: str | None, durability: str | 
         node_settings = NodeSettings(
             **settings,
             meta=meta.split(","),
-            data_dir=data_dir,
+            data_dir=expand_home(data_dir),
             engine=engine,
             limits=limits,
             fence_abort_ms=config.node.fence_abort_ms,

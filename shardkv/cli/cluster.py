@@ -197,11 +197,13 @@ def status(
 def _status(ctx: click.Context, data_dir: str | None, config_file: str | None, router: str | None) -> dict[str, Any]:
     """Return the status of the selected cluster; with its processes if it runs in the data directory."""
     from shardkv.cli.cluster_status import seen_by_meta, seen_by_router, serves
-    from shardkv.client.arguments import DATA_DIR, address_in
+    from shardkv.cli.local_cluster import is_default_cluster
 
-    if data_dir is None and config_file is None:
+    if router and data_dir:
+        raise click.UsageError("--router and --data-dir both select a cluster; pass only one of them.")
+    if router or (data_dir is None and config_file is None):
         address = router_address(ctx, router, None)
-        if router is not None or address != address_in(DATA_DIR):
+        if router is not None or not is_default_cluster(address):
             return {"cluster": seen_by_router(address)}
     from shardkv.launcher.running_cluster import cluster_status
 
@@ -311,9 +313,12 @@ def _log_files(layout: Layout, name: str | None) -> list[Path]:
 
 
 def _layout(data_dir: str | None, config_file: str | None) -> tuple[Config, Layout]:
+    from shardkv.cli.local_cluster import check_default_directory
     from shardkv.config import load_config
     from shardkv.launcher.state import Layout
 
+    if data_dir is None and config_file is None:
+        check_default_directory()
     config = load_config(config_file, {"cluster.data_dir": data_dir})
     return config, Layout(config.cluster.data_dir)
 

@@ -10,6 +10,7 @@ import click
 
 from shardkv.cli.options import json_option, shape_options, wants_json
 from shardkv.cli.progress import message_when_slow
+from shardkv.paths import expand_home
 from shardkv.server_command import run_server, server_options
 
 if TYPE_CHECKING:
@@ -61,6 +62,10 @@ def rebuild(directory: str, accepted: tuple[str, ...], store: str) -> int:
 
     from shardkv.data_directory import PRIVATE_UMASK
 
+    if click.get_current_context().get_parameter_source("directory") is click.core.ParameterSource.DEFAULT:
+        from shardkv.cli.local_cluster import check_default_directory
+
+        check_default_directory("the argument DIR")
     os.umask(PRIVATE_UMASK)
     with message_when_slow(f"Reading the directories of the nodes in {directory} ..."):
         rebuilding = import_module("shardkv_node.meta_rebuild")  # by name: this package must not import the node
@@ -111,7 +116,7 @@ def run(store: str | None, data_dir: str | None, **given: Any) -> None:
         options = MetaSettings(
             **settings,
             store=parse_store(config.metadata.store),
-            data_dir=Path(data_dir) if data_dir is not None else None,
+            data_dir=Path(expand_home(data_dir)) if data_dir is not None else None,
             initial=initial,
             lease_s=config.metadata.lease_ms / 1000,
             limits=share_open_files(config.limits)[0],

@@ -14,6 +14,7 @@ from typing import TypeAlias, TypeVar, cast
 import msgspec
 
 from shardkv.errors import InvalidArgument, StorageError
+from shardkv.paths import expand_home
 from shardkv.transport.address import Address, format_address, parse_address
 from shardkv.wire.messages import NAME_LENGTH_MAX
 from shardkv.write_batch import Text, pack_texts
@@ -135,13 +136,18 @@ def address_in(data_dir: str | Path) -> str | None:
 
     Raises StorageError.
     """
-    run = Path(data_dir) / "run"
+    listener = listener_in(data_dir)
+    return None if listener is None else local_address(listener[0] or LOOPBACK, listener[1])
+
+
+def listener_in(data_dir: str | Path) -> tuple[str | None, int] | None:
+    """Return the host and port that the routers of a cluster bind; no host if it is stopped. See `address_in`."""
+    run = Path(expand_home(str(data_dir))) / "run"
     path = run / "cluster.json"
     try:
         port = msgspec.json.decode(path.read_bytes(), type=_ClusterFile).port
         path = run / "processes.json"
-        # If processes.json is missing, the cluster is stopped; it will listen on its usual address.
-        bind = msgspec.json.decode(path.read_bytes(), type=_ProcessesFile).bind if path.exists() else LOOPBACK
+        bind = msgspec.json.decode(path.read_bytes(), type=_ProcessesFile).bind if path.exists() else None
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (OSError, ValueError) as error:  # msgspec's errors are ValueErrors, too
@@ -149,7 +155,7 @@ def address_in(data_dir: str | Path) -> str | None:
             f"{path.absolute()}, which has the address of the cluster, cannot be read: {error}.",
             hint=f"Name a router instead, as an argument or in {VARIABLE}.",
         ) from error
-    return local_address(bind, port)
+    return bind, port
 
 
 def local_address(bind: str, port: int) -> str:

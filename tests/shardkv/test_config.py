@@ -92,7 +92,7 @@ def test_each_problem_says_what_would_be_right(tmp_path: Path, text: str, said: 
 def test_a_missing_and_a_binary_file_are_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"nowhere\.toml:\n  - Cannot read the file: No such file"):
         load_config(tmp_path / "nowhere.toml")
-    (tmp_path / "binary.toml").write_bytes(b"\xff\xfe")
+    (tmp_path / "binary.toml").write_bytes(b"\xff\xd8")
     with pytest.raises(ConfigError, match="not UTF-8"):
         load_config(tmp_path / "binary.toml")
 

@@ -1,0 +1,51 @@
+"""The cluster of commands that work on a data directory rather than through a router.
+
+Invariant: without an explicit directory, they use ./shardkv-data only if all other commands would use that cluster too.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+
+import click
+
+from shardkv.client.arguments import ANY_HOST, DATA_DIR, LOOPBACK, VARIABLE, address_in, listener_in, to_addresses
+from shardkv.errors import InvalidArgument
+
+
+def check_default_directory(how: str = "--data-dir") -> None:
+    """Raise InvalidArgument if --router or the environment selects another cluster. `how`: the argument to suggest."""
+    option = (click.get_current_context().find_root().obj or {}).get("router")
+    router = option or os.environ.get(VARIABLE)
+    if not router or is_default_cluster(router):
+        return
+    local = address_in(DATA_DIR)
+    raise InvalidArgument(
+        f"{'--router' if option else VARIABLE} selects the cluster at {router}, but {os.path.abspath(DATA_DIR)} holds "
+        + (f"the one at {local}." if local else "no cluster."),
+        hint=f"This command works on a data directory. Name the one that you mean with {how}.",
+    )
+
+
+def is_default_cluster(router: str) -> bool:
+    """Return whether the addresses in `router` lead to the cluster in ./shardkv-data."""
+    listener = listener_in(DATA_DIR)
+    if listener is None:
+        return False
+    bind, own_port = listener
+    own_hosts = _own_hosts() if bind is None or bind in ANY_HOST else _resolved(bind)
+    return all(port == own_port and _resolved(host) & own_hosts for host, port in to_addresses(router))
+
+
+def _resolved(host: str) -> set[str]:
+    try:
+        return {str(found[4][0]) for found in socket.getaddrinfo(host, None)}
+    except (OSError, UnicodeError):
+        return {host}
+
+
+def _own_hosts() -> set[str]:
+    import psutil
+
+    return {LOOPBACK, *ANY_HOST} | {each.address for found in psutil.net_if_addrs().values() for each in found}

@@ -1,0 +1,30 @@
+"""Paths as users write them, where no shell expands them: in configuration files, arguments and `--option=~/...`."""
+
+from __future__ import annotations
+
+import os
+
+
+def expand_home(path: str) -> str:
+    """Replace a leading `~` with the home directory, unless the literal path holds data; then warn and keep it.
+
+    Earlier releases created a folder named `~`. Starting empty beside it would look like a loss of all data.
+    """
+    expanded = os.path.expanduser(path)
+    if expanded == path or not _holds_data(path):
+        return expanded
+    import logging
+
+    literal = os.path.abspath(path)
+    logging.getLogger(__name__).warning(
+        "Warning: using %s for %s, because it holds data. To use %s, stop shardkv and move the data there.",
+        *(literal, path, expanded),
+    )
+    return literal
+
+
+def _holds_data(path: str) -> bool:
+    try:
+        return bool(os.listdir(path))
+    except OSError:
+        return os.path.exists(path)
