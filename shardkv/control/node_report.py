@@ -34,6 +34,33 @@ class ChangeReport(msgspec.Struct, frozen=True):
     """Log entries not yet applied."""
 
 
+class LagReport(msgspec.Struct, frozen=True):
+    """How far the replica on `node` is behind its primary."""
+
+    shard: int
+    node: str
+    batches: int | None = None
+    seconds: float | None = None
+
+
+class ReplicationReport(msgspec.Struct, frozen=True):
+    """The map `replication` in the status of a node. Its counters start with the process."""
+
+    takeovers: int = 0
+    handovers: int = 0
+    isr_shrinks: int = 0
+    isr_expands: int = 0
+    lag: list[LagReport] = []
+    term: int = 0
+    """Its store term."""
+    clock_ms: int = 0
+    """Its expiry clock."""
+    clocks: dict[str, int] = {}
+    """Peers whose expiry clock is beyond the drift limit, and by how many milliseconds it is ahead."""
+    positions: dict[int, tuple[int, int, int]] = {}
+    """By shard, for its replicas outside the ISR: `since`, and the epoch and version at the end of the log."""
+
+
 class NodeReport(msgspec.Struct, frozen=True):
     """The state of a node at one moment."""
 
@@ -55,6 +82,8 @@ class NodeReport(msgspec.Struct, frozen=True):
     """Wall-clock time of its machine, in milliseconds since 1970."""
     only: list[int] | None = None
     """If set, `shards` has only those of these shards that it serves, and says nothing about others."""
+    replication: ReplicationReport = ReplicationReport()
+    """Filled in by the receiver, from the rest of the status."""
     outdated: str = ""
     """What the metadata store lacks, if the node ignores it as outdated."""
     version: str = "0.1.0"

@@ -255,7 +255,9 @@ class JobDocument(msgspec.Struct, frozen=True, omit_defaults=True):
     state: JobState = "planned"
     args: dict[str, Any] = msgspec.field(default_factory=dict, name="asked")
     """add: node. remove: node, force, accept_data_loss. move: shard, node. split: shard, at (optional).
-    merge: left, right. rebalance: moves_max (optional). by: the reason of an automatic job, "size" or "load"."""
+    merge: left, right. rebalance: moves_max (optional). by: the reason of an automatic job, "size" or "load".
+    A move can name its source. Two jobs have the kind rebalance, since older clients reject new kinds: one that sets
+    the number of replicas (keyspace, replicas), and one that replaces an absent node (repair)."""
     moves: list[PlannedMove] = []
     done: list[int] = []
     """Shards that have moved."""
@@ -314,6 +316,11 @@ class ControllerSettings(msgspec.Struct, frozen=True, omit_defaults=True):
     """Do not send node addresses to clients, so that all requests go through routers."""
     refill_bytes_s: int = 32 << 20
     """Rate at which a node fetches copies that it lacks, except in moves; 0: no limit."""
+    auto_replace: bool = True
+    replace_after_ms: int = 600_000
+    """Time without a report after which the replicas of a node are replaced by new ones on other nodes."""
+    auto_spread: bool = True
+    """Hand replicated shards over until each node is the primary of about as many."""
 
 
 def encode_document(document: msgspec.Struct) -> bytes:
