@@ -1,4 +1,4 @@
-"""Everything that differs between Linux, macOS and Windows. No other module asks which system it runs on.
+"""The system calls that differ between Linux, macOS and Windows.
 
 Clients need only the parts that work on all three. Servers, the launcher and the engine need Linux or macOS. Features
 are detected by name where possible, because sandboxes and libraries such as eventlet remove some of them.
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     import psutil
 
 IS_UNIX = sys.platform != "win32"
+HAS_THREAD_PRIORITIES = sys.platform == "linux"
+"""Whether each thread has its own nice value."""
 
 
 def _unsupported(what: str) -> OSError:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import logging
 import os
-import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -21,6 +20,7 @@ from contextlib import suppress
 import google_crc32c
 
 from shardkv.errors import Corruption, StorageError
+from shardkv.system import HAS_THREAD_PRIORITIES
 from shardkv_node.engine.files import filenames
 from shardkv_node.engine.files.threads import start_thread
 from shardkv_node.engine.files.vfs import Vfs
@@ -84,7 +84,7 @@ class Scrub:
         }
 
     def _run(self) -> None:
-        if sys.platform == "linux":  # where it is a property of the thread
+        if HAS_THREAD_PRIORITIES:
             with suppress(OSError):
                 os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), _NICENESS)
         pause_s = self._start_delay_s

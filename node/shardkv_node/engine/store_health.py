@@ -7,7 +7,6 @@ recovery, which reads them, can tell.
 from __future__ import annotations
 
 from collections.abc import Callable
-from math import inf
 
 from shardkv.errors import DiskFull, ShardKVError, StorageError, StoreClosed, StorePoisoned
 from shardkv_node.engine.files.vfs import Vfs
@@ -53,7 +52,7 @@ class StoreHealth:
         self._monotonic = monotonic
         self._check_at = monotonic()
         self._free_bytes = reserve_bytes
-        self.space_until = 0.0 if reserve_bytes else inf
+        self.space_until = 0.0
         """Time until which the disk counts as having enough free space."""
         self.cause: BaseException | None = None
         """The error that poisoned the store."""
@@ -138,7 +137,7 @@ class StoreHealth:
 
     def _free(self) -> int:
         now = self._monotonic()
-        if self._reserve_bytes and now >= self._check_at:
+        if now >= self._check_at:  # even without a reserve: this also notices a deleted directory
             self._free_bytes = self._vfs.free_bytes(self._directory)
             above_reserve = self._free_bytes - self._reserve_bytes
             interval_s = _DISK_CHECK_INTERVAL_S
