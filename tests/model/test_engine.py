@@ -1,0 +1,42 @@
+"""The model against the embedded engine, through flushes, compactions and restarts."""
+
+import pytest
+
+import tests.model.range_operations  # noqa: F401 - registers its operations
+from shardkv_node.engine import Engine
+from shardkv_node.engine.memtable.memtable import PART_ROWS
+from tests.model.caller import Caller
+from tests.model.operations import operations_of, unused
+
+
+def work(caller, rounds):
+    operations = operations_of(Engine)
+    caller.check_everything()
+    for _ in range(rounds):
+        for operation in caller.rng.sample(operations, len(operations)):
+            operation(caller)
+        caller.check_everything()
+
+
+@pytest.mark.parametrize("restarts", [4, pytest.param(60, marks=pytest.mark.long)])
+def test_every_public_method_and_option_is_exact(tmp_path, restarts):
+    caller = Caller(b"", seed=restarts)
+    with caller.explaining("small memtables"):
+        for _ in range(restarts):
+            with Engine.open(tmp_path, durability="os", workers=0, memtable_bytes_max=65536) as caller.db:
+                for maintenance in ("flush", "compact"):
+                    work(caller, 3)
+                    caller.call(maintenance)
+                work(caller, 3)
+    assert not unused(Engine, caller.used)
+
+
+def test_every_operation_is_exact_in_a_memtable_of_several_parts(tmp_path):
+    caller = Caller(b"own/", seed=1)
+    with (
+        caller.explaining("large memtable"),
+        Engine.open(tmp_path, durability="os", workers=0) as caller.db,
+    ):
+        caller.refill()
+        caller.db.put_many({b"%07d" % number: b"" for number in range(PART_ROWS + 10_000)})
+        work(caller, 20)
