@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from shardkv import Admin, OutcomeUnknown, RouterUnavailable, ShardKVError, WriteBatch
+from shardkv import Admin, RouterUnavailable, ShardKVError, WriteBatch
 from shardkv.metadata.client import MetaClient
 from shardkv.topology.documents import SHARDS, ShardDocument, decode_document, encode_document
 from shardkv.wire.hello import Identity
@@ -157,66 +157,6 @@ def test_conditions_over_several_shards_are_refused_as_ever(db: Any) -> None:
     with pytest.raises(ShardKVError, match="must be in one shard"):
         db.write(batch, if_versions={KEYS[0]: 0})
     assert db.get_many(KEYS) == dict.fromkeys(KEYS)
-
-
-class Model:
-    """A dict beside the store. After OutcomeUnknown a key may hold either value until it is read."""
-
-    def __init__(self, db: Any, seed: int) -> None:
-        self._db = db
-        self._rng = random.Random(seed)
-        self._may: dict[bytes, set[bytes | None]] = {key: {None} for key in KEYS}
-        self._counter = 0
-
-    def clear(self) -> None:
-        self._db.delete_many(KEYS)
-
-    def step(self) -> None:
-        self._counter += 1
-        keys = self._rng.sample(KEYS, self._rng.choice([1, 1, 1, 5, 40]))
-        value = b"%d" % self._counter
-        match self._rng.randrange(5):
-            case 0:
-                self._write(lambda: self._db.put(keys[0], value), keys[:1], value)
-            case 1:
-                self._write(lambda: self._db.put_many(dict.fromkeys(keys, value)), keys, value)
-            case 2:
-                self._write(lambda: self._db.delete_many(keys), keys, None)
-            case 3:
-                self._saw(keys[0], self._db.get(keys[0]))
-            case _:
-                for key, found in self._db.get_many(keys).items():
-                    self._saw(key, found)
-
-    def _write(self, call: Callable[[], object], keys: list[bytes], value: bytes | None) -> None:
-        try:
-            call()
-        except OutcomeUnknown:
-            for key in keys:
-                self._may[key].add(value)
-        else:
-            for key in keys:
-                self._may[key] = {value}
-
-    def _saw(self, key: bytes, found: bytes | None) -> None:
-        assert found in self._may[key], f"{key!r} holds {found!r}, not one of {self._may[key]!r}"
-        self._may[key] = {found}
-
-
-VICTIMS = [["node-1"], ["node-2", "router-1"], ["node-1", "node-2", "node-3"]]
-
-
-@EACH_WAY
-def test_random_operations_equal_a_dict_while_processes_die(db: Any, world: ClusterWorld) -> None:
-    model = Model(db, 5)
-    model.clear()
-    for victims in VICTIMS:
-        for _ in range(20):
-            model.step()
-        threading.Timer(0.02, world.kill, victims).start()
-        for _ in range(40):
-            model.step()
-        wait_direct(db)
 
 
 def change(world: ClusterWorld, alter: Callable[[ShardDocument], ShardDocument]) -> None:

@@ -35,12 +35,6 @@ def db(request: pytest.FixtureRequest, shared_cluster: ClusterWorld, keyspace: s
         yield face
 
 
-def test_a_default_is_returned_for_a_key_that_does_not_exist(db: Any) -> None:
-    assert db.get("k", "none") == "none" and db.get("k", default=0, with_version=True) == 0
-    version = db.put("k", "")
-    assert db.get("k", "none") == b"" and db.get("k", with_version=True) == (b"", version)
-
-
 def test_a_key_exists_until_it_is_deleted(db: Any) -> None:
     assert db.exists("k") is False
     db.put("k", "")

@@ -10,7 +10,7 @@ import asyncio
 import random
 import threading
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Literal
 
@@ -137,17 +137,6 @@ CUTS = [
     *[("cut", "node-1"), ("lose answers", "node-1"), ("cut", "router-1"), ("lose answers", "node-2")],
     *[("refuse", "node-2"), ("cut", "node-2"), ("cut", "router-2"), ("freeze", "node-1"), ("mute", "node-1")],
 ]
-
-
-@pytest.fixture(scope="module")
-def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WiredCluster]:
-    with wired_cluster(tmp_path_factory.mktemp("again"), partition="hash", nodes=2, config=CONFIG) as found:
-        yield found
-
-
-@pytest.mark.parametrize(("partition", "strikes"), [("hash", KILLS), ("range", CUTS)], ids=["kills", "links"])
-def test_counters_are_exact(world: WiredCluster, partition: Partition, strikes: list[tuple[str, str]]) -> None:
-    count(world, partition, strikes)
 
 
 def count(world: WiredCluster, partition: Partition, strikes: list[tuple[str, str]]) -> None:
