@@ -97,12 +97,33 @@ class NodeLinks:
 
     def unavailable(self, shard: ShardDocument | None) -> ShardUnavailable:
         """Return the error for a shard that is unavailable."""
+        if shard is not None and shard.min_isr > 1 and (error := self._too_few_replicas(shard)):
+            return error
         node, shard_id = (shard.node, shard.id) if shard is not None else (None, None)
         reason = self.problem(node) if node is not None else "No node owns it."
         return ShardUnavailable(
             f"Shard {shard_id} is unavailable: {reason}",
             detail={"shard": shard_id, "node": node},
             hint="Other shards keep working; retry later.",
+        )
+
+    def _too_few_replicas(self, shard: ShardDocument) -> ShardUnavailable | None:
+        left = [node for node in shard.isr if self.usable(node) is not None]
+        if len(left) >= shard.min_isr:
+            return None
+        missing = sorted({*shard.holders} - {*left})
+        hint = "Start these nodes, on empty data directories if theirs are lost, and let them catch up."
+        if not left:
+            isr = sorted(shard.isr)
+            hint = (
+                f"Start {' or '.join(isr)}. If the data of all of these is lost, run "
+                f"`shardkv cluster recover --accept-data-loss {' '.join(isr)}`."
+            )
+        return ShardUnavailable(
+            f"Shard {shard.id} is unavailable: it needs {shard.min_isr} in-sync replicas and has {len(left)}. "
+            f"Missing or behind: {', '.join(missing)}.",
+            detail={"shard": shard.id, "node": shard.node, "missing": missing},
+            hint=hint,
         )
 
     async def close(self) -> None:

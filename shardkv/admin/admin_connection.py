@@ -69,17 +69,19 @@ class AdminConnection:
         self._lock = threading.Lock()
         self._drop()
 
-    def query(self, command: str, kind: type[T], /, *, field: str = "", **args: Any) -> T:
+    def query(self, command: str, kind: type[T], /, *, field: str = "", timeout_s: float = 0, **args: Any) -> T:
         """Send a query without the arguments that are None, and return a `field` of the reply. Default: `command`."""
         given = {name: value for name, value in args.items() if value is not None}
-        return _decode_field(self._send(command, given), field or command, kind)
+        return _decode_field(self._send(command, given, timeout_s=timeout_s), field or command, kind)
 
     def change(self, command: str, args: dict[str, Any], token: str | None, kind: type[T], *, field: str = "") -> T:
         """Send a change, by default with a random token, and return the reply, or a `field` of it."""
         reply = self._send(command, args, token or secrets.token_hex(8))
         return _decode_field(reply, field, kind) if field else _decode(reply, kind)
 
-    def _send(self, command: str, arguments: dict[str, Any], token: str | None = None) -> msgspec.Raw:
+    def _send(
+        self, command: str, arguments: dict[str, Any], token: str | None = None, *, timeout_s: float = 0
+    ) -> msgspec.Raw:
         """Send a request and return the reply.
 
         Raises the error in the reply, UnavailableError, DeadlineExceeded, OutcomeUnknown.
@@ -90,7 +92,7 @@ class AdminConnection:
             payload = msgspec.Raw(msgspec.msgpack.encode(request))
         except (TypeError, ValueError, OverflowError) as error:
             raise InvalidArgument(f"The arguments cannot be sent: {error}.") from None
-        deadline = time.monotonic() + self._timeout_s
+        deadline = time.monotonic() + (timeout_s or self._timeout_s)
         attempt, maybe_applied = 0, False
         problem: ShardKVError | None = None
         refused_until = time.monotonic() + REFUSED_S
