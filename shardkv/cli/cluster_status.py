@@ -107,7 +107,8 @@ def serves(status: dict[str, Any]) -> bool:
     return (
         {process["role"] for process in cluster["processes"]} >= ROLES
         and all(process["state"] == SERVING for process in [*cluster["processes"], *nodes])
-        and not any(node["missing"] for node in nodes)
+        and not any(node["missing"] or node.get("outdated") for node in nodes)
+        and not any(process.get("alarm") for process in cluster["processes"])
     )
 
 
@@ -131,8 +132,11 @@ def _headline(status: dict[str, Any]) -> str:
 
 def _others(processes: list[dict[str, Any]]) -> list[str]:
     """Format the processes that do not belong to the launcher on this machine."""
-    rows = [(process["name"], process["role"], process["state"], process["address"]) for process in processes]
-    return [table(("process", "role", "state", "address"), rows)] if rows else []
+    rows = [
+        (process["name"], process["role"], process["state"], process["address"], process.get("version") or "-")
+        for process in processes
+    ]
+    return [table(("process", "role", "state", "address", "version"), rows)] if rows else []
 
 
 def _processes(status: dict[str, Any]) -> str:
@@ -141,6 +145,8 @@ def _processes(status: dict[str, Any]) -> str:
         launcher = "in another container, on another machine or as another user"
     elif not status["launcher_pid"] and status["state"] != "stopped":
         launcher = "not running; crashed processes are not restarted until you run `shardkv cluster up`"
+    cluster = status["cluster"] or {"processes": [], "nodes": []}
+    versions = {each["name"]: each.get("version") for each in (*cluster["processes"], *cluster["nodes"])}
     rows = [
         (
             process["name"],
@@ -149,6 +155,7 @@ def _processes(status: dict[str, Any]) -> str:
             process["address"] or "-",
             "" if process["memory_bytes"] is None else f"{process['memory_bytes'] / 1e6:.0f} MB",
             str(process["restarts"]),
+            versions.get(process["name"]) or "-",
         )
         for process in status["processes"]
     ]
@@ -160,14 +167,14 @@ def _processes(status: dict[str, Any]) -> str:
         f"  data directory  {status['data_dir']}",
         f"  launcher        {launcher}",
         "",
-        table(("process", "state", "pid", "own address", "memory", "restarts"), rows),
+        table(("process", "state", "pid", "own address", "memory", "restarts", "version"), rows),
         *(f"{process['name']}: {process['problem']} (log: {process['log']})" for process in failing),
     ]
     return "\n".join(lines)
 
 
 def _nodes(cluster: dict[str, Any]) -> str:
-    header = ("node", "host", "state", "desired", "shards", "size", "ops/s", "problems")
+    header = ("node", "host", "state", "desired", "shards", "size", "ops/s", "version", "problems")
     rows = [_node(node) for node in cluster["nodes"]]
     columns = len(header) - all(row[-1] == "-" for row in rows)  # omit the last column if there are no problems
     return table(header[:columns], [row[:columns] for row in rows])
@@ -183,6 +190,7 @@ def _node(node: dict[str, Any]) -> tuple[str, ...]:
         str(node["shards"]),
         size_text(node["bytes"]),
         "-" if node["ops_s"] is None else f"{node['ops_s']:,.0f}",
+        node.get("version") or "-",
         ", ".join(problems) or "-",
     )
 

@@ -28,6 +28,7 @@ from shardkv.topology.documents import (
     ShardDocument,
     TopologyBound,
 )
+from shardkv.topology.history import OUTDATED_HINT
 from shardkv.units import counted
 
 ProcessRole = Literal["meta", "router", "etcd"]
@@ -134,6 +135,10 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     """Shards it owns but has no data for, because it runs on a different data directory."""
     kept: list[int] = []
     """Shards it has data for but does not own."""
+    outdated: str = ""
+    """What the metadata store lacks, if the node ignores it as outdated."""
+    version: str = ""
+    """Its version of shardkv; empty if it does not report."""
 
 
 class Compaction(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -162,6 +167,10 @@ class Process(msgspec.Struct, frozen=True, omit_defaults=True):
     """no majority: a member of etcd that runs, and can do nothing without the others."""
     problem: str = ""
     """Why it does not answer."""
+    version: str = ""
+    """Its version of shardkv, or of etcd; empty if it does not answer."""
+    alarm: str = ""
+    """Why a member of etcd refuses writes, and what to do."""
 
 
 class Status(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -325,6 +334,8 @@ def _describe_node(cluster: ClusterState, name: str, owned: list[ShardDocument])
         fenced=report.fenced if report else [],
         missing=report.missing if report else [],
         kept=report.kept if report else [],
+        outdated=report.outdated if report else "",
+        version=report.version if report else "",
     )
 
 
@@ -354,7 +365,9 @@ def describe_status(
         describe_keyspaces(cluster),
         jobs,
         advice=[
-            *_store_advice(store_problem),
+            *_store_advice(store_problem, processes),
+            *sorted({process.alarm for process in processes if process.alarm}),
+            *_outdated_advice(nodes),
             *(_process_advice(process) for process in processes if process.problem),
             *_placement_advice(cluster),
             *_clock_advice(cluster),
@@ -366,9 +379,19 @@ def describe_status(
     )
 
 
-def _store_advice(problem: str) -> list[str]:
+def _outdated_advice(nodes: list[Node]) -> list[str]:
+    return [
+        f"The metadata store is outdated, says {node.name}, so no shard can move. {node.outdated} {OUTDATED_HINT}"
+        for node in nodes
+        if node.outdated
+    ][:1]
+
+
+def _store_advice(problem: str, processes: Sequence[Process]) -> list[str]:
     if not problem:
         return []
+    if any(process.role == "etcd" and process.state == "serving" for process in processes):
+        return [f"{problem} Keys and values are still served, but no node can start and no shard can move."]
     return [
         f"The metadata store cannot be reached: {problem} Keys and values are still served, but no node can start and "
         "no shard can move. Start the members of etcd; more than half of them must run."

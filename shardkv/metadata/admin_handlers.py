@@ -32,7 +32,7 @@ from shardkv.control.status import (
     describe_status,
 )
 from shardkv.errors import InvalidArgument, MetadataUnavailable, ShardKVError, UnknownOperation
-from shardkv.metadata.meta_addresses import registered_metas
+from shardkv.metadata.meta_addresses import registered_metas, registered_version
 from shardkv.metadata.report_poller import NodeReports
 from shardkv.metadata.store import steady_ms, wall_ms
 from shardkv.topology.documents import METAS, ROUTERS, NodeDocument
@@ -237,7 +237,8 @@ class AdminHandlers:
                 await _call(Identity(role, name), address, Op.PING, NOTHING, self._me)
             except ShardKVError as error:
                 return Process(name, role, address, "not answering", error.message)
-        return Process(name, role, address, "serving")
+        version = registered_version(self._view, f"{METAS if role == 'meta' else ROUTERS}{name}")
+        return Process(name, role, address, "serving", version=version)
 
     async def _settings(self, arguments: dict[str, Any]) -> dict[str, Any]:
         cluster = await self._cluster_state(reports=False)

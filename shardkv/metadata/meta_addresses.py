@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
+import msgspec
+
 from shardkv.errors import DiskFull, OutcomeUnknown, ShardKVError, UnavailableError
 from shardkv.metadata.store import MetaStore, StoreView
 from shardkv.topology.documents import FEATURES, METAS, MetaDocument, encode_document
@@ -42,6 +44,12 @@ class MetaRegistration:
         with suppress(ShardKVError, TimeoutError):
             async with asyncio.timeout(REMOVE_TIMEOUT_S):
                 await self._store.txn([MetaCompare(self._key, self._revision)], [MetaPut(self._key, None)])
+
+
+def registered_version(view: StoreView, key: str) -> str:
+    """Return the version of shardkv of a metadata process or router. 0.1.0 does not register it."""
+    entry = view.get(key)
+    return str(msgspec.msgpack.decode(entry.value).get("version", "0.1.0")) if entry and entry.value else ""
 
 
 def registered_metas(view: StoreView) -> dict[str, str]:
