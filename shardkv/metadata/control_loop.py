@@ -198,7 +198,7 @@ class ControlLoop:
 
     async def run(self, term: Term) -> None:
         """Run rounds until the lease is lost. Raises StorageError if the store cannot be written any more."""
-        controller = self._new_controller()
+        controller, self._last_applied = self._new_controller(), 0
         carried_out: dict[str, int] = {}
         """By node, the revision of the topology that it last reported as carried out."""
 

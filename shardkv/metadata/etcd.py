@@ -3,7 +3,7 @@
 All keys of a cluster have the prefix `shardkv/<name>/`, so one etcd can serve several clusters and other applications.
 Each transaction is one etcd transaction, and the revision of an entry is its mod_revision. If the store was rebuilt, an
 offset is added to all revisions, so that they continue above those of the lost store. The value of the bare prefix is
-this offset.
+this offset, or UNFINISHED while a rebuild writes its pieces.
 
 Invariant: a follower does not stay on an endpoint that stopped working. While it follows, it regularly sends the
 endpoint a request that only a member in contact with the majority can answer.
@@ -16,25 +16,25 @@ import contextlib
 import logging
 import math
 from base64 import b64encode
-from collections.abc import Collection, Sequence
-from functools import partial
+from collections.abc import Iterator, Sequence
 from typing import Any
 
+from shardkv.control.changes import FULL_BYTES
 from shardkv.control.status import Process
-from shardkv.errors import InvalidArgument, MetadataUnavailable, ShardKVError
+from shardkv.errors import InvalidArgument, MetadataUnavailable
 from shardkv.metadata.etcd_gateway import (
     EtcdGateway,
     KeptAlive,
     KeyValue,
     LeaseNotFound,
     LeaseReply,
-    MemberReply,
-    MembersReply,
     RangeReply,
     Reply,
     TxnReply,
 )
+from shardkv.metadata.etcd_members import check_members
 from shardkv.metadata.store import NO_LEASE, Changes, OnChanges
+from shardkv.topology.documents import CLUSTER_KEY
 from shardkv.transport.address import Address, format_address
 from shardkv.transport.loop import until_first
 from shardkv.wire.messages import MetaCompare, MetaEntries, MetaEntry, MetaPut, MetaTxnReply
@@ -43,11 +43,12 @@ log = logging.getLogger(__name__)
 
 PROBE_S = 2.0
 """Interval at which a follower checks that its endpoint is in contact with the majority."""
-MEMBER_TIMEOUT_S = 1.0
 PAGE_ENTRIES = 5_000
+OPERATIONS_MAX = 128
+"""Compares, and operations, of a transaction in etcd. A nested one may have what the outer ones leave of this."""
 OPERATIONS_PER_LEVEL = 40
-"""etcd allows 128 operations per transaction. It counts each level of nested transactions separately, so three levels
-of 40 hold 64,000."""
+PIECE_ENTRIES = 500
+UNFINISHED = b"unfinished rebuild"
 
 
 class _Compacted(Exception):
@@ -69,29 +70,41 @@ class EtcdStore:
         await self._gateway.close()
 
     async def restore(self, revision: int, puts: Sequence[MetaPut]) -> None:
-        """Fill the empty store with `puts`, at a revision above `revision`.
+        """Fill a store that has no cluster with `puts`, at revisions above `revision`.
 
-        Raises InvalidArgument if it is not empty, OutcomeUnknown, MetadataUnavailable.
+        The store is unusable until the last piece is written. After an interruption, call this again.
+        Raises InvalidArgument if it has a cluster, OutcomeUnknown, MetadataUnavailable.
         """
-        nothing_there = {"target": "MOD", "result": "EQUAL", "mod_revision": 0}
-        offset = MetaPut("", str(revision).encode())
-        body = {
-            "compare": [{"key": _text(self._prefix), "range_end": _text(_after(self._prefix)), **nothing_there}],
-            "success": _nested([self._operation(put, NO_LEASE) for put in (offset, *puts)]),
-        }
-        if not (await self._gateway.request_once("/v3/kv/txn", body, TxnReply)).succeeded:
+        leftovers = {"key": _text(self._prefix + b"\0"), "range_end": _text(_after(self._prefix))}
+        start = [{"request_delete_range": leftovers}, self._operation(MetaPut("", UNFINISHED), NO_LEASE)]
+        body = {"compare": [self._compare(CLUSTER_KEY, 0)], "success": start}
+        started = await self._gateway.request("/v3/kv/txn", body, TxnReply)
+        if not started.succeeded:
             raise InvalidArgument(
                 f"{self.label} already holds the metadata of a cluster. Nothing was changed.",
                 hint="Pass another name after the last slash. Or, if that metadata is not needed, stop all metadata "
                 f"processes and delete it: etcdctl del --prefix {self._prefix.decode()}",
             )
+        last = [MetaPut("", str(revision).encode()), *(put for put in puts if put.key == CLUSTER_KEY)]
+        for piece in (*_pieces([put for put in puts if put.key != CLUSTER_KEY]), last):
+            operations = _nested([self._operation(put, NO_LEASE) for put in piece])
+            body = {"compare": [self._compare("", started.header.revision)], "success": operations}
+            if not (await self._gateway.request_once("/v3/kv/txn", body, TxnReply)).succeeded:
+                raise InvalidArgument(f"Another rebuild of {self.label} has started.", hint="Run only one at a time.")
 
     async def _load_offset(self) -> None:
-        """Read the offset, before anything else. Only `restore` writes it, while no other process uses the store."""
+        """Read the offset, before anything else. Only `restore` writes it."""
         if not self._offset_known:
-            found = (await self._gateway.request("/v3/kv/range", {"key": _text(self._prefix)}, RangeReply)).kvs
-            self._offset = int(found[0].value) if found else 0
-            self._offset_known = True
+            self._set_offset((await self._gateway.request("/v3/kv/range", {"key": self._key("")}, RangeReply)).kvs)
+
+    def _set_offset(self, first_entries: list[KeyValue]) -> None:
+        value = first_entries[0].value if first_entries and first_entries[0].key == self._prefix else b"0"
+        self._offset_known = value != UNFINISHED
+        if not self._offset_known:
+            raise MetadataUnavailable(
+                f"The rebuild of {self.label} has not finished. If it has stopped, run `shardkv meta rebuild` again."
+            )
+        self._offset = int(value)
 
     # Reading
 
@@ -108,6 +121,8 @@ class EtcdStore:
         while True:
             body = {"key": _text(start), "range_end": _text(stop), "limit": PAGE_ENTRIES, "revision": revision}
             page = await self._gateway.request("/v3/kv/range", body, RangeReply)
+            if start == self._prefix:
+                self._set_offset(page.kvs)
             revision = revision or page.header.revision
             entries += [self._entry(each) for each in page.kvs if each.key != self._prefix]
             if not page.more:
@@ -115,21 +130,17 @@ class EtcdStore:
             start = page.kvs[-1].key + b"\0"
 
     async def follow(self, since: int, on_changes: OnChanges) -> None:
-        await self._load_offset()
+        """Start every watch with all entries: etcd may have been restored or emptied since the last one."""
         while True:
-            if since <= self._offset:  # 0, or from before a rebuild
-                whole = await self.read("")
-                since = whole.revision
-                on_changes(Changes(since, whole.entries, whole=True, deletes_since=since))
-            else:
-                await self._check_majority()
-                on_changes(Changes(since, []))
-            url = self._gateway.first
+            whole = await self.read("")
+            on_changes(Changes(whole.revision, whole.entries, whole=True, deletes_since=whole.revision))
+            since, url = whole.revision, self._gateway.first
             try:
-                await until_first(self._watch(url, since, on_changes), self._probe(url))
+                await until_first(
+                    self._watch(url, since, on_changes), self._probe(url), self._gateway.wait_replaced(url)
+                )
             except _Compacted:
                 log.warning("etcd_history_compacted since=%d", since)
-                since = 0
             except MetadataUnavailable:
                 self._gateway.move_to_end(url)
                 raise
@@ -155,46 +166,13 @@ class EtcdStore:
             await asyncio.sleep(PROBE_S)
             await self._check_majority(url)
 
-    async def _check_majority(self, url: str = "") -> None:
-        """Send a request that only a member in contact with the majority can answer. `url`: to this one."""
+    async def _check_majority(self, url: str) -> None:
+        """Send a request that only a member in contact with the majority can answer."""
         body = {"key": _text(self._prefix), "count_only": True}
         await self._gateway.request("/v3/kv/range", body, RangeReply, only=url)
 
-    # Members
-
     async def members(self) -> list[Process]:
-        """Combine the member lists of all endpoints, since some may be down. If none answers, return the endpoints."""
-        urls = self._gateway.urls
-        replies = dict(zip(urls, await asyncio.gather(*map(self._members_known_to, urls)), strict=True))
-        alive = {url for url, members in replies.items() if members}
-        known = {member.id: member for members in replies.values() for member in members}
-        found = known.values() or [MemberReply(name=url.removeprefix("http://"), urls=[url]) for url in urls]
-        members = await asyncio.gather(*(self._check_member(member, alive) for member in found))
-        return sorted(members, key=lambda member: (member.name, member.address))
-
-    async def _members_known_to(self, url: str) -> list[MemberReply]:
-        with contextlib.suppress(ShardKVError, TimeoutError):
-            async with asyncio.timeout(MEMBER_TIMEOUT_S):
-                return (await self._gateway.request("/v3/cluster/member/list", {}, MembersReply, only=url)).members
-        return []
-
-    async def _check_member(self, member: MemberReply, alive: Collection[str]) -> Process:
-        """Check that a member is in contact with the majority. `alive`: URLs that answer."""
-        url = member.urls[0] if member.urls else ""
-        address = url.removeprefix("http://") or ", ".join(member.peers)
-        result = partial(Process, member.name or "etcd", "etcd", address)
-        if not url:
-            return result("not answering", "It has not started yet.")
-        try:
-            async with asyncio.timeout(MEMBER_TIMEOUT_S):
-                await self._check_majority(url)
-        except TimeoutError:
-            if url in alive:
-                return result("no majority", "It waits for more than half of the members.")
-            return result("not answering", f"It did not answer within {MEMBER_TIMEOUT_S:g} s.")
-        except ShardKVError as error:
-            return result("not answering", error.message)
-        return result("serving")
+        return await check_members(self._gateway, self._check_majority)
 
     # Writing
 
@@ -203,23 +181,21 @@ class EtcdStore:
     ) -> MetaTxnReply:
         await self._load_offset()
         body = {
-            "compare": [
-                {
-                    "key": self._key(compare.key),
-                    "target": "MOD",
-                    "result": "EQUAL",
-                    "mod_revision": compare.revision - self._offset if compare.revision else 0,
-                }
-                for compare in compares
-            ],
+            "compare": [self._compare(each.key, each.revision and each.revision - self._offset) for each in compares],
             "success": _nested([self._operation(put, lease) for put in puts]),
         }
         try:
-            reply = await self._gateway.request_once("/v3/kv/txn", body, TxnReply)
+            if _is_safe_to_repeat(compares, puts):
+                reply = await self._gateway.compare_and_set(body)
+            else:
+                reply = await self._gateway.request_once("/v3/kv/txn", body, TxnReply)
         except LeaseNotFound:
             nothing = await self.read("/")
             return MetaTxnReply(applied=False, revision=nothing.revision)
         return MetaTxnReply(applied=reply.succeeded, revision=reply.header.revision + self._offset)
+
+    def _compare(self, key: str, mod_revision: int) -> dict[str, Any]:
+        return {"key": self._key(key), "target": "MOD", "result": "EQUAL", "mod_revision": mod_revision}
 
     def _operation(self, put: MetaPut, lease: int) -> dict[str, Any]:
         key = self._key(put.key)
@@ -260,8 +236,29 @@ def _after(prefix: bytes) -> bytes:
     return prefix[:-1] + bytes([prefix[-1] + 1])
 
 
+def _is_safe_to_repeat(compares: Sequence[MetaCompare], puts: Sequence[MetaPut]) -> bool:
+    """Whether applying a transaction makes one of its own compares fail."""
+    compared = {compare.key: compare.revision for compare in compares}
+    return any(put.key in compared and (put.value is not None or compared[put.key]) for put in puts)
+
+
+def _pieces(puts: Sequence[MetaPut]) -> Iterator[list[MetaPut]]:
+    """Divide puts into lists that each fit into one request."""
+    piece, size = list[MetaPut](), 0
+    for put in puts:
+        put_bytes = len(put.key) + len(put.value or b"")
+        if len(piece) == PIECE_ENTRIES or size + put_bytes > FULL_BYTES:
+            yield piece
+            piece, size = [], 0
+        piece.append(put)
+        size += put_bytes
+    yield piece
+
+
 def _nested(operations: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Group many operations into nested transactions. The whole transaction stays atomic."""
+    if len(operations) <= OPERATIONS_MAX:
+        return operations
     while len(operations) > OPERATIONS_PER_LEVEL:
         starts = range(0, len(operations), OPERATIONS_PER_LEVEL)
         operations = [

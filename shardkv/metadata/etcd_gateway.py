@@ -1,7 +1,8 @@
 """Client for the JSON gateway of etcd (3.4 and newer), with several endpoints: requests, and the stream of a watch.
 
 Invariants: a request that must not be applied twice is sent to another endpoint only if no endpoint can have received
-it before; otherwise it raises OutcomeUnknown. All endpoints belong to one etcd cluster.
+it before; otherwise it raises OutcomeUnknown. All endpoints belong to one etcd cluster. An etcd that was emptied or
+restored may keep its cluster id, so that is for callers to notice.
 The gateway sends numbers as strings and bytes as base64; msgspec decodes both. Callers interpret the replies.
 """
 
@@ -43,12 +44,18 @@ ATTEMPT_TIMEOUT_S = 2.0
 """Timeout of one endpoint for requests that can be repeated at the next one."""
 ONCE_TIMEOUT_S = 4.0
 """Timeout for requests that must not be applied twice."""
+NEXT_MEMBER_S = 1.0
+"""Time after which an unanswered transaction that is safe to repeat is also sent to the next endpoint."""
+LATE_REPLY_S = 0.2
+"""Once a copy of a transaction is rejected, the wait for the reply to another copy, which may have been applied."""
+NO_SPACE_HINT = "Run `etcdctl compact`, `etcdctl defrag --cluster` and `etcdctl alarm disarm`."
 LINE_BYTES_MAX = 1 << 30
 """Maximum size of a reply of a watch, which is one line."""
 
 
 class Header(msgspec.Struct):
     cluster_id: int = 0
+    member_id: int = 0
     revision: int = 0
 
 
@@ -92,6 +99,12 @@ class MembersReply(Reply):
     members: list[MemberReply] = []
 
 
+class StatusReply(Reply):
+    version: str = ""
+    errors: list[str] = []
+    """Includes the alarms of all members."""
+
+
 class Event(msgspec.Struct):
     kv: KeyValue
     type: str = "PUT"
@@ -119,11 +132,15 @@ class _Refusal(msgspec.Struct):
 Kind = TypeVar("Kind", bound=msgspec.Struct)
 
 _INVALID, _NOT_FOUND, _EXHAUSTED = 3, 5, 8
-"""gRPC status codes of requests that were certainly not applied."""
+"""gRPC status codes of requests that were certainly not applied, unless etcd is out of space."""
 
 
 class LeaseNotFound(MetadataUnavailable):
     """The lease has ended, and nothing was applied. Only used inside this package."""
+
+
+class _NoSpace(OutcomeUnknown):
+    """etcd is full, so another member would give the same answer."""
 
 
 class EtcdGateway:
@@ -137,6 +154,7 @@ class EtcdGateway:
             timeout=timeout, trust_env=False, connector=aiohttp.TCPConnector(limit=0), read_bufsize=LINE_BYTES_MAX
         )
         self._cluster_id = 0
+        self._reordered = asyncio.Event()
 
     async def close(self) -> None:
         await self._http.close()
@@ -155,6 +173,13 @@ class EtcdGateway:
         """Try `url` last from now on, because it failed."""
         if self._urls[0] == url:
             self._urls.append(self._urls.pop(0))
+            self._reordered.set()
+
+    async def wait_replaced(self, url: str) -> None:
+        """Wait until another endpoint than `url` is tried first."""
+        while self.first == url:
+            self._reordered.clear()
+            await self._reordered.wait()
 
     async def request(self, path: str, body: dict[str, Any], kind: type[Kind], *, only: str = "") -> Kind:
         """Send an idempotent request and return the reply.
@@ -178,25 +203,62 @@ class EtcdGateway:
     async def request_once(self, path: str, body: dict[str, Any], kind: type[Kind]) -> Kind:
         """Send a request that must not be applied twice, and return the reply.
 
-        Raises OutcomeUnknown; and, if it was certainly not applied, the errors of `request`, DiskFull, Overloaded.
+        Raises OutcomeUnknown; and, if it was certainly not applied, the errors of `request`, Overloaded.
         """
         problem: ShardKVError = MetadataUnavailable("No etcd endpoint is configured.")
         for url in list(self._urls):
             try:
-                async with asyncio.timeout(ONCE_TIMEOUT_S):
-                    return await self._post(url, path, body, kind)
-            except TimeoutError:
-                self.move_to_end(url)
-                raise OutcomeUnknown(
-                    f"etcd at {url} did not answer a transaction within {ONCE_TIMEOUT_S:g} s: "
-                    "it may or may not have been applied."
-                ) from None
+                return await self._write(url, path, body, kind)
             except LeaseNotFound:
                 raise
             except MetadataUnavailable as error:
                 problem = error
                 self.move_to_end(url)
         raise problem
+
+    async def compare_and_set(self, body: dict[str, Any]) -> TxnReply:
+        """Send a transaction that changes a key that it compares, so that only one copy of it can be applied.
+
+        A rejection is returned only if no other copy can have been applied. Raises what `request_once` raises.
+        """
+        untried, copies, outcomes = list(self._urls), set[asyncio.Task[TxnReply]](), list[TxnReply | BaseException]()
+        rejected, url = False, ""
+        try:
+            while copies or (untried and not rejected):
+                if untried and not rejected:
+                    self.move_to_end(url)
+                    url = untried.pop(0)
+                    copies.add(asyncio.create_task(self._write(url, "/v3/kv/txn", body, TxnReply)))
+                timeout = LATE_REPLY_S if rejected else NEXT_MEMBER_S
+                done, copies = await asyncio.wait(copies, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+                if rejected and not done:
+                    raise OutcomeUnknown("A member of etcd did not answer a transaction: it may have been applied.")
+                outcomes += [copy.exception() or copy.result() for copy in done]
+                if any(isinstance(each, TxnReply) and each.succeeded for each in outcomes):
+                    break
+                rejected = any(type(each) not in (MetadataUnavailable, OutcomeUnknown) for each in outcomes)
+        finally:
+            for copy in copies:
+                copy.cancel()
+        outcome = min(outcomes, key=_precedence)
+        if isinstance(outcome, BaseException):
+            raise outcome
+        return outcome
+
+    async def _write(self, url: str, path: str, body: dict[str, Any], kind: type[Kind]) -> Kind:
+        try:
+            async with asyncio.timeout(ONCE_TIMEOUT_S):
+                return await self._post(url, path, body, kind)
+        except TimeoutError:
+            self.move_to_end(url)
+            raise OutcomeUnknown(
+                f"etcd at {url} did not answer a transaction within {ONCE_TIMEOUT_S:g} s: "
+                "it may or may not have been applied."
+            ) from None
+        except DiskFull as error:  # etcd also checks its quota while it applies a write, and then keeps the write
+            raise _NoSpace(
+                f"{error.message} The transaction may or may not have been applied. {NO_SPACE_HINT}"
+            ) from None
 
     async def watch(self, body: dict[str, Any], *, url: str) -> AsyncGenerator[WatchReply, None]:
         """Yield the replies of a watch at this endpoint. Raises MetadataUnavailable, ClusterMismatch."""
@@ -238,6 +300,15 @@ class EtcdGateway:
         self._cluster_id = header.cluster_id
 
 
+def _precedence(outcome: TxnReply | BaseException) -> int:
+    """Order the outcomes of the copies of a transaction: applied, unknown, rejected, not sent."""
+    if isinstance(outcome, TxnReply) and outcome.succeeded:
+        return 0
+    if isinstance(outcome, OutcomeUnknown):
+        return 1
+    return 3 if type(outcome) is MetadataUnavailable else 2
+
+
 def _refusal(url: str, content: bytes) -> ShardKVError:
     """Convert a reply with a status other than 200 to an error."""
     with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError):
@@ -245,10 +316,13 @@ def _refusal(url: str, content: bytes) -> ShardKVError:
         message = f"etcd at {url} says: {refusal.message.removeprefix('etcdserver: ')}."
         if refusal.code == _NOT_FOUND:
             return LeaseNotFound(message)
+        if "too large" in refusal.message or "larger than max" in refusal.message:
+            hint = "Pass fewer or shorter split keys or moves, or raise --max-request-bytes of etcd."
+            return InvalidArgument(message, hint=hint)
         if refusal.code == _INVALID:
             return InvalidArgument(message)
         if refusal.code == _EXHAUSTED and "space" in refusal.message:
-            return DiskFull(message, hint="Compact and defragment etcd, then disarm its alarm.")
+            return DiskFull(message, hint=NO_SPACE_HINT)
         if refusal.code == _EXHAUSTED:
             return Overloaded(message)
         return OutcomeUnknown(message)

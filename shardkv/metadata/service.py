@@ -16,6 +16,7 @@ import logging
 import os
 import uuid
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +27,7 @@ from shardkv.logs import event
 from shardkv.metadata.admin_handlers import AdminHandlers
 from shardkv.metadata.control_loop import LEADER_KEY, ControlLoop, LeaderElection
 from shardkv.metadata.meta_addresses import MetaRegistration
-from shardkv.metadata.store import Changes, MetaStore, StoreSpec, StoreView, open_store
+from shardkv.metadata.store import Changes, MetadataLost, MetaStore, StoreSpec, StoreView, open_store
 from shardkv.startup import EXIT_FAILED, EXIT_OK, ServerSettings, listen_inside
 from shardkv.topology.documents import CLUSTER_KEY, ClusterDocument, decode_document, encode_document
 from shardkv.topology.view import Topology
@@ -39,6 +40,7 @@ from shardkv.wire.hello import Identity
 from shardkv.wire.messages import (
     MetaCompare,
     MetaEntries,
+    MetaEntry,
     MetaPut,
     MetaRead,
     MetaTxn,
@@ -56,6 +58,8 @@ STORE_TIMEOUT_S = 2.0
 REVISION_MAX = 2**63 - 1
 CHANGES_TIMEOUT_S = 0.05
 """How long to wait for the newest changes from the store before reading all of it."""
+REJECTION_WAIT_S = 0.2
+"""How long to wait for the revision of a rejected transaction. If another user of etcd made it, no watch reports it."""
 
 
 class MetaService:
@@ -71,6 +75,8 @@ class MetaService:
         self._catch_up_task: asyncio.Task[int] | None = None
         self._unreachable: MetadataUnavailable | None = None
         """Why the store is unreachable now."""
+        self._replaced = asyncio.Event()
+        """Set when the view has gone back, so that the store must be followed from there."""
         self.view = StoreView()
         self.view.observe(self._wake)
         self._admin = AdminHandlers(self)
@@ -85,9 +91,12 @@ class MetaService:
         backoff = Backoff()
         while True:
             try:
-                await self.store.follow(max(self.view.revision, 0), self._on_changes)
+                self._replaced.clear()
+                await until_first(
+                    self.store.follow(max(self.view.revision, 0), self._on_changes), self._replaced.wait()
+                )
             except MetadataUnavailable as error:
-                if self._unreachable is None:
+                if type(self._unreachable) is not type(error):
                     log.warning("store_disconnected reason=%r", error.message)
                     backoff = Backoff()
                 self._unreachable = error
@@ -95,8 +104,28 @@ class MetaService:
                 await backoff.pause()
 
     def _on_changes(self, changes: Changes) -> None:
+        if changes.whole or any(entry.key == CLUSTER_KEY for entry in changes.entries):
+            self._check_cluster(changes.entries)
         self._unreachable = None
         self.view.take(changes)
+        if changes.whole and changes.revision < self.view.revision:  # restored, or overtaken by another read
+            self._tasks.start(self._reach(REVISION_MAX, wait_s=0))
+
+    def _check_cluster(self, entries: list[MetaEntry]) -> None:
+        """Raise MetadataLost unless the entries include the document of the cluster that the view has."""
+        known = self.topology.cluster
+        found = Topology().with_entries(0, [(each.key, each.value) for each in entries if each.key == CLUSTER_KEY])
+        if known is not None and (found.cluster is None or found.cluster.cluster_id != known.cluster_id):
+            raise MetadataLost(
+                f"{self.store.label} was emptied: it has lost the metadata of this cluster. Restore a current backup, "
+                "or stop the cluster and run `shardkv meta rebuild`."
+            )
+
+    async def _reach(self, revision: int, *, wait_s: float) -> None:
+        """Read the store unless the view reaches `revision` by itself; twice, since a shared read may be too old."""
+        with suppress(MetadataUnavailable):
+            if not await self.view.reached(revision, timeout_s=wait_s) and await self.catch_up() < revision:
+                await self.catch_up()
 
     async def apply(self, txn: MetaTxn) -> MetaTxnReply:
         """Apply a transaction. Raises OutcomeUnknown, MetadataUnavailable, InvalidArgument, StorageError."""
@@ -104,12 +133,17 @@ class MetaService:
             Topology().with_entries(0, [(put.key, put.value) for put in txn.puts])
         except (msgspec.MsgspecError, ValueError) as error:  # no process of the cluster could read it
             raise InvalidArgument(f"The transaction contains an invalid document: {error}.") from error
+        if isinstance(self._unreachable, MetadataLost):
+            raise self._unreachable
         self.txns += 1
         try:
-            return await self.store.txn(txn.compares, txn.puts)
+            reply = await self.store.txn(txn.compares, txn.puts)
         except StorePoisoned:
             self._on_poisoned()
             raise
+        if not reply.applied:  # the sender waits for a view of this revision
+            self._tasks.start(self._reach(reply.revision, wait_s=REJECTION_WAIT_S))
+        return reply
 
     def close(self) -> None:
         """Answer all waiting watches from the current view, and stop polling nodes."""
@@ -216,12 +250,21 @@ class MetaService:
             raise MetadataUnavailable(f"{self.store.label} did not answer within {STORE_TIMEOUT_S:g} s.") from None
 
     async def _read_newest(self) -> int:
-        newest = (await self.store.read(CLUSTER_KEY)).revision
-        if self.view.revision <= newest and await self.view.reached(newest, timeout_s=CHANGES_TIMEOUT_S):
+        seen = self.view.revision
+        cluster = await self.store.read(CLUSTER_KEY)
+        self._check_cluster(cluster.entries)
+        newest = cluster.revision
+        if seen <= newest and await self.view.reached(newest, timeout_s=CHANGES_TIMEOUT_S):
             return newest
         snapshot = await self.store.read("")
         changes = Changes(snapshot.revision, snapshot.entries, whole=True, deletes_since=snapshot.revision)
-        self.view.take(changes)
+        self._check_cluster(snapshot.entries)
+        if snapshot.revision < seen:
+            log.warning("store_restored revision=%d seen=%d", snapshot.revision, seen)
+            self.view.replace(changes)
+            self._replaced.set()
+        else:
+            self.view.take(changes)
         return snapshot.revision
 
 

@@ -22,12 +22,17 @@ import msgspec
 from shardkv.control.status import Process
 from shardkv.data_directory import DirectoryLock
 from shardkv.disk_room import Ballast
-from shardkv.errors import InvalidArgument
+from shardkv.errors import InvalidArgument, MetadataUnavailable
+from shardkv.metadata.digest import Digest
 from shardkv.topology.view import Topology
 from shardkv.transport.address import Address, parse_address
 from shardkv.wire.messages import MetaCompare, MetaEntries, MetaEntry, MetaPut, MetaTxnReply
 
 NO_LEASE = 0
+
+
+class MetadataLost(MetadataUnavailable):
+    """The store answers, but no longer has the cluster. Only used inside this package."""
 
 
 class Changes(msgspec.Struct, frozen=True):
@@ -78,7 +83,7 @@ class MetaStore(Protocol):
         """Report everything newer than `since`, then every change as it happens, in order of revision.
 
         The first report is sent as soon as the store is reached, even if nothing is new. It is `whole` if `since` is 0
-        or the history since then is lost. Runs until cancelled. Raises MetadataUnavailable if the store becomes
+        or the history since then may be lost. Runs until cancelled. Raises MetadataUnavailable if the store becomes
         unreachable; earlier reports remain valid.
         """
 
@@ -172,24 +177,42 @@ TOMBSTONES_MAX = 10_000
 class StoreView:
     """A copy of the store in memory, from which each metadata process answers watches. Used by one event loop.
 
-    It has the entries and the topology at `revision`, which is -1 before the first changes. Invariants: a view never
-    goes back to an older revision, and only `take` changes it. `since` is exact from revision `floor` on. Before that,
-    deletes may be missing, and an older follower must start again from scratch.
+    It has the entries and the topology at `revision`, which is -1 before the first changes. Invariants: a view goes
+    back only with `replace`. `since` is exact from revision `floor` on. Before that, deletes may be missing, and an
+    older follower must start again from scratch.
     """
 
     def __init__(self) -> None:
+        self._observers: list[Callable[[], None]] = []
+        self._clear()
+
+    def _clear(self) -> None:
         self.revision = -1
         self.floor = 0
         self.topology = Topology()
         self._entries: dict[str, MetaEntry] = {}
         """In order of revision, including deleted entries."""
         self._tombstones = 0
-        self._observers: list[Callable[[], None]] = []
+        self._digest = Digest()
 
     # Updates
 
+    def replace(self, whole: Changes) -> None:
+        """Start again with all entries of a store that was restored."""
+        self._clear()
+        self.take(whole)
+
+    def _contradicts(self, whole: Changes) -> bool:
+        """Whether the store has entries that the view should know, and does not: it is of another history."""
+        return whole.revision >= self.revision and any(
+            entry.value is not None and entry.revision <= self.revision and self._entries.get(entry.key) != entry
+            for entry in whole.entries
+        )
+
     def take(self, changes: Changes) -> None:
         """Apply `changes`, unless they are older than the view."""
+        if changes.whole and self._contradicts(changes):
+            self._clear()
         if changes.revision <= self.revision:
             return
         entries = self._with_deleted(changes) if changes.whole else changes.entries
@@ -200,6 +223,7 @@ class StoreView:
         newer.sort(key=lambda entry: entry.revision)
         for entry in newer:
             self._put(entry)
+        self._digest.update(newer)
         self._trim_tombstones()
         self.revision = changes.revision
         self.topology = self.topology.with_entries(self.revision, [(e.key, e.value, e.revision) for e in newer])

@@ -17,7 +17,7 @@ from shardkv.metadata import etcd, etcd_gateway
 from shardkv.metadata.client import MetaClient
 from shardkv.metadata.etcd import EtcdStore
 from shardkv.metadata.store import MetaStore, StoreSpec, parse_store
-from shardkv.topology.documents import RouterDocument, encode_document
+from shardkv.topology.documents import ClusterDocument, RouterDocument, encode_document
 from shardkv.topology.view import Topology
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaCompare, MetaPut
@@ -75,16 +75,16 @@ async def stopped(task: asyncio.Future[None]) -> None:
 
 
 def test_the_revisions_of_a_rebuilt_store_continue_above_those_of_the_lost_one(one: EtcdWorld) -> None:
-    lost_at = 10_000_000
+    lost_at, cluster = 10_000_000, encode_document(ClusterDocument("id", 1, "hash", 1, []))
 
     async def story() -> None:
         async with open_at(one.endpoints, "rebuilt") as store:
-            await store.restore(lost_at, [MetaPut("a", b"1"), MetaPut("b", b"1")])
+            await store.restore(lost_at, [MetaPut("a", b"1"), MetaPut("cluster", cluster)])
             with pytest.raises(InvalidArgument, match="already holds the metadata of a cluster"):
                 await store.restore(lost_at, [])
         async with open_at(one.endpoints, "rebuilt") as store:
             restored = await store.read("")
-            assert [(each.key, each.value) for each in restored.entries] == [("a", b"1"), ("b", b"1")]
+            assert [(each.key, each.value) for each in restored.entries] == [("a", b"1"), ("cluster", cluster)]
             assert restored.revision >= restored.entries[0].revision > lost_at
             for since in (lost_at - 5, restored.revision):
                 followed = Followed(store, since)
@@ -96,7 +96,6 @@ def test_the_revisions_of_a_rebuilt_store_continue_above_those_of_the_lost_one(o
                 assert not (await store.txn(compares, [MetaPut("a", b"3")])).applied
                 await followed.until(lambda view, newest=changed.revision: view.revision == newest)
                 assert [each.revision for each in followed.view.entries("a")] == [changed.revision]
-                assert followed.told[0].whole == (since < lost_at)
                 await followed.stop()
 
     run(story())

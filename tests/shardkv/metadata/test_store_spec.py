@@ -165,7 +165,7 @@ class TestEveryBackEnd:
             followed = Followed(store, since=seen)
             await followed.until(lambda view: view.revision >= newest)
             told = {entry.key: entry.value for changes in followed.told for entry in changes.entries}
-            assert told == {"gone": None, "new": b"1"}
+            assert told == ({"kept": b"1"} if followed.told[0].whole else {"gone": None}) | {"new": b"1"}
             await followed.stop()
 
         run(story)

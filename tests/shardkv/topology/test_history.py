@@ -1,0 +1,71 @@
+"""Every later state of the shards can follow an earlier one, and no earlier state a later one, at any revision."""
+
+import random
+from itertools import combinations
+
+import msgspec
+import pytest
+
+from shardkv.control import changes, keyspaces
+from shardkv.control.controller import Controller
+from shardkv.topology.documents import CounterDocument
+from shardkv.topology.history import REBUILD_COUNTER, lost_change
+from tests.shardkv.control.world import Book
+
+
+def begin_move(book, shard, change):
+    builder = changes.TransactionBuilder(book.topology)
+    changes.begin_move(builder, shard, "b" if shard.node == "a" else "a", change=change, job=1)
+    return builder.txn()
+
+
+def next_step(book, chance, name):
+    topology, kind = book.topology, chance.random()
+    shard = chance.choice(topology.keyspace("default").shards)
+    if shard.change and kind < 0.7:
+        return changes.commit(topology, shard.id, shard.change.id)
+    if shard.change:
+        return changes.abort(topology, shard.id, shard.change.id, "test")
+    if kind < 0.4:
+        return begin_move(book, shard, name)
+    if kind < 0.7:
+        builder = changes.TransactionBuilder(topology)
+        changes.begin_split(builder, shard, (shard.start + (shard.stop or 2**64)) // 2, change=name, job=1)
+        return builder.txn()
+    if "other" not in topology.keyspace_documents:
+        return keyspaces.create_keyspace(topology, "other", shards=2)
+    dropping = keyspaces.drop_piece(topology, is_held=lambda _: False, unreported=lambda _: set())
+    return dropping or keyspaces.drop_keyspace(topology, "other")
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_backup_is_recognized_although_its_revision_was_raised(seed):
+    book, chance, states = Book("a", "b", shards=2), random.Random(seed), []
+    for number in range(40):
+        assert book.apply(next_step(book, chance, str(number)))
+        states.append(book.topology)
+    for earlier, later in combinations(states, 2):
+        assert not lost_change(earlier, later)
+        assert lost_change(later, msgspec.structs.replace(earlier, revision=10**9))
+
+
+def test_only_a_rebuild_makes_a_backup_current():
+    book = Book("a", "b")
+    backup = book.topology
+    book.apply(begin_move(book, book.shard(1), "lost"))
+    book.apply(changes.commit(book.topology, 1, "lost"))
+    known, book.topology = book.topology, msgspec.structs.replace(backup, revision=1000)
+    for change in "xyz":
+        book.apply(begin_move(book, book.shard(1), change))
+        book.apply(changes.abort(book.topology, 1, change, "test"))
+        assert lost_change(known, book.topology)
+    book.put(**{REBUILD_COUNTER: CounterDocument(1)})
+    assert not lost_change(known, book.topology)
+    assert lost_change(book.topology, known)
+
+
+@pytest.mark.parametrize("outdated", ["", "It lacks a move."])
+def test_the_controller_changes_nothing_in_an_outdated_store(outdated):
+    book, controller = Book("a", shards=100), Controller(str)
+    controller.on_report(book.report("a", outdated=outdated), 0)
+    assert bool(controller.tick(book.topology, 0, 0)) == (not outdated)
