@@ -238,6 +238,7 @@ def _wait_until_ready(
 
     timeout_s = plan.config.launcher.ready_timeout_ms / 1000
     while not _must_stop(supervisor, signals):
+        restore_folder(plan.layout, plan.file.sockets)
         supervisor.watch(signals.fd, timeout_s=READY_POLL_INTERVAL_S)
         health = check_health(plan.meta_address, supervisor.pids())
         supervisor.note_registered(health.registered)
