@@ -4,6 +4,7 @@ from shardkv.admin.admin import Added, Admin
 from shardkv.control.node_report import ChangeReport
 from shardkv.control.planner import Plan
 from shardkv.control.status import Compaction, Job, Keyspace, Node, Process, Settings, Shard, Status
+from shardkv.metrics import Latency, SlowRequest, SlowRequests
 from shardkv.topology.documents import PlannedMove
 
 __all__ = [
@@ -13,11 +14,14 @@ __all__ = [
     "Compaction",
     "Job",
     "Keyspace",
+    "Latency",
     "Node",
     "Plan",
     "PlannedMove",
     "Process",
     "Settings",
     "Shard",
+    "SlowRequest",
+    "SlowRequests",
     "Status",
 ]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from shardkv.cli.admin_options import plain, size_text
+from shardkv.metrics import duration_text
 from shardkv.units import table
 
 SERVING = "serving"
@@ -174,7 +175,7 @@ def _processes(status: dict[str, Any]) -> str:
 
 
 def _nodes(cluster: dict[str, Any]) -> str:
-    header = ("node", "host", "state", "desired", "shards", "size", "ops/s", "version", "problems")
+    header = ("node", "host", "state", "desired", "shards", "size", "ops/s", "p50", "p99", "version", "problems")
     rows = [_node(node) for node in cluster["nodes"]]
     columns = len(header) - all(row[-1] == "-" for row in rows)  # omit the last column if there are no problems
     return table(header[:columns], [row[:columns] for row in rows])
@@ -182,6 +183,9 @@ def _nodes(cluster: dict[str, Any]) -> str:
 
 def _node(node: dict[str, Any]) -> tuple[str, ...]:
     problems = [f"{len(node[name])} {name}" for name in ("fenced", "missing", "kept") if node[name]]
+    if node["slow"]:
+        problems.insert(0, "slow")
+    latency = node["latency"] or {}
     return (
         node["name"],
         node["host"] or "-",
@@ -190,6 +194,8 @@ def _node(node: dict[str, Any]) -> tuple[str, ...]:
         str(node["shards"]),
         size_text(node["bytes"]),
         "-" if node["ops_s"] is None else f"{node['ops_s']:,.0f}",
+        duration_text(latency.get("p50_s")),
+        duration_text(latency.get("p99_s")),
         node.get("version") or "-",
         ", ".join(problems) or "-",
     )
@@ -211,5 +217,10 @@ def _jobs(cluster: dict[str, Any]) -> list[str]:
 
 
 def _advice(cluster: dict[str, Any]) -> list[str]:
-    lines = "\n".join(f"  {line}" for line in cluster["advice"])
+    slow = [
+        f"Node {node['name']} is slow. {node['slow']} `shardkv cluster slow` shows where the time goes."
+        for node in cluster["nodes"]
+        if node["slow"]
+    ]
+    lines = "\n".join(f"  {line}" for line in [*cluster["advice"], *slow])
     return [f"What to do next:\n{lines}"] if lines else []

@@ -16,12 +16,15 @@ from shardkv.control.jobs import ENDED
 from shardkv.control.keyspaces import desired_state, starter_of
 from shardkv.control.node_report import ChangeReport, ShardReport
 from shardkv.control.planner import ASSUMED_BYTES_S
+from shardkv.control.slow_nodes import slow_nodes
+from shardkv.metrics import Latency
 from shardkv.topology.documents import (
     ChangeKind,
     ControllerSettings,
     JobDocument,
     JobKind,
     JobState,
+    LastBackupDocument,
     NodeWish,
     Partition,
     PlannedMove,
@@ -83,6 +86,13 @@ class ChangeStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     paused: bool = False
 
 
+class ReplicaStatus(msgspec.Struct, frozen=True):
+    """One copy of a shard."""
+
+    node: str
+    in_sync: bool
+
+
 class Shard(msgspec.Struct, frozen=True, omit_defaults=True):
     """A half-open interval of tokens and its owner."""
 
@@ -98,6 +108,8 @@ class Shard(msgspec.Struct, frozen=True, omit_defaults=True):
     change: ChangeStatus | None = None
     problem: str = ""
     """Why its last change was aborted; empty if it was not."""
+    replicas: list[ReplicaStatus] = []
+    """All copies, including the primary on `node`. Empty: that is the only one."""
 
 
 class Keyspace(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -135,6 +147,10 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     """Shards it owns but has no data for, because it runs on a different data directory."""
     kept: list[int] = []
     """Shards it has data for but does not own."""
+    latency: Latency | None = None
+    """Of its reads and writes in about the last 15 seconds."""
+    slow: str = ""
+    """Why it counts as slow; empty if it does not."""
     outdated: str = ""
     """What the metadata store lacks, if the node ignores it as outdated."""
     version: str = ""
@@ -192,6 +208,7 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     """The metadata process that checked the others. Results may differ from another machine."""
     store_problem: str = ""
     """Why the metadata store is unreachable; the rest of the status is then from before that."""
+    last_backup: LastBackupDocument | None = None
 
 
 Settings = ControllerSettings
@@ -283,6 +300,7 @@ def _describe_shard(cluster: ClusterState, shard: ShardDocument, partition: Part
         ops_s=report.ops_s if report else None,
         change=status,
         problem=shard.problem,
+        replicas=[ReplicaStatus(each.node, each.in_sync) for each in shard.replicas],
     )
 
 
@@ -308,7 +326,9 @@ def describe_nodes(cluster: ClusterState) -> list[Node]:
     for shard in topology.shards.values():
         owned.setdefault(shard.node, []).append(shard)
     names = {*topology.nodes, *topology.wanted, *owned}
-    return [_describe_node(cluster, name, owned.get(name, [])) for name in sorted(names, key=lambda n: (len(n), n))]
+    nodes = [_describe_node(cluster, name, owned.get(name, [])) for name in sorted(names, key=lambda n: (len(n), n))]
+    slow = slow_nodes({node.name: node.latency for node in nodes if node.latency is not None})
+    return [msgspec.structs.replace(node, slow=slow.get(node.name, "")) for node in nodes]
 
 
 def _describe_node(cluster: ClusterState, name: str, owned: list[ShardDocument]) -> Node:
@@ -334,6 +354,7 @@ def _describe_node(cluster: ClusterState, name: str, owned: list[ShardDocument])
         fenced=report.fenced if report else [],
         missing=report.missing if report else [],
         kept=report.kept if report else [],
+        latency=report.latency if report else None,
         outdated=report.outdated if report else "",
         version=report.version if report else "",
     )

@@ -33,6 +33,7 @@ from shardkv.control.status import (
 )
 from shardkv.errors import InvalidArgument, MetadataUnavailable, ShardKVError, UnknownOperation
 from shardkv.metadata.meta_addresses import registered_metas, registered_version
+from shardkv.metadata.monitoring import last_backup, slow_requests
 from shardkv.metadata.report_poller import NodeReports
 from shardkv.metadata.store import steady_ms, wall_ms
 from shardkv.topology.documents import METAS, ROUTERS, NodeDocument
@@ -76,6 +77,7 @@ class AdminHandlers:
             "nodes": self._nodes,
             "status": self._status,
             "settings": self._settings,
+            "slow": self._slow,
             "compact": self._compact,
             **{name: partial(self._apply_once, command) for name, command in ADMIN_COMMANDS.items()},
             "forget": partial(self._apply_once, self._forget),
@@ -214,7 +216,7 @@ class AdminHandlers:
             seen_by=f"{me.name} at {metas.get(me.name, 'an unlisted address')}",
             store_problem=store_problem,
         )
-        return {"status": msgspec.structs.replace(status, meta=[*metas.values()])}
+        return {"status": msgspec.structs.replace(status, meta=[*metas.values()], last_backup=last_backup(self._view))}
 
     async def _check_processes(self) -> list[Process]:
         """Check every process without shards, including this one. Sorted by role and name.
@@ -239,6 +241,9 @@ class AdminHandlers:
                 return Process(name, role, address, "not answering", error.message)
         version = registered_version(self._view, f"{METAS if role == 'meta' else ROUTERS}{name}")
         return Process(name, role, address, "serving", version=version)
+
+    async def _slow(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        return {"slow": await slow_requests(self._view.topology, self._me)}
 
     async def _settings(self, arguments: dict[str, Any]) -> dict[str, Any]:
         cluster = await self._cluster_state(reports=False)

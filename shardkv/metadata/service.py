@@ -28,6 +28,7 @@ from shardkv.metadata.admin_handlers import AdminHandlers
 from shardkv.metadata.control_loop import LEADER_KEY, ControlLoop, LeaderElection
 from shardkv.metadata.meta_addresses import MetaRegistration
 from shardkv.metadata.store import Changes, MetadataLost, MetaStore, StoreSpec, StoreView, open_store
+from shardkv.metrics import ProcessMetrics
 from shardkv.startup import EXIT_FAILED, EXIT_OK, ServerSettings, listen_inside
 from shardkv.topology.documents import CLUSTER_KEY, ClusterDocument, decode_document, encode_document
 from shardkv.topology.view import Topology
@@ -81,6 +82,8 @@ class MetaService:
         self.view.observe(self._wake)
         self._admin = AdminHandlers(self)
         self.txns = 0
+        self.metrics: Callable[[], ProcessMetrics] | None = None
+        """Returns the measurements of the server that runs this service."""
 
     @property
     def topology(self) -> Topology:
@@ -167,6 +170,8 @@ class MetaService:
                 self._reply_later(connection, request.id, self._watch(connection, MetaWatch.decode(request.payload)))
             case Op.META_ADMIN:
                 self._reply_later(connection, request.id, self._admin.handle(decode_admin(request.payload)))
+            case Op.METRICS if self.metrics is not None:
+                connection.reply(request.id, self.metrics())
             case Op.STATUS:
                 connection.reply(request.id, self.status())
             case _:
@@ -300,6 +305,7 @@ async def _serve_cluster(store: MetaStore, cluster: ClusterDocument, options: Me
 
     service = MetaService(store, me=lambda: identity, on_poisoned=on_poisoned)
     server = Server(service, me=lambda: identity, limits=options.limits)
+    service.metrics = lambda: server.meter.report(len(server.connections), {"transactions": service.txns})
     listing = MetaRegistration(store, options.name)
 
     async def listen() -> None:

@@ -5,7 +5,7 @@ of the owner raises its epoch, and so does an aborted change. Documents are msgp
 default, which is not stored; no stored field is ever renamed.
 
 Keys:  cluster   keyspaces/<name>   shards/<id>   nodes/<name>   routers/<name>   wanted/<node>
-       metas/<name>   jobs/<id>   counters/<name>   settings/controller
+       metas/<name>   jobs/<id>   counters/<name>   settings/controller   backups/last
 
 shardkv/control/SHARD_CHANGES.md describes how changes and jobs use their fields.
 """
@@ -46,6 +46,7 @@ COUNTERS = "counters/"
 SHARD_ID_COUNTER = "counters/shard_id"
 JOB_ID_COUNTER = "counters/job_id"
 CONTROLLER_SETTINGS = "settings/controller"
+LAST_BACKUP_KEY = "backups/last"
 
 
 class ClusterDocument(msgspec.Struct, frozen=True):
@@ -278,6 +279,14 @@ class CounterDocument(msgspec.Struct, frozen=True):
     """The next free id. The transaction that uses an id also checks and updates the counter, so ids are unique."""
 
     next: int
+
+
+class LastBackupDocument(msgspec.Struct, frozen=True):
+    """The newest complete backup, for monitoring. It is not part of the topology, and every client may read it."""
+
+    id: str
+    taken_ms: int
+    """The moment whose data it holds, in milliseconds since 1970."""
 
 
 class ControllerSettings(msgspec.Struct, frozen=True, omit_defaults=True):

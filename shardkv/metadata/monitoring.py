@@ -1,0 +1,52 @@
+"""What a metadata process gathers for monitoring: the slow requests of all processes, and the last backup."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+import msgspec
+
+from shardkv.control.slow_nodes import slow_nodes
+from shardkv.errors import ShardKVError
+from shardkv.metadata.store import StoreView
+from shardkv.metrics import ProcessMetrics, SlowRequests
+from shardkv.topology.documents import LAST_BACKUP_KEY, LastBackupDocument
+from shardkv.topology.view import Topology
+from shardkv.transport.channel import Channel
+from shardkv.wire.hello import Identity
+from shardkv.wire.messages import NOTHING, Op
+
+ANSWER_TIMEOUT_S = 3.0
+"""Longer than for a status, because the slowest process has the most to tell."""
+
+
+async def slow_requests(topology: Topology, me: Callable[[], Identity]) -> SlowRequests:
+    """Ask all nodes and routers at once, and combine their answers."""
+    answers: dict[Identity, ProcessMetrics] = {}
+    silent: dict[str, str] = {}
+
+    async def ask(process: Identity, address: str) -> None:
+        channel = Channel([address], me=me, expected=process)
+        channel.start()
+        try:
+            payload = await channel.call(Op.METRICS, NOTHING, timeout_s=ANSWER_TIMEOUT_S)
+            answers[process] = msgspec.msgpack.decode(payload, type=ProcessMetrics)
+        except ShardKVError as error:
+            silent[process.name] = error.message
+        finally:
+            await channel.close()
+
+    await asyncio.gather(
+        *(ask(Identity("node", name), node.address) for name, node in topology.members.items() if node.address),
+        *(ask(Identity("router", name), router.address) for name, router in topology.routers.items()),
+    )
+    requests = [request for answer in answers.values() for request in answer.slow]
+    latencies = {process.name: answer.latency for process, answer in answers.items() if process.role == "node"}
+    return SlowRequests(sorted(requests, key=lambda request: -request.at_ms), slow_nodes(latencies), silent)
+
+
+def last_backup(view: StoreView) -> LastBackupDocument | None:
+    """Return the record of the newest backup, if there is one."""
+    entry = view.get(LAST_BACKUP_KEY)
+    return msgspec.msgpack.decode(entry.value, type=LastBackupDocument) if entry is not None and entry.value else None
