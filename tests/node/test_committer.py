@@ -11,7 +11,7 @@ import pytest
 
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, Overloaded, StorageError, StorePoisoned
 from shardkv.limits import DEFAULT_LIMITS, Limits
-from shardkv_node import committer as committer_module
+from shardkv_node import write_queue
 from shardkv_node.committer import Committer
 from shardkv_node.engine.log.syncer import Done, attempt
 from shardkv_node.engine.options import Options
@@ -194,7 +194,7 @@ async def test_a_write_whose_time_is_over_in_the_queue_is_not_applied() -> None:
 
 
 async def test_waiting_writes_are_bounded_however_small_they_are(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(committer_module, "QUEUED_BYTES_MAX", 100_000)
+    monkeypatch.setattr(write_queue, "QUEUED_BYTES_MAX", 100_000)
 
     w = new_world()
     w.put(b"first")
@@ -208,7 +208,7 @@ async def test_waiting_writes_are_bounded_however_small_they_are(monkeypatch: py
 
 
 async def test_room_in_the_queue_comes_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(committer_module, "QUEUED_BYTES_MAX", 5_000)
+    monkeypatch.setattr(write_queue, "QUEUED_BYTES_MAX", 5_000)
 
     w = new_world()
     for _ in range(20):

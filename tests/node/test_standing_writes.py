@@ -14,7 +14,7 @@ from shardkv.transport.channel import Channel
 from shardkv.transport.server import Server
 from shardkv.wire.frames import Refused, Values, Written
 from shardkv.wire.hello import Identity
-from shardkv_node import committer as committer_module
+from shardkv_node import write_queue
 from shardkv_node.committer import Committer
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.store import Store
@@ -55,7 +55,7 @@ async def until(condition: Callable[[], object]) -> None:
 async def test_reads_pass_any_number_of_writes_the_disk_does_not_take(
     size_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(committer_module, "STALLED_AFTER_S", 0.05)
+    monkeypatch.setattr(write_queue, "STALLED_AFTER_S", 0.05)
 
     async with serving() as (router, syncer):
         written: list[Any] = []
@@ -84,8 +84,8 @@ async def test_reads_pass_any_number_of_writes_the_disk_does_not_take(
 
 async def test_a_queue_that_moves_refuses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0.0
-    monkeypatch.setattr(committer_module, "STALLED_AFTER_S", 0.05)
-    monkeypatch.setattr(committer_module, "monotonic", lambda: now)
+    monkeypatch.setattr(write_queue, "STALLED_AFTER_S", 0.05)
+    monkeypatch.setattr(write_queue, "monotonic", lambda: now)
 
     async with serving() as (router, syncer):
         written: list[Any] = []

@@ -1,0 +1,210 @@
+"""`WriteQueue`: the writes of a node that wait for their group.
+
+The queue has a bounded size. If it makes no progress for STALLED_AFTER_S, the newest writes are refused, before they
+had any effect, until it is much shorter than the limit on unanswered requests of a connection. Otherwise the server
+would stop reading the connections of routers, and reads could not be served.
+
+Invariant: writes leave in order, and never in one group with a write from the other side of a barrier.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from time import monotonic
+
+from shardkv.errors import DeadlineExceeded, Overloaded, ShardFenced, ShardKVError
+from shardkv.limits import Limits
+from shardkv.transport.admission import overloaded
+from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
+
+QUEUED_BYTES_MAX = 64 * 1024 * 1024
+"""Maximum size of the queue. Further writes are refused."""
+WRITE_BYTES = 512
+OPERATION_BYTES = 64
+"""Approximate memory for a queued write and for each of its operations, in addition to keys and values."""
+STALLED_AFTER_S = 0.25
+"""Time without progress after which the queue counts as stalled."""
+STALLED_QUEUE_DIVISOR = 4
+"""A stalled queue may hold this fraction (1/4) of the unanswered requests allowed on a connection."""
+GROUP_REQUESTS_DIVISOR = 2
+"""A group may hold this fraction (1/2) of the unanswered requests allowed on a connection, because its sync may be
+slow."""
+GROUP_BYTES = 8 * 1024 * 1024
+"""Approximate maximum size of a group. It bounds the duration of a sync, for which all later writes wait."""
+
+_Queued = tuple["WriteRequest | PlainWrites | _Barrier", int, int]
+"""A queued item, its number of writes, and its size in bytes."""
+
+
+class _Barrier:
+    """Separates the writes before and after it in the queue, so that they are never in the same group."""
+
+    __slots__ = ("reached",)
+
+    def __init__(self, reached: Callable[[], None]) -> None:
+        self.reached = reached
+
+
+class WriteQueue:
+    """The waiting writes of one store. `value_bytes`: returns the size of the value of a key in a tablet."""
+
+    def __init__(self, limits: Limits, value_bytes: Callable[[int, bytes], int]) -> None:
+        self._stalled_writes_max = limits.requests_in_flight_max // STALLED_QUEUE_DIVISOR
+        self._stalled_bytes_max = min(limits.bytes_in_flight_max, QUEUED_BYTES_MAX) // STALLED_QUEUE_DIVISOR
+        self._group_writes_max = max(1, limits.requests_in_flight_max // GROUP_REQUESTS_DIVISOR)
+        self._backlogged_since = 0.0
+        self._backlogged_group = -1
+        """Number of groups when the queue was first seen over its limits. While it is unchanged, there is no
+        progress."""
+        self._shed_scheduled = False
+        self._value_bytes = value_bytes
+        self._loop = asyncio.get_running_loop()
+        self.items: deque[_Queued] = deque()
+        """Only this class changes it."""
+        self._queued = 0
+        """Number of writes in the queue."""
+        self._queued_bytes = 0
+        self._groups = 0
+        self._withdrawn: set[int] = set()
+
+    def add(self, write: WriteRequest | PlainWrites, count: int) -> None:
+        """Queue `count` writes. Raises Overloaded."""
+        keys = write.keys
+        size = sum(map(len, keys)) + sum(map(len, write.values)) + OPERATION_BYTES * len(keys) + WRITE_BYTES * count
+        if self._queued_bytes >= self._stalled_bytes_max or self._queued + count > self._stalled_writes_max:
+            self._check_backlog(size)
+        self.items.append((write, count, size))
+        self._queued += count
+        self._queued_bytes += size
+
+    def add_barrier(self, reached: Callable[[], None]) -> None:
+        """Call `reached` when the group after all writes so far is taken."""
+        self.items.append((_Barrier(reached), 0, 0))
+
+    def withdraw(self, tablet: int) -> None:
+        """Refuse the queued writes to a tablet. One pass handles all tablets of a tick, before the next group."""
+        if self.items:
+            if not self._withdrawn:
+                self._loop.call_soon(self._refuse_withdrawn)
+            self._withdrawn.add(tablet)
+
+    def _refuse_withdrawn(self) -> None:
+        tablets, self._withdrawn = self._withdrawn, set()
+        kept, refused = deque[_Queued](), []
+        while self.items:
+            write, count, size = item = self.items.popleft()
+            if isinstance(write, PlainWrites) and not tablets.isdisjoint(write.tablets):
+                self.items.extendleft(reversed(self._split(write, count, size)))
+            elif isinstance(write, WriteRequest) and write.tablet in tablets:
+                self._queued -= 1
+                self._queued_bytes -= size
+                refused.append(write)
+            else:
+                kept.append(item)
+        self.items = kept
+        for write in refused:
+            complete(write, ShardFenced("The node stopped serving the shard while the write waited."))
+
+    def take(self) -> list[WriteRequest | PlainWrites]:
+        """Take the writes of the next group from the queue. Writes past their deadline fail."""
+        while self._withdrawn:
+            self._refuse_withdrawn()
+        now, remaining_bytes, remaining_writes = self._loop.time(), GROUP_BYTES, self._group_writes_max
+        queue = self.items
+        writes: list[WriteRequest | PlainWrites] = []
+        while queue and remaining_bytes > 0 and remaining_writes > 0:
+            write, count, size = queue.popleft()
+            if isinstance(write, _Barrier):
+                if writes:
+                    queue.appendleft((write, count, size))
+                    break
+                write.reached()
+                continue
+            is_late = write.deadline is not None and write.deadline <= now
+            if is_late and isinstance(write, PlainWrites):
+                queue.extendleft(reversed(self._split(write, count, size)))
+                continue
+            remaining_writes -= count
+            remaining_bytes -= size
+            self._queued -= count
+            self._queued_bytes -= size
+            if isinstance(write, WriteRequest) and is_late:
+                complete(write, DeadlineExceeded("The deadline passed while the write waited on its node."))
+            else:
+                writes.append(write)
+                if isinstance(write, WriteRequest) and write.logs_value:
+                    remaining_bytes -= self._value_bytes(write.tablet, write.keys[0])
+        if not self.items:
+            self._backlogged_group = -1
+        self._groups += bool(writes)
+        return writes
+
+    @property
+    def _is_backlogged(self) -> bool:
+        """Whether the queue is over the limits for a stalled queue. A single write is always allowed."""
+        waiting = self._queued
+        return waiting > self._stalled_writes_max or (waiting > 1 and self._queued_bytes > self._stalled_bytes_max)
+
+    def _check_backlog(self, size: int) -> None:
+        """Raise Overloaded if the long queue is stalled, or has no room for `size` more bytes."""
+        stalled_s = self._stalled_s()
+        if stalled_s >= STALLED_AFTER_S or self._queued_bytes + size > QUEUED_BYTES_MAX:
+            raise self._overloaded(stalled_s)
+        if not self._shed_scheduled:
+            self._shed_scheduled = True
+            self._loop.call_later(STALLED_AFTER_S, self._shed)
+
+    def _stalled_s(self) -> float:
+        """Return for how many seconds the long queue has made no progress."""
+        now = monotonic()
+        if self._backlogged_group != self._groups:
+            self._backlogged_group, self._backlogged_since = self._groups, now
+        return now - self._backlogged_since
+
+    def _shed(self) -> None:
+        """Refuse the newest writes of a stalled queue, down to its limits. If it is not stalled yet, check again
+        later."""
+        self._shed_scheduled = False
+        stalled_s = self._stalled_s()
+        if stalled_s < STALLED_AFTER_S:
+            if self._is_backlogged:
+                self._shed_scheduled = True
+                self._loop.call_later(STALLED_AFTER_S - stalled_s, self._shed)
+            return
+        refusal = self._overloaded(stalled_s)
+        barriers: list[_Queued] = []
+        while self._is_backlogged:
+            write, count, size = self.items.pop()
+            if isinstance(write, _Barrier):
+                barriers.append((write, count, size))
+            elif isinstance(write, PlainWrites):
+                self.items += self._split(write, count, size)
+            else:
+                self._queued -= 1
+                self._queued_bytes -= size
+                complete(write, refusal)
+        self.items.extend(reversed(barriers))
+
+    def _overloaded(self, stalled_s: float) -> Overloaded:
+        """Return the refusal. It suggests to retry after the time for which the queue has been stalled so far."""
+        return overloaded(
+            f"{self._queued} writes of {self._queued_bytes} bytes are waiting for the disk on this node.",
+            retry_after_s=max(STALLED_AFTER_S, stalled_s),
+        )
+
+    def _split(self, writes: PlainWrites, count: int, size: int) -> list[_Queued]:
+        """Split plain writes into single queued writes, with the same total size."""
+        single_writes = writes.apart()  # a write to several tablets becomes one for each
+        self._queued += len(single_writes) - count
+        share, rest = divmod(size, len(single_writes))
+        return [(write, 1, share + rest * (place == 0)) for place, write in enumerate(single_writes)]
+
+
+def complete(write: WriteRequest | PlainWrites, error: ShardKVError) -> None:
+    """Report that a write has failed."""
+    for one in write.apart() if isinstance(write, PlainWrites) else (write,):
+        one.error = error
+        if one.done is not None:
+            one.done(one)
