@@ -52,14 +52,19 @@ class GroupWriter(StorePart):
         self._outgoing = outgoing
 
     def log_group(self, writes: Sequence[WriteRequest | PlainWrites], *, is_ready: bool = False) -> WriteGroup:
-        """Sequence the writes and log them as one group, which is not synced or visible yet.
+        """Sequence the writes and log them as one group: see `sequence_group` and `log`."""
+        group = self.sequence_group(writes, is_ready=is_ready)
+        self.log(group)
+        return group
+
+    def sequence_group(self, writes: Sequence[WriteRequest | PlainWrites], *, is_ready: bool = False) -> WriteGroup:
+        """Give the writes their versions and results, and return their rows as one group.
 
         Writes to unknown tablets, with failed conditions or with a known write id are not logged; `apply_group` reports
         their results. While the disk is nearly full, the same goes for writes that do more than delete.
         `is_ready`: pass True if `ready()` was just true.
 
-        Raises the error of `WriteAdmission.refusal` if no write is left, `StorageError` if the log failed (the store is
-        then poisoned), and `InvalidArgument` if the group is too large.
+        Raises the error of `WriteAdmission.refusal` if no write is left.
         Requires: the previous group was applied or failed.
         """
         groups = self._groups
@@ -88,14 +93,20 @@ class GroupWriter(StorePart):
             refused = [*sequenced.refused, *refused]
             group = WriteGroup(reported, sequenced.rows, applied, 0, sequenced.accepted, refused, sequenced.repeated)
             group.read_limits = sequenced.read_limits
+        groups.last_version, group.clock = newest, now
+        return group
+
+    def log(self, group: WriteGroup) -> None:
+        """Log a group that was just sequenced. It is then in flight, but not synced or visible yet.
+
+        Raises `StorageError` if the log failed (the store is then poisoned), and `InvalidArgument` if it is too large.
+        """
         if group.rows:
-            size = self._log.append(group.rows, now)
+            size = self._log.append(group.rows, group.clock)
             if self._catalog.most_level0_tables >= self._options.l0_slow_tables:
                 self._admission.backpressure.note_group(size, self._catalog.most_level0_tables)
-        groups.last_version = newest
         group.end_offset = self._log.segment.offset
-        groups.in_flight = group
-        return group
+        self._groups.in_flight = group
 
     def _admit_writes(
         self, writes: Sequence[WriteRequest | PlainWrites]
@@ -125,13 +136,7 @@ class GroupWriter(StorePart):
         groups.applied += group.made
         if self._outgoing.pins:
             self._outgoing.feed_tails(group.rows)
-        for write in (*group.accepted, *group.repeated):
-            write.applied = True
-        for write, error in group.refused:
-            write.error = error
-        for reported in group.writes:
-            if reported.done is not None:
-                reported.done(reported)  # type: ignore[arg-type]  # takes its own kind of write
+        group.report()
         if self._splitter.running:
             self._splitter.advance()
         if groups.waiting:

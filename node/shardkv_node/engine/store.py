@@ -9,6 +9,7 @@
     splitter     splits and merges tablets                                 split_merge/splitter.py
     outgoing     pins tablets for a move                                   transfer/outgoing.py
     incoming     receives tablets in a move                                transfer/incoming.py
+    committed    writes the rows of replicated shards                      transfer/committed.py
     freezer      passes memtables to a flush                               freezer.py
     maintenance  starts flushes and compactions                            store_core.py
 
@@ -54,6 +55,7 @@ from shardkv_node.engine.split_merge.splitter import Splitter
 from shardkv_node.engine.store_core import Maintenance, StoreCore
 from shardkv_node.engine.store_health import StoreHealth
 from shardkv_node.engine.store_tablets import StoreTablets, recovered_tablets
+from shardkv_node.engine.transfer.committed import CommittedRows
 from shardkv_node.engine.transfer.incoming import Incoming
 from shardkv_node.engine.transfer.outgoing import Outgoing
 from shardkv_node.engine.write_admission import WriteAdmission
@@ -214,6 +216,7 @@ class Store(ReadableStore):
         self.freezer.on_synced = self.splitter.advance  # a split may be waiting for this freeze
         self.outgoing = Outgoing(core)
         self.incoming = Incoming(core, self.admission, self.freezer)
+        self.committed = CommittedRows(core, self.admission, self.freezer)
         self.writer = GroupWriter(core, self.admission, self.freezer, self.splitter, self.outgoing)
         self.log.on_failed_sync = self.writer.fail
         self._monotonic = monotonic

@@ -15,7 +15,7 @@ from shardkv.errors import InvalidArgument
 from shardkv.shared_map import SharedMap
 from shardkv_node.engine.catalog import Catalog
 from shardkv_node.engine.log.store_log import StoreLog
-from shardkv_node.engine.manifest.manifest import Edit
+from shardkv_node.engine.manifest.manifest import Edit, NumbersEdit
 from shardkv_node.engine.manifest.recovery import Recovered
 from shardkv_node.engine.memtable.memtable import Memtable
 from shardkv_node.engine.store_health import StoreHealth
@@ -70,6 +70,12 @@ class StoreTablets:
         created = [self.new(number, label, 0) for number, label in enumerate(labels, self._catalog.state.next_tablet)]
         self.change([(tablet, []) for tablet in created])
         return [tablet.number for tablet in created]
+
+    def reserve_numbers(self, count: int) -> int:
+        """Reserve this many tablet numbers, durably, and return the first."""
+        first = self._catalog.state.next_tablet
+        self._catalog.commit([NumbersEdit(self._catalog.state.next_file, first + count)])
+        return first
 
     def drop(self, number: int) -> None:
         """Drop a tablet and delete its data; durable on return. Requires: no group in flight."""

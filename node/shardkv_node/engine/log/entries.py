@@ -14,12 +14,12 @@ column. The result of a write with a write id is a row of a dedupe tablet (write
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import chain, groupby
+from collections.abc import Mapping, Sequence
+from itertools import chain, compress, groupby
 from typing import cast
 
 import msgspec
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from shardkv_node.engine.rows.columns import expand_kinds, expand_u64, join_column, make_version, pack_u64
 
@@ -151,6 +151,23 @@ def split_by_version(rows: RowsEntry) -> list[RowsEntry]:
         write.versions = version
         found.append(write)
         start = stop
+    return found
+
+
+def select_rows(entries: Sequence[RowsEntry], numbers: Mapping[int, int]) -> list[RowsEntry]:
+    """Return the rows of the tablets in `numbers`, each under the number that its tablet maps to."""
+    found = []
+    for rows in entries:
+        if isinstance(rows.tablets, int):
+            if rows.tablets in numbers:
+                found.append(replace(rows, tablets=numbers[rows.tablets]))
+            continue
+        tablets = list(map(numbers.get, rows.tablets))
+        if all(tablets):
+            found.append(replace(rows, tablets=tablets))
+        elif any(tablets):
+            part = take_rows(rows, list(compress(range(len(tablets)), tablets)), 0)
+            found.append(replace(part, tablets=list(filter(None, tablets))))
     return found
 
 

@@ -67,6 +67,11 @@ class TabletRewrite(ABC):
         self.new_tablets = tuple(new_tablets)
         self.outcome: tuple[int, ...] | ShardKVError | None = None
         """The numbers of the new tablets, or the error; None while in progress."""
+        self.waits = False
+        """Whether the last round must not start yet. Rows of the replication log ignore the fence, so the owner of a
+        replicated tablet clears this when no more will come."""
+        self.prepared = False
+        """Whether only the last round is left."""
         self._what = what
         self._split = split
         self._catalog, self._jobs, self._flusher, self._flush = core.catalog, core.jobs, core.flusher, flush
@@ -180,7 +185,8 @@ class TabletRewrite(ABC):
             self._fencing = self._round > 0 and not (behind and self._round + 1 < self._depth)
         if not self._is_fenced and not self._prepare():
             return False
-        return self._fence() if self._fencing else self._is_flushed()
+        self.prepared = self._fencing
+        return (not self.waits and self._fence()) if self._fencing else self._is_flushed()
 
     def _is_flushed(self) -> bool:
         """Return whether everything that was in memory at the first call has been flushed."""

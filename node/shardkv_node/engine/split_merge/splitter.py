@@ -10,7 +10,6 @@ from collections.abc import Callable
 
 from shardkv.errors import InvalidArgument, ShardUnavailable
 from shardkv.topology.documents import HASH_TOKENS
-from shardkv_node.engine.manifest.manifest import NumbersEdit
 from shardkv_node.engine.split_merge.rewrite import (
     TabletMerge,
     TabletRewrite,
@@ -87,7 +86,7 @@ class Splitter(StorePart):
         return halves[0].number, halves[1].number
 
     def split_at_token(
-        self, number: int, token: int, labels: tuple[bytes, bytes], *, keep_whole: bool = False
+        self, number: int, token: int, labels: tuple[bytes, bytes], *, keep_whole: bool = False, waits: bool = False
     ) -> TokenSplit:
         """Start to replace a tablet with two: one for the keys with a hash token below `token`, one for the others.
 
@@ -97,7 +96,7 @@ class Splitter(StorePart):
         Reads and writes continue. Only in the last phase, a flush and the rewrite of the latest rows, the tablet is
         fenced: writes get `ShardUnavailable` and can be retried until the halves exist. After a crash, a failure or
         `cancel`, the tablet is unchanged. If it was fenced before, it stays fenced, except after a crash.
-        `keep_whole`: as in `split_at_key`.
+        `keep_whole`: as in `split_at_key`. `waits`: see `TabletRewrite.waits`.
 
         Raises the error of `WriteAdmission.refusal`.
         """
@@ -106,9 +105,9 @@ class Splitter(StorePart):
         self._require_unsplit(number)
         if not 0 <= token <= HASH_TOKENS:
             raise InvalidArgument(f"A hash token must be in 0..{HASH_TOKENS}, got {token}.")
-        halves = self._new_halves(tablet, self._reserve_numbers(2), labels)
+        halves = self._new_halves(tablet, self._tablets.reserve_numbers(2), labels)
         split = TokenSplit(self._core, self._flush_soon, tablet, halves, token, keep_whole=keep_whole)
-        self.running[number] = split
+        self.running[number], split.waits = split, waits
         self.advance()
         return split
 
@@ -119,7 +118,7 @@ class Splitter(StorePart):
 
     # --- merge ---
 
-    def merge(self, left: int, right: int, boundary: bytes | int, label: bytes) -> TabletMerge:
+    def merge(self, left: int, right: int, boundary: bytes | int, label: bytes, *, waits: bool = False) -> TabletMerge:
         """Start to merge two tablets into a third one. When finished, `outcome` of the returned object has its number.
 
         `boundary`: a key or hash token; `left` has everything below it, and `right` the rest. With a key, the files are
@@ -139,19 +138,14 @@ class Splitter(StorePart):
             raise InvalidArgument(f"Tablet {left} cannot be merged with itself.")
         if isinstance(boundary, int) and not 0 <= boundary < HASH_TOKENS:
             raise InvalidArgument(f"A hash token must be in 0..{HASH_TOKENS - 1}, got {boundary}.")
-        merged = self._tablets.new(self._reserve_numbers(1), label, 0)
+        merged = self._tablets.new(self._tablets.reserve_numbers(1), label, 0)
         merge = TabletMerge(self._core, self._flush_soon, sources, merged, boundary)
+        merge.waits = waits
         self.running.update({left: merge, right: merge})
         self.advance()
         return merge
 
     # --- internals ---
-
-    def _reserve_numbers(self, count: int) -> int:
-        """Reserve this many tablet numbers, durably, and return the first."""
-        first = self._catalog.state.next_tablet
-        self._catalog.commit([NumbersEdit(self._catalog.state.next_file, first + count)])
-        return first
 
     def _on_drop(self, number: int) -> None:
         rewrite = self.running.pop(number, None)

@@ -52,25 +52,39 @@ class Incoming(StorePart):
         `before`: the staging tablet of the previous round. The same edit drops it, so that exactly one of them exists.
         On failure, the fetched files are deleted now or at the next open.
         """
-        dropped = [] if before is None else with_dedupe_tablet(self._tablets.find(before.number))
+        number = self._catalog.state.next_tablet
+        self._install(found, number, label, 0 if before is None else before.number, found.highest_term + 1)
+        self._tablets.fence(number)
+        return Staging(number, found)
+
+    def install_snapshot(self, found: StagingImport, number: int, label: bytes, *, replaced: int = 0) -> None:
+        """Create a tablet from the fetched files; durable on return. Requires: no group in flight.
+
+        `number`: the first of two from `reserve_numbers`. `replaced`: a tablet that the same edit drops. The store's
+        term only rises to that of the rows: call `CommittedRows.next_version` before sequencing writes to the tablet.
+        """
+        self._install(found, number, label, replaced, found.highest_term)
+        if replaced:
+            self._tablets.on_drop(replaced)
+
+    def _install(self, found: StagingImport, number: int, label: bytes, replaced: int, term: int) -> None:
+        dropped = with_dedupe_tablet(self._tablets.find(replaced)) if replaced else []
         try:
             self._health.require_open()
             self._groups.require_idle()
-            term_edits = self._catalog.term_edits(found.highest_term + 1)
+            term_edits = self._catalog.term_edits(term)
             files = self._catalog.files
             files.adopt([files.open(meta) for meta in {meta.file_name: meta for meta in found.metas}.values()])
         except BaseException:
             found.abandon()
             raise
-        tablet = self._tablets.new(self._catalog.state.next_tablet, label, found.manifest.last_version)
+        tablet = self._tablets.new(number, label, found.manifest.last_version)
         created = [(tablet, found.levels)]
         if found.manifest.records_version:
             records = self._tablets.new_dedupe_tablet(tablet, tablet.number + 1, found.manifest.records_version)
             created.append((records, found.records))
         self._tablets.change(created, dropped, [*term_edits, self._catalog.numbers_after(found.metas)])
         self._maintenance.schedule()
-        tablet.fenced = True
-        return Staging(tablet.number, found)
 
     def stage(self, staging: Staging, batch: TailBatch) -> None:
         """Log and apply the writes of the batch that the staging tablet does not have yet.

@@ -77,12 +77,13 @@ class Outgoing(StorePart):
         """Pin the current contents of the tablet, and collect later writes in a tail. Close the pin after use.
 
         Writes, flushes, compactions and a drop of the tablet are possible in the meantime.
-        `tail_bytes_max`: a tail that exceeds this is discarded, and the caller must pin again.
-        Raises `InvalidArgument` if the tablet is pinned already. Requires: no group in flight.
+        `tail_bytes_max`: a tail that exceeds this is discarded, and the caller must pin again. With 0, the pin
+        has no tail, and a tablet can have any number of such pins.
+        Raises `InvalidArgument` if the tablet has a tail already. Requires: no group in flight.
         """
         tablet = self._tablets.find(number)
         self._groups.require_idle()
-        if number in self.pins:
+        if tail_bytes_max and number in self.pins:
             raise InvalidArgument(f"Tablet {number} is pinned already.", hint="Close that pin first.")
         parts = [tablet] if tablet.records is None else [tablet, tablet.records]
         pinned = [self._catalog.levels_of(part.number) for part in parts]
@@ -96,13 +97,16 @@ class Outgoing(StorePart):
         digest = TailDigest()
 
         def release() -> None:
-            del self.pins[number]
+            if tail_bytes_max:
+                del self.pins[number]
             for levels in pinned:
                 self._catalog.unpin(levels)
 
         newest = {False: manifest.last_version, True: manifest.records_version}
         tail = Tail(digest, newest, bytes_max=tail_bytes_max)
-        pin = self.pins[number] = TabletPin(self._directory, manifest, dump, tail, digest, release)
+        pin = TabletPin(self._directory, manifest, dump, tail, digest, release)
+        if tail_bytes_max:
+            self.pins[number] = pin
         return pin
 
     def feed_tails(self, applied: Sequence[RowsEntry]) -> None:

@@ -142,6 +142,7 @@ class PlainWrites(msgspec.Struct, eq=False):
                 token=None if self.sessions is None else (self.sessions[write], self.numbers[write]),
                 deadline=self.deadline if self.deadlines is None else self.deadlines[rows[0]],
                 done=partial(self.part_done, rows),
+                version=self.versions[write] if self.versions else 0,
             )
             for write, tablet, rows in self.parts()
         ]
@@ -178,3 +179,30 @@ class WriteGroup(msgspec.Struct, eq=False):
     read_limits: dict[int, int] = {}
     """By tablet: the earliest expiry of the live rows on which these writes depend, in ms since 1970. From then until
     the group is applied, reads of the tablet must wait; see write_reads.py."""
+    clock: int = 0
+    """The hybrid clock when it was sequenced."""
+
+    def tablets(self) -> set[int]:
+        """Return the tablets of all writes, including the refused ones."""
+        found: set[int] = set()
+        for write in self.writes:
+            found.update(write.tablets if isinstance(write, PlainWrites) else (write.tablet,))
+        return found
+
+    def fail_tablets(self, tablets: set[int], error: ShardKVError) -> None:
+        """Replace the results of all writes to these tablets with an error. The others keep theirs."""
+        single = [
+            one for write in self.writes for one in (write.apart() if isinstance(write, PlainWrites) else [write])
+        ]
+        self.writes = single
+        self.refused = [*self.refused, *((write, error) for write in single if write.tablet in tablets)]
+
+    def report(self) -> None:
+        """Call `done` of each write."""
+        for write in (*self.accepted, *self.repeated):
+            write.applied = True
+        for write, error in self.refused:
+            write.applied, write.error = False, error
+        for reported in self.writes:
+            if reported.done is not None:
+                reported.done(reported)  # type: ignore[arg-type]  # takes its own kind of write
