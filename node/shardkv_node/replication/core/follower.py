@@ -1,0 +1,128 @@
+"""`Follower`: answers the REPLICATE requests of primaries, and decides on snapshots. Rules P4 to P6 and P11."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from shardkv_node.replication.core.clocks import Clocks
+from shardkv_node.replication.core.messages import (
+    HIGHER_EPOCH,
+    MISMATCH,
+    NO_TABLET,
+    STALLED,
+    SYNCED,
+    TOO_OLD,
+    Append,
+    Replicate,
+    Replicated,
+)
+from shardkv_node.replication.core.state import LocalReplica, NodeState
+from shardkv_node.replication.log.chain import Chain
+from shardkv_node.replication.log.records import NO_ROWS, ORIGIN, Group, Link, Position
+
+_Answers = dict[int, tuple[int, Position]]
+"""By shard, in the order of the request."""
+
+
+class Follower:
+    """One node as the follower of all its shards. `promise`: called with an epoch above all that a replica has seen."""
+
+    def __init__(self, node: NodeState, clocks: Clocks, promise: Callable[[LocalReplica, int], None]) -> None:
+        self._node = node
+        self._storage = node.storage
+        self._clocks = clocks
+        self._promise = promise
+
+    def receive(self, sender: str, request: Replicate, reply: Callable[[Replicated], None]) -> None:
+        """Handle a request, and answer it now or after a sync."""
+        storage, answers, chains = self._storage, _Answers(), dict[int, Chain]()
+        refusal = self._refusal(sender, request)
+
+        def answer() -> None:
+            clock_ms = request.clock_ms and storage.engine.time_ms()
+            reply(Replicated(clock_ms, [*answers.values()], refusal, self._node.leaving))
+
+        if not refusal:
+            for append in request.shards:
+                answers[append.shard] = self._match(append, chains)
+            for group in request.groups:
+                self._accept(group, chains, answers)
+            self._commit(request, chains, answers)
+        if request.groups and chains:
+            storage.when_durable(partial(storage.when_room, answer))
+        else:
+            answer()
+
+    def _refusal(self, sender: str, request: Replicate) -> str:
+        if not self._clocks.follow(sender, request.clock_ms):
+            return f"The clock of node {sender} is too far ahead."
+        if self._node.hung:
+            return "The disk does not respond."
+        error = self._storage.engine.refusal() if request.groups else None
+        return error.message if error is not None and any(group.rows != NO_ROWS for group in request.groups) else ""
+
+    def _match(self, append: Append, chains: dict[int, Chain]) -> tuple[int, Position]:
+        """Return the position up to which the log is known to equal the primary's. Adds the chain to `chains` if the
+        batches of the request can follow there."""
+        node = self._node
+        replica = node.replicas.get(append.shard)
+        if replica is None or replica.lost or replica.since != append.since:
+            return NO_TABLET, ORIGIN
+        if append.epoch < replica.promised:
+            return HIGHER_EPOCH, Position(replica.promised, 0)
+        if append.epoch > replica.promised:
+            self._promise(replica, append.epoch)
+        if not append.flags & STALLED:
+            replica.heard = node.now
+        chain = replica.chain
+        if chain is None:
+            node.host.fetch(replica)
+            return NO_TABLET, ORIGIN
+        if append.flags & TOO_OLD and append.previous.version >= chain.applied.version:
+            node.host.fetch(replica)
+        matched = append.previous if append.previous.version > chain.applied.version else chain.applied
+        if chain.count_through(matched) is None:
+            return MISMATCH, chain.applied
+        chains[append.shard] = chain
+        return SYNCED, matched
+
+    def _accept(self, group: Group, chains: dict[int, Chain], answers: _Answers) -> None:
+        """Log the batches that continue the matched positions, unless the log has them."""
+        by_shift: dict[int, list[Link]] = {}
+        for link in group.links:
+            chain = chains.get(link.shard)
+            if chain is not None and link.previous == answers[link.shard][1]:
+                position = Position(link.epoch, group.version)
+                answers[link.shard] = SYNCED, position
+                if link.previous == chain.end or chain.count_through(position) is None:
+                    by_shift.setdefault(self._node.replicas[link.shard].shift_ms, []).append(link)
+        for shift_ms, links in by_shift.items():
+            record = group.part(links, shift_ms) if shift_ms else group.with_links(links)
+            self._storage.append(record, [chains[link.shard] for link in links])
+
+    def _commit(self, request: Replicate, chains: dict[int, Chain], answers: _Answers) -> None:
+        """Follow the commit indexes. An answer that does not wait for the disk acknowledges only what is synced."""
+        storage = self._storage
+        for append in request.shards:
+            chain = chains.get(append.shard)
+            if chain is not None and chain.pending:
+                matched = answers[append.shard][1]
+                storage.commit(chain, min(append.commit, matched.version))
+                storage.schedule()
+                if not request.groups and not storage.is_durable(chain, chain.count_through(matched) or 0):
+                    answers[append.shard] = SYNCED, chain.applied
+
+    def needs_snapshot(self, replica: LocalReplica, position: Position) -> bool:
+        """Return whether a snapshot at this position may replace the replica's tablet at this moment (P11).
+
+        If the log has the position, it may have acknowledged later batches too. It then applies its own.
+        """
+        chain = replica.chain
+        if self._node.replicas.get(replica.document.id) is not replica or replica.lost or replica.leader is not None:
+            return False
+        if chain is not None and chain.count_through(position) is not None:
+            self._storage.commit(chain, position.version)
+            self._storage.schedule()
+            return False
+        return chain is None or position.version > chain.commit

@@ -1,0 +1,190 @@
+"""`Membership`: the transactions by which a node takes shards over, hands them over, and changes their ISR.
+
+Rules P3 and P8 to P10. Timeouts only decide what the node tries. Each transaction compares the documents that it
+replaces, and the node acts on it only once its view shows the result.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from functools import partial
+from math import inf
+
+from msgspec.structs import replace
+
+from shardkv.control import replicas as documents
+from shardkv.control.changes import TransactionBuilder
+from shardkv.control.keyspaces import PUTS_MAX
+from shardkv.topology.documents import ShardDocument
+from shardkv_node.replication.core.primary import Primary
+from shardkv_node.replication.core.state import RECENT_S, Leader, LocalReplica, NodeState, Progress
+
+TAKEOVER_S = 1.5
+TAKEOVER_REFUSED_S = 0.25
+"""Time without a heartbeat until a takeover; less if the primary refuses connections."""
+RANK_DELAY_S = 0.3
+"""Each later follower waits this much longer, so that they rarely compete."""
+START_GRACE_S = 3.0
+"""A node takes nothing over this soon after its start, since the others may be starting too."""
+SILENT_S = 0.8
+OVERDUE_S = 3.0
+"""A follower leaves the ISR if it is silent for the first time, or lacks a batch for the second."""
+HANDOVER_HOLD_S = 1.0
+"""A primary serves again if its handover takes longer. That is safe, because the successor is required."""
+
+_Decision = tuple[str, ShardDocument]
+"""The name of a counter, and the next document."""
+
+
+class Membership:
+    """The decisions of one node."""
+
+    def __init__(self, node: NodeState, primary: Primary) -> None:
+        self._node = node
+        self._primary = primary
+        self.counts = Counter(takeovers=0, handovers=0, isr_shrinks=0, isr_expands=0)
+        """Applied decisions by kind."""
+        primary.on_drained = lambda leaders: self.decide([leader.replica for leader in leaders])
+
+    def decide(self, replicas: Iterable[LocalReplica]) -> None:
+        """Send the transactions that are due for these shards."""
+        topology = self._node.topology
+        builder, decided = TransactionBuilder(topology), dict[LocalReplica, str]()
+        for replica in replicas:
+            decision = self._decision(replica)
+            if decision is None or replica.deciding:
+                continue
+            before = replica.document
+            partner = topology.shards.get(before.change.partner) if before.change is not None else None
+            if partner is not None and any(each.document.id == partner.id for each in decided):
+                continue  # one shard of a merge at a time: a new epoch of either aborts the change on both
+            decided[replica], after = decision
+            builder.put_shard(after)
+            if partner is not None and after.change is None:
+                builder.put_shard(documents.next_epoch(partner, after.problem))
+            if len(builder) >= PUTS_MAX or builder.is_full:
+                self._send(builder, decided)
+                builder, decided = TransactionBuilder(topology), {}
+        if decided:
+            self._send(builder, decided)
+
+    def _send(self, builder: TransactionBuilder, decided: dict[LocalReplica, str]) -> None:
+        for replica in decided:
+            replica.deciding = True
+        self._node.host.transact(builder.txn(), partial(self._on_result, decided))
+
+    def _on_result(self, decided: dict[LocalReplica, str], applied: bool) -> None:  # noqa: FBT001 - a callback
+        for replica in decided:
+            replica.deciding = False
+        if applied:
+            self.counts.update(filter(None, decided.values()))
+
+    def _decision(self, replica: LocalReplica) -> _Decision | None:
+        node, document = self._node, replica.document
+        if replica.lost:
+            return self._disown(document)
+        if replica.leader is not None:
+            return self._hand_over(replica.leader) or self._change_isr(replica.leader)
+        if replica.chain is None or node.leaving:
+            return None
+        if document.node != node.name:
+            return self._take_over(replica) if node.now - replica.heard > TAKEOVER_REFUSED_S else None
+        me = node.topology.nodes[node.name]
+        return ("", documents.appointed(document, me)) if document.incarnation != me.incarnation else None
+
+    # A new primary
+
+    def _take_over(self, replica: LocalReplica) -> _Decision | None:
+        node, document = self._node, replica.document
+        candidates = [name for name in document.isr if name != document.node]
+        if node.name not in candidates or document.min_isr == 1 or node.now < START_GRACE_S:
+            return None
+        wait_s = TAKEOVER_REFUSED_S if node.host.refuses(document.node) else TAKEOVER_S
+        if node.now - replica.heard <= wait_s + RANK_DELAY_S * candidates.index(node.name):
+            return None
+        reachable = [name for name in document.holders if name != node.name and node.is_reachable(name)]
+        if len(reachable) < document.min_isr - 1:
+            return None  # it could not serve the shard
+        return "takeovers", documents.taken_over(document, node.topology.nodes[node.name], reachable)
+
+    def _disown(self, document: ShardDocument) -> _Decision | None:
+        """Replace a lost replica, provided that a member of the ISR still has its disk, and answers."""
+        node, nodes = self._node, self._node.topology.nodes
+        members = [
+            name for name in documents.intact_members(document, nodes) if name != node.name and node.is_reachable(name)
+        ]
+        if not members:
+            return None
+        primary = document.node if document.node in members else members[0]
+        return "", documents.disowned(document, nodes[node.name], nodes[primary])
+
+    def _hand_over(self, leader: Leader) -> _Decision | None:
+        """Hold the requests, finish the last batch, then appoint a follower."""
+        node, document = self._node, leader.replica.document
+        successor = self.successor_of(leader) if node.leaving or document.successor else None
+        if successor is None or node.now - leader.handover_at > HANDOVER_HOLD_S:
+            if leader.holds:
+                self._primary.hold(leader, "handover", held=False)
+        else:
+            leader.handover_at = min(leader.handover_at, node.now)
+            self._primary.hold(leader, "handover", held=True)
+        if successor is None:
+            leader.handover_at = inf
+            return ("", replace(document, successor="")) if document.successor else None
+        if leader.chain.pending:
+            return None
+        return "handovers", documents.appointed(document, node.topology.nodes[successor])
+
+    def successor_of(self, leader: Leader) -> str | None:
+        """Return the follower to hand a shard over to. None: no follower could serve it."""
+        document = leader.replica.document
+        healthy = self.healthy_members(document)
+        if self._node.leaving:
+            return healthy[0] if len(healthy) >= document.min_isr > 1 else None
+        return document.successor if document.successor in healthy and document.change is None else None
+
+    def healthy_members(self, document: ShardDocument) -> list[str]:
+        """Return the other members of the ISR that answer, and are not shutting down."""
+        node = self._node
+        others = [name for name in document.isr if name != node.name]
+        return [name for name in others if node.is_reachable(name) and not node.peers[name].leaving]
+
+    # The ISR
+
+    def _change_isr(self, leader: Leader) -> _Decision | None:
+        document = leader.replica.document
+        failed = {progress.peer.name for progress in leader.followers if self._has_failed(progress)}
+        isr = {*document.isr}
+        if failed & isr and len({*self.healthy_members(document)} - failed) + 1 >= document.min_isr:
+            leader.shrinking_at = min(leader.shrinking_at, self._node.now)
+            return None if self._node.leaving else ("isr_shrinks", documents.with_isr(document, isr - failed))
+        leader.shrinking_at = inf
+        learners = [progress for progress in leader.followers if progress.peer.name not in isr]
+        added = {each.peer.name for each in learners if self._joins(each, failed=each.peer.name in failed)}
+        return ("isr_expands", documents.with_isr(document, isr | added)) if added else None
+
+    def _has_failed(self, progress: Progress) -> bool:
+        now, peer, leader = self._node.now, progress.peer, progress.leader
+        lacks_batch = progress.match < leader.chain.end.version and now - leader.proposed_at >= OVERDUE_S
+        return (
+            peer.leaving
+            or lacks_batch
+            or now - progress.heard >= OVERDUE_S
+            or now - peer.refused_at <= RECENT_S
+            or now - max(peer.heard, peer.known_since) > SILENT_S
+            or self._node.host.refuses(peer.name)
+        )
+
+    def _joins(self, learner: Progress, *, failed: bool) -> bool:
+        """Take a learner through the steps of P9. Returns whether to send the transaction that adds it."""
+        leader, chain, before = learner.leader, learner.leader.chain, learner.joining
+        is_close = learner.sent == chain.end and learner.match >= learner.goal
+        learner.goal = chain.end.version
+        if not learner.joining:
+            learner.joining = 0 if not failed and (is_close or before == 0) else None
+        if learner.joining == 0 and learner.match >= max(chain.commit, leader.first):
+            learner.joining = leader.replica.revision
+        if learner.joining != before:
+            self._primary.update_required(leader)
+        return bool(learner.joining)

@@ -1,0 +1,52 @@
+"""The call REPLICATE, from one node to another. Add fields at the end, with a default.
+
+A request with groups is answered once they are synced. One without is answered at once: it is the heartbeat, and it
+confirms reads.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from shardkv.wire.frames import Message
+from shardkv_node.replication.log.records import Group, Position
+
+STALLED = 1
+"""The primary cannot reach the metadata store to remove a follower. Its message is no heartbeat."""
+TOO_OLD = 2
+"""The primary's log no longer has what the follower lacks: it must fetch a snapshot."""
+
+SYNCED, MISMATCH, HIGHER_EPOCH, NO_TABLET = range(1, 5)
+
+
+class Append(msgspec.Struct, array_like=True, gc=False):
+    """What the primary says about one shard."""
+
+    shard: int
+    epoch: int
+    since: int
+    """Identifies the replica that is meant (P10)."""
+    previous: Position
+    """The position that the shard's batches in this request follow."""
+    commit: int
+    flags: int = 0
+
+
+class Replicate(Message):
+    clock_ms: int
+    """The sender's expiry clock (P13). 0: the nodes keep their own clocks."""
+    shards: list[Append]
+    groups: list[Group] = []
+    leaving: bool = False
+    """The sender is shutting down."""
+    following: list[int] = []
+    """Shards for which the sender has a new tablet. Their primary need not wait for its next heartbeat."""
+
+
+class Replicated(Message):
+    clock_ms: int
+    shards: list[tuple[int, Position]]
+    """For each `Append`: SYNCED up to a position, MISMATCH with the applied one, HIGHER_EPOCH, or NO_TABLET."""
+    refusal: str = ""
+    """Why the whole request was refused; then there are no shards."""
+    leaving: bool = False

@@ -1,0 +1,243 @@
+"""`Primary`: starts and ends epochs, commits batches and confirms reads. Rules P1 to P3 and P7.
+
+Invariants: at most one group waits for replicas; a shard that is SERVING has no pending batch but that group's; no
+write or read waits longer than WAIT_S.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+from shardkv_node.engine.log.entries import RowsEntry
+from shardkv_node.engine.rows.columns import make_version
+from shardkv_node.replication.core.clocks import Clocks
+from shardkv_node.replication.core.shipping import Shipping
+from shardkv_node.replication.core.state import WAIT_S, Leader, LocalReplica, NodeState, Phase, Progress
+from shardkv_node.replication.log.chain import Chain
+from shardkv_node.replication.log.records import NO_ROWS, Group, Link, encode
+
+
+@dataclass(slots=True)
+class _Proposal:
+    waiting: set[Chain]
+    started: float
+    done: Callable[[set[int]], None]
+    unknown: set[int] = field(default_factory=set)
+
+
+@dataclass(slots=True)
+class _Round:
+    number: int
+    leaders: Collection[Leader]
+    started: float
+    done: Callable[[bool], None]
+
+
+class Primary:
+    """One node as the primary of all the shards that it leads."""
+
+    def __init__(self, node: NodeState, clocks: Clocks) -> None:
+        self._node = node
+        self._storage = node.storage
+        self.shipping = Shipping(node, clocks, self.promise, self.advance)
+        self.on_drained: Callable[[list[Leader]], None] = lambda leaders: None
+        """Called with held shards whose last batch was applied."""
+        self._proposal: _Proposal | None = None
+        self._rounds: list[_Round] = []
+        node.storage.on_applied = self._on_applied
+
+    # Epochs
+
+    def start(self, replicas: Sequence[tuple[LocalReplica, Chain]]) -> None:
+        """Lead these shards. Each keeps its whole log, and commits it with an empty batch before it is served (P2)."""
+        node, engine = self._node, self._storage.engine
+        floor = max(max(chain.end.version, make_version(each.document.term_min, 0)) for each, chain in replicas)
+        version = engine.next_version(floor)
+        leaders = [self._new_leader(replica, chain, version) for replica, chain in replicas]
+        links = [Link(each.chain.shard, each.epoch, each.chain.end, each.chain.tablet, 0) for each in leaders]
+        self._storage.append(Group(engine.time_ms(), version, links, NO_ROWS), [chain for _, chain in replicas])
+        for peer in node.peers.values():
+            if peer.behind:
+                self.shipping.catch_up(peer)
+        self._storage.when_durable(partial(self.advance, leaders))
+
+    def _new_leader(self, replica: LocalReplica, chain: Chain, first: int) -> Leader:
+        node = self._node
+        replica.leader = node.leaders[chain.shard] = leader = Leader(replica, chain, replica.promised, first, node.now)
+        for entry in replica.document.replicas:
+            if entry.node != node.name:
+                peer = node.peers[entry.node]
+                progress = Progress(leader, peer, entry.since, chain.applied, chain.applied, node.now)
+                progress.goal, progress.current_at = first, node.now
+                leader.followers.append(progress)
+                peer.following[chain.shard], peer.behind[progress] = progress, None
+        self.update_required(leader)
+        node.host.set_phase(leader)
+        return leader
+
+    def update_required(self, leader: Leader) -> None:
+        """Follow the shard's document. A learner stays required until no transaction can add it any more (P9)."""
+        replica, isr = leader.replica, leader.replica.document.isr
+        for progress in leader.followers:
+            if progress.joining and progress.joining != replica.revision:
+                progress.joining = None
+        leader.required = [each for each in leader.followers if each.peer.name in isr or each.joining is not None]
+        leader.quorate = len(isr) >= replica.document.min_isr
+
+    def promise(self, replica: LocalReplica, epoch: int) -> None:
+        """Record that a shard has reached an epoch. That ends any earlier one (P3)."""
+        if epoch > replica.promised:
+            replica.promised = epoch
+            document = replica.document
+            self.stop(replica, stays=(document.epoch, document.node) == (epoch, self._node.name))
+
+    def stop(self, replica: LocalReplica, *, stays: bool) -> None:
+        """End this node's epoch. `stays`: it remains the primary, so its pending batch will commit."""
+        leader, replica.leader = replica.leader, None
+        if leader is not None:
+            del self._node.leaders[leader.chain.shard]
+            for progress in leader.followers:
+                peer = progress.peer
+                del peer.following[leader.chain.shard]
+                peer.behind.pop(progress, None)
+                peer.commits_due.pop(progress, None)
+            self._set_phase(leader, Phase.ENDED)
+        if not stays and replica.chain is not None:
+            self._resolve([replica.chain], applied=False)
+
+    def hold(self, leader: Leader, reason: str, *, held: bool) -> None:
+        """Refuse the requests for a shard, or serve them again."""
+        leader.holds = leader.holds | {reason} if held else leader.holds - {reason}
+        self._refresh(leader)
+
+    def _refresh(self, leader: Leader) -> None:
+        if leader.holds:
+            self._set_phase(leader, Phase.HELD)
+        elif self._lacks_followers(leader):
+            self._set_phase(leader, Phase.BLOCKED)
+        elif not leader.chain.pending:
+            self._set_phase(leader, Phase.SERVING)
+        elif self._node.now - leader.proposed_at >= WAIT_S:
+            self._set_phase(leader, Phase.BLOCKED)
+
+    def _lacks_followers(self, leader: Leader) -> bool:
+        oldest = self._node.now - WAIT_S
+        return not leader.quorate or any(progress.heard <= oldest for progress in leader.required)
+
+    def _set_phase(self, leader: Leader, phase: Phase) -> None:
+        if leader.phase is not phase and leader.phase is not Phase.ENDED:
+            leader.phase = phase
+            self._node.host.set_phase(leader)
+
+    # Writes
+
+    def propose(
+        self, leaders: Sequence[Leader], rows: list[RowsEntry], version: int, done: Callable[[set[int]], None]
+    ) -> None:
+        """Replicate a sequenced group, and apply it. A shard without rows gets an empty batch, which confirms its
+        refusals. `done` gets the tablets whose outcome is unknown."""
+        storage, now = self._storage, self._node.now
+        assert self._proposal is None
+        chains, links = [leader.chain for leader in leaders], []
+        dedupe_tablets = storage.engine.dedupe_tablets([chain.tablet for chain in chains], create=False)
+        for leader, chain, dedupe_tablet in zip(leaders, chains, dedupe_tablets, strict=True):
+            assert leader.phase is Phase.SERVING and not chain.pending
+            leader.proposed_at = now
+            leader.batches += 1
+            links.append(Link(chain.shard, leader.epoch, chain.end, chain.tablet, dedupe_tablet))
+        group = Group(storage.engine.time_ms(), version, links, encode(rows))
+        self._proposal = _Proposal(set(chains), now, done)
+        storage.append(group, chains, rows)
+        self.shipping.send_group(group, leaders)
+        storage.when_durable(partial(self.advance, leaders))
+
+    def advance(self, leaders: Iterable[Leader]) -> None:
+        """Commit the logs that all required replicas have synced (P1), and release the confirmed replies."""
+        storage = self._storage
+        for leader in leaders:
+            chain = leader.chain
+            if chain.committed < len(chain.pending) and self._is_replicated(leader):
+                storage.commit(chain, chain.end.version)
+                storage.urgent = True
+                for progress in leader.followers:
+                    progress.peer.commits_due[progress] = None
+            elif leader.phase is Phase.BLOCKED:
+                self._refresh(leader)
+        if storage.urgent:
+            storage.apply()
+        if self._rounds:
+            self._release_rounds()
+
+    def _is_replicated(self, leader: Leader) -> bool:
+        chain = leader.chain
+        for progress in leader.required:
+            if progress.match < chain.end.version:
+                return False
+        return (
+            leader.quorate and leader.phase is not Phase.ENDED and self._storage.is_durable(chain, len(chain.pending))
+        )
+
+    def _on_applied(self, chains: Collection[Chain]) -> None:
+        complete, drained = [chain for chain in chains if not chain.pending], []
+        for chain in complete:
+            leader = self._node.leaders.get(chain.shard)
+            if leader is not None and leader.phase is not Phase.SERVING:
+                self._refresh(leader)
+                drained += [leader] if leader.holds else []
+        self._resolve(complete, applied=True)
+        if drained:
+            self.on_drained(drained)
+
+    def _resolve(self, chains: Iterable[Chain], *, applied: bool) -> None:
+        """Stop waiting for these shards of the group, and report it after the last one."""
+        proposal = self._proposal
+        if proposal is not None:
+            resolved = proposal.waiting.intersection(chains)
+            proposal.waiting -= resolved
+            if not applied:
+                proposal.unknown.update(chain.tablet for chain in resolved)
+            if not proposal.waiting:
+                self._proposal = None
+                proposal.done(proposal.unknown)
+
+    # Reads
+
+    def confirm(self, leaders: Collection[Leader], done: Callable[[bool], None]) -> None:
+        """Check that this node was still the primary when it computed some replies (P7). `done` gets the result."""
+        node = self._node
+        node.round += 1
+        self._rounds.append(_Round(node.round, leaders, node.now, done))
+        followers = [each for leader in leaders if leader.phase is not Phase.ENDED for each in leader.required]
+        if followers:
+            self.shipping.probe(followers)
+        else:
+            self._release_rounds()
+
+    def _release_rounds(self) -> None:
+        results = [(each, self._result_of(each)) for each in self._rounds]
+        self._rounds = [each for each, result in results if result is None]
+        for each, result in results:
+            if result is not None:
+                each.done(result)
+
+    def _result_of(self, waiting: _Round) -> bool | None:
+        for leader in waiting.leaders:
+            if leader.phase is Phase.ENDED:
+                return False
+            for progress in leader.required:
+                if progress.confirmed < waiting.number:
+                    return False if self._node.now - waiting.started >= WAIT_S else None
+        return True
+
+    # Time
+
+    def tick(self) -> None:
+        """Block the shards whose replicas do not answer, and release the requests that wait for them."""
+        for leader in self._node.leaders.values():
+            self._refresh(leader)
+        proposal = self._proposal
+        if proposal is not None and self._node.now - proposal.started >= WAIT_S:
+            self._resolve(proposal.waiting, applied=False)
+        self._release_rounds()

@@ -1,0 +1,194 @@
+"""`Replicator`: the replication protocol of one node, as one object. Views, messages and ticks go in.
+
+Its owner must:
+  1. pass it only views that contain the registration of this start, in order (P4);
+  2. for each view, call `update`; then create, adopt and drop tablets; then call `attach` for the new ones;
+  3. call `tick` every TICK_S, and `receive` for each request of another node;
+  4. sequence writes only for shards that are SERVING, one group at a time, and pass them to `primary.propose`;
+  5. send any other reply that reveals data only after `primary.confirm`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from shardkv.control.replicas import copies_of
+from shardkv.topology.documents import SHARDS, ShardDocument
+from shardkv.topology.view import Topology
+from shardkv_node.replication.core.clocks import Clocks
+from shardkv_node.replication.core.follower import Follower
+from shardkv_node.replication.core.membership import Membership
+from shardkv_node.replication.core.messages import Replicate, Replicated
+from shardkv_node.replication.core.primary import Primary
+from shardkv_node.replication.core.state import HEARTBEAT_S, TICK_S, WAIT_S, Host, LocalReplica, NodeState, Peer
+from shardkv_node.replication.log.chain import Chain
+from shardkv_node.replication.log.storage import Storage
+
+
+class Replicator:
+    """One start of node `name`."""
+
+    def __init__(self, name: str, host: Host, storage: Storage) -> None:
+        self.node = node = NodeState(name, host, storage)
+        self.clocks = Clocks(node)
+        self.primary = Primary(node, self.clocks)
+        self.follower = Follower(node, self.clocks, self.primary.promise)
+        self.membership = Membership(node, self.primary)
+        self._synced = self._synced_at = self._applied_at = 0.0
+        """The progress of the log at the last tick, and when log and engine last made any."""
+
+    # Views
+
+    def update(self, topology: Topology, shards: Iterable[int]) -> None:
+        """Follow a new view. `shards`: all whose documents may have changed, including deleted ones."""
+        node, changed = self.node, []
+        node.topology = topology
+        if topology.cluster is not None and topology.cluster.clock_min_ms:
+            node.storage.engine.advance_clock(topology.cluster.clock_min_ms)
+        for shard in shards:
+            replica = self._update_replica(shard, topology.shards.get(shard))
+            if replica is not None:
+                changed.append(replica)
+        node.peers = {name: peer for name, peer in node.peers.items() if peer.shards}
+        self._act_on(changed)
+
+    def _update_replica(self, shard: int, document: ShardDocument | None) -> LocalReplica | None:
+        node, replica = self.node, self.node.replicas.get(shard)
+        entry = document.replica_on(node.name) if document is not None and not document.dropped else None
+        if replica is not None:
+            self._count_peers(replica.document, -1)
+            is_same = entry is not None and entry.since == replica.since
+            if document is None or not document.replicated or not is_same:
+                self.primary.stop(node.replicas.pop(shard), stays=is_same)
+                replica = None
+        if document is None or entry is None or not document.replicated:
+            return None
+        self._count_peers(document, 1)
+        if replica is None:
+            replica = node.replicas[shard] = LocalReplica(document, 0, entry.since, node.now)
+        if document.epoch > replica.document.epoch:
+            replica.heard, replica.shift_ms = node.now, 0
+        if replica.revision == 0 or entry.disk != _disk_in(replica.document, node.name):
+            replica.lost = entry.disk != node.topology.nodes[node.name].disk
+        replica.document, replica.revision = document, node.topology.revision_of(f"{SHARDS}{shard}")
+        self.primary.promise(replica, document.epoch)
+        if replica.leader is not None:
+            self.primary.update_required(replica.leader)
+        return replica
+
+    def _count_peers(self, document: ShardDocument, change: int) -> None:
+        node = self.node
+        for name in document.holders:
+            if name != node.name:
+                if name not in node.peers:
+                    node.peers[name] = Peer(name, node.now)
+                node.peers[name].shards += change
+                node.peers[name].clock_shards += change * (copies_of(document) > 1)
+
+    def attach(self, chains: Mapping[LocalReplica, Chain]) -> None:
+        """Give replicas their tablets: recovered, new or adopted ones, or snapshots."""
+        node, following = self.node, dict[str, list[int]]()
+        for replica, chain in chains.items():
+            replica.chain, replica.heard = chain, node.now
+            if replica.document.node != node.name:
+                following.setdefault(replica.document.node, []).append(chain.shard)
+        self._act_on(list(chains))
+        for primary, shards in following.items():
+            node.host.send(primary, Replicate(0, [], leaving=node.leaving, following=shards), lambda answer: None)
+
+    def lose(self, replica: LocalReplica) -> None:
+        """Give up a replica whose data is missing or damaged. The node replaces its entry with a learner (P10)."""
+        replica.lost = True
+        self.primary.stop(replica, stays=False)
+
+    def _act_on(self, replicas: list[LocalReplica]) -> None:
+        appointed = [(each, each.chain) for each in replicas if each.chain is not None and self._is_appointed(each)]
+        if appointed:
+            self.primary.start(appointed)
+        self.primary.advance([replica.leader for replica in replicas if replica.leader is not None])
+        self.membership.decide(replicas)
+
+    def _is_appointed(self, replica: LocalReplica) -> bool:
+        """Whether the view names this start as the primary of an epoch that has neither started nor ended (P3)."""
+        document, me = replica.document, self.node.topology.nodes[self.node.name]
+        is_named = (document.node, document.incarnation, document.epoch) == (me.name, me.incarnation, replica.promised)
+        return is_named and replica.leader is None and not replica.lost
+
+    # Messages and time
+
+    def receive(self, sender: str, request: Replicate, reply: Callable[[Replicated], None]) -> None:
+        """Handle a request of another node. `reply` is called once, now or later."""
+        self.follower.receive(sender, request, reply)
+        peer = self.node.peers.get(sender)
+        if peer is not None:
+            peer.leaving = request.leaving
+            if request.following:
+                self.primary.shipping.probe(filter(None, map(peer.following.get, request.following)))
+
+    def tick(self) -> None:
+        node = self.node
+        node.now += TICK_S
+        self._check_disk()
+        self.primary.tick()
+        if node.now % HEARTBEAT_S == 0:
+            self._send_heartbeats()
+        if node.hung:  # it has refused the heartbeats itself
+            for replica in node.replicas.values():
+                replica.heard = node.now
+        else:
+            self.membership.decide(node.replicas.values())
+
+    def _send_heartbeats(self) -> None:
+        for peer in self.node.peers.values():
+            self.primary.shipping.heartbeat(peer)
+
+    def _check_disk(self) -> None:
+        node, storage = self.node, self.node.storage
+        if not storage.segments.busy or storage.segments.synced != self._synced:
+            self._synced, self._synced_at = storage.segments.synced, node.now
+        if not storage.urgent:
+            self._applied_at = node.now
+        node.hung = node.broken or node.now - min(self._synced_at, self._applied_at) > WAIT_S
+        storage.segments.mark()
+        storage.apply()
+
+    # Shutdown and status
+
+    def leave(self) -> None:
+        """Start to hand over all shards, and to leave their ISRs, where enough other replicas remain."""
+        self.node.leaving = True
+        self._send_heartbeats()
+
+    @property
+    def has_left(self) -> bool:
+        """Whether stopping now pauses no shard that could be served without this node."""
+        documents = [each.document for each in self.node.replicas.values() if self.node.name in each.document.isr]
+        return not any(len(self.membership.healthy_members(each)) >= each.min_isr > 1 for each in documents)
+
+    def status(self) -> dict[str, Any]:
+        """Return counters, the followers that are behind, and the positions of this node's learners."""
+        node = self.node
+        lag = [
+            {
+                "shard": shard,
+                "node": progress.peer.name,
+                "batches": leader.batches - progress.batches,
+                "seconds": node.now - progress.current_at,
+            }
+            for shard, leader in node.leaders.items()
+            for progress in leader.followers
+            if progress not in leader.required or node.now - progress.current_at > WAIT_S
+        ]
+        positions = {
+            shard: [replica.since, replica.chain.end.epoch, replica.chain.end.version]
+            for shard, replica in node.replicas.items()
+            if replica.chain is not None and node.name not in replica.document.isr
+        }
+        clocks = {"clock_ms": node.storage.engine.time_ms(), "clocks": self.clocks.ahead_ms()}
+        return {**self.membership.counts, **clocks, "lag": lag, "positions": positions}
+
+
+def _disk_in(document: ShardDocument, node: str) -> str:
+    entry = document.replica_on(node)
+    return "" if entry is None else entry.disk

@@ -1,0 +1,223 @@
+"""`Shipping`: sends a primary's batches and heartbeats to its followers, and records what they acknowledge.
+
+A follower that has the whole log, or will once its requests are answered, gets each new group at once. Any other
+catches up first: from the retained segments, then from the pending batches. After a failure, nothing more is sent for a
+shard until the follower answers a heartbeat.
+
+Invariant: `Progress.match` never falls, however late an answer comes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import islice
+
+from shardkv.limits import MIB
+from shardkv_node.replication.core.clocks import Clocks
+from shardkv_node.replication.core.messages import (
+    HIGHER_EPOCH,
+    NO_TABLET,
+    STALLED,
+    SYNCED,
+    TOO_OLD,
+    Append,
+    Replicate,
+    Replicated,
+)
+from shardkv_node.replication.core.state import Leader, LocalReplica, NodeState, Peer, Phase, Progress
+from shardkv_node.replication.log.chain import Batch, by_group
+from shardkv_node.replication.log.records import Group, Link, Position
+from shardkv_node.replication.log.storage import GROUP_OVERHEAD_BYTES
+from shardkv_node.replication.log.stream import StreamReader
+
+STALLED_AFTER_S = 3.0
+"""Time for which a primary tries to remove a follower before it lets another one take over."""
+HEARTBEATS_IN_FLIGHT_MAX = 4
+IN_FLIGHT_BYTES_MAX = 32 * MIB
+"""Unanswered data above which a learner gets no new groups, and catches up from the log later."""
+READ_BYTES = 2 * MIB
+"""Size of a step of catch-up, in addition to twice what was logged since the previous one."""
+THROTTLE_BYTES = 8 * MIB
+"""Writers slow down if they get this far ahead of a learner while it handles one step."""
+
+_Starts = dict[Progress, Position]
+"""The replicas that a request names, each with its previous position."""
+
+
+class Shipping:
+    """The requests of one node. `on_answers`: called with the shards that a follower has answered for."""
+
+    def __init__(
+        self,
+        node: NodeState,
+        clocks: Clocks,
+        promise: Callable[[LocalReplica, int], None],
+        on_answers: Callable[[list[Leader]], None],
+    ) -> None:
+        self._node = node
+        self._clocks = clocks
+        self._promise = promise
+        self._on_answers = on_answers
+
+    @property
+    def throttled(self) -> bool:
+        """Whether a learner that answers would not gain on the writers."""
+        node = self._node
+        for peer in node.peers.values():
+            ahead = node.storage.segments.appended_bytes - peer.read_at_bytes if peer.reading else peer.bytes_in_flight
+            if ahead > THROTTLE_BYTES and node.is_reachable(peer.name):
+                return True
+        return False
+
+    def send_group(self, group: Group, leaders: Iterable[Leader]) -> None:
+        """Send a group that was just logged. `leaders`: one for each of its links."""
+        parts: dict[Peer, tuple[_Starts, list[Link]]] = {}
+        for link, leader in zip(group.links, leaders, strict=True):
+            for progress in leader.followers:
+                peer = progress.peer
+                if progress.sent == link.previous and (
+                    peer.bytes_in_flight < IN_FLIGHT_BYTES_MAX or progress in leader.required
+                ):
+                    if peer not in parts:
+                        parts[peer] = {due: due.acked for due in peer.commits_due}, []
+                        peer.commits_due.clear()
+                    starts, links = parts[peer]
+                    starts[progress], progress.sent = link.previous, leader.chain.end
+                    links.append(link)
+        for peer, (starts, links) in parts.items():
+            self._send(peer, starts, [group.part(links)])
+
+    def probe(self, replicas: Iterable[Progress]) -> None:
+        """Send requests without batches for these replicas."""
+        parts: dict[Peer, _Starts] = {}
+        for progress in replicas:
+            parts.setdefault(progress.peer, {})[progress] = progress.acked
+        for peer, starts in parts.items():
+            self._send(peer, starts, [])
+
+    def heartbeat(self, peer: Peer) -> None:
+        """Name all shards that a peer follows. Without any, its answer still shows that it is reachable."""
+
+        def on_end() -> None:
+            peer.heartbeats_in_flight -= 1
+
+        if peer.heartbeats_in_flight < HEARTBEATS_IN_FLIGHT_MAX and not self._node.hung:
+            peer.heartbeats_in_flight += 1
+            peer.commits_due.clear()
+            self._send(peer, {progress: progress.acked for progress in peer.following.values()}, [], on_end)
+
+    def _send(self, peer: Peer, starts: _Starts, groups: list[Group], on_end: Callable[[], None] | None = None) -> None:
+        node, appends = self._node, []
+        stalled_since = node.now - STALLED_AFTER_S
+        for progress, previous in starts.items():
+            leader = progress.leader
+            flags = TOO_OLD * progress.too_old | STALLED * (node.hung or leader.shrinking_at <= stalled_since)
+            appends.append(
+                Append(leader.chain.shard, leader.epoch, progress.since, previous, leader.chain.commit, flags)
+            )
+        size = sum([len(group.rows) + GROUP_OVERHEAD_BYTES for group in groups])
+        peer.bytes_in_flight += size
+        request = Replicate(node.storage.engine.time_ms() if peer.clock_shards else 0, appends, groups, node.leaving)
+        node.host.send(peer.name, request, partial(self._on_answer, peer, starts, node.round, size, on_end))
+
+    def _on_answer(
+        self,
+        peer: Peer,
+        starts: _Starts,
+        sent_round: int,
+        size: int,
+        on_end: Callable[[], None] | None,
+        answer: Replicated | None,
+    ) -> None:
+        peer.bytes_in_flight -= size
+        if on_end is not None:
+            on_end()
+        if answer is None or not self._clocks.follow(peer.name, answer.clock_ms) or answer.refusal:
+            if answer is not None:
+                peer.refused_at = self._node.now
+            for progress in starts if size else ():
+                self._rewind(progress)
+            return
+        peer.heard, peer.leaving = self._node.now, answer.leaving
+        leaders = []
+        for progress, (status, position) in zip(starts, answer.shards, strict=True):
+            if progress.leader.phase is Phase.ENDED:
+                continue
+            if status == HIGHER_EPOCH:
+                self._promise(progress.leader.replica, position.epoch)
+            elif status == NO_TABLET:
+                self._rewind(progress)
+            else:
+                self._acknowledge(progress, position, sent_round, matched=status == SYNCED)
+                leaders.append(progress.leader)
+        if peer.behind:
+            self.catch_up(peer)
+        self._on_answers(leaders)
+
+    def _rewind(self, progress: Progress) -> None:
+        progress.sent = progress.acked
+        progress.peer.behind.pop(progress, None)
+
+    def _acknowledge(self, progress: Progress, position: Position, sent_round: int, *, matched: bool) -> None:
+        """After a mismatch, `position` is the applied one: that is committed, and so it is in the primary's log too."""
+        leader, is_news = progress.leader, position.version > progress.match
+        progress.heard = self._node.now
+        if sent_round > progress.confirmed:
+            progress.confirmed = sent_round
+        if is_news:
+            progress.acked, progress.match, progress.too_old = position, position.version, False
+        if not matched or progress.sent.version < progress.match:
+            self._rewind(progress)
+        if position == leader.chain.end:
+            progress.batches, progress.current_at = leader.batches, progress.heard
+        elif progress.sent != leader.chain.end and (matched or is_news) and not progress.too_old:
+            progress.peer.behind[progress] = None
+
+    # Catch-up
+
+    def catch_up(self, peer: Peer) -> None:
+        """Send the next batches to the replicas of a peer that are behind."""
+
+        def on_end() -> None:
+            peer.reading = False
+
+        starts = {progress: progress.sent for progress in peer.behind}
+        far = [progress for progress in starts if progress.sent.version < progress.leader.chain.applied.version]
+        reads = bool(far) and not peer.reading and peer.bytes_in_flight < IN_FLIGHT_BYTES_MAX
+        groups = self._read(peer, far) if reads else []
+        batches: list[Batch] = []
+        for progress in list(peer.behind):
+            chain = progress.leader.chain
+            count = chain.count_through(progress.sent)
+            if count is not None and (
+                peer.bytes_in_flight < IN_FLIGHT_BYTES_MAX or progress in progress.leader.required
+            ):
+                batches += islice(chain.pending, count, None)
+                progress.sent = chain.end
+                del peer.behind[progress]
+            elif not reads:
+                del starts[progress]
+        groups += [group.record.part(links) for group, links in by_group(batches)]
+        if starts:
+            self._send(peer, starts, groups, on_end if reads else None)
+
+    def _read(self, peer: Peer, replicas: list[Progress]) -> list[Group]:
+        """Read one step from the retained segments."""
+        segments = self._node.storage.segments
+        cursors = {progress.leader.chain: progress.sent for progress in replicas}
+        if peer.reader is None or not cursors.items() <= peer.reader.cursors.items():
+            peer.reader, peer.read_at_bytes = StreamReader(segments, cursors), segments.appended_bytes
+        else:
+            peer.reader.cursors = cursors
+        reader = peer.reader
+        groups = reader.read(READ_BYTES + 2 * min(segments.appended_bytes - peer.read_at_bytes, THROTTLE_BYTES))
+        peer.reading, peer.read_at_bytes = True, segments.appended_bytes
+        for progress in replicas:
+            chain = progress.leader.chain
+            if chain in reader.too_old:
+                progress.too_old = True
+                self._rewind(progress)
+            else:
+                progress.sent = reader.cursors.get(chain, chain.applied)
+        return groups

@@ -1,0 +1,190 @@
+"""The state that the parts of the protocol share: this node's replicas, its peers, and the `Host` that acts for it.
+
+Time is counted in ticks, so a process that was paused does not suspect all others when it resumes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from enum import Enum
+from math import inf
+from typing import Protocol
+
+from shardkv.topology.documents import ShardDocument
+from shardkv.topology.view import Topology
+from shardkv.wire.messages import MetaTxn
+from shardkv_node.replication.core.messages import Replicate, Replicated
+from shardkv_node.replication.log.chain import Chain
+from shardkv_node.replication.log.records import Position
+from shardkv_node.replication.log.storage import Storage
+from shardkv_node.replication.log.stream import StreamReader
+
+TICK_S = 0.125
+HEARTBEAT_S = 0.25
+RECENT_S = 0.4
+"""A peer that has answered within this time counts as reachable."""
+WAIT_S = 1.5
+"""Maximum time that a request waits for replicas, and that a healthy disk needs for a sync."""
+
+
+class Phase(Enum):
+    """What a primary does with the requests for its shard."""
+
+    STARTING = "starting"
+    """They wait a moment for the first batch of the epoch (P2)."""
+    SERVING = "serving"
+    HELD = "held"
+    """They are refused, for a handover or a change."""
+    BLOCKED = "blocked"
+    """They are refused, because replicas do not answer."""
+    ENDED = "ended"
+
+
+class Host(Protocol):
+    """The effects of the protocol. No method calls back before it returns."""
+
+    def send(self, node: str, request: Replicate, done: Callable[[Replicated | None], None]) -> None:
+        """Send a request. `done` is called once: with the answer, or with None if there will be none."""
+
+    def refuses(self, node: str) -> bool:
+        """Return whether the machine of a node refuses connections to it: the process is not running."""
+
+    def transact(self, txn: MetaTxn, done: Callable[[bool], None]) -> None:
+        """Send a transaction once. `done` gets whether it is known to be applied."""
+
+    def set_phase(self, leader: Leader) -> None:
+        """Act on a new phase. In any but SERVING, sequence no more writes of the shard, not even queued ones."""
+
+    def fetch(self, replica: LocalReplica) -> None:
+        """Fetch a snapshot for a replica, unless that is in progress."""
+
+
+@dataclass(slots=True, eq=False)
+class LocalReplica:
+    """A replica that the topology lists for this node."""
+
+    document: ShardDocument
+    revision: int
+    """Of the document, not of the view: a predicted view can be newer than its documents."""
+    since: int
+    heard: float
+    """When the primary last named the shard."""
+    chain: Chain | None = None
+    """None: it has no tablet."""
+    lost: bool = False
+    """Whether the entry stands for data that this node has lost, or that is damaged (P10)."""
+    promised: int = 0
+    """The highest epoch in any view or message (P4)."""
+    leader: Leader | None = None
+    shift_ms: int = 0
+    """Added to the expiries of received rows, while the only copy of a shard moves here."""
+    deciding: bool = False
+    """Whether a transaction on its document is in flight."""
+
+
+@dataclass(slots=True, eq=False)
+class Leader:
+    """This node as the primary of one shard in one epoch."""
+
+    replica: LocalReplica
+    chain: Chain
+    epoch: int
+    first: int
+    """The version of the epoch's first batch."""
+    proposed_at: float
+    """When the newest batch was logged."""
+    phase: Phase = Phase.STARTING
+    followers: list[Progress] = field(default_factory=list)
+    required: list[Progress] = field(default_factory=list)
+    """The followers in the ISR, and the learners that are joining it."""
+    quorate: bool = False
+    """Whether the ISR has `min_isr` members."""
+    batches: int = 1
+    """Number of batches in this epoch."""
+    holds: set[str] = field(default_factory=set)
+    """The reasons for which its requests are held."""
+    handover_at: float = inf
+    shrinking_at: float = inf
+    """When it started to hand the shard over, and to remove a follower."""
+
+
+@dataclass(slots=True, eq=False)
+class Progress:
+    """What a primary knows about one other replica."""
+
+    leader: Leader
+    peer: Peer
+    since: int
+    acked: Position
+    """The newest position that it has synced; a guess while `match` is negative."""
+    sent: Position
+    """Where the next batch for it starts. It gets new batches at once while this is the end of the log."""
+    heard: float
+    match: int = -1
+    """The version of `acked`."""
+    confirmed: int = 0
+    """The newest round that it has answered (P7)."""
+    goal: int = 0
+    """The end of the log at the last tick. A learner that has reached it may join."""
+    joining: int | None = None
+    """For a required learner: the revision that its transaction compares, or 0 before one is sent (P9)."""
+    too_old: bool = False
+    batches: int = 0
+    current_at: float = 0.0
+    """`Leader.batches` and the time when it last had the whole log."""
+
+
+@dataclass(slots=True, eq=False)
+class Peer:
+    """A node with which this one shares a shard."""
+
+    name: str
+    known_since: float
+    heard: float = -inf
+    """When it last accepted a request."""
+    refused_at: float = -inf
+    leaving: bool = False
+    shards: int = 0
+    clock_shards: int = 0
+    """Number of shared shards, and of those among them that need a common clock."""
+    following: dict[int, Progress] = field(default_factory=dict)
+    """Its replicas of the shards that this node leads."""
+    commits_due: dict[Progress, None] = field(default_factory=dict)
+    """Those with a commit index that it does not know yet."""
+    behind: dict[Progress, None] = field(default_factory=dict)
+    """Those that answer, and lack batches that were not sent yet."""
+    reader: StreamReader | None = None
+    reading: bool = False
+    """Whether batches from the reader are in flight."""
+    read_at_bytes: int = 0
+    """`Segments.appended_bytes` when they were read."""
+    bytes_in_flight: int = 0
+    heartbeats_in_flight: int = 0
+
+
+@dataclass(slots=True, eq=False)
+class NodeState:
+    """One start of one node."""
+
+    name: str
+    host: Host
+    storage: Storage
+    topology: Topology = field(default_factory=Topology)
+    """The view that the node acts on. It contains the registration of this start."""
+    replicas: dict[int, LocalReplica] = field(default_factory=dict)
+    leaders: dict[int, Leader] = field(default_factory=dict)
+    """Both by shard."""
+    peers: dict[str, Peer] = field(default_factory=dict)
+    now: float = 0.0
+    round: int = 1
+    """Requests sent from now on confirm the replies of this round and of earlier ones."""
+    leaving: bool = False
+    broken: bool = False
+    """Whether its store has failed. The owner sets it."""
+    hung: bool = False
+    """Whether its disk hangs or has failed. It then acts as if it were down."""
+
+    def is_reachable(self, node: str) -> bool:
+        peer = self.peers[node]
+        return self.now - peer.heard <= RECENT_S < self.now - peer.refused_at and not self.host.refuses(node)

@@ -1,0 +1,188 @@
+"""`Segments`: the files of a replication log. Appends records, syncs them, starts new segments and deletes old ones.
+
+Invariants:
+  - the first `synced` records are durable, or what they say is repeated at the start of a later segment;
+  - a new segment exists only once the engine has synced everything that its checkpoint claims (P12);
+  - after a failed write or sync, nothing more is written, and `synced` does not rise.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+from shardkv.errors import StorageError
+from shardkv.limits import MIB
+from shardkv_node.engine.files.vfs import Vfs
+from shardkv_node.engine.log.store_log import BLOCKING_SYNC_BYTES_MAX, RESERVE_BYTES
+from shardkv_node.engine.log.syncer import Done, Syncer
+from shardkv_node.engine.log.writer import LogWriter
+from shardkv_node.replication.log.records import MAGIC, Record, encode
+from shardkv_node.replication.log.recovery import segment_numbers, segment_path
+
+SEGMENT_BYTES = 16 * MIB
+"""New records after which the next segment starts. Recovery reads this much."""
+
+
+@dataclass(slots=True)
+class ClosedSegment:
+    size: int
+    age_s: float = 0.0
+    """Time since it was closed, or since the node started."""
+
+
+class Segments:
+    """The segments in `directory`. Call `start` before the first record."""
+
+    def __init__(
+        self, vfs: Vfs, directory: str, store_id: bytes, syncer: Syncer, segment_bytes: int = SEGMENT_BYTES
+    ) -> None:
+        self.vfs, self.directory, self.store_id = vfs, directory, store_id
+        self.closed = {
+            number: ClosedSegment(vfs.size(segment_path(directory, number)))
+            for number in segment_numbers(vfs, directory)
+        }
+        """Earlier segments by number, ascending. Only catch-up reads them."""
+        self.current: LogWriter | None = None
+        self.holds: list[int] = []
+        """Segments that transfers still need, with all later ones."""
+        self.appended = self.synced = 0
+        """Numbers of records."""
+        self.appended_bytes = 0
+        self.busy = False
+        """Whether a sync or the start of a segment is in progress."""
+        self.failure: StorageError | None = None
+        self.on_progress: Callable[[], None] = lambda: None
+        """Called after each sync, and after a failure."""
+        self._syncer = syncer
+        self._segment_bytes = segment_bytes
+        self._full_at = 0
+        self._marked = 0
+        self._unwritten: list[bytes] | None = None
+        """Records for the next segment, while it is being created."""
+
+    @property
+    def number(self) -> int:
+        """The number of the newest segment; 0 if there is none."""
+        return max(self.closed, default=0) if self.current is None else self.current.number
+
+    @property
+    def size(self) -> int:
+        return sum(segment.size for segment in self.closed.values()) + (self.current.offset if self.current else 0)
+
+    @property
+    def is_full(self) -> bool:
+        return self.current is not None and self.current.offset >= self._full_at
+
+    def start(self, first_records: Sequence[Record]) -> None:
+        """Create a segment; durable on return. Requires: the engine is synced. Raises StorageError."""
+        self._switch_to(self._create(self.number + 1, first_records))
+
+    def append(self, record: Record) -> int:
+        """Write a record, and return its serial number."""
+        payload = encode([record])
+        self.appended += 1
+        self.appended_bytes += len(payload)
+        if self._unwritten is None:
+            self._write(payload)
+        else:
+            self._unwritten.append(payload)
+        return self.appended
+
+    def _write(self, payload: bytes) -> None:
+        assert self.current is not None
+        if self.failure is None:
+            try:
+                self.current.append_payload(payload, 0)
+            except StorageError as error:
+                self._finish(self.synced, error)
+
+    def sync(self) -> None:
+        """Start to sync all records. Requires: not `busy`."""
+        segment = self.current
+        assert segment is not None
+        self.busy = True
+        is_small = segment.offset - segment.synced_offset <= BLOCKING_SYNC_BYTES_MAX
+        done = partial(self._on_synced, segment, segment.offset, self.appended)
+        self._syncer.submit(segment.sync, done, may_block=is_small)
+
+    def _on_synced(self, segment: LogWriter, offset: int, serial: int, error: StorageError | None) -> None:
+        if error is None:
+            segment.note_synced(offset)
+        self._finish(serial, error)
+
+    def _finish(self, serial: int, error: StorageError | None) -> None:
+        self.failure = self.failure or error
+        self.busy = self.failure is not None
+        if self.failure is None:
+            self.synced = serial
+        self.on_progress()
+
+    def mark(self) -> None:
+        """Record in an idle log that all of it is synced, so that damage to its end is not taken for a torn tail."""
+        if self._marked < self.synced == self.appended and not self.busy:
+            self._marked = self.synced
+            self._write(b"")
+
+    def roll(self, first_records: Sequence[Record], sync_engine: Callable[[Done], None]) -> None:
+        """Start the next segment in the background. `first_records` replace all so far. Requires: not `busy`."""
+        self.busy, self._unwritten = True, []
+        serial, number, created = self.appended, self.number + 1, list[LogWriter]()
+
+        def on_engine_synced(error: StorageError | None) -> None:
+            if error is None:
+                self._syncer.submit(lambda: created.append(self._create(number, first_records)), on_created)
+            else:
+                self._finish(serial, error)
+
+        def on_created(error: StorageError | None) -> None:
+            if error is None:
+                self._switch_to(created[0])
+            self._finish(serial, error)
+
+        sync_engine(on_engine_synced)
+
+    def _create(self, number: int, records: Sequence[Record]) -> LogWriter:
+        """Blocks on the disk."""
+        if self.current is not None:
+            self.current.trim()
+        path, payloads = segment_path(self.directory, number), [encode([record]) for record in records]
+        segment = LogWriter.create(
+            self.vfs, path, store_id=self.store_id, number=number, magic=MAGIC, payloads=payloads
+        )
+        segment.reserve_ahead(min(RESERVE_BYTES, self._segment_bytes // 4))
+        return segment
+
+    def _switch_to(self, segment: LogWriter) -> None:
+        if self.current is not None:
+            self.closed[self.current.number] = ClosedSegment(self.current.offset)
+            with suppress(StorageError):  # only catch-up needs it from now on
+                self.current.close()
+        self.current, self._full_at = segment, segment.offset + self._segment_bytes
+        unwritten, self._unwritten = self._unwritten, None
+        for payload in unwritten or ():
+            self._write(payload)
+
+    def expire(self, elapsed_s: float, bytes_max: int, age_s_max: float, held_bytes_max: int) -> list[str]:
+        """Forget the oldest segments beyond these limits, and return their paths, for the caller to delete.
+
+        Only `held_bytes_max` applies to segments in `holds`.
+        """
+        for segment in self.closed.values():
+            segment.age_s += elapsed_s
+        size, first_held, paths = self.size, min(self.holds, default=self.number), []
+        for number, segment in list(self.closed.items()):
+            if size <= held_bytes_max and (number >= first_held or (size <= bytes_max and segment.age_s <= age_s_max)):
+                break
+            size -= self.closed.pop(number).size
+            paths.append(segment_path(self.directory, number))
+        return paths
+
+    def close(self) -> None:
+        self._syncer.close()
+        if self.current is not None:
+            self.mark()
+            self.current.close()
+        self.failure, self.busy = self.failure or StorageError("The replication log is closed."), True

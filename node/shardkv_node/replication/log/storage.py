@@ -1,0 +1,232 @@
+"""`Storage`: the chains of a node, its replication log, and the engine behind it.
+
+Invariants:
+  - the engine receives a batch only once it is committed and synced in the local log (P6);
+  - a batch goes into one append to the engine's log, never joined with another group, so a crash keeps all or none;
+  - every chain is in the checkpoint of each new segment, also if its tablet is not adopted yet.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Sequence
+from heapq import heappop, heappush
+from typing import Protocol
+
+from shardkv.errors import StorageError
+from shardkv.limits import MIB
+from shardkv_node.engine.log.entries import RowsEntry, select_rows
+from shardkv_node.engine.log.syncer import Done
+from shardkv_node.replication.log.chain import Chain, LoggedGroup, by_group
+from shardkv_node.replication.log.records import (
+    NO_ROWS,
+    Checkpoint,
+    End,
+    Group,
+    Link,
+    Position,
+    Record,
+    TabletPosition,
+    decode_rows,
+)
+from shardkv_node.replication.log.recovery import read_records, replay, skip_applied
+from shardkv_node.replication.log.segments import Segments
+
+BACKLOG_BYTES_MAX = 64 * MIB
+"""Committed data that may wait for the engine before acknowledgments wait too."""
+GROUP_OVERHEAD_BYTES = 1024
+"""Approximate memory of a pending group, in addition to its rows."""
+GROUPS_PER_STEP = 128
+"""Groups that are applied before other work gets a turn."""
+
+
+class Engine(Protocol):
+    """What the log needs of the store. `engine/transfer/committed.py` explains the methods."""
+
+    def last_version(self, number: int) -> int | None: ...
+    def dedupe_tablets(self, numbers: Sequence[int], *, create: bool) -> list[int]: ...
+    def accepts(self, retry: Callable[[], None], *, urgent: bool) -> bool: ...
+    def apply(self, rows: Sequence[RowsEntry], version: int) -> None: ...
+    def sync(self, done: Done) -> None: ...
+    def next_version(self, above: int) -> int: ...
+    def refusal(self) -> StorageError | None: ...
+    def time_ms(self) -> int: ...
+    def advance_clock(self, time_ms: int) -> None: ...
+
+
+class Storage:
+    """The replicated data of one node. Recovers the log, if there is one; raises StorageError.
+
+    `soon`: runs a call after the messages so far were sent. Otherwise the replicas would sync one after another.
+    """
+
+    def __init__(self, segments: Segments, engine: Engine, soon: Callable[[Callable[[], None]], object]) -> None:
+        self.segments, self.engine = segments, engine
+        self.chains: dict[int, Chain] = {}
+        """By tablet."""
+        self.on_applied: Callable[[Collection[Chain]], None] = lambda chains: None
+        self.on_failure: Callable[[StorageError], None] = lambda error: None
+        self.urgent = False
+        """Whether clients of this node wait for committed batches. These were admitted, so a stall does not count."""
+        self._soon = soon
+        self._scheduled = False
+        self._committed: dict[int, tuple[LoggedGroup, list[tuple[Chain, Link]]]] = {}
+        """Batches that wait for the engine, by the serial number of their group."""
+        self._order: list[int] = []
+        """These serial numbers, as a heap."""
+        self._backlog_bytes = 0
+        self._waiting: deque[tuple[int, Callable[[], None]]] = deque()
+        self._delayed: list[Callable[[], None]] = []
+        segments.on_progress = self._on_synced
+        if segments.number:
+            self._recover()
+
+    def _recover(self) -> None:
+        segments = self.segments
+        records = read_records(segments.vfs, segments.directory, segments.number, segments.store_id)
+        for tablet, chain in replay(records).items():
+            last_version = self.engine.last_version(tablet)
+            if last_version is not None:
+                skip_applied(chain, last_version)
+                self.chains[tablet] = chain
+        segments.start(self._first_records())  # the engine has synced whatever it recovered
+
+    def create_log(self) -> None:
+        """Create the first segment, if there is none; durable on return. Raises StorageError."""
+        segments = self.segments
+        if not segments.number:
+            segments.vfs.make_dirs(segments.directory)
+            segments.vfs.sync_dir(os.path.dirname(segments.directory))
+            segments.start(self._first_records())
+
+    def _first_records(self) -> list[Record]:
+        chains = self.chains.values()
+        pending = by_group(batch for chain in chains for batch in chain.pending)
+        checkpoint = Checkpoint([chain.checkpoint() for chain in chains])
+        return [checkpoint, *(group.record.with_links(links) for group, links in pending)]
+
+    # Chains
+
+    def begin(self, tablets: Iterable[tuple[int, int, Position]]) -> list[Chain]:
+        """Start a chain for each (shard, tablet, position). Requires: a tablet that exists is durable up to there."""
+        starts = [TabletPosition(shard, tablet, {at.epoch: at.version}) for shard, tablet, at in tablets]
+        self.chains.update((start.tablet, Chain(start)) for start in starts)
+        self.segments.append(Checkpoint(starts))
+        self.schedule()
+        return [self.chains[start.tablet] for start in starts]
+
+    def end(self, tablet: int) -> None:
+        """Forget the chain of a tablet, if it has one, with its pending batches."""
+        chain = self.chains.pop(tablet, None)
+        if chain is not None:
+            self.segments.append(End(chain.shard, tablet, chain.applied))
+            self.schedule()
+
+    # Logging
+
+    def append(self, record: Group, chains: Iterable[Chain], rows: list[RowsEntry] | None = None) -> None:
+        """Log a group, and sync it soon. `chains`: one for each of its links."""
+        group = LoggedGroup(record, self.segments.append(record), rows)
+        for link, chain in zip(record.links, chains, strict=True):
+            chain.append(link, group)
+        self.schedule()
+
+    def is_durable(self, chain: Chain, count: int) -> bool:
+        """Return whether the first `count` pending batches are synced."""
+        return not count or chain.pending[count - 1].group.serial <= self.segments.synced
+
+    def when_durable(self, done: Callable[[], None]) -> None:
+        """Call `done` once everything logged so far is synced. This may be immediately."""
+        if self.segments.synced == self.segments.appended:
+            done()
+        else:
+            self._waiting.append((self.segments.appended, done))
+
+    def when_room(self, done: Callable[[], None]) -> None:
+        """Call `done` once the engine is not far behind. Uncommitted data does not count: it needs the answer."""
+        if self._backlog_bytes <= BACKLOG_BYTES_MAX:
+            done()
+        else:
+            self._delayed.append(done)
+
+    def schedule(self) -> None:
+        """Sync and apply what is due, soon."""
+        if not self._scheduled:
+            self._scheduled = True
+            self._soon(self._work)
+
+    def _work(self) -> None:
+        self._scheduled = False
+        segments = self.segments
+        if segments.busy or segments.synced == segments.appended:
+            self.apply()
+        elif segments.is_full:
+            segments.roll(self._first_records(), self.engine.sync)
+        else:
+            segments.sync()
+
+    def _on_synced(self) -> None:
+        segments, waiting = self.segments, self._waiting
+        if segments.failure is not None:
+            self.on_failure(segments.failure)
+            return
+        while waiting and waiting[0][0] <= segments.synced:
+            waiting.popleft()[1]()
+        if self._order:
+            self._soon(self.apply)  # after the acknowledgments were sent
+        if segments.synced < segments.appended:
+            self.schedule()
+
+    # Applying
+
+    def commit(self, chain: Chain, version: int) -> None:
+        """Mark the batches of a chain up to a version as committed. Call `apply` or `schedule` afterward."""
+        for batch in chain.commit_through(version):
+            group = batch.group
+            if group.serial not in self._committed:
+                self._committed[group.serial] = group, []
+                heappush(self._order, group.serial)
+                self._backlog_bytes += len(group.record.rows) + GROUP_OVERHEAD_BYTES
+            self._committed[group.serial][1].append((chain, batch.link))
+
+    def apply(self) -> None:
+        """Pass committed batches to the engine, as far as it accepts them now. The others follow automatically."""
+        order, applied = self._order, dict[Chain, None]()
+        for _ in range(GROUPS_PER_STEP):
+            if not order or order[0] > self.segments.synced:
+                self.urgent = False
+                break
+            if not self.engine.accepts(self.schedule, urgent=self.urgent):
+                break
+            try:
+                self._apply_group(*self._committed.pop(heappop(order)), applied)
+            except StorageError as error:
+                self.on_failure(error)
+                return
+        else:
+            self._soon(self.apply)
+        while self._delayed and self._backlog_bytes <= BACKLOG_BYTES_MAX:
+            self._delayed.pop(0)()
+        if applied:
+            self.on_applied(applied)
+
+    def _apply_group(self, group: LoggedGroup, batches: list[tuple[Chain, Link]], applied: dict[Chain, None]) -> None:
+        record = group.record
+        self._backlog_bytes -= len(record.rows) + GROUP_OVERHEAD_BYTES
+        batches = [batch for batch in batches if self.chains.get(batch[0].tablet) is batch[0]]
+        rows = group.rows
+        if record.rows != NO_ROWS and (rows is None or len(batches) < len(record.links)):
+            rows = select_rows(rows or decode_rows(record.rows), self._local_numbers(batches))
+        for chain, _ in batches:  # first: the engine may run calls that waited for it, and they may pin a tablet
+            chain.note_applied()
+            applied[chain] = None
+        if rows:
+            self.engine.apply(rows, record.version)
+
+    def _local_numbers(self, batches: list[tuple[Chain, Link]]) -> dict[int, int]:
+        """Maps the primary's tablet numbers to those in this store."""
+        numbers = {link.tablet: chain.tablet for chain, link in batches}
+        owners = {link.dedupe_tablet: chain.tablet for chain, link in batches if link.dedupe_tablet}
+        numbers.update(zip(owners, self.engine.dedupe_tablets([*owners.values()], create=True), strict=True))
+        return numbers
