@@ -133,6 +133,8 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     """The node program."""
 
     fence_abort_ms: Annotated[int, msgspec.Meta(ge=100, le=600_000)] = 2_000
+    replication_log_bytes: BytesOrNone = 1024 * MIB
+    replication_log_ms: Annotated[int, msgspec.Meta(ge=0)] = 3_600_000
 
 
 class RouterSection(msgspec.Struct, frozen=True, kw_only=True):

@@ -56,7 +56,7 @@ def run(meta: str, data_dir: str, memtable_bytes: str | None, durability: str | 
             data_dir=expand_home(data_dir),
             engine=engine,
             limits=limits,
-            fence_abort_ms=config.node.fence_abort_ms,
+            node=config.node,
         )
         return lambda stop: NodeProcess(node_settings).run(stop)
 

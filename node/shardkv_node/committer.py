@@ -4,6 +4,9 @@ Invariants: at most one group is between log and apply; groups are applied in th
 acknowledged only after its group was applied, and with durability `always` only after it was synced. A barrier is
 reached when all writes submitted before it are answered.
 
+The rows of replicated shards go to the replication log instead, which applies them once all required replicas have
+them. The store has no group in flight during that wait: two nodes that follow each other would deadlock.
+
 While the store is stalled or slows down writers, writes wait in a `WriteQueue`.
 
 A failed write or sync of the log is fatal: `on_fatal` runs, and the affected writes end in OutcomeUnknown. It is also
@@ -16,19 +19,41 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Protocol
 
 from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError, StorageError
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.transport.loop import tick_of
+from shardkv_node.engine.log.entries import RowsEntry, select_rows
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteGroup, WriteRequest
 from shardkv_node.write_queue import WriteQueue, complete
 
 log = logging.getLogger(__name__)
 
+THROTTLE_S = 0.02
+"""Pause between groups while a replica that catches up is not gaining."""
+
+
+class Replicas(Protocol):
+    """The followers of the shards that a node serves. Neither method calls `done` before it returns."""
+
+    @property
+    def throttled(self) -> bool:
+        """Whether writers should slow down."""
+
+    def propose(self, tablets: set[int], rows: list[RowsEntry], done: Callable[[set[int]], None]) -> None:
+        """Replicate and apply the rows that were just sequenced. `done` gets the tablets with an unknown outcome."""
+
+    def confirm(self, tablets: set[int], done: Callable[[bool], None]) -> None:
+        """Check that this node is still the primary of these tablets."""
+
 
 class Committer:
     """Commits the writes of a store. `on_fatal` runs when the store can accept no more writes."""
+
+    replicas: Replicas
+    """Set before a tablet is added to `replicated`."""
 
     def __init__(
         self, store: Store, *, on_fatal: Callable[[StorageError], None], limits: Limits = DEFAULT_LIMITS
@@ -43,6 +68,11 @@ class Committer:
         self._must_sync = store.options.durability == "always"
         self._form_scheduled = False
         store.maintenance.on_progress = self._schedule
+        self.replicated: set[int] = set()
+        """The served tablets that have followers."""
+        self.read_limits: dict[int, int] = {}
+        """`WriteGroup.read_limits` of the group in progress."""
+        self._after_group: list[Callable[[], None]] = []
         self.groups = 0
         self.writes = 0
 
@@ -64,7 +94,12 @@ class Committer:
 
         A failure is reported for each write that `apart` returns. Raises the errors of `submit`; then none is queued.
         """
-        if not self._busy and not self._queue.items and self._store.admission.ready():
+        if (
+            not self._busy
+            and not self._queue.items
+            and self._store.admission.ready()
+            and not (self.replicated and self.replicas.throttled)
+        ):
             self._commit([writes], is_ready=True)
         else:
             self._submit(writes, writes.count)
@@ -75,6 +110,15 @@ class Committer:
             reached()
         else:
             self._queue.add_barrier(reached)
+
+    def withdraw(self, tablet: int) -> None:
+        """Sequence none of the writes to a tablet that were submitted so far. They fail with ShardFenced."""
+        self.replicated.discard(tablet)
+        self._queue.withdraw(tablet)
+
+    def after_group(self, call: Callable[[], None]) -> None:
+        """Run `call` when the group in progress has ended. Requires: it has `read_limits`."""
+        self._after_group.append(call)
 
     def _submit(self, write: WriteRequest | PlainWrites, count: int) -> None:
         refusal = self._store.admission.refusal(deletes_only=True)  # puts are checked when their group is formed
@@ -90,15 +134,17 @@ class Committer:
             self._form_scheduled = True
             self._tick.defer(self._form_group)
 
-    def _form_group(self) -> None:
+    def _form_group(self, *, paused: bool = False) -> None:
         """Form a group from the queue and commit it."""
         self._form_scheduled = False
         if self._busy or not self._queue.items or self._store.admission.stalled:
             return
         delay_s = self._store.admission.delay_s()
+        if self.replicated and not paused and self.replicas.throttled:
+            delay_s = max(delay_s, THROTTLE_S)
         if delay_s:
             self._form_scheduled = True
-            self._loop.call_later(delay_s, self._form_group)
+            self._loop.call_later(delay_s, partial(self._form_group, paused=True))
             return
         writes = self._queue.take()
         if writes:
@@ -109,7 +155,12 @@ class Committer:
     def _commit(self, writes: list[WriteRequest | PlainWrites], *, is_ready: bool = False) -> None:
         """Log these writes as one group, then sync and apply it. `is_ready`: the store is known to be ready."""
         try:
-            group = self._store.writer.log_group(writes, is_ready=is_ready)
+            local = group = self._store.writer.sequence_group(writes, is_ready=is_ready)
+            replicated = self.replicated & (tablets := group.tablets()) if self.replicated else None
+            if replicated:
+                local = self._split_off(group, tablets - replicated, replicated)
+            if local.rows or not replicated:
+                self._store.writer.log(local)
         except (StorageError, InvalidArgument) as error:
             self._fail_writes(writes, error)
             return
@@ -119,28 +170,64 @@ class Committer:
             return
         self.groups += 1
         self.writes += group.made
-        self._busy = True
-        if self._must_sync and group.rows:
-            self._store.log.start_sync(partial(self._synced, group), may_block=True)
-        else:
-            self._apply(group)
+        self._busy, self.read_limits = True, group.read_limits
+        if replicated:
+            self.replicas.propose(replicated, group.rows, partial(self._on_replicated, group, local))
+        if self._must_sync and local.rows:
+            self._store.log.start_sync(partial(self._apply, local), may_block=True)
+        elif local.rows or not replicated:
+            self._apply(local)
 
-    def _synced(self, group: WriteGroup, error: StorageError | None) -> None:
-        if error is None:
-            self._apply(group)
-        else:
-            self._busy = False
-            self._fail_writes(group.writes, error)
+    def _split_off(self, group: WriteGroup, local: set[int], replicated: set[int]) -> WriteGroup:
+        """Move the rows of the `local` tablets into a group without writes. Those are reported with the others."""
+        found = WriteGroup((), [], 0, 0, clock=group.clock)
+        if local:
+            found.rows, group.rows = self._rows_of(group, local), self._rows_of(group, replicated)
+        return found
 
-    def _apply(self, group: WriteGroup) -> None:
-        """Apply a logged group. Writes that its callbacks submit are queued."""
+    def _rows_of(self, group: WriteGroup, tablets: set[int]) -> list[RowsEntry]:
+        numbers = [number for number in tablets if number in self._store.tablets.labels]
+        numbers += self._store.committed.dedupe_tablets(numbers, create=False)
+        return select_rows(group.rows, {number: number for number in numbers})
+
+    def _on_replicated(self, group: WriteGroup, local: WriteGroup, unknown: set[int]) -> None:
+        """Report a group with replicated shards, once its other rows are applied too."""
+        groups = self._store.groups
+        if groups.in_flight is local:
+            groups.between_groups(partial(self._tick.defer, partial(self._on_replicated, group, local, unknown)))
+            return
+        if self._store.health.poisoned:
+            unknown = group.tablets()
+        if unknown:
+            group.fail_tablets(unknown, OutcomeUnknown("The replicas of the shard did not confirm the write in time."))
+        groups.applied += group.made
+        try:
+            group.report()
+        finally:
+            self._end_group()
+
+    def _apply(self, group: WriteGroup, sync_error: StorageError | None = None) -> None:
+        """Apply a logged group, unless its sync failed. Writes that its callbacks submit are queued."""
+        if sync_error is not None:
+            if group.writes:
+                self._end_group()
+            self._fail_writes(group.writes, sync_error)
+            return
         try:
             self._store.writer.apply_group(group)
         except Exception as error:  # noqa: BLE001 - after any error, the node must not continue
+            self._busy = not group.writes
             self._on_fatal(StorageError(f"A group that was logged could not be applied: {error!r}."))
             return
-        finally:
-            self._busy = False
+        if group.writes:  # otherwise it is a part of one that waits for replicas
+            self._end_group()
+
+    def _end_group(self) -> None:
+        self._busy = False
+        if self.read_limits:
+            self.read_limits = {}
+            while self._after_group:
+                self._tick.defer(self._after_group.pop())
         if self._queue.items:
             self._schedule()
 

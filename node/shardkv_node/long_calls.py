@@ -32,6 +32,7 @@ from shardkv_node.engine.rows.source import ScanPage
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.ownership import Ownership
+from shardkv_node.read_gate import ReadGate
 from shardkv_node.write_frames import to_reported_error
 
 log = logging.getLogger(__name__)
@@ -104,7 +105,10 @@ class RangeSteps:
     earlier attempts are refused from then on: see engine/writes/dedupe.py.
     """
 
-    def __init__(self, store: Store, ownership: Ownership, committer: Committer, limits: Limits, steps: Steps) -> None:
+    def __init__(
+        self, store: Store, ownership: Ownership, committer: Committer, limits: Limits, steps: Steps, gate: ReadGate
+    ) -> None:
+        self._gate = gate
         self._store = store
         self._ownership = ownership
         self._committer = committer
@@ -115,20 +119,24 @@ class RangeSteps:
         request_args = Count.decode(request.payload)
         check_range(request_args.start, request_args.stop, self._limits)
         self._ownership.tablet_at(request.route)
-        self._steps.start(connection, request.id, self._count(connection, request, request_args))
+        self._steps.start(connection, request.id, self._count(connection, request, request_args, deadline))
 
-    def _count(self, connection: ServerConnection, request: Call, request_args: Count) -> Iterator[None]:
+    def _count(
+        self, connection: ServerConnection, request: Call, request_args: Count, deadline: float | None
+    ) -> Iterator[None]:
         total, frontier = 0, request_args.start
-        for _ in range(COUNT_STEPS):
+        for step in range(1, COUNT_STEPS + 1):
             while (page := self._page(request.route, frontier, request_args.stop, STEP_ROWS)) is None:
                 yield
             total += len(page.keys)
-            if page.frontier is None:
-                connection.reply(request.id, CountReply(total, None))
+            if page.frontier is None or step == COUNT_STEPS:
+                self._reveal(connection, request, deadline, CountReply(total, page.frontier))
                 return
             frontier = page.frontier
             yield
-        connection.reply(request.id, CountReply(total, frontier))
+
+    def _reveal(self, connection: ServerConnection, request: Call, deadline: float | None, reply: object) -> None:
+        self._gate.answer_call((connection, request, deadline), reply, [self._ownership.tablets[request.route or 0]])
 
     def delete(self, connection: ServerConnection, request: Call, deadline: float | None) -> None:
         request_args = DeleteRange.decode(request.payload)
@@ -146,7 +154,7 @@ class RangeSteps:
         while (page := self._page(request.route, request_args.start, request_args.stop, limit)) is None:
             yield
         if not page.keys and not (request_args.session and request_args.again):
-            connection.reply(request.id, DeleteRangeReply(0, page.frontier))
+            self._reveal(connection, request, deadline, DeleteRangeReply(0, page.frontier))
             return
         done = partial(_answer_delete, connection, request.id, page.frontier)
         tablet = self._ownership.tablets[request.route or 0]
@@ -157,11 +165,12 @@ class RangeSteps:
         self._committer.submit(write, deadline)
 
     def _page(self, route: int | None, start: bytes, stop: bytes | None, limit: int) -> ScanPage | None:
-        """Return the next keys; None: memtables are still being sorted. Raises the error if the shard is not served."""
+        """Return the next keys; None: try again in the next step. Raises the error if the shard is not served."""
         tablet = self._ownership.tablet_at(route)
         if not self._store.ready_to_scan([tablet]):
             return None
-        return self._store.scan_page([tablet], start, stop, limit=limit, bytes_max=STEP_BYTES, keys_only=True)
+        page = self._store.scan_page([tablet], start, stop, limit=limit, bytes_max=STEP_BYTES, keys_only=True)
+        return None if self._gate.is_too_early([tablet]) else page
 
 
 def _answer_delete(connection: ServerConnection, request_id: int, frontier: bytes | None, write: WriteRequest) -> None:

@@ -19,6 +19,9 @@ from shardkv.wire.frames import EPOCH_BITS, route_of, shard_of
 
 _EPOCH, _TABLET = range(2)
 
+_STARTING = ""
+"""In place of a change: the shard is expected because this node is its new primary."""
+
 UNCOUNTED_MAX = 100
 """Number of requests after which their rows are added to the counts."""
 
@@ -101,10 +104,19 @@ class Ownership:
         """Expect shards, which will be served as soon as the transaction of this change is known to be applied."""
         self.expected.update(dict.fromkeys(shards, change))
 
+    def set_starting(self, shard: int, *, starting: bool) -> bool:
+        """Expect a shard while its new primary starts its epoch. Returns whether held requests should be retried."""
+        if starting:
+            self.expected[shard] = _STARTING
+        elif self.expected.get(shard) == _STARTING:
+            del self.expected[shard]
+            return True
+        return False
+
     def settle(self, running_changes: Iterable[str]) -> None:
         """Stop expecting shards whose change is not in `running_changes`."""
         previous_count = len(self.expected)
-        running = set(running_changes)
+        running = {*running_changes, _STARTING}
         self.expected = {shard: change for shard, change in self.expected.items() if change in running}
         if len(self.expected) < previous_count:
             self.on_expected_resolved()

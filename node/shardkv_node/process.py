@@ -16,13 +16,14 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from shardkv.config import NodeSection
 from shardkv.data_directory import prepare_directory
 from shardkv.disk_room import Ballast, takes_writes
 from shardkv.errors import DeadlineExceeded, ShardKVError, UnavailableError
 from shardkv.metadata.client import MetaClient
-from shardkv.metadata.registration import register_node
+from shardkv.metadata.registration import register_node, registered_incarnation
 from shardkv.startup import EXIT_OK, ServerSettings, listen_inside
-from shardkv.topology.documents import CLUSTER_KEY, ClusterDocument, NodeDocument, decode_document
+from shardkv.topology.documents import CLUSTER_KEY, FEATURES, ClusterDocument, NodeDocument, decode_document
 from shardkv.transport.loop import run_until, until_first
 from shardkv.transport.server import Server
 from shardkv.transport.server_connection import ServerConnection
@@ -30,8 +31,9 @@ from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, Op
 from shardkv_node.changes.move_source import MoveService
-from shardkv_node.changes.node_context import ChangeResolver, NodeContext, TopologyWatch
+from shardkv_node.changes.node_context import NodeContext
 from shardkv_node.changes.reconciler import Reconciler
+from shardkv_node.changes.resolver import ChangeResolver, TopologyWatch
 from shardkv_node.changes.shard_reporter import ShardReporter
 from shardkv_node.committer import Committer
 from shardkv_node.engine.options import Options
@@ -39,6 +41,7 @@ from shardkv_node.engine.store import Store
 from shardkv_node.long_calls import CompactService
 from shardkv_node.metadata_guard import MetadataGuard
 from shardkv_node.ownership import Ownership
+from shardkv_node.replication.replication import Replication
 from shardkv_node.service import NodeService
 from shardkv_node.slow_requests import explain
 from shardkv_node.state_files import FenceFile, NodeIdentity
@@ -56,8 +59,7 @@ class NodeSettings(ServerSettings, frozen=True, kw_only=True):
     meta: list[str]
     data_dir: str
     engine: Options
-    fence_abort_ms: int = 2_000
-    """Maximum time that a shard is fenced before its change is aborted."""
+    node: NodeSection = NodeSection()
 
 
 class NodeProcess:
@@ -87,13 +89,14 @@ class NodeProcess:
             resolver=ChangeResolver(self._meta, self._views),
             limits=settings.limits,
             incoming=os.path.join(settings.data_dir, "incoming"),
-            fence_abort_s=settings.fence_abort_ms / 1000,
+            fence_abort_s=settings.node.fence_abort_ms / 1000,
         )
         self._guard = MetadataGuard(context, Path(settings.data_dir))
-        self._reconciler = Reconciler(context)
+        self._replication = Replication(context, self._identity, settings.node, self._end)
+        self._reconciler = Reconciler(context, self._replication)
         self._moves = MoveService(self._reconciler.source_of)
         self._compacting = CompactService(self._store)
-        self._reporter = ShardReporter(context, self._reconciler)
+        self._reporter = ShardReporter(context, self._reconciler, self._replication.status)
         self._service = NodeService(
             self._store,
             self._ownership,
@@ -101,6 +104,8 @@ class NodeProcess:
             settings.limits,
             more={
                 **self._moves.handlers,
+                **self._replication.handlers,
+                Op.CHANGE_STEP: self._reconciler.on_change_step,
                 Op.COMPACT: self._compacting.handle,
                 Op.STATUS: self._answer_status,
                 Op.METRICS: self._answer_metrics,
@@ -138,9 +143,12 @@ class NodeProcess:
 
     async def run(self, stop: asyncio.Event) -> int:
         """Serve until `stop` is set. Raises ShardKVError if the start fails or the store is poisoned."""
+        left = asyncio.Event()
         try:
             await run_until(
-                stop,
+                left,
+                self._leave(stop, left),
+                self._replication.run(),
                 self._serve(),
                 self._reconciler.run(),
                 self._wait_fatal(),
@@ -153,9 +161,15 @@ class NodeProcess:
         finally:
             await self._moves.close()
             await self._compacting.close()
+            await self._replication.close()
             await self._reconciler.close()
             await self._meta.close()
             self._store.close()
+
+    async def _leave(self, stop: asyncio.Event, left: asyncio.Event) -> None:
+        await stop.wait()
+        await self._replication.leave()
+        left.set()
 
     def _end(self, error: ShardKVError) -> None:
         if not self._fatal.done():
@@ -181,7 +195,11 @@ class NodeProcess:
         self._identity.begin()
         address = await listen_inside(self._server, settings.bind, settings.port, settings.advertise, settings.socket)
         self._meta.start()
-        self._identity.join(await self._cluster_id(), self._identity.file.incarnation)
+        cluster_id, incarnation = await self._cluster_id(), self._identity.file.incarnation
+        is_empty = not self._store.tablets.labels
+        if is_empty:  # it may replace a lost directory, and then continues its count
+            incarnation = max(incarnation, await registered_incarnation(self._meta, settings.name) + 1)
+        self._identity.join(cluster_id, incarnation)
         register = partial(
             register_node,
             self._meta,
@@ -193,8 +211,11 @@ class NodeProcess:
                 pid=os.getpid(),
                 host=socket.gethostname(),
                 start_id=self._identity.file.start_ids[-1],
+                features=FEATURES,
+                repairs=self._identity.file.repairs,
             ),
             self._identity.file.start_ids,
+            empty=self.me if is_empty else None,
         )
         await register()
         self._identity.registered()

@@ -4,7 +4,7 @@ The requests of one tick are handled together. A row is looked up by its route, 
 the shard at that epoch. The plain writes of all requests go to the store as one `PlainWrites`.
 
 Invariants: a row is read or written only after its route was checked against the shards that the node serves now. Reads
-are answered immediately, writes when their group was applied.
+are answered immediately unless the `ReadGate` holds them, writes when their group was applied.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from shardkv_node.engine.readable_store import too_large
 from shardkv_node.engine.store import Store
 from shardkv_node.long_calls import STEP_BYTES, STEP_ROWS, RangeSteps, Steps
 from shardkv_node.ownership import UNCOUNTED_MAX, Ownership, ShardPending
+from shardkv_node.read_gate import ReadGate
 from shardkv_node.write_frames import Writing, by_route
 
 log = logging.getLogger(__name__)
@@ -94,7 +95,8 @@ class NodeService:
         self._limits = limits
         self._values_bytes_max = limits.values_bytes_max
         self._steps = Steps(lambda: self.counts["read"] + self.counts["write"])
-        ranges = RangeSteps(store, ownership, committer, limits, self._steps)
+        self._gate = ReadGate(committer, store.time_ms, limits, self.handle)
+        ranges = RangeSteps(store, ownership, committer, limits, self._steps, self._gate)
         self._writing = Writing(store, ownership, committer)
         self._report = report
         self._on_gone = on_gone
@@ -125,7 +127,7 @@ class NodeService:
                     check_read(request, self._limits)
                     if request.routes is None or len(request.routes) != len(request.keys) or expected:
                         self._check_routes(request, may_hold=may_hold)
-                    self._read(connection, request)
+                    self._read(connection, request, deadline)
                 elif isinstance(request, Write):
                     check_write(request, self._limits)
                     if request.routes is None or len(request.routes) != len(request.keys) or expected:
@@ -168,34 +170,41 @@ class NodeService:
 
     # Reads
 
-    def _read(self, connection: ServerConnection, read: Read) -> None:
+    def _read(self, connection: ServerConnection, read: Read, deadline: float | None) -> None:
+        if self._gate.is_full:
+            self._gate.wait_for_room((connection, read, deadline))
+            return
         self.counts["read"] += 1
         routes = read.routes or []
         try:
             tablets = list(map(self._ownership.tablets.__getitem__, routes))
         except KeyError:
-            self._read_served_rows(connection, read, self._ownership.refusals(routes))
+            answer, tablets = self._read_served_rows(read, self._ownership.refusals(routes))
         else:
             self._ownership.count(routes)
-            connection.answer(self._values(read, tablets))
+            answer = self._values(read, tablets)
+        if self._committer.replicated or self._committer.read_limits:
+            self._gate.answer_read((connection, read, deadline), answer, tablets)
+        else:
+            connection.answer(answer)
 
-    def _read_served_rows(self, connection: ServerConnection, read: Read, refused: dict[int, ShardKVError]) -> None:
-        """Answer a read of which some rows are refused: these get a problem, the others their values. Rare."""
+    def _read_served_rows(self, read: Read, refused: dict[int, ShardKVError]) -> tuple[Values, list[int]]:
+        """Return the answer to a read of which some rows are refused, and the tablets of the others. Rare."""
         routes = read.routes or []
         served_places = [place for place, route in enumerate(routes) if route not in refused]
         served_routes = [routes[place] for place in served_places]
         self._ownership.count(served_routes)
-        answer = Values(0, 0, [])
+        answer, tablets = Values(0, 0, []), [self._ownership.tablets[route] for route in served_routes]
         if served_places:
             served = cast(Read, split(read, mask_of(served_places, len(routes))))
-            answer = self._values(served, [self._ownership.tablets[route] for route in served_routes])
+            answer = self._values(served, tablets)
         rows = by_route(routes)
         too_large_problems = [
             problem([served_places[place] for place in one.places], one.error()) for one in answer.problems
         ]
         answer.id, answer.places = read.id, served_places[: len(answer.values)]
         answer.problems = [*too_large_problems, *(problem(rows[route], error) for route, error in refused.items())]
-        connection.answer(answer)
+        return answer, tablets
 
     def _values(self, read: Read, tablets: list[int]) -> Values:
         """Read the rows, with the tablet of each. If the values do not fit in a frame, the last rows get a problem
@@ -252,18 +261,17 @@ class NodeService:
             raise InvalidArgument("A scan must request at least one row and one byte.")
         check_range(scan.start, scan.stop, self._limits)
         self._ownership.tablets_of(scan.shards)
-        self._steps.start(connection, request.id, self._make_page(connection, request.id, scan, scan.shards))
+        self._steps.start(connection, request.id, self._make_page((connection, request, deadline), scan, scan.shards))
 
-    def _make_page(
-        self, connection: ServerConnection, request_id: int, scan: ScanRequest, shards: Sequence[tuple[int, int]]
-    ) -> Iterator[None]:
+    def _make_page(self, incoming: Incoming, scan: ScanRequest, shards: Sequence[tuple[int, int]]) -> Iterator[None]:
         """Build a page in steps, and answer with it. Each step checks again that the shards are served."""
         frontier: bytes | None = None
         keys: list[bytes] = []
         values: list[bytes] = []
         expiries: list[int] = []
         start, stop, room_bytes = scan.start, scan.stop, min(scan.page_bytes, PAGE_BYTES_MAX)
-        for _ in range(PAGE_STEPS_MAX):
+        steps = 0
+        while True:
             while not self._store.ready_to_scan(tablets := self._ownership.tablets_of(shards)):
                 yield
             step_page = self._store.scan_page(
@@ -276,6 +284,10 @@ class NodeService:
                 keys_only=scan.keys_only,
                 with_expiries=scan.with_ttls,
             )
+            if self._gate.is_too_early(tablets):
+                yield
+                continue
+            steps += 1
             room_bytes -= sum(map(len, step_page.keys)) + sum(map(len, step_page.values))
             if room_bytes < 0 and keys:
                 break  # only a page with a single row may exceed the requested size
@@ -283,7 +295,7 @@ class NodeService:
             values += step_page.values
             expiries += step_page.expiries or ()
             frontier = step_page.frontier
-            if frontier is None or len(keys) == scan.limit or room_bytes <= 0:
+            if frontier is None or len(keys) == scan.limit or room_bytes <= 0 or steps == PAGE_STEPS_MAX:
                 break
             start, stop = (start, frontier) if scan.reverse else (frontier, stop)
             yield
@@ -291,7 +303,7 @@ class NodeService:
         if scan.with_ttls:
             now_ms = self._store.time_ms()
             page.ttls = [max(1, expiry - now_ms) if expiry else 0 for expiry in expiries]
-        connection.reply(request_id, page)
+        self._gate.answer_call(incoming, page, tablets, min(scan.page_bytes, PAGE_BYTES_MAX) - room_bytes)
 
     def _status(self, connection: ServerConnection, request: Call, deadline: float | None) -> None:
         connection.reply(request.id, self.status())

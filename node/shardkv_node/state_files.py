@@ -30,15 +30,17 @@ IDENTITY_FILE, FENCES_FILE = "node.json", "fences.json"
 TOPOLOGY_FILE, TOPOLOGY_CHANGES_FILE = "topology.msgpack", "topology.changes"
 FORMAT = 1
 """The format of each file."""
+FORMAT_WITH_LOG = 2
+"""The format of `node.json` once the node has a replication log. Earlier versions then refuse the directory."""
 STARTS_KEPT = 100
 """Ids of registered starts that a node remembers. A restored backup of the metadata store has an earlier one."""
 
 T = TypeVar("T")
 
 
-def _read(vfs: OsVfs, path: str, kind: type[T]) -> T | None:
+def _read(vfs: OsVfs, path: str, kind: type[T], format_max: int = FORMAT) -> T | None:
     """Read a JSON file. None: it does not exist."""
-    return decode_state(vfs.read_all(path), path, kind, format_max=FORMAT) if vfs.exists(path) else None
+    return decode_state(vfs.read_all(path), path, kind, format_max=format_max) if vfs.exists(path) else None
 
 
 class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,6 +53,8 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
     start_ids: list[str] = []
     """Random ids of the latest registered starts and of all later ones, this one last. If the registered start
     belongs to this directory, it has one of them."""
+    repairs: int = 0
+    """How often `store repair` has changed the store. Each time, the node's replicas count as lost."""
 
 
 class NodeIdentity:
@@ -69,7 +73,7 @@ class NodeIdentity:
         """Its contents."""
 
     def _load(self, name: str) -> NodeFile:
-        stored_file = _read(self._vfs, self._path, NodeFile)
+        stored_file = _read(self._vfs, self._path, NodeFile, FORMAT_WITH_LOG)
         if stored_file is None:
             return NodeFile(format=FORMAT, name=check_name(name, "node"), cluster_id=None, incarnation=0)
         if stored_file.name != name:
@@ -89,6 +93,14 @@ class NodeIdentity:
     def registered(self) -> None:
         """Record that this start is registered, and drop the oldest ids."""
         self._store(msgspec.structs.replace(self.file, start_ids=self.file.start_ids[-STARTS_KEPT:]))
+
+    @property
+    def has_replication_log(self) -> bool:
+        return self.file.format >= FORMAT_WITH_LOG
+
+    def note_replication_log(self) -> None:
+        """Record that the node has a replication log, and must not start without it."""
+        self._store(msgspec.structs.replace(self.file, format=FORMAT_WITH_LOG))
 
     def join(self, cluster_id: str, incarnation: int) -> None:
         """Record the cluster and the incarnation. Raises StoreMismatch if the directory belongs to another cluster."""

@@ -10,11 +10,12 @@ transaction is unknown, sending it again resolves it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any
 
 import msgspec
 
+from shardkv.control import replicas
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import (
     NODES,
@@ -91,12 +92,20 @@ splits and merges than this keeps and reports its older tablets."""
 # `change` is the id of the new change; `fields` are its `job` and `rate_bytes_s`.
 
 
-def begin_move(builder: TransactionBuilder, shard: ShardDocument, target: str, *, change: str, **fields: int) -> None:
-    """Start moving a shard to `target`, which must be registered and must not be the owner."""
+def begin_move(
+    builder: TransactionBuilder, shard: ShardDocument, target: str, *, change: str, leaving: str = "", **fields: Any
+) -> None:
+    """Start moving a copy of a shard to `target`, which must be registered and must have none.
+
+    `leaving`: the node whose copy it replaces; by default the primary.
+    """
     _check_free(shard)
     builder.require_unchanged(f"{NODES}{target}", f"{WANTED}{target}")
-    incarnation = builder.topology.nodes[target].incarnation
-    _begin(builder, shard, change, "move", target=target, target_incarnation=incarnation, **fields)
+    nodes = builder.topology.nodes
+    if shard.replicas:
+        fields["leaving"] = leaving or shard.node
+        shard = replicas.with_learners(shard, nodes[shard.node], [nodes[target]])
+    _begin(builder, shard, change, "move", target=target, target_incarnation=nodes[target].incarnation, **fields)
 
 
 def begin_split(
@@ -116,7 +125,7 @@ def begin_merge(
     for shard in (left, right):
         _check_free(shard)
     check_neighbors(left, right)
-    if left.node != right.node:
+    if left.node != right.node or {*left.holders} != {*right.holders}:
         raise InvalidArgument(f"Shards {left.id} and {right.id} are on different nodes; move one of them first.")
     children = _new_shard_ids(builder, 1)
     for shard, partner in ((left, right), (right, left)):
@@ -128,7 +137,7 @@ def _begin(builder: TransactionBuilder, shard: ShardDocument, change_id: str, ki
     builder.require_unchanged(f"{NODES}{shard.node}")
     incarnation = builder.topology.nodes[shard.node].incarnation
     change = Change(id=change_id, kind=kind, source_incarnation=incarnation, **fields)
-    builder.put_shard(msgspec.structs.replace(shard, change=change))
+    builder.put_shard(msgspec.structs.replace(shard, change=change, successor=""))
 
 
 def check_split_at(shard: ShardDocument, at: TopologyBound) -> None:
@@ -177,27 +186,35 @@ def carriers(topology: Topology, shard_id: int, change_id: str) -> list[ShardDoc
     return sorted((shard, partner), key=lambda each: each.start)
 
 
-def commit(topology: Topology, shard_id: int, change_id: str) -> MetaTxn | None:
+def commit(topology: Topology, shard_id: int, change_id: str, ready: Collection[str] = ()) -> MetaTxn | None:
     """Return the transaction that completes a change. Only the node that holds the stagings may send it.
 
-    By then every staging must be complete, compared with the fenced source, and synced.
+    By then every staging must be complete, compared with the fenced source, and synced. For a replicated shard, the
+    primary sends it, and `ready` names the other replicas for which that holds. None: the change is over, or too few
+    of them are in sync.
     """
     carrier_shards = carriers(topology, shard_id, change_id)
     if not carrier_shards or any(shard.change is None or shard.change.id != change_id for shard in carrier_shards):
         return None
+    successors = outcome(carrier_shards, ready)
+    if not successors or any(len(shard.isr) < shard.min_isr for shard in successors):
+        return None
     builder = TransactionBuilder(topology)
     for shard in carrier_shards:
         builder.delete(f"{SHARDS}{shard.id}")
-    for shard in outcome(carrier_shards):
+    for shard in successors:
         builder.put_shard(shard)
     return builder.txn()
 
 
-def outcome(carrier_shards: list[ShardDocument]) -> list[ShardDocument]:
+def outcome(carrier_shards: list[ShardDocument], ready: Collection[str] = ()) -> list[ShardDocument]:
     """Return the shards that replace `carrier_shards` when their change is committed."""
     shard = carrier_shards[0]
     change = shard.change
     assert change is not None
+    if change.leaving:
+        after = replicas.moved(shard)
+        return [] if after is None else [after]
     epoch = max(each.epoch for each in carrier_shards) + 1
     successor = msgspec.structs.replace(
         shard, epoch=epoch, owned_since=epoch, change=None, last_change=change.id, source=shard.node, problem=""
@@ -205,6 +222,12 @@ def outcome(carrier_shards: list[ShardDocument]) -> list[ShardDocument]:
     if change.kind == "move":
         return [msgspec.structs.replace(successor, node=change.target)]
     parents = _parents(carrier_shards)
+    successor = msgspec.structs.replace(
+        successor,
+        replicas=replicas.inherited(carrier_shards, ready, epoch),
+        min_isr=max(each.min_isr for each in carrier_shards),
+        term_min=max(each.term_min for each in carrier_shards),
+    )
     if change.kind == "split":
         lower, upper = change.children
         return [
@@ -231,7 +254,7 @@ def abort(topology: Topology, shard_id: int, change_id: str, problem: str) -> Me
 def add_abort(builder: TransactionBuilder, carrier_shards: list[ShardDocument], problem: str) -> None:
     """Add the abort of a change to a larger transaction."""
     for shard in carrier_shards:
-        builder.put_shard(msgspec.structs.replace(shard, change=None, epoch=shard.epoch + 1, problem=problem))
+        builder.put_shard(replicas.next_epoch(shard, problem))
 
 
 def adjust(

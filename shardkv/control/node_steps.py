@@ -24,6 +24,7 @@ from collections.abc import Collection, Iterable, Sequence
 import msgspec
 
 from shardkv.control.changes import carriers
+from shardkv.control.replicas import intact_members
 from shardkv.topology.documents import FIRST_EPOCH, Change, NodeDocument, ShardDocument
 from shardkv.topology.view import Topology
 
@@ -48,6 +49,12 @@ class Label(msgspec.Struct, frozen=True, order=True):
 def owned_label(shard: int, since: int) -> bytes:
     """Return the label for a shard that the node has owned since epoch `since`."""
     return Label(shard, "", since).encode()
+
+
+def label_on(node: str, shard: ShardDocument) -> bytes:
+    """Return the label of the shard's tablet on a node that has a copy."""
+    replica = shard.replica_on(node)
+    return owned_label(shard.id, shard.owned_since if replica is None else replica.since)
 
 
 def staging_label(shard: int, change: str, revision: int) -> bytes:
@@ -118,10 +125,18 @@ class Serve(msgspec.Struct, frozen=True):
     label: bytes
 
 
+class Replicate(msgspec.Struct, frozen=True):
+    """Keep this tablet equal to the shard's other replicas. The replication protocol decides when it is served."""
+
+    shard: int
+    label: bytes
+
+
 class JoinChange(msgspec.Struct, frozen=True):
     """Take part in a change. The node rejects messages of the change that do not match this step.
 
-    `role`: "source" sends the shard, "target" fetches it and commits, "owner" splits or merges and commits.
+    `role`: "source" sends the shard, "target" fetches it and commits, "owner" splits or merges and commits,
+    "member" splits or merges another replica. In a replicated shard, the primary commits a move too.
     `stagings`: labels of the tablets to fill, in the order of the change's children; missing tablets are created.
     """
 
@@ -148,7 +163,7 @@ class ReportMissing(msgspec.Struct, frozen=True):
     why: str
 
 
-Step = Create | Adopt | Drop | Unfence | Abort | Serve | JoinChange | ReportOrphan | ReportMissing
+Step = Create | Adopt | Drop | Unfence | Abort | Serve | Replicate | JoinChange | ReportOrphan | ReportMissing
 
 
 def required_steps(
@@ -177,7 +192,7 @@ class _StepBuilder:
         self._node = node
         self._incarnation = incarnation
         self._topology = topology
-        self._owned = [shard for shard in topology.shards.values() if shard.node == node]
+        self._owned = [shard for shard in topology.shards.values() if node in shard.holders]
         self._changing = [shard for shard in topology.shards.values() if shard.change and takes_part(shard, node)]
         parsed = {name: parse_label(name) for name in labels}
         self._tablets = {name: label for name, label in parsed.items() if label is not None and not label.is_staging}
@@ -206,12 +221,14 @@ class _StepBuilder:
         """Steps for owned shards without a tablet."""
         steps: list[Step] = []
         for shard in self._owned:
-            label = owned_label(shard.id, shard.owned_since)
-            if label in self._tablets or shard.dropped:
+            label = label_on(self._node, shard)
+            if label in self._tablets or shard.dropped or self._node not in shard.isr:  # a learner gets a snapshot
                 continue
             staging = self._staging_for(shard.id, shard.last_change)  # filled by the change that made us the owner
             if staging is not None:
                 steps.append(Adopt(staging, label))
+            elif shard.replicas and not self._is_initial_replica(shard):
+                steps.append(ReportMissing(shard.id, f"Node {self._node} has lost its replica of shard {shard.id}."))
             elif not shard.last_change:  # no change ever moved data to it
                 steps.append(Create(label))
             else:
@@ -221,6 +238,11 @@ class _StepBuilder:
                     )
                 )
         return steps
+
+    def _is_initial_replica(self, shard: ShardDocument) -> bool:
+        """Whether the shard was placed on this disk while it was empty."""
+        is_initial = label_on(self._node, shard) == owned_label(shard.id, shard.owned_since)
+        return is_initial and self._node in intact_members(shard, self._topology.nodes)
 
     # Tablets to drop or keep
 
@@ -252,8 +274,7 @@ class _StepBuilder:
         shard = self._topology.shards.get(tablet.shard)
         if shard is None and successors:
             if any(
-                successor.node == self._node and owned_label(successor.id, successor.owned_since) not in have
-                for successor in successors
+                self._node in successor.isr and label_on(self._node, successor) not in have for successor in successors
             ):
                 return [ReportOrphan(label, "A successor of its shard has no tablet yet.")]
             return [Drop(label, f"Shard {successors[0].id} replaced it.")]
@@ -261,6 +282,9 @@ class _StepBuilder:
             return [ReportOrphan(label, f"Shard {tablet.shard} is not in the topology.")]
         if shard.dropped:
             return [Drop(label, f"Keyspace {shard.keyspace} is being dropped.")]
+        if shard.replicas and tablet.since <= shard.epoch:
+            is_listed = self._node in shard.holders and label == label_on(self._node, shard)
+            return [] if is_listed else [Drop(label, f"Epoch {shard.epoch} no longer lists this replica.")]
         if is_superseded(tablet, shard):
             return [Drop(label, f"Node {shard.node} has owned the shard since epoch {shard.owned_since}.")]
         if shard.node == self._node and tablet.since == shard.owned_since:
@@ -298,7 +322,10 @@ class _StepBuilder:
     def _serves(self, have: set[bytes], aborted: set[str]) -> list[Step]:
         steps: list[Step] = []
         for shard in self._owned:
-            label = owned_label(shard.id, shard.owned_since)
+            label = label_on(self._node, shard)
+            if shard.replicated:
+                steps += [Replicate(shard.id, label)] if label in have and not shard.dropped else []
+                continue
             fenced = any(not ends_fence(fence, shard) for fence in self._fences.get(shard.id, ()))
             aborting = shard.change is not None and shard.change.id in aborted
             if label in have and not fenced and not aborting and not shard.dropped:
@@ -322,9 +349,9 @@ class _StepBuilder:
         if change.kind == "move" and shard.node == self._node:
             role, filled = "source", []
         elif change.kind == "move":
-            role, filled = "target", [shard.id]
+            role, filled = "target", [] if change.leaving else [shard.id]
         else:
-            role, filled = "owner", change.children
+            role, filled = "owner" if shard.node == self._node else "member", change.children
         return JoinChange(
             role=role,
             change=change,
@@ -350,7 +377,8 @@ class _StepBuilder:
 
 def takes_part(shard: ShardDocument, node: str) -> bool:
     """Return whether `node` takes part in the change of a shard."""
-    return shard.change is not None and node in (shard.node, shard.change.target)
+    change = shard.change
+    return change is not None and node in ((shard.node, change.target) if change.kind == "move" else shard.holders)
 
 
 def began_before_restart(shard: ShardDocument, node: str, incarnation: int) -> bool:
@@ -359,7 +387,7 @@ def began_before_restart(shard: ShardDocument, node: str, incarnation: int) -> b
     assert change is not None
     if shard.node == node:
         return change.source_incarnation != incarnation
-    return change.target_incarnation != incarnation
+    return node == change.target and change.target_incarnation != incarnation
 
 
 def is_newest_directory(known: NodeDocument | None, store_id: str, start_ids: Collection[str]) -> bool:

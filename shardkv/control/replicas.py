@@ -8,7 +8,7 @@ The rules are in REPLICATION.md, beside the node's replication code. Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -23,6 +23,12 @@ def majority(copies: int) -> int:
 def copies_of(shard: ShardDocument) -> int:
     """Return the number of copies of a shard, without the extra one of a move."""
     return len(shard.holders) - (shard.change is not None and bool(shard.change.leaving))
+
+
+def intact_members(shard: ShardDocument, nodes: Mapping[str, NodeDocument]) -> list[str]:
+    """Return the members of the ISR that are still registered with the disk that has their replica."""
+    members = [replica for replica in shard.replicas if replica.in_sync and replica.node in nodes]
+    return [replica.node for replica in members if nodes[replica.node].disk == replica.disk]
 
 
 def placed(shard: ShardDocument, nodes: Sequence[NodeDocument]) -> ShardDocument:

@@ -12,13 +12,16 @@ unknown, the next transaction on the same key resolves it. A read that shows the
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from shardkv.control.node_steps import is_newest_directory
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, StorageError, StoreMismatch, UnavailableError
 from shardkv.metadata.client import MetaClient
+from shardkv.metadata.replacement import check_replacement
 from shardkv.topology.documents import NODES, NodeDocument, decode_document, encode_document
+from shardkv.topology.view import Topology
 from shardkv.transport.loop import Backoff
+from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaCompare, MetaPut
 
 log = logging.getLogger(__name__)
@@ -26,11 +29,18 @@ log = logging.getLogger(__name__)
 _RETRIED_ERRORS = (UnavailableError, DeadlineExceeded, OutcomeUnknown, StorageError)
 
 
-async def register_node(client: MetaClient, document: NodeDocument, start_ids: Sequence[str] = ()) -> None:
+async def register_node(
+    client: MetaClient,
+    document: NodeDocument,
+    start_ids: Sequence[str] = (),
+    *,
+    empty: Callable[[], Identity] | None = None,
+) -> None:
     """Register this start of a node; retry until the metadata store is available.
 
     `document.incarnation` must be one above that of the last start. `start_ids`: the ids of all starts since the last
     one known to be registered, including that. Both must already be durable in the node's directory.
+    `empty`: the identity of the node, if its directory is new; it may then replace a lost one (replacement.py).
 
     Raises StoreMismatch if the store has another directory under this name, or a later start of this one;
     ClusterMismatch, VersionMismatch.
@@ -42,9 +52,14 @@ async def register_node(client: MetaClient, document: NodeDocument, start_ids: S
             registered, revision = await _registered(client, key)
             if registered == document:
                 return
+            compares = [MetaCompare(key, revision)]
             if isinstance(registered, NodeDocument):
-                _check_same_directory(registered, document, start_ids)
-            reply = await client.txn([MetaCompare(key, revision)], [MetaPut(key, encode_document(document))])
+                is_new = registered.store_id != document.store_id and registered.incarnation < document.incarnation
+                if empty is not None and is_new and _has_replicas(topology := await _topology(client)):
+                    compares += await check_replacement(topology, document.name, empty)
+                else:
+                    _check_same_directory(registered, document, start_ids)
+            reply = await client.txn(compares, [MetaPut(key, encode_document(document))])
             if reply.applied:
                 return
         except StoreMismatch:
@@ -54,6 +69,27 @@ async def register_node(client: MetaClient, document: NodeDocument, start_ids: S
                 logged = error.message
                 log.warning("registration_delayed reason=%r", logged)
             await backoff.pause()
+
+
+async def registered_incarnation(client: MetaClient, name: str) -> int:
+    """Return the last registered start of a node, or 0; retry until the metadata store is available."""
+    backoff = Backoff()
+    while True:
+        try:
+            registered, _ = await _registered(client, f"{NODES}{name}")
+            return registered.incarnation if isinstance(registered, NodeDocument) else 0
+        except _RETRIED_ERRORS:
+            await backoff.pause()
+
+
+async def _topology(client: MetaClient) -> Topology:
+    found = await client.read("")
+    return Topology().with_entries(found.revision, [(each.key, each.value, each.revision) for each in found.entries])
+
+
+def _has_replicas(topology: Topology) -> bool:
+    is_default = topology.cluster is not None and topology.cluster.replicas > 1
+    return is_default or any(keyspace.replicas > 1 for keyspace in topology.keyspace_documents.values())
 
 
 async def _registered(client: MetaClient, key: str) -> tuple[object, int]:

@@ -160,7 +160,10 @@ class Server:
     def add_ready(self, connection: ServerConnection) -> None:
         """Queue a connection with unprocessed frames. They are processed immediately if nothing else is received, else
         at the end of the tick."""
-        self._ready.append(connection)
+        if connection.has_priority:
+            self._ready.appendleft(connection)
+        else:
+            self._ready.append(connection)
         if len(self._ready) == 1:
             self.tick.run(self.process_ready)
         else:

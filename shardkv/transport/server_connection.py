@@ -59,6 +59,9 @@ class ServerConnection(asyncio.Protocol, ABC):
     """
 
     handshake: ServerHandshake
+    has_priority = False
+    """Whether it goes first in a turn, and is exempt from overload and draining. A node sets it for the connections
+    that replicate its writes: otherwise waiting clients would block what they are waiting for."""
 
     def __init__(self, server: Server) -> None:
         self._server = server
@@ -183,6 +186,8 @@ class ServerConnection(asyncio.Protocol, ABC):
 
     def _refusal_reason(self, deadline: float | None, now: float) -> ShardKVError | None:
         """Return the reason for refusing a request; None: it is accepted."""
+        if self.has_priority:
+            return None
         server = self._server
         if server.admission.is_overloaded and self is not server.finishing:
             refusal = server.admission.refusal_of(self.load())
@@ -218,7 +223,7 @@ class ServerConnection(asyncio.Protocol, ABC):
         """Stop reading from a peer that is at a limit; resume when it is below half of all limits."""
         if self._transport is None or self._transport.is_closing():
             return
-        busy = self._bodies or (self._server.admission.is_overloaded and self._over_budget())
+        busy = self._bodies or (self._server.admission.is_overloaded and not self.has_priority and self._over_budget())
         if self._reading and (busy or self._at_limit(1)):
             self._reading = False
             self._transport.pause_reading()

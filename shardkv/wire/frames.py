@@ -45,7 +45,7 @@ class Message(msgspec.Struct, array_like=True, gc=False):
     """Base of all wire structures: arrays on the wire, so a later version may add fields at the end."""
 
     @classmethod
-    def decode(cls, payload: msgspec.Raw) -> Self:
+    def decode(cls, payload: msgspec.Raw | bytes) -> Self:
         """Decode the payload of a call. Raises InvalidArgument, with the location and the reason."""
         try:
             return _decoder(cls).decode(payload)  # type: ignore[no-any-return]  # `cache` hides the type

@@ -55,6 +55,12 @@ class Op(IntEnum):
     MOVE_TAIL = 43
     MOVE_FENCE = 44
     MOVE_END = 45
+    REPLICATE = 50
+    SNAPSHOT_BEGIN = 51
+    SNAPSHOT_DUMP = 52
+    SNAPSHOT_FILE = 53
+    SNAPSHOT_CLOCK = 54
+    CHANGE_STEP = 55
 
 
 class Kind(IntEnum):

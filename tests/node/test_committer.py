@@ -169,7 +169,7 @@ async def test_a_group_that_cannot_be_applied_is_fatal() -> None:
 async def test_a_group_that_cannot_be_judged_leaves_nobody_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
     w = new_world()
     with monkeypatch.context() as patch:
-        patch.setattr(w.store.writer, "log_group", lambda writes: 1 // 0)
+        patch.setattr(w.store.writer, "sequence_group", lambda writes: 1 // 0)
         w.put(b"one")
         w.put(b"other")
         await asyncio.sleep(0.01)

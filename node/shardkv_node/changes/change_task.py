@@ -13,36 +13,26 @@ from contextlib import suppress
 from functools import partial
 from time import monotonic
 
-from shardkv.control.node_report import ChangeReport
 from shardkv.control.node_steps import Fence, JoinChange, ends_fence
 from shardkv.errors import ShardKVError, ShardUnavailable
 from shardkv.topology.documents import TopologyBound
 from shardkv_node.changes.failpoints import failpoint
 from shardkv_node.changes.node_context import NodeContext
+from shardkv_node.changes.pacing import ChangeProgress, Pacing
 from shardkv_node.engine.split_merge.rewrite import TabletRewrite
 
 log = logging.getLogger(__name__)
 
-RATE_WINDOW_S = 1.0
-"""Minimum time over which the transfer rate is averaged."""
-POLL_INTERVAL_S = 0.2
-"""How often a waiting change checks for a new rate or the end of a pause."""
-
 
 class ChangeTask(ABC):
-    """The task starts at once. Call `update` for every view, and `stop` once the change is over.
+    """The task starts at once. Call `update` for every view, and `stop` once the change is over."""
 
-    `action`: what the node does with the shard, to complete the reason "Node node-1 could not ... shard 7".
-    """
-
-    def __init__(self, context: NodeContext, step: JoinChange, action: str) -> None:
+    def __init__(self, context: NodeContext, step: JoinChange) -> None:
         self.step = step
         """The change as the newest view has it."""
         self.progress = ChangeProgress(step.change.id, step.shards[0], "ship")
         self._context = context
-        self._action = action
-        self._free_at = 0.0
-        """When the next transfer may start, at the rate of the change."""
+        self.pacing = Pacing(self.progress, lambda: self.step.change.rate_bytes_s, lambda: self.step.change.paused)
         self._stopped = False
         self._task = asyncio.get_running_loop().create_task(self._run())
 
@@ -71,66 +61,9 @@ class ChangeTask(ABC):
 
     def _abort(self, error: ShardKVError) -> None:
         node, shard = self._context.me().name, self.step.shards[0]
-        problem = f"Node {node} could not {self._action} shard {shard}: {error.message}"
+        action = "fetch" if self.step.role == "target" else self.step.change.kind
+        problem = f"Node {node} could not {action} shard {shard}: {error.message}"
         self._context.resolver.abort(shard, self.step.change.id, problem)
-
-    async def _wait_unpaused(self) -> None:
-        """Wait until the change is not paused."""
-        while self.step.change.paused:
-            await asyncio.sleep(POLL_INTERVAL_S)
-
-    async def _wait_for_rate(self, size: int) -> None:
-        """Wait until the change may transfer `size` bytes: it has a rate limit, and may be paused."""
-        await self._wait_unpaused()
-        rate = self.step.change.rate_bytes_s
-        if rate:
-            start_at = max(self._free_at, monotonic())
-            self._free_at = start_at + size / rate
-            while (wait_s := start_at - monotonic()) > 0 and self.step.change.rate_bytes_s == rate:
-                await asyncio.sleep(min(wait_s, POLL_INTERVAL_S))
-            await self._wait_unpaused()
-
-
-class ChangeProgress:
-    """The progress of one change on this node, as reported to the controller and to users."""
-
-    def __init__(self, change: str, shard: int, phase: str) -> None:
-        self.change = change
-        self.shard = shard
-        self.phase = phase
-        """One of "ship", "tail", "fence" and "commit"."""
-        self.bytes_done = 0
-        self.bytes_total = 0
-        self.lag = 0
-        """Number of writes not yet applied."""
-        self.rounds = 0
-        self._window_started = monotonic()
-        self._window_bytes_done = 0
-        self._bytes_s = 0.0
-
-    def add(self, size: int) -> None:
-        """Count `size` received bytes."""
-        self.bytes_done += size
-        self._update_rate()
-
-    def report(self) -> ChangeReport:
-        self._update_rate()
-        return ChangeReport(
-            id=self.change,
-            shard=self.shard,
-            phase=self.phase,
-            bytes_done=self.bytes_done,
-            bytes_total=self.bytes_total,
-            bytes_s=self._bytes_s,
-            lag=self.lag,
-        )
-
-    def _update_rate(self) -> None:
-        now = monotonic()
-        elapsed_s = now - self._window_started
-        if elapsed_s >= RATE_WINDOW_S:
-            self._bytes_s = (self.bytes_done - self._window_bytes_done) / elapsed_s
-            self._window_started, self._window_bytes_done = now, self.bytes_done
 
 
 class Fencer:
@@ -204,7 +137,7 @@ class SplitMergeTask(ChangeTask):
     """
 
     def __init__(self, context: NodeContext, step: JoinChange) -> None:
-        super().__init__(context, step, step.change.kind)
+        super().__init__(context, step)
         self._labels = step.stagings
         self._fencer = Fencer(context, step.change.id, "owner")
         self._parents: list[int] = []
@@ -222,7 +155,17 @@ class SplitMergeTask(ChangeTask):
 
     async def _carry_out(self) -> None:
         change, shard = self.step.change, self.step.shards[0]
-        await self._wait_unpaused()
+        await self._stage()
+        failpoint("owner.commit")
+        self.progress.phase = "commit"
+        self._context.ownership.expect(change.children, change.id)
+        committed = await self._context.resolver.commit(shard, change.id, role="owner")
+        log.info("change_ended change=%s shard=%d committed=%s", change.id, shard, committed)
+
+    async def _stage(self) -> None:
+        """Create the tablets of the children, with the parents fenced at the end."""
+        change = self.step.change
+        await self.pacing.wait_unpaused()
         self._parents = [self._context.tablet_of_shard(parent) for parent in self.step.shards]
         sizes = [self._context.store.tablets.size(parent) for parent in self._parents]
         self.progress.bytes_total = sum(size.stored_bytes + size.memtable_bytes for size in sizes)
@@ -230,11 +173,6 @@ class SplitMergeTask(ChangeTask):
             await self._split_at_key(change.at)
         else:
             await self._rewrite()
-        failpoint("owner.commit")
-        self.progress.phase = "commit"
-        self._context.ownership.expect(change.children, change.id)
-        committed = await self._context.resolver.commit(shard, change.id, role="owner")
-        log.info("change_ended change=%s shard=%d committed=%s", change.id, shard, committed)
 
     # Split by key
 
@@ -266,26 +204,30 @@ class SplitMergeTask(ChangeTask):
     # Split by token, and merge
 
     async def _rewrite(self) -> None:
-        if isinstance(self._boundary(), bytes):
-            await self._flush()
-        self._rewriting = await self._context.between_groups(self._start_rewrite, unless=lambda: self._stopped)
-        await self._wait_rewritten(self._rewriting)
+        await self._wait_rewritten(await self._begin_rewrite(waits=False))
         failpoint("owner.staged")
         await self._fence()
+
+    async def _begin_rewrite(self, *, waits: bool) -> TabletRewrite:
+        if isinstance(self._boundary(), bytes):
+            await self._flush()
+        start = partial(self._start_rewrite, waits=waits)
+        self._rewriting = await self._context.between_groups(start, unless=lambda: self._stopped)
+        return self._rewriting
 
     def _boundary(self) -> TopologyBound:
         """The first key or token of the upper shard."""
         at = self.step.change.at
         return self._context.views.newest.shards[self.step.shards[1]].start if at is None else at
 
-    def _start_rewrite(self) -> TabletRewrite:
+    def _start_rewrite(self, *, waits: bool) -> TabletRewrite:
         splitter, boundary = self._context.store.splitter, self._boundary()
         if self.step.change.kind == "merge":
             left, right = self._parents
-            return splitter.merge(left, right, boundary, self._labels[0])
+            return splitter.merge(left, right, boundary, self._labels[0], waits=waits)
         lower, upper = self._labels
         assert isinstance(boundary, int)
-        return splitter.split_at_token(self._parents[0], boundary, (lower, upper), keep_whole=True)
+        return splitter.split_at_token(self._parents[0], boundary, (lower, upper), keep_whole=True, waits=waits)
 
     async def _wait_rewritten(self, rewriting: TabletRewrite) -> None:
         """Wait until the children's tablets are complete. Raises the error if the rewrite failed.

@@ -17,6 +17,7 @@ The process sends itself SIGKILL, or SIGSTOP with `:STOP`, the first time it rea
     target.serve      adopted, not served
     owner.staged      the stagings of a split or merge are complete
     owner.fencing, owner.fenced, owner.commit, owner.committed     as above
+    member.ready      another replica has its stagings and checkpoints, the reply not sent
     owner.adopt       before a child is adopted
     owner.drop        before a parent's tablet is dropped
 """

@@ -178,7 +178,7 @@ class MoveTarget(ChangeTask):
     """The target of one move."""
 
     def __init__(self, context: NodeContext, step: JoinChange) -> None:
-        super().__init__(context, step, "fetch")
+        super().__init__(context, step)
         self._label = step.stagings[0]
         self._shard = step.shards[0]
         self._directory = os.path.join(context.incoming, step.change.id)
@@ -207,7 +207,7 @@ class MoveTarget(ChangeTask):
     async def _round(self) -> None:
         self.progress.phase = "ship"
         self.progress.rounds += 1
-        await self._wait_unpaused()
+        await self.pacing.wait_unpaused()
         client = await self._connect()
         reply, shift_ms = await begin_with_shift(client.begin, self._context.store.time_ms)
         failpoint("target.ship")
@@ -251,7 +251,7 @@ class MoveTarget(ChangeTask):
             index += 1
             if staging.dump_bytes > self._context.store.options.memtable_bytes_max // 2:
                 await self._context.in_thread(staging.write_dump, clean_up=staging.abandon)
-            await self._wait_for_rate(len(data))
+            await self.pacing.wait_for(len(data))
 
     async def _fetch_files(self, client: MoveClient, staging: StagingImport) -> None:
         """Copy the table files that are absent, several pieces at a time.
@@ -274,7 +274,7 @@ class MoveTarget(ChangeTask):
     async def _fetch_pieces(self, client: MoveClient, pieces: Iterator[tuple[_File, int]]) -> None:
         for file, offset in pieces:
             size = min(PIECE_BYTES, file.meta.size - offset)
-            await self._wait_for_rate(size)
+            await self.pacing.wait_for(size)
             piece = await client.file(file.meta.file_name, offset, size)
             await self._context.in_thread(partial(file.put, offset, size, piece))
             self.progress.add(size)
@@ -294,7 +294,7 @@ class MoveTarget(ChangeTask):
         self.progress.phase = "tail"
         started, applied_before = monotonic(), staging.applied
         while True:
-            await self._wait_unpaused()
+            await self.pacing.wait_unpaused()
             reply = await client.tail(staging.applied)
             await self._apply(staging, reply)
             failpoint("target.tail")

@@ -16,16 +16,14 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from time import monotonic
 
-import msgspec
-
 from shardkv.control.node_report import ChangeReport
 from shardkv.control.node_steps import (
     Abort,
     Adopt,
     Create,
     Drop,
-    Fence,
     JoinChange,
+    Replicate,
     ReportMissing,
     ReportOrphan,
     Serve,
@@ -33,74 +31,25 @@ from shardkv.control.node_steps import (
     Unfence,
     parse_label,
     required_steps,
-    takes_part,
 )
 from shardkv.errors import DiskFull, StorageError
 from shardkv.topology.documents import ShardDocument
-from shardkv.topology.shard_map import ShardMap
 from shardkv.topology.view import Topology
 from shardkv.transport.loop import Tasks
+from shardkv.transport.server import reply_with
 from shardkv.transport.server_connection import ServerConnection
+from shardkv.wire.frames import Call
 from shardkv_node.changes.change_task import ChangeTask, SplitMergeTask
 from shardkv_node.changes.failpoints import failpoint
 from shardkv_node.changes.move_source import MoveSource
 from shardkv_node.changes.move_target import MoveTarget
 from shardkv_node.changes.node_context import NodeContext
+from shardkv_node.changes.replica_changes import ChangeReady, ChangeStep, ReplicaChange, ReplicaMove, ReplicaSplitMerge
 from shardkv_node.changes.tablet_index import TabletIndex
+from shardkv_node.changes.topology_diff import TopologyDiff, diff_topology, full_diff
+from shardkv_node.replication.links import peer_name
+from shardkv_node.replication.replication import Replication
 from shardkv_node.state_files import TopologyFile
-
-
-class TopologyDiff(msgspec.Struct, frozen=True):
-    """The part of a topology for which a node may have new steps: `shards`, and the labels of their tablets.
-
-    `shards` is None if it has all shards. The required steps for a shard depend on its document, the node's tablets and
-    fences for it, the documents of its successors, and those of its change. So a shard can be skipped if its document
-    has not changed since the last time, and the node has no staging, fence, change or report for it. With 10,000
-    shards, computing the steps of all would take about 30 ms.
-    """
-
-    topology: Topology
-    labels: list[bytes]
-    shards: set[int] | None
-
-    def covers(self, shard: int) -> bool:
-        """Whether the diff contains everything that the steps for the shard depend on."""
-        return self.shards is None or shard in self.shards
-
-
-def full_diff(topology: Topology, labels: Iterable[bytes]) -> TopologyDiff:
-    return TopologyDiff(topology, list(labels), None)
-
-
-def diff_topology(
-    topology: Topology,
-    before: Topology,
-    node: str,
-    tablets: TabletIndex,
-    fences: Iterable[Fence],
-    reported: Iterable[int],
-) -> TopologyDiff:
-    """Return what may differ from `before`, the last topology carried out.
-
-    `reported`: shards that this node reports as orphaned or missing.
-    """
-    ids = topology.shards.changed_since(before.shards)
-    ids |= {fence.shard for fence in fences}
-    ids.update(reported)
-    ids.update(shard.id for shard in topology.shards.changing.values() if takes_part(shard, node))
-    ids |= tablets.with_stagings()
-    ids |= {shard.change.partner for shard in _documents(topology, ids) if shard.change and shard.change.partner}
-    deleted = ids - topology.shards.keys()
-    if deleted:
-        with_parents = topology.shards.with_parents.values()
-        ids |= {shard.id for shard in with_parents if not deleted.isdisjoint(shard.parents)}
-    reduced = msgspec.structs.replace(topology, shards=ShardMap(_documents(topology, ids)))
-    return TopologyDiff(reduced, tablets.labels_of(ids), ids)
-
-
-def _documents(topology: Topology, ids: Iterable[int]) -> list[ShardDocument]:
-    return [topology.shards[shard] for shard in ids if shard in topology.shards]
-
 
 log = logging.getLogger(__name__)
 
@@ -122,7 +71,9 @@ _TASKS: dict[str, type[MoveSource] | type[MoveTarget] | type[SplitMergeTask]] = 
 class Reconciler:
     """The reconcile loop of one node: keep `run` running."""
 
-    def __init__(self, context: NodeContext) -> None:
+    def __init__(self, context: NodeContext, replication: Replication) -> None:
+        self._replication = replication
+        self._answering = Tasks()
         self._context = context
         self._node = context.me().name
         self._tasks: dict[str, ChangeTask | MoveSource] = {}
@@ -155,7 +106,8 @@ class Reconciler:
                 topology = self._context.views.newest
                 if self._may_act_on(topology):
                     try:
-                        await self._carry_out(topology)
+                        async with self._context.changing_tablets:
+                            await self._carry_out(topology)
                     except DiskFull as error:
                         log.warning("steps_postponed reason=%r", error.message)
                         await asyncio.sleep(DISK_FULL_RETRY_S)
@@ -224,16 +176,20 @@ class Reconciler:
         self._stop_serving(diff, [step for step in steps if isinstance(step, Serve)])
         joined = {step.change.id: step for step in steps if isinstance(step, JoinChange)}
         await self._stop_tasks_except(joined)
-        if any(self._needs_saved_topology(step) for step in steps):
+        if any(self._needs_saved_topology(step) for step in steps) or self._has_new_replicas(diff):
             await self._save()
+        self._replication.follow(topology, topology.shards.keys() if diff.shards is None else diff.shards)
         await self._change_tablets(steps)
         self._note_reports(diff, steps)
         for step in steps:
             if isinstance(step, Abort):
                 self._context.resolver.abort(step.shard, step.change, step.problem)
-        await self._serve([step for step in steps if isinstance(step, Serve)])
+        tablets = self._tablets
+        replicas = {step.shard: tablets.number_of(step.label) for step in steps if isinstance(step, Replicate)}
+        await self._replication.attach(replicas, self.missing)
+        await self._serve(await self._bypass_log(topology, [step for step in steps if isinstance(step, Serve)]))
         self._context.ownership.settle(joined)
-        self._start_or_update_tasks(joined.values())
+        self._start_or_update_tasks(topology, joined.values())
         self._carried_out, self._context.ownership.revision = topology, topology.revision
         finished, self._finished = self._finished, asyncio.Event()
         finished.set()
@@ -258,6 +214,8 @@ class Reconciler:
             if step is not None:
                 if ownership.epoch_of(shard) not in (None, step.epoch):
                     ownership.stop(shard)
+            elif document is not None and document.replicated and not document.dropped:
+                continue  # its primary decides
             elif document is None or document.node != self._node:
                 ownership.stop(shard)
             elif shard in fenced and fenced[shard].epoch >= document.epoch:
@@ -304,16 +262,28 @@ class Reconciler:
         """
         return isinstance(step, Create | Drop | Unfence) or (isinstance(step, Adopt) and self._is_parent(step.label))
 
+    def _has_new_replicas(self, diff: TopologyDiff) -> bool:
+        """Whether the list of replicas of one of its shards differs from the saved one. A rebuild relies on those."""
+        saved = (self._file.saved or Topology()).shards
+        return any(
+            shard.id not in saved or _replica_ids(saved[shard.id]) != _replica_ids(shard)
+            for shard in diff.topology.shards.values()
+            if shard.replica_on(self._node) is not None
+        )
+
     def _is_parent(self, label: bytes) -> bool:
         parsed_label = parse_label(label)
         document = self._context.views.newest.shards.get(parsed_label.shard) if parsed_label is not None else None
-        return document is not None and bool(document.parents) and document.source == self._node
+        return (
+            document is not None and bool(document.parents) and (document.replicated or document.source == self._node)
+        )
 
     async def _drop(self, step: Drop, number: int) -> None:
         label = parse_label(step.label)
         is_deleted = label is not None and label.shard not in self._context.views.newest.shards
         failpoint("owner.drop" if is_deleted else "source.drop")
         log.info("tablet_dropped label=%s why=%r", step.label.decode(), step.why)
+        self._replication.storage.end(number)
         await self._context.between_groups(partial(self._context.store.tablets.drop, number))
         await self._yield_to_loop()
 
@@ -329,9 +299,26 @@ class Reconciler:
                 if label is not None and not label.is_staging:
                     self.orphaned[label.shard] = step.why
             elif isinstance(step, ReportMissing):
-                log.error("shard_missing shard=%d why=%r", step.shard, step.why)
-                self.missing[step.shard] = step.why
-                self._context.ownership.lose(step.shard, step.why)
+                self._report_missing(step.shard, step.why)
+
+    def _report_missing(self, shard: int, why: str) -> None:
+        self.missing[shard] = why
+        replica = self._replication.core.node.replicas.get(shard)
+        if replica is None or replica.document.isr == [self._node]:  # otherwise another replica takes its place
+            log.error("shard_missing shard=%d why=%r", shard, why)
+            self._context.ownership.lose(shard, why)
+
+    async def _bypass_log(self, topology: Topology, serves: Sequence[Serve]) -> list[Serve]:
+        """Take shards that are back to one copy off the replication log. Returns the shards that may be served."""
+        tablets, chains = self._tablets, self._replication.storage.chains
+        logged = {step.shard: number for step in serves if (number := tablets.number_of(step.label)) in chains}
+        unlisted = {shard for shard in logged if not topology.shards[shard].replicas}
+        for shard in unlisted:
+            del logged[shard]
+            self._report_missing(shard, f"An earlier version of shardkv has erased the replicas of shard {shard}.")
+        if logged:
+            await self._replication.bypass_log([*logged.values()])
+        return [step for step in serves if step.shard not in unlisted]
 
     async def _serve(self, serves: Sequence[Serve]) -> None:
         tablets = self._tablets
@@ -348,14 +335,27 @@ class Reconciler:
 
     # Changes
 
-    def _start_or_update_tasks(self, steps: Iterable[JoinChange]) -> None:
+    def _start_or_update_tasks(self, topology: Topology, steps: Iterable[JoinChange]) -> None:
         for step in steps:
             task = self._tasks.get(step.change.id)
             if task is not None:
                 task.update(step)
                 continue
             log.info("change_started change=%s kind=%s role=%s", step.change.id, step.change.kind, step.role)
-            self._tasks[step.change.id] = _TASKS[step.role](self._context, step)
+            if topology.shards[step.shards[0]].replicated:
+                kind = ReplicaMove if step.change.kind == "move" else ReplicaSplitMerge
+                self._tasks[step.change.id] = kind(self._context, step, self._replication)
+            else:
+                self._tasks[step.change.id] = _TASKS[step.role](self._context, step)
+
+    def on_change_step(self, connection: ServerConnection, call: Call, deadline: float | None) -> None:
+        """Answer the primary of a change in which this node takes part."""
+        sender, request = peer_name(connection), ChangeStep.decode(call.payload)
+        task = self._tasks.get(request.change)
+        if isinstance(task, ReplicaChange) and task.step.source == sender:
+            self._answering.start(reply_with(connection, call.id, task.answer(request)))
+        else:
+            connection.reply(call.id, ChangeReady(ready=False))
 
     def source_of(self, change: str) -> MoveSource | None:
         """Return the source of a move, if this node is the source in the last view it carried out."""
@@ -364,6 +364,7 @@ class Reconciler:
 
     def on_gone(self, connection: ServerConnection) -> None:
         """End the round of a move whose connection was closed."""
+        self._replication.on_gone(connection)
         for task in self._tasks.values():
             if isinstance(task, MoveSource):
                 task.on_gone(connection)
@@ -377,4 +378,9 @@ class Reconciler:
 
     def change_reports(self) -> list[ChangeReport]:
         """Return the progress of the changes that this node carries out."""
-        return [task.progress.report() for task in self._tasks.values() if isinstance(task, ChangeTask)]
+        tasks = [task for task in self._tasks.values() if task.step.role in ("target", "owner")]
+        return [task.progress.report() for task in tasks if isinstance(task, ChangeTask)]
+
+
+def _replica_ids(shard: ShardDocument) -> list[tuple[str, int]]:
+    return [(replica.node, replica.since) for replica in shard.replicas]

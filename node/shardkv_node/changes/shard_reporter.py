@@ -54,7 +54,8 @@ class _ShardStats:
 class ShardReporter:
     """The reports of one node. Call `measure` about once per second."""
 
-    def __init__(self, context: NodeContext, reconciler: Reconciler) -> None:
+    def __init__(self, context: NodeContext, reconciler: Reconciler, replication: Callable[[], dict[str, Any]]) -> None:
+        self._replication = replication
         self._context = context
         self._reconciler = reconciler
         self._store = context.store
@@ -114,11 +115,11 @@ class ShardReporter:
         answer = self._awaited_report(ReportRequest.decode(request.payload))
         self._waiting.start(reply_with(connection, request.id, answer))
 
-    async def _awaited_report(self, request: ReportRequest) -> dict[str, NodeReport]:
+    async def _awaited_report(self, request: ReportRequest) -> dict[str, Any]:
         with suppress(TimeoutError):
             async with asyncio.timeout(min(request.wait_ms, WAIT_MS_MAX) / 1000):
                 await self._reconciler.wait_carried_out(request.revision)
-        return {"report": self.report(request.shards)}
+        return {"report": self.report(request.shards), "replication": self._replication()}
 
     def report(self, only: list[int] | None = None) -> NodeReport:
         """Return the report of this node, with the sizes of all shards or `only` of these."""
@@ -149,7 +150,7 @@ class ShardReporter:
 
     def status(self) -> dict[str, Any]:
         """Return the entries that this report adds to the node's status."""
-        return {"report": self.report(), "missing": self._reconciler.missing}
+        return {"report": self.report(), "missing": self._reconciler.missing, "replication": self._replication()}
 
 
 def _free_bytes(directory: str) -> int | None:

@@ -33,8 +33,8 @@ from shardkv.topology.documents import (
 )
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaTxn
-from shardkv_node.changes.reconciler import diff_topology, full_diff
 from shardkv_node.changes.tablet_index import TabletIndex
+from shardkv_node.changes.topology_diff import diff_topology, full_diff
 
 ME, OTHERS = "node-1", ["node-2", "node-3"]
 SHARDS, STEPS = 12, 60

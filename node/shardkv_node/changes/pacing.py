@@ -1,0 +1,87 @@
+"""The progress of a transfer, and its rate limit."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from time import monotonic
+
+from shardkv.control.node_report import ChangeReport
+
+RATE_WINDOW_S = 1.0
+"""Minimum time over which the transfer rate is averaged."""
+POLL_INTERVAL_S = 0.2
+"""How often a waiting change checks for a new rate or the end of a pause."""
+
+
+class ChangeProgress:
+    """The progress of one change on this node, as reported to the controller and to users."""
+
+    def __init__(self, change: str, shard: int, phase: str) -> None:
+        self.change = change
+        self.shard = shard
+        self.phase = phase
+        """One of "ship", "tail", "fence" and "commit"."""
+        self.bytes_done = 0
+        self.bytes_total = 0
+        self.lag = 0
+        """Number of writes not yet applied."""
+        self.rounds = 0
+        self._window_started = monotonic()
+        self._window_bytes_done = 0
+        self._bytes_s = 0.0
+
+    def add(self, size: int) -> None:
+        """Count `size` received bytes."""
+        self.bytes_done += size
+        self._update_rate()
+
+    def report(self) -> ChangeReport:
+        self._update_rate()
+        return ChangeReport(
+            id=self.change,
+            shard=self.shard,
+            phase=self.phase,
+            bytes_done=self.bytes_done,
+            bytes_total=self.bytes_total,
+            bytes_s=self._bytes_s,
+            lag=self.lag,
+        )
+
+    def _update_rate(self) -> None:
+        now = monotonic()
+        elapsed_s = now - self._window_started
+        if elapsed_s >= RATE_WINDOW_S:
+            self._bytes_s = (self.bytes_done - self._window_bytes_done) / elapsed_s
+            self._window_started, self._window_bytes_done = now, self.bytes_done
+
+
+class Pacing:
+    """Slows transfers down to `rate_bytes_s` (0: no limit), and stops them while `is_paused`. Both can change."""
+
+    def __init__(
+        self, progress: ChangeProgress, rate_bytes_s: Callable[[], int], is_paused: Callable[[], bool] = lambda: False
+    ) -> None:
+        self.progress = progress
+        self._rate_bytes_s = rate_bytes_s
+        self._is_paused = is_paused
+        self._free_at = 0.0
+        """When the next transfer may start."""
+
+    async def wait_unpaused(self) -> None:
+        while self._is_paused():
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def wait_for(self, size: int) -> None:
+        """Wait until `size` more bytes may be transferred."""
+        await self.wait_unpaused()
+        rate = self._rate_bytes_s()
+        if rate:
+            start_at = max(self._free_at, monotonic())
+            self._free_at = start_at + size / rate
+            while (wait_s := start_at - monotonic()) > 0:
+                if self._rate_bytes_s() != rate:
+                    self._free_at = 0.0
+                    break
+                await asyncio.sleep(min(wait_s, POLL_INTERVAL_S))
+            await self.wait_unpaused()

@@ -1,0 +1,91 @@
+"""`ReadGate`: the one place where replies that reveal data leave a node without having logged a write.
+
+Two things can hold them back (P7 and P14 of replication/REPLICATION.md):
+  - For a replicated shard, the reply is computed first, and sent once the followers have confirmed that this node is
+    still the primary. All replies of a tick share one round trip.
+  - A write that is not applied yet may depend on a row that has expired since, as the extension of a lock does. A read
+    would find the key gone, and a later one would find it again. So the read is repeated after that write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection
+from functools import partial
+from typing import Any
+
+from shardkv.errors import ShardFenced
+from shardkv.limits import Limits
+from shardkv.transport.loop import tick_of
+from shardkv.transport.server_connection import Incoming
+from shardkv.wire.frames import Answer, Values
+from shardkv_node.committer import Committer
+
+_Held = tuple[Incoming, Answer | Values, int]
+"""A request, its reply, and the size of the values in that."""
+
+
+class ReadGate:
+    """The held replies of one node. `repeat`: handles requests again."""
+
+    def __init__(
+        self, committer: Committer, time_ms: Callable[[], int], limits: Limits, repeat: Callable[[list[Incoming]], None]
+    ) -> None:
+        self._committer = committer
+        self._time_ms = time_ms
+        self._repeat = repeat
+        self._tick = tick_of(asyncio.get_running_loop())
+        self._round: list[_Held] = []
+        self._tablets: set[int] = set()
+        """The replies of this tick, and their replicated tablets."""
+        self._held_bytes, self._held_bytes_max = 0, limits.output_bytes_max // 2
+        self.is_full = False
+        """Whether the held replies use so much memory that further reads must `wait_for_room`."""
+        self._waiting: list[Incoming] = []
+
+    def is_too_early(self, tablets: Collection[int]) -> bool:
+        """Return whether what was just read from these tablets must be discarded, and read again later."""
+        limits = self._committer.read_limits
+        return bool(limits) and any(limits[tablet] <= self._time_ms() for tablet in limits.keys() & tablets)
+
+    def wait_for_room(self, incoming: Incoming) -> None:
+        self._waiting.append(incoming)
+
+    def answer_read(self, incoming: Incoming, reply: Values, tablets: Collection[int]) -> None:
+        """Answer a read with what was just read from these tablets."""
+        if self.is_too_early(tablets):
+            self._committer.after_group(partial(self._repeat, [incoming]))
+        else:
+            self._send((incoming, reply, sum(map(len, filter(None, reply.values)))), tablets)
+
+    def answer_call(self, incoming: Incoming, payload: Any, tablets: Collection[int], size: int = 0) -> None:
+        """Answer a call. Requires: the tablets are still served, and none of its steps was too early."""
+        self._send((incoming, Answer(incoming[1].id, 0, payload), size), tablets)
+
+    def _send(self, held: _Held, tablets: Collection[int]) -> None:
+        replicated = self._committer.replicated.intersection(tablets)
+        if not replicated:
+            held[0][0].answer(held[1])
+            return
+        if not self._round:
+            self._tick.defer(self._confirm)
+        self._round.append(held)
+        self._tablets |= replicated
+        self._held_bytes += held[2]
+        self.is_full = self._held_bytes > self._held_bytes_max
+
+    def _confirm(self) -> None:
+        replies, tablets, self._round, self._tablets = self._round, self._tablets, [], set()
+        self._committer.replicas.confirm(tablets, partial(self._release, replies))
+
+    def _release(self, replies: list[_Held], confirmed: bool) -> None:  # noqa: FBT001 - a callback
+        for (connection, request, deadline), reply, size in replies:
+            self._held_bytes -= size
+            if not confirmed:
+                connection.fail(request.id, ShardFenced("The other replicas of the shard did not confirm the read."))
+            elif connection.writable or not connection.postpone(request, deadline):
+                connection.answer(reply)
+        self.is_full = self._held_bytes > self._held_bytes_max
+        if self._waiting and not self.is_full:
+            waiting, self._waiting = self._waiting, []
+            self._repeat(waiting)

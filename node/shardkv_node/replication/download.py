@@ -1,0 +1,132 @@
+"""`Download`: fetches one snapshot from another node into files that are ready to be installed.
+
+Invariant: a file gets its final name only once it is complete and synced, so a later attempt can reuse it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+from shardkv.data_directory import open_private
+from shardkv.errors import ShardUnavailable
+from shardkv.system import sync_file
+from shardkv.transport.channel import Channel
+from shardkv.wire.messages import Op, decode_any
+from shardkv_node.changes.failpoints import failpoint
+from shardkv_node.changes.node_context import NodeContext
+from shardkv_node.changes.pacing import Pacing
+from shardkv_node.engine.files.vfs import OsVfs, reported
+from shardkv_node.engine.tables.meta import TableMeta
+from shardkv_node.engine.transfer.memtable_dump import decode_slice
+from shardkv_node.engine.transfer.outgoing import decode_manifest
+from shardkv_node.engine.transfer.staging import StagingImport
+from shardkv_node.replication.links import PIECE_BYTES, Piece
+from shardkv_node.replication.log.records import Position
+from shardkv_node.replication.snapshots import SnapshotBegin, SnapshotBegun, SnapshotDump, SnapshotFile
+
+CALL_TIMEOUT_S = 10.0
+PIECES_IN_FLIGHT = 6
+CLOCK_SKEW_MS_MIN = 500
+"""Smallest clock difference for which expiry times are adjusted; smaller ones cannot be measured reliably."""
+_PART = ".part"
+
+
+class Download:
+    """One attempt, over a connection of its own. All methods raise the errors of the source and of the disk."""
+
+    def __init__(self, context: NodeContext, channel: Channel, directory: str, pacing: Pacing) -> None:
+        self._context = context
+        self._channel = channel
+        self._directory = directory
+        self._pacing = pacing
+
+    async def _call(self, op: Op, message: Any) -> Any:
+        return await self._channel.call(op, message, timeout_s=CALL_TIMEOUT_S)
+
+    async def clock_shift_ms(self) -> int:
+        """Return how far this node's expiry clock is ahead of the source's. A delay must not pass for a difference, or
+        it would bring expired keys back."""
+        await self._channel.wait_connected(CALL_TIMEOUT_S)
+        before = self._context.store.time_ms()
+        ahead_ms: int = before - decode_any(await self._call(Op.SNAPSHOT_CLOCK, None))
+        if self._context.store.time_ms() - before >= CLOCK_SKEW_MS_MIN:
+            raise ShardUnavailable(f"{self._channel.label} answered too slowly to compare the clocks.")
+        return ahead_ms if abs(ahead_ms) >= CLOCK_SKEW_MS_MIN else 0
+
+    async def run(self, request: SnapshotBegin, shift_ms: int) -> tuple[StagingImport, Position]:
+        """Return the verified files, which the caller must install or abandon, and their position."""
+        begun = SnapshotBegun.decode(await self._call(Op.SNAPSHOT_BEGIN, request))
+        failpoint("target.ship")
+        manifest = decode_manifest(begun.manifest)
+        found = self._context.store.incoming.begin_staging(self._directory, manifest, shift_ms=shift_ms)
+        try:
+            await self._fetch_dump(found)
+            await self._fetch_files(found)
+            await self._context.in_thread(found.fetch, clean_up=found.abandon)
+        except BaseException:
+            found.abandon()
+            raise
+        return found, begun.position
+
+    async def _fetch_dump(self, found: StagingImport) -> None:
+        index = 0
+        while data := Piece.decode(await self._call(Op.SNAPSHOT_DUMP, SnapshotDump(index))).verified():
+            found.add_slice(decode_slice(data))
+            self._pacing.progress.add(len(data))
+            index += 1
+            if found.dump_bytes > self._context.store.options.memtable_bytes_max // 2:
+                await self._context.in_thread(found.write_dump, clean_up=found.abandon)
+            await self._pacing.wait_for(len(data))
+
+    async def _fetch_files(self, found: StagingImport) -> None:
+        """Copy the table files that are absent, several pieces at a time."""
+        absent, progress = found.absent(), self._pacing.progress
+        if not absent:
+            return
+        progress.bytes_total = progress.bytes_done + sum(meta.size for meta in absent)
+        for directory in (os.path.dirname(self._directory), self._directory):
+            await self._context.in_thread(partial(OsVfs().make_dirs, directory))
+        absent.sort(key=lambda meta: -meta.size)  # so that the last pieces are of several files and arrive in parallel
+        files = [_File(self._directory, meta) for meta in absent]
+        pieces = ((file, offset) for file in files for offset in range(0, file.meta.size, PIECE_BYTES))
+        try:
+            async with asyncio.TaskGroup() as group:
+                for _ in range(PIECES_IN_FLIGHT):
+                    group.create_task(self._fetch_pieces(pieces))
+        except ExceptionGroup as errors:  # the first one is the cause
+            raise errors.exceptions[0] from None
+
+    async def _fetch_pieces(self, pieces: Iterator[tuple[_File, int]]) -> None:
+        for file, offset in pieces:
+            size = min(PIECE_BYTES, file.meta.size - offset)
+            await self._pacing.wait_for(size)
+            piece = Piece.decode(await self._call(Op.SNAPSHOT_FILE, SnapshotFile(file.meta.file_name, offset, size)))
+            await self._context.in_thread(partial(file.put, offset, piece))
+            self._pacing.progress.add(size)
+            file.remaining_bytes -= size
+            if not file.remaining_bytes:
+                await self._context.in_thread(file.finish)
+
+
+class _File:
+    """A file that is assembled from pieces. `put` and `finish` run in threads."""
+
+    def __init__(self, directory: str, meta: TableMeta) -> None:
+        self.meta = meta
+        self._path = os.path.join(directory, meta.file_name)
+        self.remaining_bytes = meta.size
+
+    def put(self, offset: int, piece: Piece) -> None:
+        with reported("write", self._path), open(open_private(self._path + _PART, os.O_WRONLY), "wb") as file:
+            file.seek(offset)
+            file.write(piece.verified())
+
+    def finish(self) -> None:
+        with reported("finish", self._path):
+            with open(self._path + _PART, "rb") as file:
+                sync_file(file.fileno())
+            os.rename(self._path + _PART, self._path)

@@ -1,0 +1,146 @@
+"""`NodeHost`: carries out the effects of the protocol on a real node, and is the committer's way to the followers."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from functools import partial
+
+from shardkv.topology.view import Topology
+from shardkv.transport.loop import Tasks, tick_of
+from shardkv.wire.messages import MetaTxn
+from shardkv_node.changes.node_context import NodeContext
+from shardkv_node.engine.log.entries import RowsEntry
+from shardkv_node.replication.core.messages import Replicate, Replicated
+from shardkv_node.replication.core.replicator import Replicator
+from shardkv_node.replication.core.state import Leader, LocalReplica, Phase
+from shardkv_node.replication.links import PeerLink
+from shardkv_node.replication.log.storage import Storage
+from shardkv_node.replication.refill import Refill
+
+log = logging.getLogger(__name__)
+
+
+class NodeHost:
+    """The `Host` of a node's `core`, and the `Replicas` of its committer."""
+
+    def __init__(self, context: NodeContext, storage: Storage) -> None:
+        self._context = context
+        self._tick = tick_of(asyncio.get_running_loop())
+        self.core = Replicator(context.me().name, self, storage)
+        self.refill = Refill(context, self.core)
+        self.links: dict[str, PeerLink] = {}
+        self.moves: dict[int, asyncio.Event] = {}
+        """By shard that moves here: set when its task should fetch a snapshot."""
+        self._served: dict[int, Leader] = {}
+        """By tablet."""
+        self._tasks = Tasks()
+        context.committer.replicas = self
+
+    async def close(self) -> None:
+        self._tasks.cancel()
+        await self.refill.close()
+        for link in list(self.links.values()):
+            await link.channel.close()
+
+    # Peers
+
+    def link_to(self, name: str) -> PeerLink | None:
+        """Return the connection to a peer. None: it is not registered."""
+        if name not in self.links and (node := self.core.node.topology.nodes.get(name)) is not None:
+            self.links[name] = PeerLink(node, self._context.me, self._context.limits, partial(self._on_connected, name))
+        return self.links.get(name)
+
+    def close_old_links(self, topology: Topology) -> None:
+        """Close the connections to earlier starts of nodes: a machine that is lost does not close them."""
+        nodes = topology.nodes
+        for name in [name for name, link in self.links.items() if link.node != nodes.get(name)]:
+            self._tasks.start(self.links.pop(name).channel.close())
+
+    def close_unused_links(self) -> None:
+        for name in self.links.keys() - self.core.node.peers.keys():
+            self._tasks.start(self.links.pop(name).channel.close())
+
+    def _on_connected(self, name: str) -> None:
+        if name in self.core.node.peers:
+            self.core.primary.shipping.heartbeat(self.core.node.peers[name])
+
+    # Host
+
+    def send(self, node: str, request: Replicate, done: Callable[[Replicated | None], None]) -> None:
+        link = self.links.get(node) or self.link_to(node)
+        if link is None:
+            self._tick.defer(partial(done, None))
+        else:
+            link.send(request, done)
+
+    def refuses(self, node: str) -> bool:
+        return node in self.links and self.links[node].refuses
+
+    def transact(self, txn: MetaTxn, done: Callable[[bool], None]) -> None:
+        async def send() -> None:
+            done(await self._context.resolver.send_once(txn))
+
+        self._tasks.start(send())
+
+    def set_phase(self, leader: Leader) -> None:
+        ownership, committer = self._context.ownership, self._context.committer
+        shard, tablet = leader.chain.shard, leader.chain.tablet
+        if self._served.pop(tablet, None) is not None:
+            committer.withdraw(tablet)
+        if leader.phase is Phase.SERVING:
+            self._served[tablet] = leader
+            committer.replicated.add(tablet)
+            ownership.serve(shard, leader.epoch, tablet)
+        elif leader.phase is Phase.HELD:
+            ownership.fence(shard, leader.epoch)
+        elif leader.phase is Phase.BLOCKED:
+            reason = self._why_blocked(leader)
+            log.warning("shard_blocked shard=%d reason=%r", shard, reason)
+            ownership.refuse(shard, reason)
+        else:
+            ownership.stop(shard)
+        if leader.phase is Phase.STARTING:
+            log.info("primary_started shard=%d epoch=%d", shard, leader.epoch)
+        if ownership.set_starting(shard, starting=leader.phase is Phase.STARTING):
+            self._tick.defer(ownership.on_expected_resolved)
+
+    def _why_blocked(self, leader: Leader) -> str:
+        node, document = self.core.node, leader.replica.document
+        missing = [
+            each.peer.name
+            for each in leader.followers
+            if each not in leader.required or each.acked != leader.chain.end or not node.is_reachable(each.peer.name)
+        ]
+        return (
+            f"Shard {document.id} needs {document.min_isr} replicas in sync, and waits for "
+            f"{', '.join(missing or [node.name])}. Start the missing nodes, on empty directories if their data is lost."
+        )
+
+    def fetch(self, replica: LocalReplica) -> None:
+        name, document = self.core.node.name, replica.document
+        if document.change is not None and document.change.target == name:
+            if document.id in self.moves:
+                self.moves[document.id].set()
+        elif name not in document.isr:  # a member is about to create or adopt its tablet
+            self.refill.start(replica)
+
+    # Replicas. Results are deferred: answering a request can start the next ones, in the middle of a step of the core.
+
+    @property
+    def throttled(self) -> bool:
+        return self.core.primary.shipping.throttled
+
+    def propose(self, tablets: set[int], rows: list[RowsEntry], done: Callable[[set[int]], None]) -> None:
+        store = self._context.store
+        version = store.groups.last_version if rows else store.committed.next_version(0)
+        leaders = [self._served[tablet] for tablet in tablets]
+        self.core.primary.propose(leaders, rows, version, lambda unknown: self._tick.defer(partial(done, unknown)))
+
+    def confirm(self, tablets: set[int], done: Callable[[bool], None]) -> None:
+        if self._served.keys() >= tablets:
+            leaders = [self._served[tablet] for tablet in tablets]
+            self.core.primary.confirm(leaders, lambda confirmed: self._tick.defer(partial(done, confirmed)))
+        else:
+            self._tick.defer(partial(done, False))  # noqa: FBT003 - a callback

@@ -1,0 +1,147 @@
+"""The connections that carry REPLICATE between nodes.
+
+A request can exceed the size of a frame, so it travels as checksummed pieces, each a call. The last piece is answered
+with `Replicated`, the others at once with nil. Requests with groups stay in order; those without may pass between the
+pieces, so that a large group does not look like silence.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+
+import google_crc32c
+
+from shardkv.errors import InvalidArgument, ShardKVError, UnknownOperation
+from shardkv.limits import MIB, Limits
+from shardkv.topology.documents import NodeDocument
+from shardkv.transport.channel import Channel
+from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.server_handshake import check_trusted
+from shardkv.wire.frames import Call, Message, Refused, Reply, encode, payload_of
+from shardkv.wire.hello import Identity
+from shardkv.wire.messages import Op, raw
+from shardkv_node.engine.log.format import PAYLOAD_BYTES_MAX
+from shardkv_node.replication.core.messages import Replicate, Replicated
+
+log = logging.getLogger(__name__)
+
+PIECE_BYTES = MIB
+PIECES_IN_FLIGHT = 4
+SILENCE_MS = 3_000
+RECONNECT_S = 0.1
+"""Both are short, because a shard with too few replicas waits for the new connection."""
+
+_Done = Callable[[Replicated | None], None]
+
+
+class Piece(Message):
+    data: bytes
+    crc32c: int
+    index: int = 0
+    count: int = 1
+
+    @classmethod
+    def of(cls, data: bytes, index: int = 0, count: int = 1) -> Piece:
+        return cls(data, google_crc32c.value(data), index, count)
+
+    def verified(self) -> bytes:
+        """Return the data. Raises InvalidArgument if it does not match its checksum."""
+        if google_crc32c.value(self.data) != self.crc32c:
+            raise InvalidArgument(f"A piece of {len(self.data)} bytes was damaged in transfer between two nodes.")
+        return self.data
+
+
+def peer_name(connection: ServerConnection) -> str:
+    """Return the node on the other end. Raises UnknownOperation or AuthError if it is none of this cluster."""
+    if connection.peer is None or connection.peer.role != "node":
+        raise UnknownOperation("Only nodes can exchange shard data.")
+    check_trusted(connection)
+    return connection.peer.name
+
+
+class PeerLink:
+    """The connection to one start of another node."""
+
+    def __init__(self, node: NodeDocument, me: Callable[[], Identity], limits: Limits, on_up: Callable[[], None]):
+        self.node = node
+        self._loop = asyncio.get_running_loop()
+        self._piece_bytes = min(PIECE_BYTES, limits.frame_bytes_max // 2)
+        self._unsent: deque[tuple[Piece, _Done | None]] = deque()
+        self._refusal = ""
+        self._in_flight = 0
+        """Unanswered pieces, other than last ones."""
+        limits = replace(limits, silence_timeout_ms=min(limits.silence_timeout_ms, SILENCE_MS))
+        expected = Identity("node", node.name)
+        self.channel = Channel(
+            [node.address], me=me, expected=expected, limits=limits, retry_max_s=RECONNECT_S, on_up=on_up
+        )
+        self.channel.start()
+
+    @property
+    def refuses(self) -> bool:
+        """Whether nothing listens at the node's address."""
+        cause = None if self.channel.connected else self.channel.last_problem.__cause__
+        return isinstance(cause, ConnectionRefusedError | FileNotFoundError)
+
+    def send(self, request: Replicate, done: _Done) -> None:
+        """Send a request. `done` is called once, later: with the answer, or with None if there will be none."""
+        data, size = encode(request), self._piece_bytes
+        if len(data) <= size and not (request.groups and self._unsent):
+            self._send_piece(Piece.of(data), done)
+            return
+        starts = range(0, len(data), size)
+        for index, start in enumerate(starts):
+            piece = Piece.of(data[start : start + size], index, len(starts))
+            self._unsent.append((piece, done if start == starts[-1] else None))
+        self._send_more()
+
+    def _send_more(self) -> None:
+        while self._unsent and self._in_flight < PIECES_IN_FLIGHT:
+            piece, done = self._unsent.popleft()
+            self._in_flight += done is None
+            self._send_piece(piece, done)
+
+    def _send_piece(self, piece: Piece, done: _Done | None) -> None:
+        try:
+            self.channel.send(Call(0, 0, 0, None, Op.REPLICATE, raw(piece)), partial(self._on_reply, done))
+        except ShardKVError as error:
+            self._loop.call_soon(self._on_reply, done, error)
+
+    def _on_reply(self, done: _Done | None, reply: Reply | ShardKVError) -> None:
+        if isinstance(reply, Refused) and reply.message != self._refusal:
+            self._refusal = reply.message
+            log.warning("replication_refused node=%s reason=%r", self.node.name, reply.message)
+        if done is None:  # if it has failed, so will the last piece
+            self._in_flight -= 1
+            self._send_more()
+        else:
+            done(None if isinstance(reply, Refused | ShardKVError) else Replicated.decode(payload_of(reply)))
+
+
+class Assembler:
+    """Joins the pieces that arrive on each connection."""
+
+    def __init__(self) -> None:
+        self._pieces: dict[ServerConnection, list[bytes]] = {}
+
+    def add(self, connection: ServerConnection, call: Call) -> Replicate | None:
+        """Return the request that this piece completes, if any. Raises InvalidArgument."""
+        piece = Piece.decode(call.payload)
+        if piece.count == 1:
+            return Replicate.decode(piece.verified())
+        earlier = self._pieces.pop(connection, []) if piece.index else []
+        if len(earlier) != piece.index or len(earlier) * len(piece.data) > PAYLOAD_BYTES_MAX:
+            raise InvalidArgument(f"Got piece {piece.index} of a request after {len(earlier)} others.")
+        earlier.append(piece.verified())
+        if len(earlier) == piece.count:
+            return Replicate.decode(b"".join(earlier))
+        self._pieces[connection] = earlier
+        return None
+
+    def forget(self, connection: ServerConnection) -> None:
+        self._pieces.pop(connection, None)

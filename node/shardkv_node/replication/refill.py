@@ -1,0 +1,139 @@
+"""`Refill`: gets snapshots for the learners of a node, and installs them (P11). The log supplies the rest.
+
+Invariant: the checkpoint of a snapshot is synced before its tablet exists. One manifest edit then creates the tablet
+and drops the old one, so after a crash the node has one of them, with its position.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import shutil
+from contextlib import nullcontext
+from functools import partial
+
+from shardkv.control.node_steps import owned_label
+from shardkv.control.replicas import copies_of
+from shardkv.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError, ShardUnavailable, UnavailableError
+from shardkv.transport.channel import Channel
+from shardkv.transport.loop import Backoff, Tasks
+from shardkv.wire.hello import Identity
+from shardkv_node.changes.failpoints import failpoint
+from shardkv_node.changes.node_context import NodeContext, called_back
+from shardkv_node.changes.pacing import ChangeProgress, Pacing
+from shardkv_node.engine.transfer.staging import StagingImport
+from shardkv_node.replication.core.replicator import Replicator
+from shardkv_node.replication.core.state import LocalReplica
+from shardkv_node.replication.download import Download
+from shardkv_node.replication.log.records import Position
+from shardkv_node.replication.snapshots import SnapshotBegin
+
+log = logging.getLogger(__name__)
+
+SNAPSHOTS_AT_ONCE = 2
+"""In addition to those of moves, which the controller limits."""
+FAILURE_PAUSE_S = 5.0
+
+_RETRIED = (UnavailableError, OutcomeUnknown, DeadlineExceeded)
+
+
+class Refill:
+    """The incoming snapshots of one node."""
+
+    def __init__(self, context: NodeContext, core: Replicator) -> None:
+        self._context = context
+        self._core = core
+        self._storage = core.node.storage
+        self._running: dict[LocalReplica, asyncio.Task[None]] = {}
+        self._turn = asyncio.Semaphore(SNAPSHOTS_AT_ONCE)
+        self._pacing = Pacing(ChangeProgress("", 0, "ship"), lambda: context.views.newest.settings.refill_bytes_s)
+        self._removing = Tasks()
+        self.installed = 0
+
+    def start(self, replica: LocalReplica, pacing: Pacing | None = None) -> asyncio.Task[None]:
+        """Fetch a snapshot, unless that is in progress. `pacing`: that of a move; the task then raises its errors."""
+        if replica not in self._running:
+            fetching = self._fetch(replica, pacing) if pacing else self._fetch_in_turn(replica)
+            self._running[replica] = task = asyncio.get_running_loop().create_task(fetching)
+            task.add_done_callback(lambda _: self._running.pop(replica))
+        return self._running[replica]
+
+    def cancel_obsolete(self) -> None:
+        """Stop fetching for replicas that the topology no longer lists."""
+        for replica, task in self._running.items():
+            if self._core.node.replicas.get(replica.document.id) is not replica:
+                task.cancel()
+
+    async def close(self) -> None:
+        for task in self._running.values():
+            task.cancel()
+        await asyncio.gather(*self._running.values(), return_exceptions=True)
+        self._removing.cancel()
+
+    async def _fetch_in_turn(self, replica: LocalReplica) -> None:
+        try:
+            await self._fetch(replica, self._pacing)
+        except ShardKVError as error:
+            log.error("snapshot_failed shard=%d reason=%r", replica.document.id, error.message)
+            await asyncio.sleep(FAILURE_PAUSE_S)  # a heartbeat then starts it again
+
+    async def _fetch(self, replica: LocalReplica, pacing: Pacing) -> None:
+        directory = os.path.join(self._context.incoming, f"{replica.document.id}-{os.urandom(4).hex()}")
+        backoff = Backoff()
+        try:
+            while self._core.node.name not in replica.document.isr:
+                try:
+                    async with self._turn if pacing is self._pacing else nullcontext():
+                        await self._attempt(replica, directory, pacing)
+                    return
+                except _RETRIED as error:
+                    log.info("snapshot_interrupted shard=%d reason=%r", replica.document.id, error.message)
+                await backoff.pause()
+        finally:
+            self._removing.start(self._context.after_threads(partial(shutil.rmtree, directory, ignore_errors=True)))
+
+    async def _attempt(self, replica: LocalReplica, directory: str, pacing: Pacing) -> None:
+        await pacing.wait_unpaused()
+        context, document = self._context, replica.document
+        source = context.views.newest.nodes.get(document.node)
+        if source is None or self._core.node.host.refuses(source.name):
+            raise ShardUnavailable(f"Node {document.node} is not running.")
+        channel = Channel(
+            [source.address], me=context.me, expected=Identity("node", source.name), limits=context.limits
+        )
+        channel.start()
+        try:
+            download = Download(context, channel, directory, pacing)
+            shift_ms = await download.clock_shift_ms() if copies_of(document) == 1 else 0
+            if shift_ms:
+                log.warning("clocks_differ source=%s ahead_ms=%d", source.name, -shift_ms)
+            found, position = await download.run(SnapshotBegin(document.id, replica.since), shift_ms)
+            await self._install(replica, found, position)
+        finally:
+            await channel.close()
+
+    async def _install(self, replica: LocalReplica, found: StagingImport, position: Position) -> None:
+        store, storage, shard, number = self._context.store, self._storage, replica.document.id, 0
+
+        def install() -> None:
+            if self._core.follower.needs_snapshot(replica, position):
+                replaced = 0 if replica.chain is None else replica.chain.tablet
+                store.incoming.install_snapshot(found, number, owned_label(shard, replica.since), replaced=replaced)
+                storage.end(replaced)
+                replica.shift_ms = found.shift_ms
+                self._core.attach({replica: storage.chains[number]})
+                self.installed += 1
+                log.info("snapshot_installed shard=%d epoch=%d version=%d", shard, position.epoch, position.version)
+
+        try:
+            number = store.tablets.reserve_numbers(2)
+            storage.begin([(shard, number, position)])
+            await called_back(storage.when_durable)
+            async with self._context.changing_tablets:
+                await self._context.between_groups(install)
+        finally:
+            if number not in store.tablets.labels and not store.health.poisoned:
+                found.abandon()
+                storage.end(number)
+        failpoint("target.staged")

@@ -1,0 +1,223 @@
+"""`Replication`: the replication of one node, as its process and its reconciler see it.
+
+A node without replicated shards has no replication log, no timer and no connections to other nodes.
+
+Invariant: a tablet is written either through the replication log or directly. It changes from one to the other only
+while it is not served, and after the engine has synced all of its rows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from time import monotonic
+from typing import Any
+
+from shardkv.config import NodeSection
+from shardkv.errors import Corruption, StorageError
+from shardkv.topology.view import Topology
+from shardkv.transport.server import Handler
+from shardkv.transport.server_connection import ServerConnection
+from shardkv.wire.frames import Call
+from shardkv.wire.messages import Op
+from shardkv_node.changes.node_context import NodeContext, called_back
+from shardkv_node.engine.files.vfs import OsVfs
+from shardkv_node.engine.log.syncer import ThreadSyncer
+from shardkv_node.engine.rows.columns import make_version
+from shardkv_node.replication.core.state import TICK_S, LocalReplica
+from shardkv_node.replication.host import NodeHost
+from shardkv_node.replication.links import Assembler, peer_name
+from shardkv_node.replication.log.chain import Chain
+from shardkv_node.replication.log.records import ORIGIN, Position
+from shardkv_node.replication.log.recovery import DIRECTORY
+from shardkv_node.replication.log.segments import Segments
+from shardkv_node.replication.log.storage import Storage
+from shardkv_node.replication.snapshots import SnapshotSource
+from shardkv_node.state_files import NodeIdentity
+
+log = logging.getLogger(__name__)
+
+LEAVE_TIMEOUT_S = 3.0
+POLL_INTERVAL_S = 0.002
+RETENTION_INTERVAL_S = 1.0
+MOVE_ASIDE_HINT = (
+    "Move the node's directory aside, and start the node on an empty one: it fetches its shards from the other "
+    "replicas. Keep the old directory until then; it may hold the last copy."
+)
+
+
+class Replication:
+    """Opens the replication log in the node's directory, if there is one. Raises StorageError. Keep `run` running."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        identity: NodeIdentity,
+        settings: NodeSection,
+        on_fatal: Callable[[StorageError], None],
+    ) -> None:
+        self._context, self._identity, self._settings = context, identity, settings
+        self.storage = self._open_log()
+        self.storage.on_failure = lambda error: on_fatal(context.store.health.poison(error))
+        self.host = NodeHost(context, self.storage)
+        self.core = self.host.core
+        self._node = self.core.node
+        self._snapshots = SnapshotSource(context, self._node)
+        self._assembler = Assembler()
+        self._has_replicas = asyncio.Event()
+        self.handlers: dict[Op, Handler] = {Op.REPLICATE: self._on_replicate, **self._snapshots.handlers}
+
+    def _open_log(self) -> Storage:
+        loop, store = asyncio.get_running_loop(), self._context.store
+
+        def post(work: Callable[[], None]) -> None:
+            loop.call_soon_threadsafe(work)
+
+        directory = os.path.join(os.path.dirname(self._context.incoming), DIRECTORY)
+        segments = Segments(OsVfs(), directory, store.store_id, ThreadSyncer(post))
+        try:
+            if self._identity.has_replication_log and not segments.number:
+                raise Corruption("Missing replication log", path=directory, offset=0, expected="a file", got="no file")
+            return Storage(segments, store.committed, loop.call_soon)
+        except Corruption as error:
+            error.hint = MOVE_ASIDE_HINT
+            raise
+
+    async def run(self) -> None:
+        """Let time pass for the protocol, and delete old segments, until cancelled."""
+        trimmed_at = monotonic()
+        while True:
+            if not (self._node.replicas or self.storage.segments.closed or self.host.links):
+                self._has_replicas.clear()
+                await self._has_replicas.wait()
+            await asyncio.sleep(TICK_S)
+            self._node.broken = self._context.store.health.poisoned
+            self.core.tick()
+            if monotonic() - trimmed_at >= RETENTION_INTERVAL_S:
+                self._trim_log(monotonic() - trimmed_at)
+                self.host.close_unused_links()
+                trimmed_at = monotonic()
+
+    def _trim_log(self, elapsed_s: float) -> None:
+        """Delete segments beyond the limits. They give way before the disk reaches its reserve."""
+        segments, settings = self.storage.segments, self._settings
+        if segments.closed:
+            with suppress(StorageError):
+                spare = segments.vfs.free_bytes(segments.directory) - 2 * self._context.store.options.disk_reserve_bytes
+                room = (segments.size + spare) // 2 if self.storage.chains else 0
+                age_s_max = settings.replication_log_ms / 1000
+                for path in segments.expire(elapsed_s, settings.replication_log_bytes, age_s_max, room):
+                    self._context.threads.submit(segments.vfs.remove, path)  # if it fails, the next start tries again
+
+    async def leave(self) -> None:
+        """Hand over all shards before a shutdown, as far as other nodes can take them within a few seconds."""
+        self.core.leave()
+        deadline = monotonic() + LEAVE_TIMEOUT_S
+        while not self.core.has_left and monotonic() < deadline:
+            await asyncio.sleep(TICK_S / 4)
+
+    async def close(self) -> None:
+        await self._snapshots.close()
+        await self.host.close()
+        self.storage.segments.close()
+
+    # Requests
+
+    def _on_replicate(self, connection: ServerConnection, call: Call, deadline: float | None) -> None:
+        sender = peer_name(connection)
+        connection.has_priority = True
+        request = self._assembler.add(connection, call)
+        if request is None:
+            connection.reply(call.id, None)
+        else:
+            self.core.receive(sender, request, partial(connection.reply, call.id))
+
+    def on_gone(self, connection: ServerConnection) -> None:
+        self._assembler.forget(connection)
+        self._snapshots.release(connection)
+
+    def status(self) -> dict[str, Any]:
+        return {
+            **self.core.status(),
+            "snapshots": self.host.refill.installed,
+            "log_bytes": self.storage.segments.size,
+            "term": self._context.store.catalog.state.term,
+        }
+
+    # Steps of the reconciler, in their order
+
+    def follow(self, topology: Topology, shards: Collection[int]) -> None:
+        """Act on the documents of these shards, before their tablets change. Raises StorageError."""
+        documents = [topology.shards[shard] for shard in shards if shard in topology.shards]
+        replicated = [each for each in documents if each.replicated and not each.dropped]
+        if not self._identity.has_replication_log and any(self._node.name in each.holders for each in replicated):
+            self.storage.create_log()
+            self._identity.note_replication_log()
+        for document in replicated:
+            if document.id not in self._node.leaders:
+                self._context.ownership.stop(document.id)
+        term_min = max((each.term_min for each in documents if each.node == self._node.name), default=0)
+        if term_min:
+            self._context.store.committed.next_version(make_version(term_min, 0))
+        self.host.close_old_links(topology)
+        self.core.update(topology, shards)
+        self.host.refill.cancel_obsolete()
+        if self._node.replicas:
+            self._has_replicas.set()
+
+    async def attach(self, tablets: Mapping[int, int], missing: Collection[int]) -> None:
+        """Give replicas their tablets. `tablets`: by shard. `missing`: shards that should have one, but do not."""
+        replicas, chains = self._node.replicas, self.storage.chains
+        for shard in replicas.keys() & missing:
+            self.core.lose(replicas[shard])
+        new = {replicas[shard]: tablet for shard, tablet in tablets.items()}
+        new = {replica: tablet for replica, tablet in new.items() if replica.chain is None and not replica.lost}
+        unlogged = {replica: tablet for replica, tablet in new.items() if tablet not in chains}
+        if unlogged:
+            await self._start_chains(unlogged)
+        if new:
+            self.core.attach({replica: chains[tablet] for replica, tablet in new.items() if tablet in chains})
+
+    async def _start_chains(self, tablets: Mapping[LocalReplica, int]) -> None:
+        """Give positions to tablets that are new, or were written directly so far."""
+        engine, starts = self._context.store.committed, []
+        for tablet in tablets.values():
+            self._context.committer.withdraw(tablet)
+        await self._context.between_groups(lambda: None)
+        await self._context.synced()
+        for replica, tablet in tablets.items():
+            document, last_version = replica.document, engine.last_version(tablet)
+            if not last_version:
+                starts.append((document.id, tablet, ORIGIN))
+            elif document.isr == [self._node.name]:
+                starts.append((document.id, tablet, Position(document.epoch, engine.next_version(last_version))))
+            else:
+                log.error("replica_without_position shard=%d", document.id)
+                self.core.lose(replica)
+        self.storage.begin(starts)
+
+    async def bypass_log(self, tablets: Sequence[int]) -> None:
+        """Prepare tablets for direct writes: this node has their only replica now, so all its batches commit."""
+        storage = self.storage
+        chains = [storage.chains[tablet] for tablet in tablets]
+        await self.apply_through({chain: chain.end for chain in chains})
+        storage.engine.next_version(max(chain.end.version for chain in chains))
+        await self._context.synced()
+        for tablet in tablets:
+            storage.end(tablet)
+        await called_back(storage.when_durable)
+
+    async def apply_through(self, positions: Mapping[Chain, Position]) -> None:
+        """Wait until chains are applied up to these positions, which must be in them, and committed."""
+        for chain, position in positions.items():
+            self.storage.commit(chain, position.version)
+        while True:
+            self.storage.urgent = True
+            self.storage.apply()
+            if not any(chain.committed for chain in positions):
+                return
+            await asyncio.sleep(POLL_INTERVAL_S)

@@ -1,0 +1,150 @@
+"""`SnapshotSource`: sends the tablet of a shard to a learner, at the exact position that the engine has applied.
+
+    SNAPSHOT_BEGIN   pin the files and memtables
+    SNAPSHOT_DUMP, SNAPSHOT_FILE     return them, piece by piece
+    SNAPSHOT_CLOCK   return the expiry clock
+
+Invariants: a connection has at most one pin, which ends with it. Only a replica that the shard lists gets one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import closing
+from functools import partial
+from typing import Annotated, Any
+
+import msgspec
+
+from shardkv.errors import ShardUnavailable
+from shardkv.transport.loop import Tasks
+from shardkv.transport.server import Handler, reply_with
+from shardkv.transport.server_connection import ServerConnection
+from shardkv.wire.frames import Call, Message, encode
+from shardkv.wire.messages import PIECE_BYTES_MAX, Name, Natural, Op
+from shardkv_node.changes.failpoints import failpoint
+from shardkv_node.changes.node_context import NodeContext
+from shardkv_node.engine.files.vfs import OsVfs
+from shardkv_node.engine.transfer.outgoing import TabletPin
+from shardkv_node.replication.core.state import NodeState
+from shardkv_node.replication.links import Piece, peer_name
+from shardkv_node.replication.log.records import Position
+
+log = logging.getLogger(__name__)
+
+LOG_HOLD_S = 60.0
+"""Time after a transfer for which the log since its snapshot is still kept, for the learner to catch up."""
+
+
+class SnapshotBegin(Message):
+    shard: int
+    since: int
+    """Of the learner's replica."""
+
+
+class SnapshotBegun(Message):
+    manifest: bytes
+    """A `PinManifest`."""
+    position: Position
+
+
+class SnapshotDump(Message):
+    """Requests a `DumpSlice` as a `Piece`, in order from 0. After the last one, the piece is empty."""
+
+    index: Natural
+
+
+class SnapshotFile(Message):
+    """Requests a `Piece` of a file in the manifest."""
+
+    name: Name
+    offset: Natural
+    size: Annotated[int, msgspec.Meta(ge=1, le=PIECE_BYTES_MAX)]
+
+
+class SnapshotSource:
+    """The outgoing snapshots of one node. `handlers` are for its server."""
+
+    def __init__(self, context: NodeContext, node: NodeState) -> None:
+        self._context = context
+        self._node = node
+        self._pins: dict[ServerConnection, tuple[TabletPin, int]] = {}
+        """Each with the log segment in which it was taken."""
+        self._answering = Tasks()
+        self.handlers: dict[Op, Handler] = {
+            Op.SNAPSHOT_BEGIN: partial(self._on_request, self._begin),
+            Op.SNAPSHOT_DUMP: partial(self._on_request, self._dump),
+            Op.SNAPSHOT_FILE: partial(self._on_request, self._file),
+            Op.SNAPSHOT_CLOCK: partial(self._on_request, self._clock),
+        }
+
+    def _on_request(
+        self,
+        answer: Callable[[ServerConnection, Call], Awaitable[Any]],
+        connection: ServerConnection,
+        call: Call,
+        deadline: float | None,
+    ) -> None:
+        peer_name(connection)
+        self._answering.start(reply_with(connection, call.id, answer(connection, call)))
+
+    def release(self, connection: ServerConnection) -> None:
+        """End the pin of a connection, if it has one."""
+        if connection in self._pins:
+            pin, segment = self._pins.pop(connection)
+            pin.close()
+            asyncio.get_running_loop().call_later(LOG_HOLD_S, self._release_log, segment)
+
+    def _release_log(self, segment: int) -> None:
+        self._node.storage.segments.holds.remove(segment)
+
+    async def close(self) -> None:
+        self._answering.cancel()
+        await self._answering.wait()
+
+    async def _begin(self, connection: ServerConnection, call: Call) -> SnapshotBegun:
+        pin = partial(self._pin, connection, SnapshotBegin.decode(call.payload))
+        begun = await self._context.between_groups(pin, unless=lambda: connection.closed)
+        failpoint("source.begin")
+        return begun
+
+    def _pin(self, connection: ServerConnection, request: SnapshotBegin) -> SnapshotBegun:
+        self.release(connection)
+        learner, replica = peer_name(connection), self._node.replicas.get(request.shard)
+        entry = None if replica is None or replica.lost else replica.document.replica_on(learner)
+        if replica is None or replica.chain is None or entry is None or entry.since != request.since:
+            raise ShardUnavailable(f"Node {self._node.name} has no snapshot of shard {request.shard} for {learner}.")
+        pin = self._context.store.outgoing.pin_tablet(replica.chain.tablet, tail_bytes_max=0)
+        segments, change, files = self._node.storage.segments, replica.document.change, len(pin.manifest.files)
+        self._pins[connection] = pin, segments.number
+        segments.holds.append(segments.number)
+        if change is not None and change.target == learner:
+            log.info("move_round_started change=%s shard=%d files=%d", change.id, request.shard, files)
+        else:
+            log.info("snapshot_started shard=%d node=%s files=%d", request.shard, learner, files)
+        return SnapshotBegun(encode(pin.manifest), replica.chain.applied)
+
+    def _pinned(self, connection: ServerConnection) -> TabletPin:
+        if connection not in self._pins:
+            raise ShardUnavailable("The snapshot has ended with its connection.")
+        return self._pins[connection][0]
+
+    async def _dump(self, connection: ServerConnection, call: Call) -> Piece:
+        found = self._pinned(connection).dump_slice(SnapshotDump.decode(call.payload).index)
+        return Piece.of(b"" if found is None else encode(found))
+
+    async def _file(self, connection: ServerConnection, call: Call) -> Piece:
+        pin, request = self._pinned(connection), SnapshotFile.decode(call.payload)
+        if request.name not in pin.manifest.files:
+            raise ShardUnavailable(f"File {request.name!r} is not part of this snapshot.")
+        return await self._context.in_thread(partial(_read, pin.path(request.name), request.offset, request.size))
+
+    async def _clock(self, connection: ServerConnection, call: Call) -> int:
+        return self._context.store.time_ms()
+
+
+def _read(path: str, offset: int, size: int) -> Piece:
+    with closing(OsVfs().open_read(path)) as file:
+        return Piece.of(file.pread(offset, size))

@@ -1,0 +1,72 @@
+"""Decides whether an empty directory may take over the name of a node that has lost its data.
+
+It may if each of the node's shards has an in-sync replica elsewhere. Those replicas must also answer: otherwise a node
+whose volume merely failed to mount could disown the last good copy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from shardkv.control.replicas import intact_members
+from shardkv.errors import ShardKVError, StoreMismatch, UnavailableError
+from shardkv.topology.documents import NODES, NodeDocument, ShardDocument
+from shardkv.topology.view import Topology
+from shardkv.transport.channel import Channel
+from shardkv.wire.hello import Identity
+from shardkv.wire.messages import MetaCompare, Op, ReportRequest, decode_any
+
+ANSWER_TIMEOUT_S = 2.0
+OLD_NODE_TIMEOUT_S = 0.3
+WITNESSES_MAX = 100
+"""Nodes whose documents the registration compares; etcd allows 128. The node checks each shard again before it
+replaces its entry there."""
+
+
+async def check_replacement(topology: Topology, name: str, me: Callable[[], Identity]) -> list[MetaCompare]:
+    """Return what the registration of an empty directory under `name` must compare.
+
+    Raises StoreMismatch if that would lose data or the node still runs, and UnavailableError while it cannot tell.
+    """
+    shards = [shard for shard in topology.shards.values() if name in shard.holders and not shard.dropped]
+    others = {shard.id: _other_members(topology, shard, name) for shard in shards}
+    only_copies = sorted(shard for shard, members in others.items() if not members)
+    if only_copies:
+        raise StoreMismatch(
+            f"{name} is registered with store {topology.nodes[name].store_id}, which has the last in-sync copy of "
+            f"{len(only_copies)} shards, such as shard {only_copies[0]}. This directory is empty.",
+            hint="Start the node on its original data directory. If that is lost, accept the loss: "
+            f"`shardkv cluster recover --accept-data-loss {name}`.",
+        )
+    if await _serves(topology.nodes[name], me, OLD_NODE_TIMEOUT_S):
+        raise StoreMismatch(f"{name} is running, on another directory.", hint="Check --name and --data-dir.")
+    names = sorted({member for members in others.values() for member in members})
+    answers = await asyncio.gather(*(_serves(topology.nodes[each], me, ANSWER_TIMEOUT_S) for each in names))
+    answering = [each for each, serves in zip(names, answers, strict=True) if serves]
+    for shard, members in others.items():
+        if not any(member in answering for member in members):
+            raise UnavailableError(
+                f"This directory is empty, and no in-sync replica of shard {shard} answers. "
+                f"Start {' or '.join(members)}. If their data is lost too, run "
+                "`shardkv cluster recover --accept-data-loss` with all lost nodes."
+            )
+    keys = [f"{NODES}{each}" for each in answering[:WITNESSES_MAX]]
+    return [MetaCompare(key, topology.revision_of(key)) for key in keys]
+
+
+def _other_members(topology: Topology, shard: ShardDocument, name: str) -> list[str]:
+    return [member for member in intact_members(shard, topology.nodes) if member != name]
+
+
+async def _serves(node: NodeDocument, me: Callable[[], Identity], timeout_s: float) -> bool:
+    """Whether the registered start of a node answers. A start that is not registered has carried out no view."""
+    channel = Channel([node.address], me=me, expected=Identity("node", node.name))
+    channel.start()
+    try:
+        report = decode_any(await channel.call(Op.STATUS, ReportRequest(shards=[]), timeout_s=timeout_s))["report"]
+        return bool(report["incarnation"] == node.incarnation and report["revision"])
+    except ShardKVError:
+        return False
+    finally:
+        await channel.close()
