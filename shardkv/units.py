@@ -23,7 +23,7 @@ TTL_MS_MAX = 1 << 52
 
 Ttl = float | timedelta
 """A TTL as programs pass it. A number is in seconds."""
-Ttls = Ttl | list[float] | list[timedelta] | list[Ttl]
+Ttls = Ttl | Sequence[Ttl]
 """One TTL for all keys, or a list with one for each."""
 
 _TEXT = re.compile(rb"0|-?[1-9][0-9]{0,18}")

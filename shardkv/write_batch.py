@@ -6,7 +6,7 @@ operations are stored as columns, like on the wire and in the log, so that encod
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, Generic, cast, overload
 
 from typing_extensions import TypeVar
@@ -99,10 +99,7 @@ class WriteBatch(Generic[In]):
         if len(packed_keys) != len(packed_values):
             raise InvalidArgument(f"Got {len(packed_keys)} keys but {len(packed_values)} values.")
         if ttl is not None:
-            ttls = [to_ttl_ms(each) for each in ttl] if isinstance(ttl, list) else [to_ttl_ms(ttl)] * len(packed_keys)
-            if len(ttls) != len(packed_keys):
-                raise InvalidArgument(f"Got {len(packed_keys)} keys but {len(ttls)} TTLs.")
-            self._ttls_ms.update(enumerate(ttls, len(self.keys)))
+            self._ttls_ms.update(enumerate(ttl_column(ttl, len(packed_keys)), len(self.keys)))
         self.keys += packed_keys
         self.values += packed_values
 
@@ -119,6 +116,15 @@ class WriteBatch(Generic[In]):
         self.values = []
         self._deletes = []
         self._ttls_ms = {}
+
+
+def ttl_column(ttl: Ttls, count: int) -> list[int]:
+    """Return the TTL of each of `count` keys in milliseconds. Raises InvalidArgument."""
+    if not isinstance(ttl, Sequence) or isinstance(ttl, str | bytes):
+        return [to_ttl_ms(cast(Ttl, ttl))] * count
+    if len(ttl) != count:
+        raise InvalidArgument(f"Got {count} keys but {len(ttl)} TTLs.")
+    return list(map(to_ttl_ms, ttl))
 
 
 def pack_text(text: object, what: str) -> bytes:

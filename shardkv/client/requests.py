@@ -29,7 +29,7 @@ from shardkv.value_codec import CheckedCodec, Item
 from shardkv.wire.checks import check_bounded, check_keys, check_limit, check_values, to_amount, to_version
 from shardkv.wire.frames import KEEP_TTL, WANT_EXISTED, WANT_NO_VALUES, WANT_TTLS, WANT_VERSIONS, Read, Write
 from shardkv.wire.messages import NOTHING, Kind, Op, ShardProblem, decode_any
-from shardkv.write_batch import Text, WriteBatch, pack_text
+from shardkv.write_batch import Text, WriteBatch, pack_text, ttl_column
 
 REQUEST_OPERATIONS = 1_000
 REQUEST_BYTES = 1 * MIB
@@ -191,10 +191,8 @@ def batch_put(
     value_column = to_column(values, "value") if codec is None else codec.encode_many(values)
     if len(key_column) != len(value_column):
         raise InvalidArgument(f"Got {len(key_column)} keys but {len(value_column)} values.")
-    ttls = list(map(to_ttl_ms, ttl)) if isinstance(ttl, list) else None
-    if ttls is not None and len(ttls) != len(key_column):
-        raise InvalidArgument(f"Got {len(key_column)} keys but {len(ttls)} TTLs.")
-    ttl_ms = 0 if isinstance(ttl, list) else to_ttl_ms(ttl)
+    ttls = ttl_column(ttl, len(key_column)) if isinstance(ttl, Sequence) else None
+    ttl_ms = 0 if isinstance(ttl, Sequence) else to_ttl_ms(ttl)
     if len(set(key_column)) < len(key_column):
         last = {key: place for place, key in enumerate(key_column)}  # later duplicates replace earlier ones
         key_column, value_column = list(last), [value_column[place] for place in last.values()]

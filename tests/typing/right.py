@@ -170,7 +170,7 @@ async def codecs() -> None:
     db = Client(codec=Floats(), decode_responses=True)
     assert_type(db.get("k"), float | None)
     assert_type(next(db.scan()), tuple[str, float])
-    db.batch_put(["a", "b"], [1.5, 2.5], ttl=[timedelta(hours=1), timedelta(days=1)])
+    db.batch_put(["a", "b"], [1.5, 2.5], ttl=[60, timedelta(days=1)])
     db.write(WriteBatch(codec=Floats()))
     assert_type(await AsyncClient(codec=Floats()).get_many(["a"]), dict[str, float | None])
     assert_type(Engine.open("data").get("k"), bytes | None)
