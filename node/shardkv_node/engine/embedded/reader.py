@@ -18,6 +18,7 @@ from typing_extensions import TypeVar
 from shardkv.errors import InvalidArgument, InvalidRange
 from shardkv.forks import SAME_PROCESS, notice_fork
 from shardkv.limits import Limits
+from shardkv.paths import expand_home
 from shardkv.units import ms_to_seconds
 from shardkv.value_codec import CheckedCodec, Item
 from shardkv.wire.checks import check_keys, check_limit, next_prefix, to_version
@@ -322,7 +323,7 @@ def pack_path(directory: object) -> str:
         raise InvalidArgument(f"The directory must be a str or a path, not {type(directory).__name__}.") from None
     if not path or "\0" in path:
         raise InvalidArgument(f"Invalid directory {path!r}: a path must not be empty or contain NUL.")
-    return path
+    return expand_home(path)
 
 
 def pack_bounds(start: Text, stop: Text | None, prefix: Text | None) -> tuple[bytes, bytes | None]:
