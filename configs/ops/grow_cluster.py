@@ -15,7 +15,7 @@ import argparse
 import sys
 
 from shardkv import Admin
-from shardkv.admin import Job, Plan
+from shardkv.admin import Job
 
 MB = 1_000_000
 
@@ -27,7 +27,7 @@ def main() -> int:
         missing = options.nodes - len(active)
         print(f"The cluster has {len(active)} nodes: {', '.join(active)}.")
         if options.dry_run:
-            show(admin.plan_add(missing) if missing > 0 else admin.rebalance(dry_run=True))
+            preview(admin, max(missing, 0), active[options.nodes :], options.rate * MB)
             return 0
         done = True
         for job in running(admin):
@@ -50,10 +50,13 @@ def main() -> int:
 def parsed() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description="Resize a cluster and balance its data.")
     parser.add_argument("--nodes", type=int, required=True, help="number of nodes")
-    parser.add_argument("--router", default="127.0.0.1:7400", help="router address, HOST:PORT")
+    parser.add_argument("--router", help="router address, HOST:PORT; default: see `shardkv --help`")
     parser.add_argument("--rate", type=int, default=0, help="maximum transfer rate per shard in MB/s; 0: no limit")
     parser.add_argument("--dry-run", action="store_true", help="only show the plan")
-    return parser.parse_args()
+    options = parser.parse_args()
+    if options.nodes < 1:
+        parser.error("--nodes must be at least 1")
+    return options
 
 
 def running(admin: Admin) -> list[Job]:
@@ -71,7 +74,15 @@ def followed(admin: Admin, job: Job) -> bool:
     return job.state == "done"
 
 
-def show(plan: Plan) -> None:
+def preview(admin: Admin, add: int, remove: list[str], rate_bytes_s: int) -> None:
+    """Print every step of the real run."""
+    for job in running(admin):
+        print(f"Would wait for job {job.id} ({job.kind}), which may change the moves below.")
+    if add:
+        print(f"Would add {add} node{'s' * (add > 1)}.")
+    if remove:
+        print(f"Would remove {', '.join(remove)}.")
+    plan = admin.plan_resize(add=add, remove=remove, rate_bytes_s=rate_bytes_s)
     print(f"{len(plan.moves)} shards, {plan.bytes / MB:.1f} MB, about {plan.eta_s:.0f} s:")
     for move in plan.moves:
         print(f"  shard {move.shard} from {move.source} to {move.target}, {move.bytes / MB:.1f} MB")

@@ -28,6 +28,7 @@ from shardkv.control.planner import Plan
 from shardkv.control.status import Compaction, Job, Keyspace, Node, Settings, Shard, Status
 from shardkv.data_directory import SECRET_VARIABLE, read_secret
 from shardkv.errors import DeadlineExceeded, InvalidArgument
+from shardkv.paths import expand_home
 from shardkv.topology.documents import Partition, TopologyBound
 from shardkv.write_batch import Text
 
@@ -77,7 +78,9 @@ class Admin:
         self._addresses = addresses if isinstance(addresses, str) else list(addresses)
         path = secret_file or os.environ.get(SECRET_VARIABLE)
         self._connection = AdminConnection(
-            to_addresses(self._addresses), secret=read_secret(path) if path else None, timeout_s=self._timeout_s
+            to_addresses(self._addresses),
+            secret=read_secret(expand_home(os.fspath(path))) if path else None,
+            timeout_s=self._timeout_s,
         )
 
     def __enter__(self) -> Self:
@@ -173,6 +176,10 @@ class Admin:
     def plan_remove(self, name: str, *, rate_bytes_s: int = 0) -> Plan:
         """Preview the moves for removing a node."""
         return self._plan(kind="remove", node=name, rate_bytes_s=rate_bytes_s)
+
+    def plan_resize(self, *, add: int = 0, remove: Sequence[str] = (), rate_bytes_s: int = 0) -> Plan:
+        """Preview the moves of jobs that run one after another: add nodes, remove the named ones, then rebalance."""
+        return self._plan(kind="resize", count=add, nodes=remove, rate_bytes_s=rate_bytes_s)
 
     def plan_move(self, shard: int, node: str, *, rate_bytes_s: int = 0) -> Plan:
         """Preview the move of one shard."""
@@ -275,6 +282,7 @@ class Admin:
         partition: Partition = "hash",
         shards: int = 16,
         split_at: Sequence[Text] = (),
+        if_not_exists: bool = False,
         replicas: int | None = None,
         timeout: float | None = None,
         token: str | None = None,
@@ -282,6 +290,7 @@ class Admin:
         """Create a keyspace and wait until it is ready.
 
         `split_at`: for a range keyspace, the keys at which further shards start; `shards` is then ignored.
+        `if_not_exists`: if the keyspace exists, wait until it is ready and return it, whatever its shape.
         `replicas`: copies of each shard, 1, 3 or 5; by default the number that the cluster was created with.
 
         Raises DeadlineExceeded if it is not ready in time; creation continues in the background.
@@ -289,7 +298,12 @@ class Admin:
         args = {"name": name, "partition": partition, "shards": shards, "split_at": to_column(split_at, "key")}
         if replicas is not None:
             args["replicas"] = replicas
-        self._connection.change("create_keyspace", args, token, dict)
+        try:
+            if not (if_not_exists and self._has_keyspace(name)):  # looking needs no secret, unlike a change
+                self._connection.change("create_keyspace", args, token, dict)
+        except InvalidArgument:
+            if not (if_not_exists and self._has_keyspace(name)):  # another program may have been faster
+                raise
         keyspace = self._wait_keyspace(name, "serving", timeout)
         assert keyspace is not None
         return keyspace
@@ -301,6 +315,10 @@ class Admin:
         """
         self._connection.change("drop_keyspace", {"name": name}, token, dict)
         self._wait_keyspace(name, None, timeout)
+
+    def _has_keyspace(self, name: str) -> bool:
+        found = self._connection.query("keyspaces", list[Keyspace], keyspace=name)
+        return any(each.name == name and each.state != "being dropped" for each in found)
 
     def _wait_keyspace(self, name: str, state: str | None, timeout: float | None) -> Keyspace | None:
         """Wait until a keyspace has this state; None: it does not exist."""

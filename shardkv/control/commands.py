@@ -51,15 +51,17 @@ T = TypeVar("T")
 class Preview(msgspec.Struct, forbid_unknown_fields=True):
     """The arguments of `plan`."""
 
-    kind: Literal["add", "remove", "rebalance", "move", "merge"]
+    kind: Literal["add", "remove", "rebalance", "move", "merge", "resize"]
     count: int = 1
-    """add: number of new nodes."""
+    """add, resize: number of new nodes."""
     node: str = ""
     """remove: the node to remove; move: the target."""
     shards: list[int] = []
     """move: one shard; merge: two."""
     moves_max: int | None = None
     rate_bytes_s: int = 0
+    nodes: list[str] = []
+    """resize: the nodes to remove."""
 
 
 # Nodes
@@ -122,6 +124,8 @@ def _planned_moves(cluster: ClusterState, args: Preview) -> list[PlannedMove]:
             jobs.check_removable(cluster.topology, args.node)
             available = [name for name in cluster.available_nodes() if name != args.node]
             return plan_drain(cluster.loads(), args.node, available, leave_out=cluster.reserved) if available else []
+        case "resize":
+            return _moves_of_resize(cluster, args.count, args.nodes)
         case "rebalance":
             return cluster.plan_rebalance(moves_max=args.moves_max)
         case "move":
@@ -146,9 +150,31 @@ def _moves_of_add(cluster: ClusterState, count: int) -> list[PlannedMove]:
         excluded = {move.shard for move in moves} | cluster.reserved
         planned = plan_rebalance(loads, nodes, only_to=name, leave_out=excluded, slack=cluster.settings.balance_slack)
         moves += planned
-        targets = {move.shard: move.target for move in planned}
-        loads = [ShardLoad(each.shard, targets.get(each.shard, each.node), each.bytes, each.ops_s) for each in loads]
+        loads = _after(loads, planned)
     return moves
+
+
+def _moves_of_resize(cluster: ClusterState, added: int, removed: list[str]) -> list[PlannedMove]:
+    """Plan each job on the result of the one before it, so a shard may move more than once."""
+    if not 0 <= added <= NODES_AT_ONCE_MAX:
+        raise InvalidArgument(f"Add from 0 to {NODES_AT_ONCE_MAX} nodes at once, not {added}.")
+    loads, nodes, moves = cluster.loads(), cluster.available_nodes(), list[PlannedMove]()
+    slack = cluster.settings.balance_slack
+    for _ in range(added):
+        nodes.append(next_node_name(cluster.topology, nodes))
+        moves += plan_rebalance(_after(loads, moves), nodes, only_to=nodes[-1], slack=slack)
+    for name in removed:
+        jobs.check_removable(cluster.topology, name)
+        nodes = [other for other in nodes if other != name]
+        if not nodes:
+            raise InvalidArgument(f"No available node could take the shards of {name}.", hint="Remove fewer nodes.")
+        moves += plan_drain(_after(loads, moves), name, nodes)
+    return moves + plan_rebalance(_after(loads, moves), nodes, slack=slack)
+
+
+def _after(loads: list[ShardLoad], moves: list[PlannedMove]) -> list[ShardLoad]:
+    targets = {move.shard: move.target for move in moves}
+    return [ShardLoad(each.shard, targets.get(each.shard, each.node), each.bytes, each.ops_s) for each in loads]
 
 
 def _move(cluster: ClusterState, shard: int, target: str) -> PlannedMove:
