@@ -53,7 +53,8 @@ def _increment(write: WriteRequest, amount: int, found: tuple[bytes, int] | None
     if not in_range(result):
         return InvalidNumber(
             f"The key {key[:40]!r} holds {number}; adding {amount} would leave the range from {LEAST} to {MOST}. "
-            "Nothing was written."
+            "Nothing was written.",
+            detail={"amount": amount},
         )
     write.values = [format_number(result)]
     if write.keeps_expiry and not write.expiries and expiry:
