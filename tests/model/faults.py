@@ -49,10 +49,11 @@ def _on_links(run, names, command):
         run.world.wires.do(getattr(run.world.proxies[name], command))
 
 
-def _lost_replies(run, names):
+def _lost_replies(run, names, changes=()):
     _on_links(run, names, "lose_all_answers")
     yield
     run.wait_for_callers(SENT_S)
+    run.finish([change(run, keyspace) for change in changes for keyspace in run.keyspaces])
     _on_links(run, names, "cut_mute")
 
 
@@ -189,6 +190,12 @@ def stale_routes(run):
 def late_requests_after_a_change(run):
     """The first copy of each request arrives when its shard has moved, split or merged."""
     yield from _late_requests(run, run.world.routers, [run.rng.choice([_move_any, _split, _merge])])
+
+
+@fault(direct=False)
+def retries_after_a_change(run):
+    """The retry of each request arrives when its shard has moved, split or merged."""
+    yield from _lost_replies(run, run.world.routers, [run.rng.choice([_move_any, _split, _merge])])
 
 
 @fault()

@@ -175,6 +175,11 @@ class Run:
         caller.refill()
 
 
+def _behind_the_proxies(world):
+    """Return the routers' own addresses, so that shards can change while the callers' links are broken."""
+    return ["{}:{}".format(*world.proxies[name].target) for name in world.routers]
+
+
 @contextlib.contextmanager
 def model_run(directory, setup):
     """Yield a `Run` on a new cluster. If the block succeeds, run the final checks and print the counts."""
@@ -182,7 +187,7 @@ def model_run(directory, setup):
         mock.patch("shardkv.client.blocking_transport.CALLS_BEFORE_DIRECT", 0),
         mock.patch("shardkv.client.async_transport.CALLS_BEFORE_DIRECT", 0),
         setup.cluster(directory, config=setup.config) as world,
-        Admin(world.addresses, timeout=TIMEOUT_S, **setup.admin_options) as admin,
+        Admin(_behind_the_proxies(world), timeout=TIMEOUT_S, **setup.admin_options) as admin,
         contextlib.closing(Run(world, admin, setup)) as run,
     ):
         yield run

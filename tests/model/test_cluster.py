@@ -8,7 +8,13 @@ from tests.model.faults import FAULTS
 from tests.model.operations import operations_of, unused
 from tests.model.run import Setup, model_run
 
-ONLY_LONG = {"paused_node", "restarted_router", "lost_router_replies", "late_requests_after_a_change"}
+ONLY_LONG = {
+    "paused_node",
+    "restarted_router",
+    "lost_router_replies",
+    "late_requests_after_a_change",
+    "retries_after_a_change",
+}
 OWN_CLIENTS = {"stale_routes", "late_router_requests"}
 """In a shared client, the first call would end these faults for the others."""
 
