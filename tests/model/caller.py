@@ -9,6 +9,7 @@ import random
 import time
 from collections import Counter, deque
 from dataclasses import dataclass
+from datetime import timedelta
 
 from shardkv import AsyncClient
 
@@ -29,6 +30,12 @@ class Row:
     """None: not seen yet."""
 
 
+class SwapCase:
+    """A codec that changes every value with a letter, and leaves numbers to `incr`."""
+
+    encode = decode = staticmethod(bytes.swapcase)
+
+
 @functools.cache
 def signature(kind, method):
     return inspect.signature(getattr(kind, method))
@@ -39,6 +46,8 @@ class Caller:
 
     def __init__(self, prefix, seed, partition=None, loop=None):
         self.db = None
+        self.codec = None
+        """The codec of `db`."""
         self.partition = partition
         """None for an engine."""
         self.rng = random.Random(f"{seed} {partition} {prefix}")
@@ -71,6 +80,8 @@ class Caller:
     def call(self, method, *arguments, **options):
         if self.takes(method, "timeout"):
             options |= self.maybe(timeout=50)
+        if isinstance(options.get("ttl"), int):
+            options |= self.maybe(ttl=timedelta(seconds=options["ttl"]))
         bound = signature(type(self.db), method).bind(self.db, *arguments, **options)
         self.used.update((method, name) for name in bound.arguments)
         self.calls[method] += 1

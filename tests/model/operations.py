@@ -185,7 +185,7 @@ def _fill(batch, changes):
 def write(c):
     changes, options, holds = _draw_batch(c)
     with refused_unless(holds):
-        version = c.call("write", _fill(WriteBatch(), changes), **options)
+        version = c.call("write", _fill(WriteBatch(codec=c.codec), changes), **options)
         if c.partition and (c.calm or options):
             assert (version is not None) == (len({c.shard_of(key) for key, _ in changes}) == 1)
         for key, change in dict(changes).items():

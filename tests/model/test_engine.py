@@ -5,7 +5,7 @@ import pytest
 import tests.model.range_operations  # noqa: F401 - registers its operations
 from shardkv_node.engine import Engine
 from shardkv_node.engine.memtable.memtable import PART_ROWS
-from tests.model.caller import Caller
+from tests.model.caller import Caller, SwapCase
 from tests.model.operations import operations_of, unused
 
 
@@ -40,3 +40,10 @@ def test_every_operation_is_exact_in_a_memtable_of_several_parts(tmp_path):
         caller.refill()
         caller.db.put_many({b"%07d" % number: b"" for number in range(PART_ROWS + 10_000)})
         work(caller, 20)
+
+
+def test_every_operation_is_exact_with_a_codec(tmp_path):
+    caller = Caller(b"", seed=2)
+    caller.codec = SwapCase()
+    with caller.explaining("codec"), Engine.open(tmp_path, durability="os", workers=0, codec=caller.codec) as caller.db:
+        work(caller, 10)
