@@ -42,6 +42,8 @@ def array_records(lines: Lines, *, start: int, whole: bool) -> Iterator[tuple[Co
     while symbol == b"," and (symbol := _next_symbol(lines)):
         if symbol != b"{":
             _take_symbol(lines)
+            if symbol == b"]":
+                raise lines.bad("the JSON array ends with a comma", "Remove the comma.")
             raise lines.bad("it is not a JSON object", "Each item of the array must be an object.")
         text = lines.take_text(_object_size(lines))
         yield _parse(text, lines, whole=whole), text

@@ -7,11 +7,12 @@ limits before the csv module splits it, because a cell takes far more memory tha
 from __future__ import annotations
 
 import csv
-import json
 import re
 from collections import Counter
 from collections.abc import Iterator
 from itertools import islice
+
+import msgspec
 
 from shardkv.cli.importing.header import Header
 from shardkv.cli.importing.lines import BOM, ROW_BYTES_MAX, BadRow, Lines
@@ -22,8 +23,6 @@ from shardkv.units import counted
 COLUMNS_MAX = 500_000
 SIZE_HINT = "Shorten it, or look for a quote that is never closed."
 QUOTES_HINT = "If quotes are ordinary text in this file, pass --quotes text."
-
-_as_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
 
 class Table:
@@ -76,7 +75,7 @@ class Table:
         """Iterate over the cells of each row by column name, and the row as JSON."""
         names, width, lines = self._names, self._width, self._lines
         for cells in self._rows():
-            if not any(map(str.strip, cells) if width > 1 else cells):
+            if not cells or (width > 1 and not "".join(cells).strip(" " if len(cells) > 1 else None)):
                 self._skip("empty row")
             elif cells == names and width > 1:
                 self._skip("repeated header")
@@ -86,7 +85,7 @@ class Table:
                 if cells == names:  # in a list of words, "word" is one of them
                     self._remarks.setdefault("equals the header, and was imported as a row.", lines.number)
                 columns = dict(zip(names, cells[:width], strict=False))
-                yield columns, _as_json(columns) if self._whole else ""
+                yield columns, msgspec.json.encode(columns).decode() if self._whole else ""
 
     def notes(self) -> list[str]:
         """Describe what was skipped or interpreted so far."""

@@ -64,6 +64,7 @@ def test_a_form_gives_the_rows_of_a_clean_file(run, router, content, options, sa
 
 
 REFUSED = [
+    ('[{"id":1},]', "ends with a comma"),
     (CSV.encode("cp1252"), "line 2: it is not UTF-8.*--encoding"),
     (CSV.encode("utf-16")[:-1], "line 3: it is not UTF-16"),
     (UNPAIRED, "line 2: a quote joins.*--quotes text"),
@@ -100,6 +101,13 @@ def test_detection_changes_no_stored_row():
     assert items_of(JSONL, "plain.jsonl.gz") == items_of(JSONL, "export.csv", key="ID") == ITEMS
     assert [row.key for row in Reader(io.BytesIO(b"ID,id\n1,2\n"), "a.csv", ReadOptions(key="id"))] == [b"2"]
     assert list(Reader(io.BytesIO(b"Key, VALUE\na, 1\n"), "a.csv", ReadOptions())) == [(b"a", b" 1", 0)]
+
+
+def test_a_row_has_the_json_spelling_of_earlier_releases():
+    item = {"id": "1", "text": "".join(map(chr, (*range(0x100), 0x2028, 0xFEFF, 0x1F600)))}
+    csv.writer(out := io.StringIO()).writerows([item, item.values()])
+    (row,) = Reader(io.BytesIO(out.getvalue().encode()), "a.csv", ReadOptions(key="id"))
+    assert row.value == json.dumps(item, ensure_ascii=False, separators=(",", ":")).encode()
 
 
 def random_file(rng):
