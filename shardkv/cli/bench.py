@@ -13,7 +13,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
@@ -21,6 +21,7 @@ from shardkv.cli.main import UNAVAILABLE
 from shardkv.cli.options import ClientOptions, json_option, show, size, with_target
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.errors import ShardKVError
+from shardkv.loadgen.workloads import INSERT, MODIFY, READ, SCAN, WORKLOADS, Chooser, key_of
 from shardkv.units import counted
 
 if TYPE_CHECKING:
@@ -28,15 +29,18 @@ if TYPE_CHECKING:
 
 DEFAULT_SECONDS = 10.0
 LOAD_BATCH = 4_000
-SCAN_ROWS_MAX = 100
-KEY_PREFIX = "bench:"
-
-WORKLOADS = {"fill": ["insert"], "read": ["read"], "mixed": ["read", "update"], "scan": ["scan"]}
-"""The operations of each workload. They are chosen at random, as are the records, except for inserts."""
+PEER_SECONDS = 3.0
+PEER_OPERATIONS: dict[str, Literal["set", "get"]] = {"fill": "set", "read": "get"}
 
 
 @click.command()
-@click.option("--workload", type=click.Choice([*WORKLOADS]), default="mixed")
+@click.option(
+    "--workload",
+    type=click.Choice([*WORKLOADS]),
+    default="mixed",
+    metavar="NAME",
+    help="fill, read, mixed, scan, or ycsb-a to ycsb-f.",
+)
 @click.option("--clients", type=click.IntRange(min=1), default=8, help="Number of connections.")
 @click.option("--pipeline", type=click.IntRange(min=1), default=8, help="Requests in flight per connection.")
 @click.option("--value-bytes", type=size, default=100, help="Value size, such as 4K (50% compressible).")
@@ -47,11 +51,50 @@ WORKLOADS = {"fill": ["insert"], "read": ["read"], "mixed": ["read", "update"], 
 @click.option(
     "--seconds", type=click.FloatRange(min=0, min_open=True), help="Stop after this many seconds.  [default: 10]"
 )
+@click.option("--seed", type=int, help="Request the same keys in each run.  [default: random]")
+@click.option("--peer", metavar="URL", help="Compare fill and read with this server: redis://HOST:PORT.")
+@click.option(
+    "--rounds", type=click.IntRange(min=1), default=3, help="With --peer: runs per server, of 3 s by default."
+)
 @json_option()
 @with_target
-def bench(
+def bench(target: ClientOptions, /, peer: str | None, rounds: int, **options: Any) -> int:
+    """Measure the throughput and latency of a workload. It reads and writes keys that begin with "bench:".
+
+    Except for `fill`, workloads need --keys records; missing ones are written first. Delete them afterwards with
+    `shardkv delete-range --prefix bench:`. --peer overwrites these keys on the other server too.
+
+    \b
+    Example:
+      shardkv bench --workload fill --keys 100000
+      shardkv bench --workload read --clients 16 --pipeline 32 --seconds 5 --json
+    """
+    cancel_slow_message()
+    return _measure(target, **options) if peer is None else _compare(target, peer, rounds, **options)
+
+
+def _compare(
+    target: ClientOptions, peer: str, rounds: int, *, workload: str, clients: int, pipeline: int, **options: Any
+) -> int:
+    from rich.console import Console
+
+    from shardkv.cli import bench_peer
+
+    chosen = click.get_current_context().get_parameter_source("workload") is not click.core.ParameterSource.DEFAULT
+    if options.pop("operations") is not None or (chosen and workload not in PEER_OPERATIONS):
+        raise click.UsageError("--peer compares the workloads fill and read, for --seconds.")
+    operations = [PEER_OPERATIONS[workload]] if chosen else [*PEER_OPERATIONS.values()]
+    options = {"seconds": PEER_SECONDS, "seed": 1} | {name: each for name, each in options.items() if each is not None}
+    wanted = bench_peer.Comparison(operations=operations, connections=clients, depth=pipeline, rounds=rounds, **options)
+    with Console(stderr=True).status("", refresh_per_second=2) as status:
+        results = bench_peer.compare(target, peer, wanted, status.update)
+    show(results, bench_peer.as_text(results))
+    return UNAVAILABLE if any(result["ratio"] is None for result in results) else 0
+
+
+def _measure(
     target: ClientOptions,
-    /,
+    *,
     workload: str,
     clients: int,
     pipeline: int,
@@ -59,17 +102,8 @@ def bench(
     keys: int,
     operations: int | None,
     seconds: float | None,
+    seed: int | None,
 ) -> int:
-    """Measure the throughput and latency of a workload. It reads and writes keys that begin with "bench:".
-
-    Except for `fill`, workloads need --keys records; missing ones are written first. Delete them afterwards with
-    `shardkv delete-range --prefix bench:`.
-
-    \b
-    Example:
-      shardkv bench --workload fill --keys 100000
-      shardkv bench --workload read --clients 16 --pipeline 32 --seconds 5 --json
-    """
     from rich.console import Console
     from rich.live import Live
 
@@ -78,10 +112,11 @@ def bench(
 
     if operations is None and seconds is None:
         operations, seconds = (keys, None) if workload == "fill" else (None, DEFAULT_SECONDS)
-    cancel_slow_message()
+    chance = random.Random(seed)
+    value = chance.randbytes(value_bytes // 2).ljust(value_bytes, b"x")
 
     async def main(stop: asyncio.Event) -> int:
-        run = BenchRun(workload, keys, random.randbytes(value_bytes // 2) + b"x" * (value_bytes - value_bytes // 2))
+        run = BenchRun(workload, keys, value, Chooser(WORKLOADS[workload], 0 if workload == "fill" else keys, chance))
         connections = [
             AsyncClient(target.router, keyspace=target.keyspace, timeout=target.timeout_s) for _ in range(clients)
         ]
@@ -122,6 +157,8 @@ class BenchRun:
     workload: str
     keys: int
     value: bytes
+    chooser: Chooser
+    load_s: float = 0.0
     started_at: float | None = None
     latencies_s: defaultdict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
     """By operation, the latencies of those that succeeded."""
@@ -141,23 +178,27 @@ class BenchRun:
         """Write the records unless they exist."""
         if await db.get(key_of(self.keys - 1)) is not None:
             return
+        started = time.perf_counter()
         for start in range(0, self.keys, LOAD_BATCH):
             numbers = range(start, min(start + LOAD_BATCH, self.keys))
             await db.put_many({key_of(number): self.value for number in numbers}, timeout=60)
+        self.load_s = time.perf_counter() - started
 
     async def send_requests(self, db: AsyncClient[bytes], numbers: Iterator[int]) -> None:
         """Send one request after the other, one for each of the numbers that all connections share."""
-        for number in numbers:
-            operation = random.choice(WORKLOADS[self.workload])
-            key = key_of(number if operation == "insert" else random.randrange(self.keys))
+        for _ in numbers:
+            operation = self.chooser.operation()
+            key = key_of(self.chooser.fresh() if operation == INSERT else self.chooser.existing())
             started = time.perf_counter()
             try:
-                if operation == "read":
+                if operation == READ:
                     await db.get(key)
-                elif operation == "scan":
-                    async for _ in db.scan(key, limit=random.randint(1, SCAN_ROWS_MAX)):
+                elif operation == SCAN:
+                    async for _row in db.scan(key, limit=self.chooser.scan_rows()):
                         self.rows += 1
                 else:
+                    if operation == MODIFY:
+                        await db.get(key)
                     await db.put(key, self.value)
             except ShardKVError as error:
                 self.errors[error.code] += 1
@@ -168,6 +209,7 @@ class BenchRun:
         """Summarize the measurements."""
         latencies_s = sorted(itertools.chain(*self.latencies_s.values()))
         return {
+            "load_seconds": round(self.load_s, 3),
             "seconds": round(elapsed_s, 3),
             "operations": len(latencies_s),
             "operations_per_second": round(len(latencies_s) / elapsed_s, 1),
@@ -179,11 +221,6 @@ class BenchRun:
                 for name, column in sorted(self.latencies_s.items())
             },
         }
-
-
-def key_of(number: int) -> str:
-    """Return the key of record `number`, which has 16 bytes."""
-    return f"{KEY_PREFIX}{number:010d}"
 
 
 def percentiles_ms(sorted_s: list[float]) -> dict[str, float]:

@@ -30,6 +30,8 @@ from pathlib import Path
 
 import msgspec
 
+from shardkv.loadgen.apart import run_load
+from shardkv.loadgen.load import Figures, Load
 from tests.bench import cluster_report as report
 from tests.bench.cluster_clients import ClientWork
 from tests.bench.cluster_report import CONTENDERS, MINIMAL, OURS, PEER, ROWS, Row
@@ -46,8 +48,6 @@ from tests.bench.cluster_servers import (
     twemproxy,
     versions,
 )
-from tests.bench.load.apart import run_load
-from tests.bench.load.load import Figures, Load
 from tests.bench.report import machine, machine_lines, note
 
 CONNECTIONS = 50

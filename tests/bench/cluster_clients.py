@@ -24,13 +24,13 @@ from typing import Any
 import msgspec
 
 from shardkv import AsyncClient, Client
-from shardkv.cli.bench import KEY_PREFIX, key_of
+from shardkv.loadgen.cpu import cpu_s_of
+from shardkv.loadgen.generator import SHARES
+from shardkv.loadgen.histogram import STEP_BITS, Histogram
+from shardkv.loadgen.load import VALUE_VARIANTS, Figures, Server, value_of
+from shardkv.loadgen.workloads import KEY_PREFIX, key_of
 from shardkv.transport.address import format_address, is_socket
 from tests.bench import minimal
-from tests.bench.load.cpu import cpu_s_of
-from tests.bench.load.generator import SHARES
-from tests.bench.load.histogram import STEP_BITS, Histogram
-from tests.bench.load.load import VALUE_VARIANTS, Figures, Server, value_of
 
 BATCH = 100
 LOAD_BATCH = 1000

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal
 
-from tests.bench.load.load import Figures
+from shardkv.loadgen.load import Figures
 from tests.bench.report import LESS, RATE, TITLE_WIDTH, heading, row_line, short
 
 OURS, PEER, MINIMAL = "shardkv", "peer", "minimal"

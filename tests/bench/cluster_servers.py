@@ -29,12 +29,12 @@ from pathlib import Path
 import psutil
 
 from shardkv import Client
+from shardkv.loadgen.cpu import cpu_s
+from shardkv.loadgen.load import Server
 from shardkv.metadata.client import MetaClient
 from shardkv.topology.view import Topology
 from shardkv.transport.address import Address, is_socket, parse_address
 from shardkv.wire.hello import Identity
-from tests.bench.load.cpu import cpu_s
-from tests.bench.load.load import Server
 from tests.worlds.cluster import ClusterWorld
 from tests.worlds.ports import connect, free_port
 

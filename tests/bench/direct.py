@@ -23,8 +23,8 @@ from random import Random
 from typing import Any
 
 from shardkv import Client
+from shardkv.loadgen.cpu import cpu_s_of
 from tests.bench.cluster_servers import Contender, ours
-from tests.bench.load.cpu import cpu_s_of
 from tests.bench.report import machine, note
 
 KEYS, BATCH, VALUE_BYTES = 20_000, 100, 100

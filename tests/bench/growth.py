@@ -24,8 +24,8 @@ from pathlib import Path
 
 from shardkv import Admin, AsyncClient, Client
 from shardkv.limits import KIB, MIB
+from shardkv.loadgen.load import Server
 from tests.bench.cluster_servers import FLUSH_AFTER_S, Contender
-from tests.bench.load.load import Server
 from tests.worlds.cluster import ClusterWorld, cluster_world
 
 Line = dict[str, float]

@@ -8,10 +8,10 @@ from random import Random
 import pytest
 
 from shardkv.errors import Overloaded
-from tests.bench.load.apart import run_load
-from tests.bench.load.generator import generate
-from tests.bench.load.histogram import STEP_BITS, STEPS, Histogram
-from tests.bench.load.load import Figures, Load, Server
+from shardkv.loadgen.apart import run_load
+from shardkv.loadgen.generator import generate
+from shardkv.loadgen.histogram import STEP_BITS, STEPS, Histogram
+from shardkv.loadgen.load import Figures, Load, Server
 from tests.loadgen.small_server import SmallServer
 
 SHARES = (0.5, 0.99, 0.999)

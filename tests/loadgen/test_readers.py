@@ -7,6 +7,9 @@ import re
 import pytest
 
 from shardkv.errors import InvalidArgument
+from shardkv.loadgen.exchange import Exchange, ReplyReader, WrongReply
+from shardkv.loadgen.frames import CHECK_EVERY, CTX, REQUEST_ID, Frames
+from shardkv.loadgen.resp import Resp
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.view import KeyspaceView
 from shardkv.wire.frames import (
@@ -24,9 +27,6 @@ from shardkv.wire.frames import (
     route_of,
 )
 from shardkv.wire.messages import Kind
-from tests.bench.load.exchange import Exchange, ReplyReader, WrongReply
-from tests.bench.load.frames import CHECK_EVERY, CTX, REQUEST_ID, Frames
-from tests.bench.load.resp import Resp
 
 KEYS = [b"bench:%010d" % number for number in range(20)]
 VALUES = [b"value-%02d\r\n" % number for number in range(20)]

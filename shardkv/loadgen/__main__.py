@@ -8,8 +8,8 @@ import sys
 
 import msgspec
 
-from tests.bench.load.generator import generate
-from tests.bench.load.load import Load
+from shardkv.loadgen.generator import generate
+from shardkv.loadgen.load import Load
 
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # whoever started this tells of Ctrl-C

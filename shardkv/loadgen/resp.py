@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tests.bench.load.exchange import Exchange, WrongReply
+from shardkv.loadgen.exchange import Exchange, WrongReply
 
 OK = b"+OK\r\n"
 SHOWN_BYTES = 80

@@ -7,12 +7,12 @@ import sys
 
 import msgspec
 
-from tests.bench.load.load import Figures, Load
+from shardkv.loadgen.load import Figures, Load
 
 
 def run_load(load: Load) -> Figures:
     """What came of the load. The process is gone when this returns, or raises."""
-    command = [sys.executable, "-P", "-m", "tests.bench.load"]
+    command = [sys.executable, "-P", "-m", "shardkv.loadgen"]
     done = subprocess.run(command, input=msgspec.json.encode(load), stdout=subprocess.PIPE, check=False)
     if done.returncode != 0:
         return Figures(problem=f"The generator failed with exit code {done.returncode}.")

@@ -8,11 +8,11 @@ from typing import Literal
 
 import msgspec
 
-from shardkv.cli.bench import key_of
+from shardkv.loadgen.exchange import Dialect, Exchange
+from shardkv.loadgen.frames import Frames
+from shardkv.loadgen.resp import Resp
+from shardkv.loadgen.workloads import key_of
 from shardkv.topology.documents import ShardDocument
-from tests.bench.load.exchange import Dialect, Exchange
-from tests.bench.load.frames import Frames
-from tests.bench.load.resp import Resp
 
 BUSY_MAX = 0.8
 """A generator busier than this measures itself."""

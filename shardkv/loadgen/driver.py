@@ -12,9 +12,9 @@ import socket
 import time
 from collections.abc import Callable, Sequence
 
-from tests.bench.load.exchange import Dialect, Exchange, ReplyReader, WrongReply
-from tests.bench.load.histogram import STEP_BITS, Histogram
-from tests.worlds.ports import connect as connect_to
+from shardkv.loadgen.exchange import Dialect, Exchange, ReplyReader, WrongReply
+from shardkv.loadgen.histogram import STEP_BITS, Histogram
+from shardkv.transport.address import connected_socket, is_socket
 
 CONNECT_TIMEOUT_S = 5.0
 STALL_S = 10.0
@@ -127,7 +127,12 @@ class Driver:
 
 def connect(host: str, port: int, dialect: Dialect) -> Lane:
     """A connection on which the greetings were exchanged. Raises OSError, WrongReply."""
-    sock = connect_to((host, port), CONNECT_TIMEOUT_S)
+    if is_socket(host):
+        sock = connected_socket(host)
+        sock.settimeout(CONNECT_TIMEOUT_S)
+    else:
+        sock = socket.create_connection((host, port), timeout=CONNECT_TIMEOUT_S)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     try:
         reader = dialect.reader()
         for greeting in dialect.greetings():

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from contextlib import closing
 from itertools import cycle
 
+from shardkv.loadgen.cpu import cpu_s_of
+from shardkv.loadgen.driver import Driver, clock, connect
+from shardkv.loadgen.exchange import Exchange, WrongReply
+from shardkv.loadgen.load import Figures, Load
 from shardkv.transport.address import format_address, problem_of
-from tests.bench.load.cpu import cpu_s_of
-from tests.bench.load.driver import Driver, clock, connect
-from tests.bench.load.exchange import Exchange, WrongReply
-from tests.bench.load.load import Figures, Load
 
 SHARES = (0.5, 0.99, 0.999)
 

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 
 from shardkv.errors import ShardKVError
 from shardkv.limits import DEFAULT_LIMITS
+from shardkv.loadgen.exchange import Exchange, WrongReply
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.view import KeyspaceView
 from shardkv.wire.frames import (
@@ -34,7 +35,6 @@ from shardkv.wire.frames import (
 )
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Context, Kind, Op, raw
-from tests.bench.load.exchange import Exchange, WrongReply
 
 CTX = 1
 REQUEST_ID = 2
