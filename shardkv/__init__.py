@@ -78,7 +78,7 @@ __all__ = [
     "WrongShard",
 ]
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 _MODULES = {
     "Admin": "shardkv.admin.admin",

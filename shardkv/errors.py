@@ -35,11 +35,13 @@ class ShardKVError(Exception):
     """Base of all shardkv errors.
 
     `retriable`: the call was not applied, and may succeed later.
+    `refresh_topology`: the caller's routes are outdated.
     `detail`: facts for programs (shard, node, limit...). `hint`: an instruction for the user.
     """
 
     code: ClassVar[str] = "error"
     retriable: ClassVar[bool] = False
+    refresh_topology: ClassVar[bool] = False
 
     def __init__(self, message: str, *, detail: dict[str, Any] | None = None, hint: str = "") -> None:
         super().__init__(message)
@@ -112,6 +114,7 @@ class RoutingError(ShardKVError):
     """The request reached a process that does not own the shard. It was not applied."""
 
     code = "routing"
+    refresh_topology = True
     retriable = True
 
 

@@ -1,7 +1,7 @@
 """The rules for names of nodes, routers, keyspaces and hosts, which are used in paths, arguments and log lines.
 
-Invariant: a valid name is a single path component, cannot be mistaken for an option, and does not conflict with another
-directory or process of the cluster.
+Invariant: a valid name is a single path component, and does not conflict with another directory or process of the
+cluster.
 """
 
 from __future__ import annotations
@@ -13,11 +13,15 @@ from shardkv.errors import InvalidArgument
 
 Kind = Literal["node", "router", "metadata process", "keyspace", "host"]
 
+NAME_LENGTH_MAX = 100
+FILE_NAME_BYTES_MAX = 245
+"""The name of a process must leave room for the suffix of its log files."""
 NAME_BYTES_MAX = 48
+"""Longer names are shortened in the path of a socket."""
 HOST_BYTES_MAX = 253
 """Maximum length of a DNS name."""
 
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*", re.ASCII)
+_NAME = re.compile(r"[._-]*[^\W_][\w.-]*")
 _HOST = re.compile(r"[A-Za-z0-9:][A-Za-z0-9._:-]*", re.ASCII)
 """Allows colons, for IPv6 addresses."""
 _RESERVED = {
@@ -29,12 +33,16 @@ _RESERVED = {
 
 def check_name(name: str, kind: Kind) -> str:
     """Check a name and return it. Raises InvalidArgument, with the rules for this kind."""
-    longest = HOST_BYTES_MAX if kind == "host" else NAME_BYTES_MAX
+    longest = HOST_BYTES_MAX if kind == "host" else NAME_LENGTH_MAX
     if len(name) > longest or not (_HOST if kind == "host" else _NAME).fullmatch(name):
         shown = name if len(name) <= longest else f"{name[:longest]}..."
         raise InvalidArgument(
             f"{shown!r} cannot name a {kind}.",
-            hint=f"Use up to {longest} ASCII letters, digits, -, _ and dots, a letter or digit first.",
+            hint=f"Use up to {longest} letters, digits, -, _ and dots, a letter or digit first.",
+        )
+    if kind not in ("keyspace", "host") and len(name.encode()) > FILE_NAME_BYTES_MAX:
+        raise InvalidArgument(
+            f"{name!r} cannot name a {kind}.", hint=f"Use up to {FILE_NAME_BYTES_MAX} bytes of UTF-8."
         )
     reserved = _RESERVED.get(kind)
     if reserved is not None and reserved.fullmatch(name):

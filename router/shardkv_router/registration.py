@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import msgspec
+
+from shardkv import __version__
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, StorageError, UnavailableError
 from shardkv.metadata.client import MetaClient
 from shardkv.topology.documents import ROUTERS, RouterDocument, encode_document
@@ -10,11 +13,12 @@ from shardkv.wire.messages import MetaCompare, MetaPut
 
 
 async def register_router(client: MetaClient, document: RouterDocument) -> int:
-    """Register the address of a router; retry until the metadata store is available.
+    """Register the address and version of a router; retry until the metadata store is available.
 
     The newest start replaces earlier ones, since a router has no data. Returns the revision for `sign_off_router`.
     Raises ClusterMismatch, VersionMismatch.
     """
+    document = msgspec.structs.replace(document, version=__version__)
     backoff = Backoff()
     while True:
         try:

@@ -82,7 +82,7 @@ def make_plan(
     `known`, `before`: the cluster and its processes, as recorded by an earlier start. `sockets`: folder for sockets.
     """
     section = config.cluster
-    nodes = _node_names(known.nodes if known is not None else section.nodes, before)
+    nodes = _node_names(known.nodes if known is not None else section.nodes, before, layout)
     if known is not None:
         _check_shape(config, known, layout, len(nodes))
     port = section.port if known is None or "cluster.port" in config.given else known.port
@@ -96,14 +96,19 @@ def make_plan(
     return ClusterPlan(layout, file, section.routers, section.bind, config, config_file, nodes, removed, port_kept)
 
 
-def _node_names(initial_count: int, before: ProcessesFile | None) -> tuple[str, ...]:
+def _node_names(initial_count: int, before: ProcessesFile | None, layout: Layout) -> tuple[str, ...]:
     """Return the nodes of the first start, with later additions and removals as the last launcher recorded them."""
     names = [f"node-{number}" for number in range(1, initial_count + 1)]
     if before is not None:
         nodes = [record.name for record in before.processes if record.role == "node"]
-        recorded = [name for name in nodes if is_name(name, "node")]
+        recorded = [name for name in nodes if is_name(name, "node") or _has_directory(layout, name)]
         names = [name for name in dict.fromkeys([*names, *recorded]) if name not in before.removed]
     return tuple(names)
+
+
+def _has_directory(layout: Layout, node: str) -> bool:
+    """Whether the node has run here. It is then started even if its name is no longer allowed."""
+    return any(path.parent.name == node for path in layout.directory.glob("*/node.json"))
 
 
 def _shape_of(section: ClusterSection) -> ClusterFile:
@@ -173,7 +178,9 @@ def _meta(plan: ClusterPlan) -> ProcessSpec:
 def node_spec(plan: ClusterPlan, name: str) -> ProcessSpec:
     """Return the command for a node on this machine. Raises InvalidArgument if the name is invalid."""
     engine, given = plan.config.engine, plan.config.given
-    data_dir = plan.layout.from_inside(plan.layout.data_of(check_name(name, "node")))
+    if not _has_directory(plan.layout, name):
+        check_name(name, "node")
+    data_dir = plan.layout.from_inside(plan.layout.data_of(name))
     arguments = ["--name", name, "--meta", plan.meta_address, "--data-dir", data_dir]
     arguments += ["--socket", socket_of(plan.file.sockets, name)]
     if "engine.memtable_bytes_max" in given:

@@ -71,6 +71,7 @@ def cluster_status(layout: Layout, *, memory: bool = True) -> dict[str, Any]:
         "meta_address": address_of(cluster, META),
         "data_dir": str(layout.directory),
         "launcher_pid": launcher,
+        "launcher_version": file.launcher_version if launched else None,
         "launched_elsewhere": elsewhere,
         "cluster_id": health.cluster_id,
         "nodes": sum(record.role == "node" for record in file.processes),
@@ -165,6 +166,11 @@ def restart_rolling(layout: Layout, *, timeout_s: float) -> Iterator[Restarted]:
         raise LaunchError(
             f"The cluster in {layout.directory} has no running launcher to restart its processes.",
             hint="Start one with `shardkv cluster up`; it adopts the running processes.",
+        )
+    if not _files(layout)[0].sockets:
+        raise LaunchError(
+            "Nothing was restarted: this cluster was started by the first release, and its upgrade needs a full stop.",
+            hint="Run `shardkv cluster down`, then `shardkv cluster up`.",
         )
     _wait_serving(layout, time.monotonic() + timeout_s, "Nothing was restarted, because the cluster is not healthy")
     for role in RESTART_ORDER:

@@ -16,6 +16,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from xxhash import xxh3_128_hexdigest
+
 from shardkv.data_directory import close_to_others, make_directory
 from shardkv.errors import LaunchError
 from shardkv.launcher.state import Layout
@@ -59,6 +61,8 @@ def _candidates(layout: Layout) -> Iterator[Path]:
 
 def socket_of(folder: str | Path, process: str) -> str:
     """Return the path of the socket of a process."""
+    if len(process.encode()) > NAME_BYTES_MAX:
+        process = f"@{xxh3_128_hexdigest(process.encode())}"
     return os.path.join(folder, f"{process}{SUFFIX}")
 
 

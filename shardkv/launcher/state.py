@@ -119,6 +119,8 @@ class ProcessesFile(msgspec.Struct, kw_only=True):
     processes: list[ProcessRecord]
     removed: list[str] = []
     """Nodes that were removed from the cluster, and are not started again."""
+    launcher_version: str = "0.1.0"
+    """0.1.0 does not record it."""
 
 
 def read_state(path: Path, kind: type[State]) -> State | None:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
+from shardkv import __version__
 from shardkv.config import LauncherSection
 from shardkv.errors import InvalidArgument, LaunchError, StorageError
 from shardkv.launcher.lost_data import check_metadata
@@ -347,7 +348,9 @@ class Supervisor:
     def save(self) -> None:
         """Write `processes.json` if anything has changed. If that fails, report it once and continue."""
         records = [child.record for child in self.children.values()]
-        file = ProcessesFile(bind=self._plan.bind, processes=records, removed=sorted(self._removed))
+        file = ProcessesFile(
+            bind=self._plan.bind, processes=records, removed=sorted(self._removed), launcher_version=__version__
+        )
         contents = msgspec.json.encode(file)
         if contents == self._saved or self.displaced():
             return

@@ -7,6 +7,7 @@ from contextlib import suppress
 
 import msgspec
 
+from shardkv import __version__
 from shardkv.errors import DiskFull, OutcomeUnknown, ShardKVError, UnavailableError
 from shardkv.metadata.store import MetaStore, StoreView
 from shardkv.topology.documents import FEATURES, METAS, MetaDocument, encode_document
@@ -29,7 +30,7 @@ class MetaRegistration:
 
     async def register(self, address: str) -> None:
         """Register the process; retry until the store is available. Raises StorageError."""
-        put = MetaPut(self._key, encode_document(MetaDocument(address, FEATURES)))
+        put = MetaPut(self._key, encode_document(MetaDocument(address, FEATURES, version=__version__)))
         backoff = Backoff()
         while self._revision is None:
             try:

@@ -213,6 +213,8 @@ class RouterDocument(msgspec.Struct, frozen=True):
     pid: int
     features: int = 0
     """`FEATURES` of its version."""
+    version: str = "0.1.0"
+    """Its version of shardkv. 0.1.0 does not record it."""
 
 
 class MetaDocument(msgspec.Struct, frozen=True):
@@ -221,6 +223,8 @@ class MetaDocument(msgspec.Struct, frozen=True):
     address: str
     features: int = 0
     """`FEATURES` of its version."""
+    version: str = "0.1.0"
+    """Its version of shardkv. 0.1.0 does not record it."""
 
 
 class DesiredNodeDocument(msgspec.Struct, frozen=True, omit_defaults=True):

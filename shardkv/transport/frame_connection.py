@@ -16,6 +16,7 @@ from shardkv.errors import (
     ProtocolError,
     RemoteProtocolError,
     ShardKVError,
+    VersionMismatch,
 )
 from shardkv.hybrid_clock import COUNTER_BITS
 from shardkv.transport.admission import USUAL_MS, Freshness
@@ -54,6 +55,12 @@ SMALL_REPLY_BYTES = 16 * 1024
 
 HELLO, CONTEXT, PING = int(Op.HELLO), int(Op.CONTEXT), int(Op.PING)
 """Operations of the connection itself. Plain integers: comparing with an enum member takes 15 times as long."""
+VERSION_1_START = b"\x92"
+"""A body of protocol version 1 is an array of two elements, unlike any later one."""
+
+
+class _Version1Refused(VersionMismatch):
+    """It is sent in a frame of version 1, so that the peer can read it."""
 
 
 class FrameConnection(ServerConnection):
@@ -108,7 +115,7 @@ class FrameConnection(ServerConnection):
                 if request.id in open_now or request.id in self._requests.late:
                     raise RemoteProtocolError(f"Request id {request.id} is used twice at once.")
             except (RemoteProtocolError, *UNDECODABLE) as error:
-                self._reject_peer(error if isinstance(error, RemoteProtocolError) else malformed(error))
+                self._reject_frame(body, error)
                 self.is_queued = False
                 return rows
             deadline, late_s = None, 0.0
@@ -144,6 +151,14 @@ class FrameConnection(ServerConnection):
         if bodies or not self._reading or (len(open_now) > 1 and self._at_limit(1)):
             self._adjust_reading()
         return rows
+
+    def _reject_frame(self, body: bytes, error: Exception) -> None:
+        if self.peer is None and body.startswith(VERSION_1_START):
+            error = _Version1Refused(
+                f"This {self._server.me().role} does not speak protocol version 1.",
+                hint="Connect clients to a router. To upgrade a cluster, run `shardkv cluster down`, then `up`.",
+            )
+        self._reject_peer(error if isinstance(error, ProtocolError) else malformed(error))
 
     def _accept_hello(self, request: Request) -> None:
         hello, answer = self.handshake.accept(request)
@@ -214,7 +229,10 @@ class FrameConnection(ServerConnection):
                 self._server.meter.count_errors(reply, self.limits.operations_max)
 
     def _send_last_error(self, error: ShardKVError) -> None:
-        self._send(refused(0, 0, error))
+        if isinstance(error, _Version1Refused) and self._transport is not None:
+            write_frame(self._transport, encode([0, [[0, 1, [error.code, error.message, {}, error.hint]]]]))
+        else:
+            self._send(refused(0, 0, error))
 
     def _send(self, reply: Any) -> None:
         if self._transport is not None:

@@ -105,7 +105,7 @@ def test_a_running_cluster_is_as_it_was_after_a_thousand_hostile_names(tmp_path:
 @pytest.mark.parametrize(
     ("kind", "name"),
     [
-        *(("node", name) for name in ("a", "node-1", "N.b_c-9", "x" * 48, "metal", "0")),
+        *(("node", name) for name in ("a", "node-1", "N.b_c-9", "x" * 100, "_a", "-a", "süd", "metal", "0")),
         ("router", "router-1"),
         ("metadata process", "meta"),
         ("keyspace", "meta"),
@@ -120,11 +120,11 @@ def test_ordinary_names_are_taken(kind: Kind, name: str) -> None:
 @pytest.mark.parametrize(
     ("kind", "name"),
     [
-        *(("node", name) for name in ("", ".", "..", "-a", "a/b", "a b", "a\n", "é", "٣", "x" * 49)),
+        *(("node", name) for name in ("", ".", "..", "a/b", "a b", "a\n", "字" * 100, "x" * 101)),
         *(("node", name) for name in ("meta", "run", "logs", "LOGS", "launcher", "router-1", "router-x")),
-        *(("router", name) for name in ("meta", "node-1", "launcher", "--help")),
+        *(("router", name) for name in ("meta", "node-1", "launcher")),
         ("metadata process", "a/b"),
-        ("keyspace", "é"),
+        ("keyspace", "é/"),
         ("host", "--insecure"),
         ("host", "a;b"),
     ],

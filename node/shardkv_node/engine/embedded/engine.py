@@ -25,7 +25,7 @@ from shardkv.errors import ConfigError, InvalidArgument, ShardKVError, StoreClos
 from shardkv.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.limits import Limits
 from shardkv.locks import Lock
-from shardkv.units import Ttl, Ttls, seconds_to_ms, to_ttl_ms
+from shardkv.units import Ttl, Ttls, from_ttl_ms, seconds_to_ms, to_ttl_ms
 from shardkv.value_codec import Codec, CodecName, Item, to_codec
 from shardkv.wire.checks import check_bounded, check_keys, check_limit, check_values, to_amount
 from shardkv.write_batch import In, Text, WriteBatch, pack_text
@@ -175,16 +175,20 @@ class Engine(EngineReader[Value], Generic[Value, In]):
         value: In,
         *,
         ttl: Ttl | None = None,
+        ttl_ms: int | None = None,
         if_absent: bool = False,
         if_version: int | None = None,
     ) -> int:
         """Store `value` under `key` and return its new version (see `get_versioned`).
 
         `ttl`: expire the key after this many seconds; by default it never expires, even if it had a TTL before.
+        `ttl_ms`: the same in milliseconds; `incr` and `put_many` accept it too.
         `if_absent`: write only if the key does not exist. `if_version`: write only if it has this version.
 
         Raises `ConditionFailed` if the condition does not hold.
         """
+        if ttl_ms is not None:
+            ttl = from_ttl_ms(ttl_ms, ttl)
         data: Any = value if self._codec is None else self._codec.encode(value)
         if (
             type(key) is type(data) is bytes
@@ -244,7 +248,15 @@ class Engine(EngineReader[Value], Generic[Value, In]):
         self._submit(write)
         return default if write.popped is None else self._decode(write.popped)
 
-    def incr(self, key: Text, by: int = 1, *, ttl: Ttl | None = None, ttl_if_new: Ttl | None = None) -> int:
+    def incr(
+        self,
+        key: Text,
+        by: int = 1,
+        *,
+        ttl: Ttl | None = None,
+        ttl_if_new: Ttl | None = None,
+        ttl_ms: int | None = None,
+    ) -> int:
         """Add `by`, which may be negative, to the number stored under `key`, in one step; return the sum.
 
         A number is the decimal text of a signed 64-bit integer, as `str(number)` makes it. A key that does not exist
@@ -254,6 +266,8 @@ class Engine(EngineReader[Value], Generic[Value, In]):
         Raises `InvalidNumber` if the value is not a 64-bit integer or the sum would overflow.
         """
         to_amount(by)
+        if ttl_ms is not None:
+            ttl = from_ttl_ms(ttl_ms, ttl)
         if ttl is not None and ttl_if_new is not None:
             raise InvalidArgument("Pass ttl or ttl_if_new, not both.")
         write = WriteRequest(
@@ -324,8 +338,12 @@ class Engine(EngineReader[Value], Generic[Value, In]):
         yield batch
         self.write(batch, if_versions=if_versions)
 
-    def put_many(self, items: Iterable[tuple[Text, In]] | dict[Any, Any], *, ttl: Ttl | None = None) -> int:
+    def put_many(
+        self, items: Iterable[tuple[Text, In]] | dict[Any, Any], *, ttl: Ttl | None = None, ttl_ms: int | None = None
+    ) -> int:
         """Store all pairs atomically; return their version. `ttl`: as in `put`, for all of them."""
+        if ttl_ms is not None:
+            ttl = from_ttl_ms(ttl_ms, ttl)
         if isinstance(items, dict):
             return self.batch_put(items.keys(), items.values(), ttl=ttl)
         return self.batch_put(*pair_columns(items), ttl=ttl)

@@ -53,6 +53,11 @@ class RecoveryReport:
     swept: list[str] = field(default_factory=list)
     """Names of unreferenced files that were deleted."""
 
+    @property
+    def writes_replayed(self) -> int:
+        """The name of `rows_replayed` in the first release."""
+        return self.rows_replayed
+
 
 @dataclass(slots=True)
 class Recovered:
