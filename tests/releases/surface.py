@@ -1,0 +1,148 @@
+"""Lists what is public, one fact per line. `surface.txt` has the facts that users may rely on.
+
+    python -m tests.releases.surface        adds today's facts to that file; run it for each release
+
+It never removes a line. This file imports no other tests, so that an earlier release can run it too.
+"""
+
+import contextlib
+import importlib
+import inspect
+import json
+import socket
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import click
+import msgspec
+from click.testing import CliRunner
+
+from shardkv import config, errors
+from shardkv.cli import main
+from shardkv.wire import frames, messages
+from shardkv_node.engine import Engine
+
+LIST = Path(__file__).with_name("surface.txt")
+PACKAGES = ("shardkv", "shardkv.admin", "shardkv_node.engine")
+KEY_COMMANDS = (
+    "put a 1; get a; exists a; incr a; expire a 100; ttl a; persist a; batch b 2 c 3; scan; count; "
+    "export {work}/rows.jsonl; import {work}/rows.jsonl; pop b; delete a; delete-range --prefix c --yes; "
+    "bench --workload read --keys 5 --operations 5 --clients 1; shard list"
+)
+OTHER_COMMANDS = (
+    "keyspace list; cluster settings; cluster status --data-dir {data}; cluster rebalance --dry-run; "
+    "store verify {work}/store; store inspect {work}/store; store inspect {log}; store compact {work}/store; "
+    "keyspace drop surface --yes"
+)
+USERS_NAMES = ("keyspaces", "before", "after", "asked")
+"""JSON objects whose keys depend on the cluster."""
+
+
+def declared():
+    """Return the facts that can be read from the code."""
+    facts = {f"error {code} {kind.__name__}" for code, kind in errors.BY_CODE.items()}
+    facts |= {f"exit {name} {code}" for name, code in vars(main).items() if name.isupper() and type(code) is int}
+    for package in map(importlib.import_module, PACKAGES):
+        for name in package.__all__:
+            facts.update(_python(f"python {package.__name__}.{name}", getattr(package, name)))
+    return {*facts, *_commands("command shardkv", main.cli), *_configuration(), *_wire()}
+
+
+def _python(path, thing):
+    yield path
+    if inspect.isclass(thing):
+        ours = [base for base in thing.__mro__ if base.__module__.startswith("shardkv")]
+        if issubclass(thing, Exception):
+            yield from (f"{path} is {base.__name__}" for base in thing.__mro__[1:-3])
+            ours = [thing]
+        for name in {name for base in ours for name in vars(base)}:
+            member = getattr(thing, name, None)
+            if not name.startswith("_") or (name.endswith("__") and inspect.isfunction(member)):
+                yield from _python(f"{path}.{name}", member if inspect.isroutine(member) else None)
+    elif inspect.isroutine(thing) and (not path.endswith("__") or path.endswith("__init__")):
+        for position, each in enumerate(inspect.signature(thing).parameters.values()):
+            if each.name != "self" and each.kind not in (each.VAR_KEYWORD, each.VAR_POSITIONAL):
+                yield f"{path}({each.name})"
+                if each.kind != each.KEYWORD_ONLY:
+                    yield f"{path}({each.name}) at {position}"
+                if each.default is not each.empty:
+                    yield f"{path}({each.name}) is optional"
+
+
+def _commands(path, command):
+    yield path
+    for option in command.params:
+        if isinstance(option, click.Option):
+            for flag in (*option.opts, *option.secondary_opts):
+                yield f"{path} {flag}"
+                yield from (f"{path} {flag} {choice}" for choice in getattr(option.type, "choices", ()))
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            yield from _commands(f"{path} {name}", command.get_command(context, name))
+
+
+def _configuration():
+    for section in msgspec.inspect.type_info(config.Config).fields:
+        yield from (f"config {section.name}.{key.encode_name}" for key in getattr(section.type, "fields", ()))
+
+
+def _wire():
+    yield from (
+        f"wire {kind.__name__}.{each.name} {each.value}" for kind in (messages.Op, messages.Kind) for each in kind
+    )
+    for name, kind in (vars(frames) | vars(messages)).items():
+        if inspect.isclass(kind) and issubclass(kind, msgspec.Struct) and not name.startswith("_"):
+            if kind.__struct_config__.tag is not None:
+                yield f"wire {name} tag {kind.__struct_config__.tag}"
+            yield from (f"wire {name}.{field} at {position}" for position, field in enumerate(kind.__struct_fields__))
+
+
+def printed(address, data, work):
+    """Return the fields that commands print with --json. `data`: of the cluster. `work`: an empty directory."""
+    with Engine.open(work / "store", workers=0) as store:
+        store.put("a", "1")
+        store.flush()
+        store.put("b", "2")
+    paths, facts = {"work": work, "data": data, "log": max((work / "store/wal").iterdir())}, set()
+    in_keyspace = [f"{line} --keyspace surface" for line in KEY_COMMANDS.split("; ")]
+    for line in ("keyspace create surface --shards 1", *in_keyspace, *OTHER_COMMANDS.split("; ")):
+        words = [word.format(**paths) for word in line.split()]
+        result = CliRunner().invoke(main.cli, [*words, "--json"], env={"SHARDKV_ROUTER": address})
+        assert result.stdout, (line, result.output, result.exception)
+        name = " ".join(words[: 2 if words[0] in ("keyspace", "cluster", "store", "shard") else 1])
+        try:
+            values = [json.loads(result.stdout)]
+        except ValueError:
+            values = [json.loads(each) for each in result.stdout.splitlines()]
+        facts.update(_fields(f"json {name} ", values))
+    return facts
+
+
+def _fields(path, value):
+    if isinstance(value, list):
+        for each in value:
+            yield from _fields(path, each)
+    elif isinstance(value, dict) and not path.endswith(USERS_NAMES):
+        for name, each in value.items():
+            yield f"{path}.{name}"
+            yield from _fields(f"{path}.{name}", each)
+
+
+def refresh():
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    with tempfile.TemporaryDirectory() as work, contextlib.chdir(work):
+        cluster, data = [sys.executable, "-m", "shardkv", "cluster"], f"{work}/data"
+        subprocess.run([*cluster, "up", "--detach", "--nodes=1", f"--port={port}", "--data-dir", data], check=True)
+        try:
+            facts = declared() | printed(f"127.0.0.1:{port}", data, Path(work))
+        finally:
+            subprocess.run([*cluster, "down", "--data-dir", data], check=True)
+    LIST.write_text("".join(f"{fact}\n" for fact in sorted({*LIST.read_text().splitlines(), *facts})))
+
+
+if __name__ == "__main__":
+    refresh()
