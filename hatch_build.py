@@ -61,7 +61,7 @@ def build(module: Path) -> None:
     with tempfile.TemporaryDirectory(dir=module.parent) as directory:
         code, built = Path(directory, "_merger.c"), Path(directory, module.name)
         subprocess.run([sys.executable, "-m", "cython", SOURCE, "-o", code], check=True)
-        flags = ["-shared", "-fPIC", "-O2", "-fwrapv", "-DNDEBUG", f"-I{sysconfig.get_path('include')}"]
+        flags = ["-shared", "-fPIC", "-O3", "-fwrapv", "-DNDEBUG", f"-I{sysconfig.get_path('include')}"]
         flags += [f"-DSOURCE_CRC32={zlib.crc32(SOURCE.read_bytes())}UL", *shlex.split(os.environ.get("CFLAGS", ""))]
         subprocess.run([*compiler(), *flags, code, "-o", built], check=True)
         built.replace(module)

@@ -27,6 +27,7 @@ from shardkv_node.engine.log.row_runs import read_rows
 from shardkv_node.engine.log.writer import LogWriter
 from shardkv_node.engine.rows.columns import NO_EXPIRY, PUT
 from shardkv_node.engine.rows.merge import merge_newest, merge_rounds
+from shardkv_node.engine.tables import merger
 from shardkv_node.engine.tables.block import CODEC_LZ4
 from shardkv_node.engine.tables.meta import JobResult, TableMeta, TableOptions
 from shardkv_node.engine.tables.open_files import OpenFiles
@@ -156,8 +157,9 @@ def measure_compaction(bench: Bench, rounds: int) -> Iterator[tuple[str, float]]
     def whole() -> None:
         bench.remove(run(bench.vfs, bench.compaction_job(inputs)))
 
-    yield "reading the tables", least_cpu_s(read, rounds)
-    yield "and merging", least_cpu_s(merge, rounds)
+    if merger.compiled is None:  # the compiled merge has no separate stages
+        yield "reading the tables", least_cpu_s(read, rounds)
+        yield "and merging", least_cpu_s(merge, rounds)
     yield "all", least_cpu_s(whole, rounds)
 
 

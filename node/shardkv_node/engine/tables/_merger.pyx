@@ -15,6 +15,7 @@ from xxhash import xxh3_64_intdigest
 
 cdef extern from *:
     const unsigned long SOURCE_CRC32  # of this file; defined by hatch_build.py
+    void prefetch "__builtin_prefetch"(const void *address)
 
 source_crc32 = SOURCE_CRC32
 
@@ -24,6 +25,9 @@ cdef enum:  # as in rows/columns.py and rows_body.py
     BLOCK_ROWS = 8
     LARGE_BLOCKS = 2
     ROWS_AT = 6
+
+cdef enum:
+    AHEAD = 4  # rows that are fetched into the processor's cache before their turn
 
 cdef struct Text:
     const u8 *at
@@ -52,7 +56,7 @@ cdef class Buffer:
     def __dealloc__(self):
         PyMem_Free(self.at)
 
-    cdef u8 *grow(self, size_t size) except NULL:
+    cdef inline u8 *grow(self, size_t size) except NULL:
         """Append this many bytes, and return where they start."""
         if self.size + size >= self.capacity:
             moved = <u8 *>PyMem_Realloc(self.at, 2 * self.size + size + 64)
@@ -62,20 +66,20 @@ cdef class Buffer:
         self.size += size
         return self.at + self.size - size
 
-    cdef void number(self, u8 tag, u64 number, int width):
+    cdef inline int number(self, u8 tag, u64 number, int width) except -1:
         cdef int place
         at = self.grow(1 + width)
         at[0] = tag
         for place in range(width):
             at[width - place] = <u8>(number >> 8 * place)
 
-    cdef void little(self, u64 number, int width):
+    cdef inline int little(self, u64 number, int width) except -1:
         cdef int place
         at = self.grow(width)
         for place in range(width):
             at[place] = <u8>(number >> 8 * place)
 
-    cdef void text(self, Text text):
+    cdef inline int text(self, Text text) except -1:
         cdef int order = (text.size > 0xFF) + (text.size > 0xFFFF)
         self.number(0xC4 + order, text.size, 1 << order)
         memcpy(self.grow(text.size), text.at, text.size)
@@ -314,6 +318,14 @@ cdef class Merger:
                 break
             row = best.head.row
             best.head += 1
+            if best.end - best.head > 2 * AHEAD:  # the rows of a flush are scattered in memory
+                prefetch(best.head[2 * AHEAD].row)
+                prefetch(&best.head[2 * AHEAD].row.kind)
+                ahead = best.head[AHEAD].row
+                prefetch(ahead.key.at)
+                prefetch(ahead.value.at)
+                prefetch(ahead.value.at + ahead.value.size // 2)
+                prefetch(ahead.value.at + ahead.value.size)
             if 0 < row.expiry <= self.now_ms:
                 row.kind, row.expiry, row.value.size = DELETE, 0, 0
             if row.kind != DELETE or not self.drop_tombstones:
