@@ -19,6 +19,8 @@ from shardkv_node.engine.files.threads import start_thread
 STEP_PAUSE_S = 0.0005
 """Pause between two steps of a task. Other threads that wait for the interpreter get it now, not after the usual 5
 ms."""
+STEP_PAUSE_MAX_S = 0.0015
+"""Up to this, a pause is twice as long as its step, so that requests do not pile up at half load."""
 
 Step = Callable[[], bool]
 """A step of a task. Computes for a millisecond at most, and returns whether there is more to do."""
@@ -69,6 +71,8 @@ class ThreadTasks:
 
     def _run(self) -> None:
         while (step := self._steps.get()) is not None:
+            began = time.thread_time()
             while step():
                 if not self._closed:
-                    time.sleep(STEP_PAUSE_S)
+                    time.sleep(min(max(STEP_PAUSE_S, 2 * (time.thread_time() - began)), STEP_PAUSE_MAX_S))
+                began = time.thread_time()

@@ -115,8 +115,9 @@ class RowCache:
         """Remove the rows with these keys."""
         values = self.values
         with self._shared.lock:
-            for key in filter(values.__contains__, keys):
-                self._shared.release(row_bytes(key, values.pop(key)))
+            cached = values.keys() & keys
+            data_bytes = sum(map(len, cached)) + sum(map(len, map(values.pop, cached)))
+            self._shared.release(data_bytes + ROW_OVERHEAD_BYTES * len(cached))
 
     def dismantle(self) -> bool:
         """Remove some of the rows of a dropped tablet, and take no more. Returns whether there are others."""
@@ -185,9 +186,10 @@ class RowCaches:
         for key in keys:
             value = value_of(key)
             if value is not None:
-                if added + row_bytes(key, value) > room:
+                size = row_bytes(key, value)
+                if added + size > room:
                     break
-                added += row_bytes(key, value)
+                added += size
                 cache.values[key] = value
         self._bytes += added
         self.blocks.charged_bytes += added
