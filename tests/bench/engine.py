@@ -35,9 +35,9 @@ MIB = 1024 * 1024
 SAMPLE_S = 0.1
 LARGE_VALUE_SHARE = 4
 """With 1 KiB values there are this many times fewer keys."""
-ONLY = {"recover": (OURS, *PEERS), "tail": (OURS, *PEERS), "lag": (OURS,)}
+ONLY = {"recover": (OURS, *PEERS), "tail": (OURS, *PEERS), "lag": (OURS,), "small": (OURS,), "overwrite": (OURS,)}
 """Groups that are not for everyone."""
-READ_GROUPS = ("warm", "big", "cold")
+READ_GROUPS = ("warm", "big", "cold", "small")
 WARM_CACHE_FACTOR = 3
 """Our cache charges what a decoded row costs in Python, at 100 B nearly twice its bytes; all get as much."""
 

@@ -25,7 +25,7 @@ class Row:
 ROWS = (
     Row("put", "put one by one, no sync", "put", 0.8),
     Row("batch", "batches of 1000", "batch", 0.7),
-    Row("settled", "the same until flush and compaction have settled", "batch", 0.5),
+    Row("settled", "the same until flush and compaction have settled", "batch", 0.65),
     Row("write_amp", "write amplification of that (bytes to write calls / user bytes)", "batch", None, LESS, "factor"),
     Row("sync", "put one by one with sync", "sync", 1.0),
     Row("sync64", "64 writers with sync (ours: async tasks)", "sync", 1.5),
@@ -44,6 +44,9 @@ ROWS = (
     Row("seek_back", "seek + 50 rows reverse", "warm", 1.0),
     Row("seek_4x", "seek + 50 rows forward, data 4x the cache", "big", 1.0),
     Row("seek_back_4x", "seek + 50 rows reverse, data 4x the cache", "big", None),
+    Row("get_small", "CPU of an uncached get, data 70x / 4x the cache", "small", 2.0, WITHIN, "ratio"),
+    Row("miss_small", "CPU of a missing key, data 70x / 4x the cache", "small", 2.0, WITHIN, "ratio"),
+    Row("overwrite", "peak size of tables under constant overwrites / live data", "overwrite", 2.0, WITHIN, "ratio"),
     Row("recover", "open after a crash, log written one by one", "recover", 1.0),
     Row("recover_batches", "open after a crash, log written in batches of 1000", "recover", 1.0),
     Row("disk", "bytes on disk after compaction", "compact", 1.0, LESS, "bytes"),

@@ -437,6 +437,18 @@ def run_lag(spec: Spec) -> Figures:
     return work(spec)
 
 
+def run_small_cache(spec: Spec) -> Figures:
+    from tests.bench.engine_large import run_small_cache as work
+
+    return work(spec)
+
+
+def run_overwrite(spec: Spec) -> Figures:
+    from tests.bench.engine_large import run_overwrite as work
+
+    return work(spec)
+
+
 GROUPS: dict[str, Callable[[Spec], Figures]] = {
     "put": run_put,
     "batch": run_batch,
@@ -451,6 +463,8 @@ GROUPS: dict[str, Callable[[Spec], Figures]] = {
     "memory": run_memory,
     "tail": run_tail,
     "lag": run_lag,
+    "small": run_small_cache,
+    "overwrite": run_overwrite,
 }
 
 
