@@ -33,7 +33,7 @@ def test_a_process_killed_again_and_again_loses_no_acknowledged_write(tmp_path: 
             assert rows == model
             keys = [b"key%04d" % key for key in range(KEYS)]
             assert engine.get_many(keys) == {key: model.get(key) for key in keys}
-            tables = sum(engine.stats().get(f"level{level}_tables", 0) for level in (1, 2, 3))
+            tables = sum(engine.stats().get(f"level{level}_tables", 0) for level in range(1, 8))
     assert tables > 0  # flushes and compactions had their part in it
 
 

@@ -57,8 +57,8 @@ class Compactor:
         self._frozen = frozen
         self._clock = clock
         self._picker = PickerOptions.of(jobs.options)
-        self._cursors: dict[int, dict[int, bytes]] = {}
-        """By tablet and level: where the last compaction ended."""
+        self._unfinished: dict[int, tuple[CompactionTask, bool]] = {}
+        """By tablet: the last part of a merge that was cut, and whether it is the turn of level 0."""
         self._to_settle: list[int] = []
         """Tablets that `settle` has yet to check in this round."""
         catalog.on_replaced = self._on_tablets_replaced
@@ -119,7 +119,8 @@ class Compactor:
             waiting = iter(catalog.changed)
             number = max(waiting, key=catalog.level0_files.__getitem__) if self._overloaded else next(waiting)
             levels = catalog.state.tablets[number].levels
-            task = pick(levels, self._picker, self._cursors.get(number), catalog.files.points)
+            unfinished, level0_first = self._unfinished.get(number, (None, False))
+            task = pick(levels, self._picker, unfinished, catalog.files.points, level0_first=level0_first)
             if task is not None:
                 return number, task, False
             del catalog.changed[number]
@@ -174,9 +175,14 @@ class Compactor:
         names = sorted({meta.file_name for meta in task.inputs})
         added = replaced(catalog.state.tablets[number].levels, task, metas)
         catalog.commit([TablesEdit(number, added, names), catalog.numbers_after(metas)], waits=False)
-        catalog.changed.pop(number, None)  # to the end
+        if not task.move:
+            catalog.changed.pop(number, None)  # to the end
         catalog.set_levels(number)
-        self._cursors.setdefault(number, {})[task.level] = task.cursor
+        before = self._unfinished.pop(number, None)
+        if task.whole_runs and task.stop is not None:
+            self._unfinished[number] = task, True
+        elif before is not None and not task.level and task.output_level <= before[0].level:
+            self._unfinished[number] = before[0], False
         if task.move:
             self.moves += 1
         else:
@@ -190,4 +196,4 @@ class Compactor:
             self.request_full(created)
         for number in dropped:
             self.full.pop(number, None)
-            self._cursors.pop(number, None)
+            self._unfinished.pop(number, None)

@@ -1,19 +1,19 @@
-"""Selection of the tables to compact next: leveled compaction, as a pure function of the existing tables.
+"""Selection of the tables to compact next: tiered compaction, as a pure function of the existing tables.
 
-Level 0 has the flushed tables, oldest first, which may overlap. Deeper levels have disjoint tables in key order, and
-older data. Level 0 is full at `l0_trigger` tables, and level n >= 1 at `level1_bytes_max * level_multiplier ** (n - 1)`
-bytes. The fullest level is compacted into the next one:
-  - level 0: its tables, with those of level 1 that they overlap;
-  - level n: one table, with those of level n + 1 that it overlaps. The tables take turns in key order.
-If no level is full, a table with many deletes moves down, or is rewritten in place if no deeper level overlaps it.
+Level 0 has the flushed tables, oldest first, which may overlap. Each deeper level is empty or one run: disjoint tables
+in key order, with older data than the levels above.
+  - At `l0_trigger` tables, level 0 becomes a new run on the free level above the newest one. No older row is rewritten.
+  - A run is merged with all newer ones when these have outgrown it (`GROWTH`), or when there are too many runs.
+Both wait until level 0 is full. Otherwise, a table with many deletes moves down, or is rewritten in place if no deeper
+level overlaps it.
 
 A task reads at most about `task_bytes_max`. A larger one is cut at a key (`narrow`). Its inputs then stay on their
 level, clipped to the keys that are not merged yet. On level 0, the clip identifies the rest of such a task, which is
 picked first.
 
 Invariant: every level but level 0 is disjoint and in key order. Tasks preserve this, because their
-inputs include every table of the output level that overlaps another input. The design follows LevelDB's implementation
-notes.
+inputs include every table of the output level that overlaps another input. The design follows RocksDB's universal
+compaction.
 
 During writes, this is enough. When writes stop, recent tables remain that make every scan and every miss slower, and
 deleted, overwritten or expired rows use space until a compaction reaches them. So all tables of the tablet are merged
@@ -25,7 +25,7 @@ merged again until rows are written to it or expire.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise, takewhile
 
 import msgspec
@@ -34,11 +34,18 @@ from msgspec.structs import replace
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.tables.meta import TableMeta
 
-LEVELS_MAX = 7
-"""Number of levels. The last one is never full: with a multiplier of 10, it can hold more than any disk."""
+LEVELS_MAX = 8
+"""Number of levels, as in the manifest."""
+TIERS_MAX = 4
+"""More runs than this below level 0 are merged. The remaining levels take new runs during a long merge."""
+GROWTH = 2
+"""A run is merged with all newer ones when these have this many times its size."""
+OLDEST_GROWTH = 0.6
+"""The same for the oldest run. It limits the space of overwritten rows, since each newer row may replace one there."""
 
 WORTH_SHARE = 8
-"""At least one row in this many must be recent or dead."""
+"""At least one row in this many must be recent or dead. Each recent run slows reads, so with n of them, 1/n of that is
+enough."""
 SMALL_BYTES = 64 * 1024 * 1024
 """Total table size up to which a tablet is small: merging it takes a second or two."""
 RUNS_MAX = 2
@@ -53,8 +60,6 @@ class PickerOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Limits on levels and tasks."""
 
     l0_trigger: int = 4
-    level1_bytes_max: int = 64 * 1024 * 1024
-    level_multiplier: int = 10
     task_bytes_max: int = 128 * 1024 * 1024
     dense_tombstones_min: int = 1024
     """A table with at least this many deletes, and as many deletes as puts, is compacted early."""
@@ -66,8 +71,6 @@ class PickerOptions(msgspec.Struct, frozen=True, kw_only=True):
         """Return the limits that the options of a store set."""
         return cls(
             l0_trigger=options.l0_compaction_trigger,
-            level1_bytes_max=options.level1_bytes_max,
-            level_multiplier=options.level_multiplier,
             task_bytes_max=options.compaction_bytes_max,
             one_codec=options.upper_compression == options.bottom_compression,
         )
@@ -77,18 +80,18 @@ class CompactionTask(msgspec.Struct, frozen=True):
     """Merge the rows of all `inputs` with keys in [start, stop) into tables on `output_level`."""
 
     level: int
-    """The level that was full."""
+    """The highest level with inputs."""
     output_level: int
     runs: list[list[TableMeta]]
     """Oldest run first. The tables of a run are disjoint and in key order."""
     bottommost: bool
     """Whether deletes can be dropped, because no other table has older rows in this key range."""
-    cursor: bytes
-    """The value to pass as `cursors[level]` next time."""
     start: bytes = b""
     stop: bytes | None = None
     move: bool = False
     """Whether the inputs can move to the output level unchanged, without being read."""
+    whole_runs: bool = False
+    """Whether this is a part of a merge of whole runs, which continues at `stop`."""
 
     @property
     def inputs(self) -> list[TableMeta]:
@@ -103,21 +106,72 @@ def no_points(meta: TableMeta) -> Iterable[tuple[bytes, int]]:
 def pick(
     levels: Levels,
     options: PickerOptions,
-    cursors: Mapping[int, bytes] | None = None,
+    unfinished: CompactionTask | None = None,
     points: Points = no_points,
+    *,
+    level0_first: bool = False,
 ) -> CompactionTask | None:
-    """Return the most urgent compaction, or None if no level is full and no table has many deletes.
+    """Return the most urgent compaction, or None if none is due.
 
-    `cursors`: by level, the `cursor` of its last task, so that tables take turns. Losing it does no harm.
+    `unfinished`: the last part of a merge of runs that was cut. Losing it does no harm. `level0_first`: it is the turn
+    of level 0, so that writers do not wait for all parts of a merge.
     """
-    fullness = [(_fullness(levels, level, options), -level) for level in range(min(len(levels), LEVELS_MAX - 1))]
-    fullest, negative_level = max(fullness, default=(0.0, 0))
-    if fullest < 1:
+    is_full = bool(levels) and len({table.file_name for table in levels[0]}) >= options.l0_trigger
+    if unfinished is not None and unfinished.stop is not None:
+        if is_full and level0_first:
+            return _compact_level0(levels, options, points)
+        rest = _merge_levels(levels, unfinished.level, unfinished.output_level, unfinished.stop, options, points)
+        if rest is not None:
+            return rest
+    if not is_full:
         return _pick_dense(levels, options, points)
-    level = -negative_level
-    if level == 0:
-        return _compact_level0(levels, options, points)
-    return _compact_table(levels, level, _next_in_turn(levels[level], (cursors or {}).get(level, b"")), options, points)
+    return _pick_for_full_level0(levels, options, points)
+
+
+def _pick_for_full_level0(levels: Levels, options: PickerOptions, points: Points) -> CompactionTask | None:
+    used = [level for level in range(1, len(levels)) if levels[level]]
+    for target, level in zip(range(LEVELS_MAX - 1, 0, -1), reversed(used), strict=False):
+        if level < target:  # close the gaps, so that the free levels are at the top
+            return CompactionTask(level, target, [list(levels[level])], bottommost=False, move=True)
+    oldest = _oldest_to_merge(levels, [0, *used])
+    if oldest is not None:  # level 0 takes part if a single task does it all, which saves its rows a rewrite
+        task = _task(levels, 0, oldest, runs_of(levels[:oldest]), options, points)
+        if task.stop is None and not task.move:
+            return task
+    oldest = _oldest_to_merge(levels, used)
+    if oldest is not None:
+        return _merge_levels(levels, used[0], oldest, b"", options, points)
+    return _compact_level0(levels, options, points)
+
+
+def _oldest_to_merge(levels: Levels, used: list[int]) -> int | None:
+    """Return the level to merge with all newer runs, or None."""
+    sizes = [sum(table.raw_bytes for table in levels[level]) for level in used]
+    counts = [sum(table.count for table in levels[level]) for level in used]
+    growths = [(sum(sizes[:place]) / max(1, sizes[place]) / GROWTH, used[place]) for place in range(1, len(used) - 1)]
+    if len(used) > 1:  # rows count too: deletes and small values may replace large ones
+        share = max(sum(sizes[:-1]) / max(1, sizes[-1]), sum(counts[:-1]) / counts[-1])
+        growths.append((share / OLDEST_GROWTH, used[-1]))
+    outgrown = [level for growth, level in growths if growth >= 1]
+    if outgrown:
+        return outgrown[-1]
+    return max(growths)[1] if len(used) > TIERS_MAX else None
+
+
+def _merge_levels(
+    levels: Levels, newest: int, oldest: int, start: bytes, options: PickerOptions, points: Points
+) -> CompactionTask | None:
+    """Return the next part of the merge of these levels and those between, for keys from `start`. None: it is done."""
+    upper = [run for level in range(oldest - 1, newest - 1, -1) if (run := _overlapping(levels, level, start, None))]
+    inputs = [table for run in upper for table in run]
+    inputs += [table for table in _overlapping(levels, oldest, start, None) if start and table.start == start]
+    if not inputs:  # not even the rest of a table that the last part clipped
+        return None
+    low, high = _key_range(inputs)
+    lower = _overlapping(levels, oldest, max(low, start), high)
+    runs = [lower, *upper] if lower else upper
+    task = CompactionTask(newest, oldest, runs, bottommost=not any(levels[oldest + 1 :]), start=start, whole_runs=True)
+    return narrow(levels, task, options, points)
 
 
 def pick_all(
@@ -145,7 +199,7 @@ def pick_all(
     tables = [table for run in runs for table in run]
     unchanged = not outdated and not any(table.expiring or table.clipped or table.low < start for table in tables)
     if tables and unchanged and _may_move(0 if levels[0] else 1, tables, options, bottommost=True):
-        return CompactionTask(0, max(1, deepest), runs, bottommost=True, cursor=b"", start=start, move=True)
+        return CompactionTask(0, max(1, deepest), runs, bottommost=True, start=start, move=True)
     return pick_part(levels, options, start, points)
 
 
@@ -156,7 +210,7 @@ def pick_part(levels: Levels, options: PickerOptions, start: bytes, points: Poin
     runs = runs_of(levels, start)
     if not runs:
         return None
-    task = CompactionTask(0, max(1, deepest), runs, bottommost=True, cursor=b"", start=start)
+    task = CompactionTask(0, max(1, deepest), runs, bottommost=True, start=start)
     return narrow(levels, task, options, points)
 
 
@@ -209,7 +263,9 @@ def _compact_level0(levels: Levels, options: PickerOptions, points: Points) -> C
     """Compact the oldest tables of level 0 that have the same clip: all of them, or the rest of a task that was cut."""
     oldest = levels[0][0].start
     upper = list(takewhile(lambda table: table.start == oldest, levels[0]))
-    return _task(levels, 0, [[table] for table in upper], options, points)
+    newest = next((level for level in range(1, len(levels)) if levels[level]), 1)
+    output = max(1, newest - 1) if _overlapping(levels, newest, *_key_range(upper)) else newest
+    return _task(levels, 0, output, [[table] for table in upper], options, points)
 
 
 # --- deeper levels ---
@@ -218,7 +274,7 @@ def _compact_level0(levels: Levels, options: PickerOptions, points: Points) -> C
 def _compact_table(
     levels: Levels, level: int, table: TableMeta, options: PickerOptions, points: Points
 ) -> CompactionTask:
-    return _task(levels, level, [[table]], options, points)
+    return _task(levels, level, level + 1, [[table]], options, points)
 
 
 def _pick_dense(levels: Levels, options: PickerOptions, points: Points) -> CompactionTask | None:
@@ -229,20 +285,20 @@ def _pick_dense(levels: Levels, options: PickerOptions, points: Points) -> Compa
             if level == 0:
                 return _compact_level0(levels, options, points)
             if _is_lowest(levels, level, table.low, table.high):
-                task = CompactionTask(level, level, [[table]], bottommost=True, cursor=table.last_key)
+                task = CompactionTask(level, level, [[table]], bottommost=True)
                 return narrow(levels, task, options, points)
             return _compact_table(levels, level, table, options, points)
     return None
 
 
 def _task(
-    levels: Levels, level: int, upper_runs: list[list[TableMeta]], options: PickerOptions, points: Points
+    levels: Levels, level: int, output: int, upper_runs: list[list[TableMeta]], options: PickerOptions, points: Points
 ) -> CompactionTask:
     upper = [table for run in upper_runs for table in run]
-    lower = _overlapping(levels, level + 1, *_key_range(upper))
-    bottommost = _is_lowest(levels, level + 1, *_key_range([*upper, *lower]))
+    lower = _overlapping(levels, output, *_key_range(upper))
+    bottommost = _is_lowest(levels, output, *_key_range([*upper, *lower]))
     runs = [lower, *upper_runs] if lower else upper_runs
-    task = CompactionTask(level, level + 1, runs, bottommost, upper[-1].last_key)
+    task = CompactionTask(level, output, runs, bottommost)
     if not lower and _may_move(level, upper, options, bottommost=bottommost):
         return replace(task, move=True)
     return narrow(levels, task, options, points)
@@ -264,18 +320,7 @@ def _cut(levels: Levels, task: CompactionTask, key: bytes) -> CompactionTask:
     runs = [run for run in runs if run]
     low, high = _key_range([table for run in runs for table in run])
     bottommost = task.bottommost or _is_lowest(levels, task.output_level, low, min(high, stop))
-    return replace(task, runs=runs, bottommost=bottommost, cursor=key, stop=stop)
-
-
-def _fullness(levels: Levels, level: int, options: PickerOptions) -> float:
-    if level == 0:
-        return len({table.file_name for table in levels[0]}) / options.l0_trigger
-    bytes_max = options.level1_bytes_max * int(options.level_multiplier ** (level - 1))
-    return sum(table.size for table in levels[level]) / bytes_max
-
-
-def _next_in_turn(tables: Sequence[TableMeta], cursor: bytes) -> TableMeta:
-    return next((table for table in tables if table.low > cursor), tables[0])
+    return replace(task, runs=runs, bottommost=bottommost, stop=stop)
 
 
 def _key_range(tables: Sequence[TableMeta]) -> tuple[bytes, bytes]:
@@ -304,7 +349,7 @@ def is_worth_merging(levels: Levels, now_ms: int) -> bool:
     rows, oldest = sum(table.count for run in runs for table in run), runs[-1]
     recent = rows - sum(table.count for table in oldest)
     dead = sum(table.tombstones + _expired(table, now_ms) for table in oldest)
-    return recent + dead > 0 and (recent + dead) * WORTH_SHARE >= rows
+    return recent + dead > 0 and (recent + dead) * WORTH_SHARE * max(1, len(runs) - 1) >= rows
 
 
 def _expired(table: TableMeta, now_ms: int) -> int:

@@ -19,12 +19,12 @@ from shardkv_node.engine.embedded.engine import Engine
 from shardkv_node.engine.manifest.manifest import TablesEdit, changed_levels
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.tables.meta import TableMeta
-from tests.node.engine.compaction.test_picker import MIB, table
+from tests.node.engine.compaction.test_picker import MIB, UNFINISHED, table
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.store_driver import TINY, Driver, open_store, random_operations, scan
 from tests.node.engine.table_builders import check_levels
 
-SMALL = PickerOptions(l0_trigger=2, level1_bytes_max=2 * MIB, level_multiplier=2, task_bytes_max=MIB)
+SMALL = PickerOptions(l0_trigger=2, task_bytes_max=MIB)
 
 
 def wide_points(meta: TableMeta) -> list[tuple[bytes, int]]:
@@ -38,26 +38,21 @@ def wide(name: str, first: int, last: int) -> TableMeta:
 
 def test_a_large_task_is_cut_and_its_rest_goes_first() -> None:
     levels = [[wide("f0", 0, 9), wide("f1", 0, 9)], [wide("x", 0, 9)]]
-    options = PickerOptions(l0_trigger=2, level1_bytes_max=100 * MIB, task_bytes_max=MIB)
-    task = pick(levels, options, points=wide_points)
+    options = PickerOptions(l0_trigger=2, task_bytes_max=MIB)
+    task = pick(levels, options, UNFINISHED, wide_points, level0_first=True)
     assert task is not None and task.stop == b"000\0" and not task.move
     left = changed_levels(levels, TablesEdit(1, replaced(levels, task, [wide("out", 0, 0)]), ["f0", "f1", "x"]))
     assert [(meta.file_name, meta.start) for meta in left[0]] == [("f0", b"000\0"), ("f1", b"000\0")]
     assert [meta.file_name for meta in left[1]] == ["out", "x"] and check_levels(left) == []
     newer = [[*left[0], wide("f2", 0, 9)], left[1]]
-    rest = pick(newer, options, points=wide_points)
+    rest = pick(newer, options, UNFINISHED, wide_points, level0_first=True)
     assert rest is not None and {meta.file_name for meta in rest.inputs} == {"f0", "f1", "x"}
 
 
-def test_a_table_with_nothing_below_moves_unread() -> None:
-    level1 = [table("a", "a", "b", size=20 * MIB), table("c", "c", "d", tombstones=1)]
-    task = pick([[], level1], SMALL)
-    assert task is not None and task.move and [meta.file_name for meta in task.inputs] == ["a"]
-    assert replaced([[], level1], task, []) == [(2, level1[0])]
-    turned = pick([[], level1], SMALL, {1: b"a"})
-    assert turned is not None and not turned.move, "deletes do not move to the bottom: they are dropped there"
-    covered = pick([[], level1, [], [table("z", "a", "z")]], SMALL, {1: b"a"})
-    assert covered is not None and covered.move
+def test_a_run_moves_down_unread_to_make_room() -> None:
+    levels = [[table("f0", "a", "c"), table("f1", "a", "c")], [table("a", "a", "b")]]
+    task = pick(levels, SMALL)
+    assert task is not None and task.move and replaced(levels, task, []) == [(7, levels[1][0])]
 
 
 def test_flushed_tables_move_only_to_where_their_codec_is_right() -> None:
@@ -111,7 +106,7 @@ def test_pieces_of_a_table_are_what_is_outside(first: int, last: int, low: int, 
 @given(seed=st.integers(0, 10_000), task_bytes=st.sampled_from([1024, 1500, 4096]), full=st.booleans())
 def test_parts_of_any_size_keep_every_row(seed: int, task_bytes: int, full: bool) -> None:
     vfs, chance = CrashVfs(), random.Random(seed)
-    options = replace(TINY, compaction_bytes_max=task_bytes, level_multiplier=2)
+    options = replace(TINY, compaction_bytes_max=task_bytes)
     driver = Driver(open_store(vfs, options))
     for _write in range(150):
         driver.write(random_operations(chance))

@@ -6,17 +6,20 @@ from itertools import count
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from shardkv_node.engine.compaction.picker import CompactionTask, PickerOptions, pick, pick_all
 from shardkv_node.engine.tables.meta import TableMeta
 from tests.node.engine.table_builders import check_levels
 
 MIB = 1024 * 1024
-OPTIONS = PickerOptions(l0_trigger=4, level1_bytes_max=10 * MIB, level_multiplier=10)
+OPTIONS = PickerOptions(l0_trigger=4)
+UNFINISHED = CompactionTask(2, 3, [], bottommost=True, stop=b"m")
+FREE: list[list[TableMeta]] = [[] for _level in range(6)]
 
 
 def table(name: str, first: str, last: str, *, size: int = MIB, tombstones: int = 0) -> TableMeta:
-    return TableMeta(name, size, 0, 1, first.encode(), last.encode(), 1, 9, 10, tombstones, 0, size)
+    return TableMeta(name, size, 0, 1, first.encode(), last.encode(), 1, 9, 10 * size // MIB or 1, tombstones, 0, size)
 
 
 def names(task: CompactionTask | None) -> list[list[str]]:
@@ -29,10 +32,10 @@ def test_nothing_is_full() -> None:
     assert pick([[table("a", "a", "b")] * 3, [table("b", "a", "z", size=9 * MIB)]], OPTIONS) is None
 
 
-def test_level_0_goes_down_with_what_it_overlaps_oldest_first() -> None:
+def test_without_a_free_level_level_0_is_merged_with_what_it_overlaps_oldest_first() -> None:
     flushed = [table(f"f{n}", "d", "h") for n in range(4)]
     level1 = [table("x", "a", "c"), table("y", "e", "g"), table("z", "h", "k"), table("q", "m", "p")]
-    task = pick([flushed, level1], OPTIONS)
+    task = pick([flushed, level1], OPTIONS, UNFINISHED, level0_first=True)
     assert names(task) == [["y", "z"], ["f0"], ["f1"], ["f2"], ["f3"]]
     assert task is not None
     assert (task.level, task.output_level, task.bottommost) == (0, 1, True)
@@ -40,33 +43,32 @@ def test_level_0_goes_down_with_what_it_overlaps_oldest_first() -> None:
 
 def test_deletes_are_kept_while_a_deeper_level_holds_their_range() -> None:
     flushed = [table(f"f{n}", "d", "h") for n in range(4)]
-    deep_inside, deep_outside = [table("x", "g", "g")], [table("x", "i", "z")]
-    with_older = pick([flushed, [], deep_inside], OPTIONS)
-    without = pick([flushed, [], deep_outside], OPTIONS)
+    deep_inside, deep_outside = [table("x", "g", "g", size=9 * MIB)], [table("x", "i", "z", size=9 * MIB)]
+    with_older = pick([flushed, *FREE, deep_inside], OPTIONS)
+    without = pick([flushed, *FREE, deep_outside], OPTIONS)
     assert with_older is not None and not with_older.bottommost
     assert without is not None and without.bottommost
     # The range of the outputs is that of all inputs, so what level 1 brings along counts too.
-    wide = pick([flushed, [table("l1", "h", "j")], deep_outside], OPTIONS)
+    wide = pick([flushed, [table("l1", "h", "j")], deep_outside], OPTIONS, UNFINISHED, level0_first=True)
     assert wide is not None and not wide.bottommost
 
 
-def test_tables_of_a_full_level_take_turns() -> None:
-    level1 = [table(name, name, name + "z", size=6 * MIB) for name in "abc"]
-    cursors: dict[int, bytes] = {}
-    picked = []
-    for _turn in range(4):
-        task = pick([[], level1], OPTIONS, cursors)
-        assert task is not None and task.level == 1 and task.output_level == 2
-        picked.append(task.runs[-1][0].file_name)
-        cursors[task.level] = task.cursor
-    assert picked == ["a", "b", "c", "a"]
+def test_level_0_becomes_a_new_run() -> None:
+    task = pick([[table(f"f{n}", "a", "z") for n in range(4)], *FREE, [table("x", "a", "z", size=9 * MIB)]], OPTIONS)
+    assert task is not None and task.output_level == 6 and names(task) == [["f0"], ["f1"], ["f2"], ["f3"]]
 
 
-def test_the_fullest_level_goes_first() -> None:
-    flushed = [table(f"f{n}", "a", "z") for n in range(5)]
-    level1 = [table("x", "a", "z", size=30 * MIB)]
-    task = pick([flushed, level1], OPTIONS)
-    assert task is not None and task.level == 1
+def test_a_run_is_merged_when_newer_ones_outgrow_it() -> None:
+    runs = [[table(name, "a", "z", size=size * MIB)] for name, size in (("b", 4), ("a", 4), ("x", 36))]
+    task = pick([[table(f"f{n}", "a", "z") for n in range(4)], *FREE[:4], *runs], OPTIONS)
+    assert task is not None and not task.bottommost and names(task)[:3] == [["a"], ["b"], ["f0"]]
+
+
+def test_the_oldest_run_is_merged_before_newer_rows_could_double_the_space() -> None:
+    flushed = [table(f"f{n}", "a", "z") for n in range(4)]
+    for oldest in (table("x", "a", "z", size=6 * MIB), replace(table("x", "a", "z", size=99 * MIB), count=60)):
+        task = pick([flushed, *FREE, [oldest]], OPTIONS)
+        assert task is not None and task.bottommost and oldest in task.inputs
 
 
 def test_the_last_level_is_never_full() -> None:
@@ -108,10 +110,9 @@ def split(merged: list[int], pieces: int, name: int) -> list[TableMeta]:
 )
 def test_levels_stay_disjoint_and_rows_never_overtake_newer_ones(flushes: list[set[int]], pieces: int) -> None:
     """Plays tasks on tables that are sets of (key, age) and checks order and coverage after each."""
-    options = PickerOptions(l0_trigger=2, level1_bytes_max=2 * MIB, level_multiplier=2)
-    levels: list[list[TableMeta]] = [[] for _level in range(7)]
+    options = PickerOptions(l0_trigger=2)
+    levels: list[list[TableMeta]] = [[] for _level in range(8)]
     rows: dict[str, dict[int, int]] = {}
-    cursors: dict[int, bytes] = {}
     numbers = count()
     newest: dict[int, int] = {}
     for age, keys in enumerate(flushes):
@@ -119,7 +120,7 @@ def test_levels_stay_disjoint_and_rows_never_overtake_newer_ones(flushes: list[s
         rows[meta.file_name] = dict.fromkeys(keys, age)
         newest.update(dict.fromkeys(keys, age))
         levels[0].append(meta)
-        while (task := pick(levels, options, cursors)) is not None:
+        while (task := pick(levels, options)) is not None:
             merged: dict[int, int] = {}
             for meta in task.inputs:
                 for key, its_age in rows.pop(meta.file_name).items():
@@ -132,7 +133,6 @@ def test_levels_stay_disjoint_and_rows_never_overtake_newer_ones(flushes: list[s
                 low, high = int(meta.first_key), int(meta.last_key)
                 rows[meta.file_name] = {key: its for key, its in merged.items() if low <= key <= high}
             levels[task.output_level] = sorted([*levels[task.output_level], *outputs], key=lambda meta: meta.first_key)
-            cursors[task.level] = task.cursor
             assert check_levels(levels) == []
     found: dict[int, int] = {}
     for tables in reversed(levels):

@@ -64,17 +64,17 @@ def let_end(world: World) -> None:
     world.rest(60)
 
 
-def test_levels_that_do_not_overlap_become_one_without_being_rewritten() -> None:
+def test_ascending_keys_stay_one_run_and_are_not_rewritten() -> None:
     world = World(replace(OPTIONS, table_bytes_max=50_000, level1_bytes_max=300_000))
     rows = {key: random.Random(key).randbytes(1000) for key in ROWS}
     for key, value in rows.items():
         commit(world.store, world.tablet, [(key, value)])
     world.store.freezer.flush()
     levels, written = world.store.catalog.levels_of(world.tablet), world.store.compactor.bytes_compacted
-    assert levels[1] and levels[2], "level 1 was too small for all of them"
+    assert sum(map(bool, levels[1:])) == 1
     world.rest(60)
     levels = world.store.catalog.levels_of(world.tablet)
-    assert [len(tables) > 0 for tables in levels] == [False, False, True]
+    assert sum(map(bool, levels[1:])) == 1
     assert world.store.compactor.bytes_compacted == written
     world.store.close()
     store = Store.open(STORE, OPTIONS, vfs=world.vfs, post=lambda call: call(), syncer=InlineSyncer())

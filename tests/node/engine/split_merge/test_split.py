@@ -292,7 +292,9 @@ def test_a_tablet_is_read_and_written_while_it_is_split_at_a_token_and_nothing_i
 def test_a_split_at_a_token_takes_writes_until_its_last_stretch() -> None:
     store, whole, _ = filled(vfs := CrashVfs())
     store.close()
-    store, runner = paused_store(vfs, replace(DEEP, memtable_bytes_max=1 << 20))
+    store, runner = paused_store(
+        vfs, replace(DEEP, memtable_bytes_max=1 << 20, l0_compaction_trigger=11, l0_stall_tables=12)
+    )
     split = store.splitter.split_at_token(whole, MIDDLE, LABELS)
     outcomes = []
     while split.outcome is None:

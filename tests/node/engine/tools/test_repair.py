@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -313,7 +314,7 @@ def test_damage_in_a_shared_file_is_told_once_and_costs_its_rows_only(split: tup
 def test_a_damaged_manifest_still_tells_which_rows_are_whose(split: tuple[Made, Any]) -> None:
     """The last of its groups is destroyed: what the groups before say of shared files is enough."""
     made, rows = split
-    store = open_at(made.path)
+    store = open_at(made.path, replace(SMALL, manifest_bytes_max=1 << 20))  # no new snapshot
     store.tablets.create(b"an edit behind the snapshot")
     store.tablets.create(b"and the one that is destroyed")
     store.close()

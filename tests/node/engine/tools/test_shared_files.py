@@ -44,7 +44,7 @@ def test_verify_checks_a_shared_file_once(made: Made) -> None:
 def test_inspect_shows_the_clips_and_stats_count_a_shared_file_once(made: Made) -> None:
     items = list(dump(VFS, StoreKind.STORE, str(made.path)))
     clips = {(item["start"], item["stop"]) for item in items if item["what"] == "tables" for item in item["added"]}
-    assert {("", "key150"), ("key150", None), ("", None)} >= clips and ("", "key150") in clips
+    assert {("", "key150"), ("key150", None), ("", None)} <= clips
     stats = store_stats(VFS, str(made.path))
     assert stats["bytes"] == sum(path.stat().st_size for path in made.files("tables/*.sst"))
     assert sum(tablet["bytes"] for tablet in stats["tablets"]) > stats["bytes"]

@@ -61,7 +61,7 @@ def test_inspect_shows_rows_writes_and_edits(whole: Made, capsys: pytest.Capture
 
 
 def test_inspect_is_bounded_and_goes_on_behind_damage(made: Made, capsys: pytest.CaptureFixture[str]) -> None:
-    table = made.files("tables/*.sst")[0]
+    table = max(made.files("tables/*.sst"), key=lambda path: path.stat().st_size)
     flip(table, 3)
     assert run("inspect", table, "--limit", "5") == 0
     shown = capsys.readouterr()
