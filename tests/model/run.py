@@ -15,7 +15,7 @@ from unittest import mock
 
 from shardkv import Admin, AsyncClient, Client
 from shardkv.topology.tokens import TOKEN_OF
-from tests.model.caller import MIDDLE, Caller
+from tests.model.caller import MIDDLE, Caller, SwapCase
 from tests.model.faults import FAULTS, Fault, calm
 from tests.model.operations import operations_of, write
 from tests.model.range_operations import delete_range, delete_range__limited, scan
@@ -68,6 +68,8 @@ class Run:
             if not setup.brief or own in SPANNING or keyspace == self.keyspaces[place % 2]
         }
         """Each with its own operation."""
+        for caller in list(self.callers)[self.setup.seed % 5 :: 5]:
+            caller.codec = SwapCase
         self._threads = ThreadPoolExecutor(len(self.callers))
         self._working = []
         self._keep_busy = False
@@ -86,7 +88,9 @@ class Run:
         shard_of = {keyspace: self.shard_finder(keyspace) for keyspace in self.keyspaces}
         for caller in self.callers:
             direct = caller.rng.random() < 0.5 if fault.direct is None else fault.direct
-            caller.db = client(caller.rng.choice([Client, AsyncClient]), caller.partition, direct=direct)
+            caller.db = client(
+                caller.rng.choice([Client, AsyncClient]), caller.partition, direct=direct, codec=caller.codec
+            )
             caller.calm, caller.shard_of = fault is calm, shard_of[caller.partition]
         try:
             self._start(f"before {fault.name}", self._prepare)
