@@ -1,0 +1,106 @@
+"""JSON values as stored bytes, for JSON lines and the classes in `compat`. Pure.
+
+    stored = UTF-8                     a string, which all clients share
+           | FF "json:" JSON text      any other value but null; UTF-8 never has the byte FF
+
+This is a stored format: never change it.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from itertools import accumulate
+from typing import Any
+
+from shardkv.errors import InvalidArgument
+
+MARKER = b"\xffjson:"
+NESTING_MAX = 100
+ELEMENTS_MAX = 500_000
+"""Maximum number of elements of all arrays and objects in a text. Parsed, each takes up to 30 times its length."""
+
+_DEPTH_CHANGE = dict(zip(b"[{]}", (1, 1, -1, -1), strict=True))
+_NO_STRUCTURE = bytes(set(range(256)) - set(b"[{]},"))
+
+
+def encode_key(key: object) -> bytes:
+    """Return the stored form of a key. Raises InvalidArgument."""
+    if not isinstance(key, str):
+        raise InvalidArgument(f"A key must be a string, not {key!r:.60}.")
+    return _to_utf8(key)
+
+
+def decode_key(key: bytes) -> str:
+    """Return a stored key as a string. Raises InvalidArgument if it is binary."""
+    try:
+        return key.decode()
+    except UnicodeDecodeError:
+        raise _binary(f"The key {key[:60]!r}") from None
+
+
+def encode_value(value: object) -> bytes:
+    """Return the stored form of a value. Raises InvalidArgument."""
+    if isinstance(value, str):
+        return _to_utf8(value)
+    if value is None:
+        raise InvalidArgument("A value must not be null, which stands for a missing key.", hint="Delete the key.")
+    try:
+        text = _to_utf8(_encode(value))
+    except (TypeError, ValueError, RecursionError) as error:
+        raise InvalidArgument(f"The value cannot be stored as JSON: {error}.") from None
+    _check_structure(text, NESTING_MAX)
+    return MARKER + text
+
+
+def decode_value(key: bytes, stored: bytes) -> Any:
+    """Return the value that is stored under `key`. Raises InvalidArgument if it is other binary data."""
+    try:
+        return parse_json(stored[len(MARKER) :]) if stored.startswith(MARKER) else stored.decode()
+    except (UnicodeDecodeError, InvalidArgument):
+        raise _binary(f"The value of the key {key[:60].decode(errors='replace')!r}") from None
+
+
+def parse_json(text: bytes, *, nesting_max: int = NESTING_MAX) -> Any:
+    """Parse JSON in UTF-8. Raises InvalidArgument, for too large a structure before it is built."""
+    _check_structure(text, nesting_max)
+    try:
+        return _decode(text.decode())
+    except ValueError as error:
+        raise InvalidArgument(f"Invalid JSON: {error}.") from None
+
+
+def _check_structure(text: bytes, nesting_max: int) -> None:
+    if len(text) <= ELEMENTS_MAX and text.count(b"[") + text.count(b"{") <= nesting_max:
+        return
+    quotes_max = 4 * ELEMENTS_MAX
+    pieces = text.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"', quotes_max + 1)
+    structure = b"".join(pieces[::2]).translate(None, _NO_STRUCTURE)
+    brackets = structure.replace(b",", b"")
+    if len(pieces) > quotes_max + 1 or len(structure) - len(brackets) // 2 > ELEMENTS_MAX:
+        raise InvalidArgument(f"The JSON has more than the limit of {ELEMENTS_MAX} elements.", hint="Split it.")
+    if max(accumulate(map(_DEPTH_CHANGE.__getitem__, brackets)), default=0) > nesting_max:
+        raise InvalidArgument(f"The JSON is nested too deeply; the limit for a value is {NESTING_MAX} levels.")
+
+
+def _to_utf8(text: str) -> bytes:
+    try:
+        return text.encode()
+    except UnicodeEncodeError:
+        raise InvalidArgument("A string has half of a surrogate pair, which UTF-8 cannot store.") from None
+
+
+def _to_finite(text: str) -> float:
+    if not math.isfinite(number := float(text)):
+        raise ValueError(f"{text:.40} is not a finite number")
+    return number
+
+
+def _binary(subject: str) -> InvalidArgument:
+    return InvalidArgument(
+        f"{subject} is binary data, not UTF-8 text or JSON.", hint="Read it with shardkv.Client or a Redis client."
+    )
+
+
+_encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
+_decode = json.JSONDecoder(parse_float=_to_finite, parse_constant=_to_finite).decode
