@@ -147,6 +147,14 @@ class RouterSection(msgspec.Struct, frozen=True, kw_only=True):
     """Maximum size of all waiting requests. Further ones fail immediately with Overloaded."""
     page_bytes_max: Bytes = MIB
     """Maximum size of a page of a scan, whatever the client requests."""
+    redis: bool = True
+    """Serve Redis clients."""
+    json_lines: bool = True
+    """Serve clients that send one JSON object per line."""
+    wire_v1: bool = True
+    """Serve clients that speak version 1 of the wire protocol."""
+    command_timeout_ms: Annotated[int, msgspec.Meta(ge=1, le=3_600_000)] = 5_000
+    """Deadline of each read and write of a Redis or JSON client. Keep it within the client's own timeout."""
 
 
 class LauncherSection(msgspec.Struct, frozen=True, kw_only=True):

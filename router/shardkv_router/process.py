@@ -28,6 +28,9 @@ from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, Op, decode_any
 from shardkv_router.forwarding import Forwarder
 from shardkv_router.node_calls import NodeLinks
+from shardkv_router.protocols.backend import Backend
+from shardkv_router.protocols.cursors import Cursors
+from shardkv_router.protocols.recognizer import Recognizer
 from shardkv_router.registration import register_router, sign_off_router
 from shardkv_router.scanner import Scanner
 from shardkv_router.service import RouterService
@@ -61,15 +64,17 @@ class RouterProcess:
         self._links = NodeLinks(me=self.me, limits=settings.limits, on_usable=lambda: self._forwarder.retry_parked())
         self._forwarder = Forwarder(self._links, settings.options)
         scanner = Scanner(self._links, self._forwarder, settings.options)
+        self._protocols = Backend(settings.options, self._meta, Cursors(self.me))
         self._service = RouterService(
             self._forwarder,
             scanner,
             settings.limits,
             self._status,
             lambda request, timeout_s: self._meta.admin(request, timeout_s=timeout_s),
-            more={Op.METRICS: self._answer_metrics},
+            more={Op.METRICS: self._answer_metrics, Op.CURSOR: self._protocols.cursors.answer},
         )
         self._server = Server(self._service, me=self.me, limits=settings.limits)
+        self._server.new_connection = partial(Recognizer, self._protocols)
         self._server.meter.slow_log.explain = lambda request: explain(request, self._forwarder.awaited, self._topology)
 
     def me(self) -> Identity:
@@ -121,6 +126,7 @@ class RouterProcess:
         self._topology = topology
         self._links.update(topology)
         self._service.update(topology)
+        self._protocols.update(topology)
         self._forwarder.update(topology)
         if topology.keyspaces:
             self._placed.set()

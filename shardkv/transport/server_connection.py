@@ -155,17 +155,35 @@ class ServerConnection(asyncio.Protocol, ABC):
         if self._transport is not None:
             self._transport.close()
 
+    def hand_over(self, successor: ServerConnection, first: bytes | ShardKVError) -> None:
+        """Let `successor` serve the peer from now on. `first`: the data received so far, or why to refuse the peer."""
+        transport, self._transport = self._transport, None
+        if transport is None:
+            return
+        self._server.connections.discard(self)
+        if not self._reading:
+            transport.resume_reading()
+        transport.set_protocol(successor)
+        successor._attach(transport)
+        if isinstance(first, bytes):
+            successor.data_received(first)
+        else:
+            successor._reject_peer(first)
+
     # asyncio.Protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._attach(transport)
+        if len(self._server.connections) + len(self._server.lingering) > self.limits.connections_max:
+            message = f"This process already has {self.limits.connections_max} connections, its limit."
+            self._reject_peer(Overloaded(message))
+
+    def _attach(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self.handshake = ServerHandshake(self._server, transport)
         set_socket_options(transport)
         self._transport.set_write_buffer_limits(high=self.limits.output_bytes_max // 4)
         self._server.connections.add(self)
-        if len(self._server.connections) + len(self._server.lingering) > self.limits.connections_max:
-            message = f"This process already has {self.limits.connections_max} connections, its limit."
-            self._reject_peer(Overloaded(message))
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None

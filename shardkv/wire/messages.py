@@ -45,6 +45,7 @@ class Op(IntEnum):
     ROUTES = 21
     COMPACT = 22
     METRICS = 23
+    CURSOR = 24
     META_READ = 30
     META_TXN = 31
     META_WATCH = 32
@@ -229,6 +230,13 @@ class RoutesReply(Message):
     """Indexes in `nodes`."""
     nodes: Annotated[list[tuple[str, str]], msgspec.Meta(max_length=COLUMN_LENGTH_HARD_MAX)] = []
     """Pairs (name, HOST:PORT). The address is empty if the node has none yet."""
+
+
+class CursorRequest(Message):
+    """A request from one router to another for the key at which a Redis scan continues."""
+
+    keyspace: Name
+    cursor: int
 
 
 class ReportRequest(Message):

@@ -109,6 +109,7 @@ PAYLOADS: dict[str, tuple[type[Message] | None, type[Message] | None]] = {
     "ROUTES": (messages.RoutesRequest, messages.RoutesReply),
     "COMPACT": (messages.Compact, messages.CompactReply),
     "METRICS": (None, None),
+    "CURSOR": (messages.CursorRequest, None),
     "META_READ": (messages.MetaRead, messages.MetaEntries),
     "META_TXN": (messages.MetaTxn, messages.MetaTxnReply),
     "META_WATCH": (messages.MetaWatch, messages.MetaEntries),

@@ -1,0 +1,8 @@
+"""Other protocols on the router's port: Redis, JSON lines, and version 1 of the wire protocol.
+
+`recognizer` tells them apart by the first bytes of a connection. Each translates its commands to frames of the wire
+protocol.
+
+Invariant: no protocol reaches a node by itself. Every frame passes through `RouterService.handle` with its connection,
+so the checks, limits and retries of the router apply to all protocols alike.
+"""

@@ -1,0 +1,91 @@
+"""What the connections of other protocols share in one router: options, topology, write ids and scan cursors."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+
+import msgspec
+
+from shardkv.config import RouterSection
+from shardkv.errors import DeadlineExceeded, InvalidArgument, MetadataUnavailable, OutcomeUnknown, UnavailableError
+from shardkv.metadata.client import MetaClient
+from shardkv.topology.documents import KEYSPACES, KeyspaceDocument
+from shardkv.topology.view import Topology
+from shardkv.wire.frames import SESSION_ID_BYTES, Write
+from shardkv.wire.messages import raw
+from shardkv_router.protocols.cursors import Cursors
+
+
+class WriteIds:
+    """Write ids for clients that send none, so that the router can retry their writes.
+
+    Sessions are shared by all connections, because each one leaves a record in every shard that it writes to.
+    """
+
+    def __init__(self) -> None:
+        self._free: list[bytes] = []
+        self._numbers = itertools.count(1)
+
+    def lend(self, write: Write) -> bytes:
+        """Give a write its id, and return the session, for `take_back`."""
+        write.sessions = session = self._free.pop() if self._free else os.urandom(SESSION_ID_BYTES)
+        write.numbers = next(self._numbers)
+        return session
+
+    def take_back(self, session: bytes) -> None:
+        """Free a session whose write was answered."""
+        self._free.append(session)
+
+
+class Backend:
+    """The state behind all translated connections. `update` follows the topology."""
+
+    def __init__(self, options: RouterSection, meta: MetaClient, cursors: Cursors) -> None:
+        self.options = options
+        self.cursors = cursors
+        self.topology = Topology()
+        self.write_ids = WriteIds()
+        self.connection_ids = itertools.count(1)
+        self._meta = meta
+        self._updated = asyncio.Event()
+
+    def update(self, topology: Topology) -> None:
+        self.topology = topology
+        self._updated.set()
+        self._updated.clear()
+
+    async def find_keyspace(self, name: str, *, create: bool) -> bool:
+        """Return whether a keyspace exists that is not in the topology, and wait until it is. Raises ShardKVError.
+
+        Only the metadata store knows: another router may have just created the keyspace and acknowledged a write to it.
+        """
+        try:
+            async with asyncio.timeout(self.options.command_timeout_ms / 2000):  # the other half is for the command
+                if not await self._is_stored(name):
+                    if not create:
+                        return False
+                    await self._create(name)
+                while name not in self.topology.keyspaces:
+                    await self._updated.wait()
+        except (TimeoutError, DeadlineExceeded, OutcomeUnknown, UnavailableError) as error:
+            message = f"Keyspace {name!r} is not ready: the metadata service did not answer in time."
+            raise MetadataUnavailable(message, hint="Retry later.") from error
+        return True
+
+    async def _is_stored(self, name: str) -> bool:
+        key = f"{KEYSPACES}{name}"
+        found = await self._meta.read(key)
+        return any(
+            not msgspec.msgpack.decode(entry.value, type=KeyspaceDocument).dropped
+            for entry in found.entries
+            if entry.key == key and entry.value is not None
+        )
+
+    async def _create(self, name: str) -> None:
+        try:
+            await self._meta.admin(raw({"verb": "create_keyspace", "name": name, "token": os.urandom(16).hex()}))
+        except InvalidArgument:
+            if not await self._is_stored(name):  # else another connection was faster
+                raise

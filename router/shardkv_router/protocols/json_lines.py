@@ -1,0 +1,168 @@
+"""JSON lines: one JSON object per line in each direction, on the keyspace `default`. See docs/json-lines.md.
+
+Invariants: every line that is not blank gets one reply, and no line closes the connection. Replies are ASCII, because
+clients of the single-node store decode each received chunk separately.
+"""
+
+from __future__ import annotations
+
+import json
+from codecs import BOM_UTF8
+from collections.abc import Callable
+from typing import Any
+
+from shardkv.errors import BatchTooLarge, InvalidArgument, ShardKVError
+from shardkv.json_values import NESTING_MAX, decode_key, decode_value, encode_key, encode_value, parse_json
+from shardkv.limits import Limits
+from shardkv.wire.checks import DELETE, PUT, check_keys, check_values
+from shardkv.wire.frames import Read, Write
+from shardkv.wire.messages import Context, Op, ScanRequest
+from shardkv_router.protocols.steps import Steps, call_frame, checked, done, partly_applied, write_error
+
+PAGE_ROWS = 2000
+PAGE_BYTES = 256 * 1024
+
+Fields = dict[str, Any]
+
+
+class JsonSession:
+    """The `Session` of a connection that sends JSON lines."""
+
+    name = "json_lines"
+    has_quit = False
+
+    def __init__(self, limits: Limits) -> None:
+        self._limits = limits
+        self.contexts: dict[int, Context] = {}
+        self.buffer = bytearray()
+        self._searched = 0
+        """Length of the start of the buffer that is known to have no line end."""
+        self._skipping = False
+        """Whether the buffer starts inside a line that was refused for its length."""
+        self._command_bytes = 0
+        """Size of the current command and of its reply so far."""
+
+    def held_bytes(self) -> tuple[int, int]:
+        return 0, self._command_bytes
+
+    def encode_error(self, error: ShardKVError) -> bytes:
+        return _reply("error", message=str(error))
+
+    def next_command(self, *, at_end: bool) -> Steps[bytes] | None:
+        buffer, limit = self.buffer, self._limits.frame_bytes_max
+        end = buffer.find(b"\n", self._searched)
+        length = len(buffer) if end < 0 else end
+        if not buffer or (end < 0 and length <= limit and not at_end and not self._skipping):
+            self._searched = length
+            return None
+        if self._skipping:
+            command = done(b"")
+        elif length > limit:
+            command = done(_reply("error", message=f"The line is longer than the limit of {limit} bytes."))
+        else:
+            command = self._run(bytes(buffer[:length]).removeprefix(BOM_UTF8))
+        del buffer[: length + 1]
+        self._searched, self._skipping = 0, end < 0
+        return command
+
+    def _run(self, line: bytes) -> Steps[bytes]:
+        if not line or line.isspace():
+            return b""
+        self._command_bytes = len(line)
+        try:
+            fields = parse_json(line, nesting_max=NESTING_MAX + 2)  # values of a batch are two levels down
+            if not isinstance(fields, dict):
+                raise InvalidArgument('A line must be a JSON object, such as {"command": "ping"}.')
+            name = _field(fields, "command")
+            if not isinstance(name, str) or name not in COMMANDS:
+                raise InvalidArgument(f"Unknown command: {name!s:.60}.", hint=f"Use one of {', '.join(COMMANDS)}.")
+            return (yield from COMMANDS[name](self, fields))
+        except ShardKVError as error:
+            return self.encode_error(error)
+        finally:
+            self._command_bytes = 0
+
+    # Commands
+
+    def ping(self, fields: Fields) -> Steps[bytes]:
+        return done(_reply("ok", message="pong"))
+
+    def get(self, fields: Fields) -> Steps[bytes]:
+        key = encode_key(_field(fields, "key"))
+        (reply,) = yield [Read(0, 0, 0, None, [key])]
+        (value,) = checked(reply).values
+        if value is None:
+            return _reply("not_found", message="Key not found")
+        return _reply("ok", value=decode_value(key, value))
+
+    def put(self, fields: Fields) -> Steps[bytes]:
+        yield from self._write(PUT, [encode_key(_field(fields, "key"))], [encode_value(_field(fields, "value"))])
+        return _reply("ok", message="Key-value pair stored")
+
+    def delete(self, fields: Fields) -> Steps[bytes]:
+        yield from self._write(DELETE, [encode_key(_field(fields, "key"))], [b""])
+        return _reply("ok", message="Key deleted")
+
+    def batch_put(self, fields: Fields) -> Steps[bytes]:
+        keys, values = _field(fields, "keys"), _field(fields, "values")
+        if not isinstance(keys, list) or not isinstance(values, list):
+            raise InvalidArgument('The fields "keys" and "values" must be arrays.')
+        if len(keys) != len(values):
+            raise InvalidArgument(f"Keys and values must have the same length, not {len(keys)} and {len(values)}.")
+        yield from self._write(PUT, list(map(encode_key, keys)), list(map(encode_value, values)))
+        return _reply("ok", message=f"{len(keys)} key-value pairs stored")
+
+    def get_range(self, fields: Fields) -> Steps[bytes]:
+        start, stop = encode_key(_field(fields, "start_key")), encode_key(_field(fields, "end_key")) + b"\0"
+        pages, limit = [], self._limits.frame_bytes_max
+        while start is not None and start < stop:
+            scan = ScanRequest(
+                start, stop, reverse=False, keys_only=False, limit=PAGE_ROWS, page_bytes=PAGE_BYTES, shards=None
+            )
+            (reply,) = yield [call_frame(Op.SCAN, scan)]
+            page = checked(reply).payload
+            if page.keys:
+                pairs = zip(map(decode_key, page.keys), map(decode_value, page.keys, page.values), strict=True)
+                pages.append(json.dumps(list(pairs))[1:-1].encode())
+                self._command_bytes += len(pages[-1])
+            if self._command_bytes > limit:
+                message = f"The reply would be longer than the limit of {limit} bytes."
+                raise BatchTooLarge(message, hint="Request a smaller range.")
+            start = page.frontier
+        return b'{"status": "ok", "data": [%b]}\n' % b", ".join(pages)
+
+    def _write(self, kind: int, keys: list[bytes], values: list[bytes]) -> Steps[None]:
+        """Write any number of rows, or none if one is invalid."""
+        count = self._limits.operations_max
+        writes = [
+            Write(0, 0, 0, None, None, 0, kind, keys[at : at + count], values[at : at + count])
+            for at in range(0, len(keys), count)
+        ]
+        for write in writes:
+            check_keys(write.keys, self._limits)
+            check_values(write.values, self._limits)
+        for write in writes:
+            (reply,) = yield [write]
+            if error := write_error(reply, len(write.keys)):
+                raise error if write is writes[0] else partly_applied(error)
+
+
+COMMANDS: dict[str, Callable[[JsonSession, Fields], Steps[bytes]]] = {
+    "put": JsonSession.put,
+    "get": JsonSession.get,
+    "get_range": JsonSession.get_range,
+    "batch_put": JsonSession.batch_put,
+    "delete": JsonSession.delete,
+    "ping": JsonSession.ping,
+}
+
+
+def _field(fields: Fields, name: str) -> Any:
+    value = fields.get(name)
+    if value is None:
+        raise InvalidArgument(f'The field "{name}" is missing or null.')
+    return value
+
+
+def _reply(status: str, **fields: Any) -> bytes:
+    return json.dumps({"status": status, **fields}).encode() + b"\n"

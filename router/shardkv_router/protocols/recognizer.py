@@ -1,0 +1,128 @@
+"""Recognizes the protocol of a new connection by its first bytes, and hands the connection over.
+
+    00 xx xx xx 92              wire version 1: the first frame is an array of two
+    00, or other binary data    the wire protocol
+    16                          TLS: closed
+    {                           JSON lines
+    a line ending in HTTP/1.1   HTTP: refused, and nothing after that line is used
+    * or a Redis command        Redis
+    any other line              a mistake, answered as Redis if it ends in CR LF, else as JSON
+
+Invariant: a web page cannot run commands. A browser's request starts with a request line, and that never starts with
+`{`.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Literal
+
+from shardkv.errors import RemoteProtocolError, ShardKVError, VersionMismatch
+from shardkv.limits import DEFAULT_LIMITS
+from shardkv.transport.frame_connection import FrameConnection
+from shardkv.transport.server import Server
+from shardkv.transport.server_connection import ServerConnection
+from shardkv.wire.frames import HEADER_BYTES
+from shardkv_router.protocols.backend import Backend
+from shardkv_router.protocols.json_lines import JsonSession
+from shardkv_router.protocols.redis.parser import LINE_BYTES_MAX
+from shardkv_router.protocols.redis.session import RedisSession
+from shardkv_router.protocols.redis.table import is_redis_command
+from shardkv_router.protocols.text_connection import TextConnection
+from shardkv_router.protocols.wire_v1 import WireV1Connection
+
+Kind = Literal["wire", "wire_v1", "redis", "json_lines", "http", "tls"]
+
+_TLS_HANDSHAKE, _ARRAY_OF_TWO = 0x16, 0x92
+_BLANK = re.compile(rb"(?:\xef(?:\xbb\xbf?)?)?\s*")
+"""White space, after a byte order mark or its start."""
+_HTTP_VERSION = re.compile(rb" HTTP/\d\.\d\r?\n")
+_NOT_HTTP = (
+    "This is the data port of shardkv, which does not speak HTTP. "
+    "Run `shardkv web` for the dashboard; its default address is http://127.0.0.1:7480/."
+)
+
+
+def recognize(start: bytes | bytearray) -> Kind | None:
+    """Return the protocol of a connection that starts with these bytes, at least one; None: it takes more to tell."""
+    if start[0] == 0:
+        if len(start) > HEADER_BYTES:
+            return "wire_v1" if start[HEADER_BYTES] == _ARRAY_OF_TWO else "wire"
+        is_short_frame = 0 < int.from_bytes(start) <= DEFAULT_LIMITS.hello_bytes_max
+        return None if len(start) < HEADER_BYTES or is_short_frame else "wire"
+    if start[0] == _TLS_HANDSHAKE:
+        return "tls"
+    blank = _BLANK.match(start, 0, LINE_BYTES_MAX)
+    text = start[blank.end() if blank else 0 : LINE_BYTES_MAX]
+    if text.startswith(b"{"):
+        return "json_lines"
+    if text and not 0x20 < text[0] < 0x7F:
+        return "wire"
+    line = bytes(text[: text.find(b"\n") + 1])
+    if not line:
+        return None if len(start) < LINE_BYTES_MAX else "http"  # a web page chooses the length of its request line
+    if _HTTP_VERSION.search(line):
+        return "http"
+    if line.startswith(b"*") or is_redis_command(line.split()[0]) or (line[:1].isalpha() and line.endswith(b"\r\n")):
+        return "redis"
+    return "json_lines"
+
+
+class Recognizer(FrameConnection):
+    """A connection until its protocol is known. If it times out before, it is told so in the wire protocol."""
+
+    def __init__(self, backend: Backend, server: Server) -> None:
+        super().__init__(server)
+        self._backend = backend
+        self._start = bytearray()
+        self._kind: Kind | None = None
+
+    @property
+    def unfinished_bytes(self) -> int:
+        return len(self._start)
+
+    def data_received(self, data: bytes) -> None:
+        if not self._start and self._may_be_silent:
+            self._connected_at = self._server.loop.time()
+        self._start += data
+        self._kind = kind = recognize(self._start)
+        if kind == "http":
+            self._reject_peer(RemoteProtocolError(_NOT_HTTP))
+        elif kind == "tls":
+            self._reject_peer(RemoteProtocolError("The peer started a TLS handshake, but this port does not use TLS."))
+        elif kind is not None:
+            refusal = None
+            if kind != "wire" and not getattr(self._backend.options, kind):
+                message = f"This protocol is turned off: the configuration has `{kind} = false` in [router]."
+                refusal = VersionMismatch(message)
+            self.hand_over(self._connection_for(kind), refusal or bytes(self._start))
+
+    def _connection_for(self, kind: Kind) -> ServerConnection:
+        server, backend = self._server, self._backend
+        if kind == "redis":
+            return TextConnection(server, backend, RedisSession(backend, self.limits))
+        if kind == "json_lines":
+            return TextConnection(server, backend, JsonSession(self.limits))
+        return WireV1Connection(server, backend) if kind == "wire_v1" else FrameConnection(server)
+
+    def _send_last_error(self, error: ShardKVError) -> None:
+        if self._kind == "http" and self._transport is not None:
+            body = f"{error.message}\n".encode()
+            head = b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\nContent-Length: %d"
+            self._transport.write(head % len(body) + b"\r\n\r\n" + body)
+        else:
+            super()._send_last_error(error)
+
+    @property
+    def _may_be_silent(self) -> bool:
+        """Whether a peer that has sent nothing counts as idle, rather than as late with its hello.
+
+        Text protocols have no hello, and a user at `nc` needs time to type. A configured hello timeout still holds.
+        """
+        options = self._backend.options
+        return (options.redis or options.json_lines) and self.limits.hello_timeout_ms == DEFAULT_LIMITS.hello_timeout_ms
+
+    def sweep(self, now: float) -> None:
+        if not self._start.strip() and self._may_be_silent:
+            self._connected_at = now
+        super().sweep(now)

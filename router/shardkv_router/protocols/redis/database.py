@@ -1,0 +1,81 @@
+"""A Redis database: number 0 is the keyspace `default`, 1 to 15 are the keyspaces of these names.
+
+A database without a keyspace reads as empty, and its first write creates one.
+
+Invariant: a keyspace is created only for a write that the router's service has accepted and then failed to route, so
+whatever the service refuses creates nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from itertools import repeat
+from typing import Any
+
+from shardkv.errors import ShardKVError, UnknownKeyspace
+from shardkv.limits import Limits
+from shardkv.wire.frames import WANT_NO_VALUES, WANT_TTLS, WANT_VERSIONS, Read, Request, Write, refused
+from shardkv.wire.messages import Context, Op
+from shardkv_router.protocols.backend import Backend
+from shardkv_router.protocols.redis.draft import ABSENT, Row, too_much_read
+from shardkv_router.protocols.steps import Steps, call_frame, checked, error_in, wait_for
+
+DATABASES = 16
+CONTEXTS = {number: Context(number, str(number or "default"), None, None) for number in range(DATABASES)}
+
+
+class Database:
+    """Sends frames to the keyspace of one database. Its number is their `ctx`."""
+
+    def __init__(self, backend: Backend, limits: Limits, number: int) -> None:
+        self.backend = backend
+        self.limits = limits
+        self.number = number
+        self.keyspace = CONTEXTS[number].keyspace
+
+    def send(self, frame: Request) -> Steps[Any]:
+        """Return the reply to a frame, which may be an error. None: it is no write, and there is no keyspace yet."""
+        frame.ctx = self.number
+        (reply,) = yield [frame]
+        if self.number and isinstance(error_in(reply), UnknownKeyspace):
+            find = partial(self.backend.find_keyspace, self.keyspace, create=isinstance(frame, Write))
+            try:
+                if not (yield from wait_for(find)):
+                    return None
+            except ShardKVError as error:
+                return refused(0, 0, error)
+            (reply,) = yield [frame]
+        return reply
+
+    def call(self, op: Op, message: Any) -> Steps[Any]:
+        """Return the answer to a call; None: there is no keyspace yet. Raises ShardKVError."""
+        reply = yield from self.send(call_frame(op, message))
+        return None if reply is None else checked(reply).payload
+
+    def read(self, keys: list[bytes], *, values: bool) -> Steps[dict[bytes, Row]]:
+        """Return the rows of any number of keys. Raises ShardKVError."""
+        want = WANT_VERSIONS | WANT_TTLS | (0 if values else WANT_NO_VALUES)
+        rows: dict[bytes, Row] = {}
+        size, count = 0, self.limits.operations_max
+        for at in range(0, len(keys), count):
+            some = keys[at : at + count]
+            reply = checked((yield from self.send(Read(0, 0, 0, None, some, want=want))))
+            if reply is None:
+                rows.update(zip(some, repeat(ABSENT)))
+                continue
+            rows.update(zip(some, map(Row, reply.values, reply.ttls, reply.versions), strict=True))
+            size += sum(map(len, filter(None, reply.values)))
+            if size > self.limits.values_bytes_max:
+                raise too_much_read(self.limits.values_bytes_max)
+        return rows
+
+    def by_shard(self, keys: Sequence[bytes]) -> list[list[bytes]]:
+        """Group keys by their current shard."""
+        view = self.backend.topology.keyspaces.get(self.keyspace)
+        if view is None or len(keys) < 2:
+            return [list(keys)]
+        groups: dict[int, list[bytes]] = {}
+        for position, key in zip(view.positions(keys), keys, strict=True):
+            groups.setdefault(position, []).append(key)
+        return list(groups.values())

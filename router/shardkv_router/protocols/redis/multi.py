@@ -1,0 +1,81 @@
+"""MULTI, EXEC, DISCARD, WATCH and UNWATCH: the transaction that a connection is preparing."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from shardkv.limits import Limits
+from shardkv_router.protocols.redis.database import Database
+from shardkv_router.protocols.redis.parser import WORD_OVERHEAD_BYTES, Words
+from shardkv_router.protocols.redis.replies import NO_ARRAY, OK, RedisError
+from shardkv_router.protocols.redis.transaction import OnDraft, Transaction, cross_slot
+from shardkv_router.protocols.steps import Steps
+
+
+class Multi:
+    """Watched keys and queued commands. Together they are at most as large as a frame."""
+
+    def __init__(self, limits: Limits) -> None:
+        self._limits = limits
+        self.reset()
+
+    def reset(self) -> str:
+        """Forget the commands and the watched keys."""
+        self.is_open = False
+        self.is_spoiled = False
+        """Whether a command was refused instead of queued."""
+        self.held_bytes = 0
+        self._queued: list[tuple[OnDraft, Words]] = []
+        self._watched: dict[bytes, int] = {}
+        self._watched_databases: set[int] = set()
+        self._watch_failed = False
+        return OK
+
+    def begin(self) -> str:
+        if self.is_open:
+            raise RedisError("MULTI calls can not be nested")
+        self.is_open = True
+        return OK
+
+    def queue(self, run: OnDraft, words: Words) -> str:
+        if not self.is_spoiled:
+            self._hold(words)
+            self._queued.append((run, words))
+        return "QUEUED"
+
+    def discard(self) -> str:
+        if not self.is_open:
+            raise RedisError("DISCARD without MULTI")
+        return self.reset()
+
+    def watch(self, db: Database, keys: Words) -> Steps[str]:
+        """Record the versions of keys. If that fails, so does EXEC: a pipeline sends it without waiting for this."""
+        if self.is_open:
+            raise RedisError("WATCH inside MULTI is not allowed")
+        failed_before, self._watch_failed = self._watch_failed, True
+        new_keys = [key for key in keys if key not in self._watched]
+        self._hold(new_keys)
+        rows = yield from db.read(new_keys, values=False)
+        self._watched |= {key: row.version for key, row in rows.items()}
+        self._watched_databases.add(db.number)
+        self._watch_failed = failed_before
+        return OK
+
+    def execute(self, db: Database) -> Steps[Any]:
+        if not self.is_open:
+            raise RedisError("EXEC without MULTI")
+        try:
+            if self.is_spoiled:
+                raise RedisError("Transaction discarded because of previous errors.", "EXECABORT")
+            if self._watched_databases - {db.number}:
+                raise cross_slot()
+            results = None if self._watch_failed else (yield from Transaction(db, self._queued, self._watched).run())
+        finally:
+            self.reset()
+        return NO_ARRAY if results is None else results
+
+    def _hold(self, words: Words) -> None:
+        size = self.held_bytes + sum(map(len, words)) + WORD_OVERHEAD_BYTES * (len(words) + 2)
+        if size > self._limits.frame_bytes_max:
+            raise RedisError(f"The transaction is larger than the limit of {self._limits.frame_bytes_max} bytes.")
+        self.held_bytes = size

@@ -1,0 +1,171 @@
+"""Splits the bytes from a Redis client into commands, each a sequence of words. Pure.
+
+    command = "*" count CRLF ("$" length CRLF bytes CRLF)*
+            | words LF                                       inline, as typed; only before the first "*"
+
+Invariants: a count or length past its limit is refused from the header alone. A value is copied once, however it
+arrives. One call parses about WINDOW_BYTES, or one long word. The commands before an error are returned first.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from shardkv.errors import RemoteProtocolError
+from shardkv.limits import Limits
+from shardkv.units import parse_number
+
+Words = Sequence[bytes]
+
+WORDS_MAX = 1024 * 1024
+LINE_BYTES_MAX = 64 * 1024
+HEADER_BYTES_MAX = 32
+WINDOW_BYTES = 64 * 1024
+WORD_OVERHEAD_BYTES = 48
+"""Memory of a word in addition to its bytes."""
+
+LENGTH_HEADERS = [b"$%d" % length for length in range(2048)]
+_COUNTS = {b"*%d" % count: count for count in range(1, 64)}
+_INLINE_WORD = re.compile(rb"""([^\s"']*+)(?:"((?:\\.|[^"\\])*+)"|'((?:\\'|[^'])*+)')?(?:\s+|\Z)""", re.DOTALL)
+_ESCAPE = re.compile(rb"\\(?:x([0-9a-fA-F]{2})|(.))", re.DOTALL)
+_ESCAPED = bytes.maketrans(b"nrtba", b"\n\r\t\b\a")
+
+
+class Parser:
+    """The parser of one connection. Append received data to `buffer`."""
+
+    def __init__(self, limits: Limits) -> None:
+        self.buffer = bytearray()
+        self.held_bytes = 0
+        """Memory of the words of an incomplete command, which are no longer in the buffer."""
+        self._word_bytes_max = max(limits.value_bytes_max, limits.key_bytes_max)
+        self._command_bytes_max = limits.frame_bytes_max
+        self._window_bytes = min(WINDOW_BYTES, self._word_bytes_max, limits.frame_bytes_max // 8)
+        self._words: list[bytes] = []
+        self._missing_words = 0
+        self._allows_inline = True
+
+    def take(self) -> list[Words] | None:
+        """Return the next commands, possibly none yet; None: it needs more data. Raises RemoteProtocolError."""
+        if not self._missing_words and (commands := self._take_uniform()):
+            return commands
+        commands, at = [], 0
+        try:
+            while at <= self._window_bytes:
+                end = self._take_word(at, commands) if self._missing_words else self._take_line(at, commands)
+                if end is None:
+                    break
+                at = end
+        except RemoteProtocolError:
+            if not commands:  # else the next call meets it again
+                raise
+        del self.buffer[:at]
+        return commands if at else None
+
+    def _take_uniform(self) -> list[Words]:
+        """Parse the usual pipeline without Python code for each command: equally many short words, free of CRLF."""
+        window = bytes(self.buffer[: self._window_bytes])
+        lines = window.split(b"\r\n")
+        count = _COUNTS.get(lines[0], 0)
+        stride = 2 * count + 1
+        commands = (len(lines) - 1) // stride
+        if not count or not commands:
+            return []
+        rest = b"\r\n".join(lines[commands * stride :])
+        del lines[commands * stride :]
+        if lines[::stride].count(lines[0]) != commands:
+            return []
+        del lines[::stride]
+        words = lines[1::2]
+        try:
+            if list(map(LENGTH_HEADERS.__getitem__, map(len, words))) != lines[::2]:
+                return []
+        except IndexError:
+            return []
+        del self.buffer[: len(window) - len(rest)]
+        self._allows_inline = False
+        return [words] if commands == 1 else list(zip(*[iter(words)] * count, strict=True))
+
+    def _take_line(self, at: int, commands: list[Words]) -> int | None:
+        """Parse the first line of a command, and return where it ends; None: it is incomplete."""
+        buffer = self.buffer
+        if buffer.startswith(b"*", at):
+            header = self._header(at, "multibulk")
+            if header is None:
+                return None
+            if header[0] > WORDS_MAX:
+                raise _error("invalid multibulk length")
+            self._missing_words, self._allows_inline = max(0, header[0]), False
+            return header[1]
+        end = buffer.find(b"\n", at, at + LINE_BYTES_MAX)
+        if end < 0:
+            if len(buffer) - at >= LINE_BYTES_MAX:
+                raise _error("too big inline request")
+            return None
+        if line := bytes(buffer[at:end]).strip():
+            if not self._allows_inline:
+                raise _error(f"expected '*', got {chr(line[0])!a}")
+            commands.append(_split_inline(line))
+        return end + 1
+
+    def _take_word(self, at: int, commands: list[Words]) -> int | None:
+        """Parse a word, and return where it ends; None: it is incomplete."""
+        buffer = self.buffer
+        if at < len(buffer) and not buffer.startswith(b"$", at):
+            raise _error(f"expected '$', got {chr(buffer[at])!a}")
+        header = self._header(at, "bulk")
+        if header is None:
+            return None
+        length, start = header
+        if length < 0:
+            raise _error("invalid bulk length")
+        if length > self._word_bytes_max:
+            raise _error(f"invalid bulk length: {length} bytes, the limit is {self._word_bytes_max}")
+        if self.held_bytes + length > self._command_bytes_max:
+            raise _error(f"the command is longer than the limit of {self._command_bytes_max} bytes")
+        end = start + length
+        if len(buffer) < end + 2:
+            return None
+        if not buffer.startswith(b"\r\n", end):
+            raise _error("a bulk string is longer than its length says")
+        self._words.append(bytes(memoryview(buffer)[start:end]))
+        self.held_bytes += length + WORD_OVERHEAD_BYTES
+        self._missing_words -= 1
+        if not self._missing_words:
+            commands.append(self._words)
+            self._words, self.held_bytes = [], 0
+        return end + 2
+
+    def _header(self, at: int, kind: str) -> tuple[int, int] | None:
+        """Return the number of a header, and where the header ends; None: it is incomplete."""
+        end = self.buffer.find(b"\r\n", at, at + HEADER_BYTES_MAX)
+        if end < 0 and len(self.buffer) - at < HEADER_BYTES_MAX:
+            return None
+        number = None if end < 0 else parse_number(bytes(self.buffer[at + 1 : end]))
+        if number is None:
+            raise _error(f"invalid {kind} length")
+        return number, end + 2
+
+
+def _split_inline(line: bytes) -> list[bytes]:
+    """Split a line into words, with the quotes and escapes of redis-cli."""
+    words, at = [], 0
+    while at < len(line):
+        word = _INLINE_WORD.match(line, at)
+        if word is None:
+            raise _error("unbalanced quotes in request")
+        plain, double_quoted, single_quoted = word.groups(b"")
+        words.append(plain + _ESCAPE.sub(_unescape, double_quoted) + single_quoted.replace(b"\\'", b"'"))
+        at = word.end()
+    if words[0].lower() in (b"post", b"host:"):
+        raise _error("this port does not speak HTTP")
+    return words
+
+
+def _unescape(escape: re.Match[bytes]) -> bytes:
+    return bytes((int(escape[1], 16),)) if escape[1] else escape[2].translate(_ESCAPED)
+
+
+def _error(reason: str) -> RemoteProtocolError:
+    return RemoteProtocolError(f"Protocol error: {reason}")

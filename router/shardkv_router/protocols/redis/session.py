@@ -1,0 +1,145 @@
+"""The session of a Redis connection: cuts its pipeline into runs, executes them in order, and words their errors.
+
+Invariant: an error starts with LOADING only if a client may send its whole pipeline again, which redis-py then does.
+The command was not applied, and no other one that has arrived with it is a write that is unsafe to repeat.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from types import GeneratorType
+from typing import Any
+
+from shardkv.errors import AuthError, DeadlineExceeded, RequestError, ShardKVError, UnavailableError
+from shardkv.limits import Limits
+from shardkv.wire.frames import Refused
+from shardkv_router.protocols.backend import Backend
+from shardkv_router.protocols.redis.client import Client
+from shardkv_router.protocols.redis.database import CONTEXTS
+from shardkv_router.protocols.redis.parser import Parser, Words
+from shardkv_router.protocols.redis.replies import RedisError, encode, shown
+from shardkv_router.protocols.redis.runs import Run, run_of
+from shardkv_router.protocols.redis.shortcuts import on_draft
+from shardkv_router.protocols.redis.table import COMMANDS, Command, find_command
+from shardkv_router.protocols.steps import Steps, done, let_others_run, together
+
+RUN_MAX = 1024
+"""Maximum number of commands in a run."""
+SMALL_RUN_BYTES = 4 * 1024 * 1024
+"""Size of replies below which a shortened run may grow again."""
+TOGETHER_MAX = 16
+"""Maximum number of other commands in progress together. Each may hold a value of the maximum size."""
+
+
+class RedisSession:
+    """The `Session` of a connection that speaks RESP."""
+
+    name = "redis"
+    contexts = CONTEXTS
+
+    def __init__(self, backend: Backend, limits: Limits) -> None:
+        self._parser = Parser(limits)
+        self.buffer = self._parser.buffer
+        self.has_quit = False
+        self._client = Client(backend, limits)
+        self._waiting: list[Words] = []
+        self._run_max = RUN_MAX
+        self._writes = 0
+        """Number of writes outside runs since the connection was last idle."""
+
+    def held_bytes(self) -> tuple[int, int]:
+        return self._parser.held_bytes, self._client.multi.held_bytes
+
+    def next_command(self, *, at_end: bool) -> Steps[bytes] | None:
+        if self.has_quit:
+            return None
+        if not self._waiting:
+            if not self.buffer:
+                self._writes = 0
+                return None
+            commands = self._parser.take()
+            if not commands:
+                return None if commands is None else let_others_run(b"")
+            self._waiting = commands
+        waiting = self._waiting
+        if not self._client.multi.is_open and (run := run_of(waiting[0], islice(waiting, self._run_max))):
+            return self._execute_run(run)
+        return self._start(waiting.pop(0))
+
+    def _execute_run(self, run: Run) -> Steps[bytes]:
+        reply = yield from self._client.db.send(run.frame)
+        if type(reply) is Refused and run.count > 1 and isinstance(reply.error(), RequestError | AuthError):
+            self._run_max = run.count // 2  # until the values fit in a frame, or the command at fault is alone
+            return b""
+        del self._waiting[: run.count]
+        data = run.encode(reply, self._client.protocol, self.encode_error)
+        if self._run_max < RUN_MAX and len(data) < SMALL_RUN_BYTES:
+            self._run_max = min(2 * self._run_max, RUN_MAX)
+        return data
+
+    def _start(self, words: Words) -> Steps[bytes]:
+        """Queue a command in the open MULTI, or return its steps."""
+        multi, protocol = self._client.multi, self._client.protocol
+        try:
+            command = find_command(words)
+            if multi.is_open and not command.immediate:
+                if command.on_draft is None:
+                    raise RedisError(f"{shown(words[0]).upper()} is not supported inside MULTI. Send it separately.")
+                return done(encode(multi.queue(command.on_draft, words), protocol))
+        except RedisError as error:
+            if words[0].upper() == b"EXEC":
+                multi.reset()
+                reason = f"Transaction discarded because of: {str(error).removeprefix('ERR ')}"
+                return done(encode(RedisError(reason, "EXECABORT"), protocol))
+            multi.is_spoiled = multi.is_open
+            return done(encode(error, protocol))
+        group = self._take_alike(command, words)
+        self._writes += len(group) if command.writes else 0
+        return self._execute(command, words) if len(group) == 1 else self._execute_together(command, group)
+
+    def _take_alike(self, command: Command, first: Words) -> list[Words]:
+        """Return a command with those right after it that do the same to other keys."""
+        if command.on_draft is None or command.on_client is not None or not (command.one_key or len(first) == 2):
+            return [first]
+        by_key = {first[1]: first}
+        for words in self._waiting[: TOGETHER_MAX - 1]:
+            if words[0] != first[0] or len(words) != len(first) or words[1] in by_key:
+                break
+            by_key[words[1]] = words
+        del self._waiting[: len(by_key) - 1]
+        return list(by_key.values())
+
+    def _execute_together(self, command: Command, group: list[Words]) -> Steps[bytes]:
+        return b"".join((yield from together([self._execute(command, words) for words in group])))
+
+    def _execute(self, command: Command, words: Words) -> Steps[bytes]:
+        client = self._client
+        result: Any
+        try:
+            if command.on_client is not None:
+                result = command.on_client(client, words)
+                self.has_quit = client.has_quit
+            elif command.on_database is not None:
+                result = command.on_database(client.db, words)
+            else:
+                assert command.on_draft is not None
+                result = on_draft(client.db, command.on_draft, words)
+            if isinstance(result, GeneratorType):
+                result = yield from result
+        except RedisError as error:
+            return encode(error, client.protocol)
+        except ShardKVError as error:
+            return self.encode_error(error, own_writes=command.writes)
+        return encode(result, client.protocol)
+
+    def encode_error(self, error: ShardKVError, own_writes: int = 0) -> bytes:
+        code = "ERR"
+        if isinstance(error, UnavailableError | DeadlineExceeded):
+            others_write = self._writes > own_writes or self.buffer or any(map(_is_unsafe_to_repeat, self._waiting))
+            code = "TRYAGAIN" if others_write else "LOADING"
+        return encode(RedisError(str(error), code), self._client.protocol)
+
+
+def _is_unsafe_to_repeat(words: Words) -> bool:
+    command = COMMANDS.get(words[0].upper())
+    return command is not None and command.writes and run_of(words, [words]) is None

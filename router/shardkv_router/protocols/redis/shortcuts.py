@@ -1,0 +1,59 @@
+"""Commands that a node carries out by itself. Outside a MULTI they need one frame, and never conflict."""
+
+from __future__ import annotations
+
+from time import time_ns
+from typing import Any
+
+from shardkv.errors import InvalidNumber
+from shardkv.units import format_number
+from shardkv.wire.checks import DELETE, EXPIRE, INCR, check_keys
+from shardkv.wire.frames import KEEP_TTL, WANT_EXISTED, Write
+from shardkv_router.protocols.redis import expiry
+from shardkv_router.protocols.redis.counters import amount_of
+from shardkv_router.protocols.redis.database import Database
+from shardkv_router.protocols.redis.parser import Words
+from shardkv_router.protocols.redis.replies import NOT_AN_INTEGER, OVERFLOW, RedisError
+from shardkv_router.protocols.redis.transaction import OnDraft, Transaction
+from shardkv_router.protocols.steps import Steps, checked, partly_applied, write_error
+
+
+def on_draft(db: Database, run: OnDraft, words: Words) -> Steps[Any]:
+    """Run a command that has no shortcut."""
+    results = yield from Transaction(db, [(run, words)], {}).run()
+    assert results is not None
+    return results[0]
+
+
+def incr(db: Database, words: Words) -> Steps[Any]:
+    """INCR, DECR, INCRBY, DECRBY"""
+    write = Write(0, 0, 0, None, None, 0, INCR, [words[1]], [format_number(amount_of(words))], ttl_ms=KEEP_TTL)
+    try:
+        return checked((yield from db.send(write))).sums[0]
+    except InvalidNumber as error:
+        raise RedisError(OVERFLOW if "amount" in error.detail else NOT_AN_INTEGER) from error
+
+
+def delete(db: Database, words: Words) -> Steps[int]:
+    """DEL, UNLINK"""
+    keys, count = list(dict.fromkeys(words[1:])), db.limits.operations_max
+    parts, deleted = [keys[at : at + count] for at in range(0, len(keys), count)], 0
+    for part in parts:
+        check_keys(part, db.limits)
+    for part in parts:
+        reply = yield from db.send(Write(0, 0, 0, None, None, 0, DELETE, part, [b""] * len(part), want=WANT_EXISTED))
+        if error := write_error(reply, len(part)):
+            raise error if part is parts[0] else partly_applied(error)
+        deleted += sum(reply.existed)
+    return deleted
+
+
+def expire(db: Database, words: Words) -> Steps[Any]:
+    """EXPIRE, PEXPIRE, EXPIREAT, PEXPIREAT"""
+    if len(words) > 3:
+        return (yield from on_draft(db, expiry.expire, words))
+    ttl_ms = expiry.ttl_of_expire(words, time_ns() // 1_000_000)
+    if ttl_ms == expiry.EXPIRED:
+        return (yield from delete(db, words[:2]))
+    write = Write(0, 0, 0, None, None, 0, EXPIRE, [words[1]], [b""], want=WANT_EXISTED, ttl_ms=ttl_ms)
+    return checked((yield from db.send(write))).existed[0]

@@ -1,0 +1,158 @@
+"""The Redis commands that read, write and delete values. Each gets as many words as `table` allows. Pure."""
+
+from __future__ import annotations
+
+from shardkv_router.protocols.redis.draft import ABSENT, Draft
+from shardkv_router.protocols.redis.expiry import UNITS_MS, to_ttl_ms
+from shardkv_router.protocols.redis.parser import Words
+from shardkv_router.protocols.redis.replies import OK, SYNTAX, RedisError, to_integer, wrong_arity
+
+_SET_OPTIONS = ({b"NX", b"XX", b"IFEQ"}, {b"KEEPTTL", *UNITS_MS}, {b"GET"})
+_GETEX_OPTIONS = ({b"PERSIST", *UNITS_MS},)
+"""Groups of options that exclude each other."""
+
+
+def _parse_options(words: Words, groups: tuple[set[bytes], ...]) -> dict[bytes, bytes]:
+    """Return the options with their arguments."""
+    options: dict[bytes, bytes] = {}
+    rest = iter(words)
+    for name in map(bytes.upper, rest):
+        group = next((group for group in groups if name in group), None)
+        argument = next(rest, None) if name in UNITS_MS or name == b"IFEQ" else b""
+        if group is None or argument is None or options.keys() & group - {name}:
+            raise RedisError(SYNTAX)
+        options[name] = argument
+    return options
+
+
+def _ttl_in(options: dict[bytes, bytes], command: bytes, now_ms: int) -> int:
+    return next((to_ttl_ms(command, name, word, now_ms) for name, word in options.items() if name in UNITS_MS), 0)
+
+
+def set_(draft: Draft, words: Words) -> bytes | str | None:
+    """SET key value [NX | XX | IFEQ old] [GET] [EX | PX | EXAT | PXAT time | KEEPTTL]"""
+    key, options = words[1], _parse_options(words[3:], _SET_OPTIONS)
+    ttl_ms = _ttl_in(options, words[0], draft.now_ms)
+    if b"GET" in options or b"IFEQ" in options:
+        old = draft.get(key)
+    else:
+        old = draft.peek(key) if options.keys() - UNITS_MS else ABSENT
+    holds = (b"XX" if old.value is None else b"NX") not in options and options.get(b"IFEQ", old.value) == old.value
+    if holds:
+        draft.put(key, words[2], old.ttl_ms if b"KEEPTTL" in options else ttl_ms)
+    if b"GET" in options:
+        return old.value
+    return OK if holds else None
+
+
+def setex(draft: Draft, words: Words) -> str:
+    """SETEX, PSETEX key time value"""
+    option = b"EX" if words[0].upper() == b"SETEX" else b"PX"
+    draft.put(words[1], words[3], to_ttl_ms(words[0], option, words[2], draft.now_ms))
+    return OK
+
+
+def mset(draft: Draft, words: Words) -> str:
+    """MSET key value [key value ...]"""
+    if len(words) % 2 == 0:
+        raise wrong_arity(words[0])
+    for key, value in zip(words[1::2], words[2::2], strict=True):
+        draft.put(key, value)
+    return OK
+
+
+def msetnx(draft: Draft, words: Words) -> bool:
+    """SETNX key value; MSETNX key value [key value ...]"""
+    if len(words) % 2 == 0:
+        raise wrong_arity(words[0])
+    draft.inseparable.append(list(words[1::2]))
+    if sum(map(draft.exists, words[1::2])):
+        return False
+    mset(draft, words)
+    return True
+
+
+def get(draft: Draft, words: Words) -> bytes | None:
+    """GET key"""
+    return draft.get(words[1]).value
+
+
+def mget(draft: Draft, words: Words) -> list[bytes | None]:
+    """MGET key [key ...]"""
+    return [draft.get(key).value for key in words[1:]]
+
+
+def getset(draft: Draft, words: Words) -> bytes | None:
+    """GETSET key value"""
+    old = get(draft, words)
+    draft.put(words[1], words[2])
+    return old
+
+
+def getdel(draft: Draft, words: Words) -> bytes | None:
+    """GETDEL key"""
+    old = get(draft, words)
+    draft.delete(words[1])
+    return old
+
+
+def getex(draft: Draft, words: Words) -> bytes | None:
+    """GETEX key [EX | PX | EXAT | PXAT time | PERSIST]"""
+    options = _parse_options(words[2:], _GETEX_OPTIONS)
+    row = draft.get(words[1])
+    if row.value is not None and options:
+        ttl_ms = _ttl_in(options, words[0], draft.now_ms)
+        if ttl_ms or row.ttl_ms:
+            draft.put(words[1], row.value, ttl_ms)
+    return row.value
+
+
+def append(draft: Draft, words: Words) -> int:
+    """APPEND key value"""
+    row = draft.get(words[1])
+    value = (row.value or b"") + words[2]
+    draft.put(words[1], value, row.ttl_ms)
+    return len(value)
+
+
+def strlen(draft: Draft, words: Words) -> int:
+    """STRLEN key"""
+    return len(get(draft, words) or b"")
+
+
+def getrange(draft: Draft, words: Words) -> bytes:
+    """GETRANGE key first last"""
+    first, last = to_integer(words[2]), to_integer(words[3])
+    value = get(draft, words) or b""
+    if last < first < 0:
+        return b""
+    first, last = (max(0, index + len(value)) if index < 0 else index for index in (first, last))
+    return value[first : last + 1]
+
+
+def delete(draft: Draft, words: Words) -> int:
+    """DEL, UNLINK key [key ...]"""
+    return sum(map(draft.delete, words[1:]))
+
+
+def delifeq(draft: Draft, words: Words) -> bool:
+    """DELIFEQ key value"""
+    return get(draft, words) == words[2] and draft.delete(words[1])
+
+
+def exists(draft: Draft, words: Words) -> int:
+    """EXISTS, TOUCH key [key ...]"""
+    return sum(map(draft.exists, words[1:]))
+
+
+def type_(draft: Draft, words: Words) -> str:
+    """TYPE key"""
+    return "string" if draft.exists(words[1]) else "none"
+
+
+def memory_usage(draft: Draft, words: Words) -> int | None:
+    """MEMORY USAGE key [SAMPLES count]: the size of key and value."""
+    if len(words) > 3 and (len(words) != 5 or words[3].upper() != b"SAMPLES" or to_integer(words[4]) < 0):
+        raise RedisError(SYNTAX)
+    value = draft.get(words[2]).value
+    return None if value is None else len(words[2]) + len(value)

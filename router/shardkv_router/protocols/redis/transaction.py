@@ -1,0 +1,131 @@
+"""Runs commands atomically in each shard: those of a MULTI, or a single one.
+
+It reads the keys with their versions, runs the commands on a draft, and sends each shard one write that requires those
+versions. If another write came first, it reads the keys of that shard again and reruns the commands.
+
+Invariant: each shard is written at most once. A finished shard keeps the rows that were read from it, so a rerun
+yields the same results for its keys: what a command does to a key depends on no other shard.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from time import monotonic, time_ns
+from typing import Any
+
+from shardkv.errors import ConditionFailed, InvalidArgument, OutcomeUnknown, Overloaded, ShardKVError
+from shardkv.wire.checks import CHECK, DELETE, PUT, check_keys
+from shardkv.wire.frames import Write
+from shardkv_router.protocols.redis.database import Database
+from shardkv_router.protocols.redis.draft import ABSENT, Draft, Row
+from shardkv_router.protocols.redis.parser import Words
+from shardkv_router.protocols.redis.replies import RedisError
+from shardkv_router.protocols.steps import Steps, partly_applied, together, wait_for, write_error
+
+PAUSE_INITIAL_S = 0.002
+PAUSE_MAX_S = 0.064
+"""Bounds of the random pause after a conflict, which keeps the writers of a hot key from colliding again."""
+
+OnDraft = Callable[[Draft, Words], Any]
+
+
+def cross_slot() -> RedisError:
+    """Return the error for keys that must be in one shard."""
+    return RedisError("Keys in request don't hash to the same slot", "CROSSSLOT")
+
+
+class Transaction:
+    """One execution of some commands. `watched`: the versions that keys must still have."""
+
+    def __init__(self, db: Database, commands: Sequence[tuple[OnDraft, Words]], watched: Mapping[bytes, int]) -> None:
+        self._db = db
+        self._commands = commands
+        self._watched = watched
+        self._now_ms = time_ns() // 1_000_000
+        self._stored: dict[bytes, Row] = {}
+        self._has_written = False
+
+    def run(self) -> Steps[list[Any] | None]:
+        """Return the result or RedisError of each command; None: a watched key has changed.
+
+        Raises RedisError and ShardKVError. The latter is `retriable` only if nothing was written.
+        """
+        try:
+            return (yield from self._run_until_written())
+        except (ShardKVError, RedisError) as error:
+            if not self._has_written:
+                raise
+            raise partly_applied(error if isinstance(error, ShardKVError) else ShardKVError(str(error))) from error
+
+    def _run_until_written(self) -> Steps[list[Any] | None]:
+        plan, results = self._apply()
+        draft, keys = plan, list({**plan.observed, **plan.changes})
+        pause_s, end = PAUSE_INITIAL_S, monotonic() + self._db.backend.options.command_timeout_ms / 1000
+        while True:
+            if any(len(self._db.by_shard(group)) > 1 for group in ([keys] if self._watched else plan.inseparable)):
+                raise cross_slot()
+            if wanted := [key for key in keys if key in plan.observed]:
+                self._stored |= yield from self._db.read(wanted, values=plan.needs_values)
+                if any(self._stored[key].version != version for key, version in self._watched.items()):
+                    return None
+                draft, results = self._apply()
+            keys = (yield from self._write(draft, keys)) if draft.changes else []
+            if not keys:
+                return results
+            if monotonic() + 4 * PAUSE_MAX_S > end:
+                raise Overloaded("Other clients kept changing the keys of this command.", hint="Retry later.")
+            yield from wait_for(partial(asyncio.sleep, random.uniform(0, pause_s)))
+            pause_s = min(2 * pause_s, PAUSE_MAX_S)
+
+    def _apply(self) -> tuple[Draft, list[Any]]:
+        """Run the commands on the rows read so far."""
+        draft, results = Draft(self._stored, self._db.limits, self._now_ms), []
+        for key in self._watched:
+            draft.peek(key)
+        for run, words in self._commands:
+            try:
+                results.append(run(draft, words))
+            except RedisError as error:
+                results.append(error.with_traceback(None))
+        return draft, results
+
+    def _write(self, draft: Draft, keys: list[bytes]) -> Steps[list[bytes]]:
+        """Write the changes to these keys, and return the keys of the shards with a conflict."""
+        db = self._db
+        groups = db.by_shard(keys) if draft.observed or len(keys) > db.limits.operations_max else [keys]
+        if len(groups) > 1 and (self._watched or any(len(db.by_shard(one)) > 1 for one in draft.inseparable)):
+            raise cross_slot()  # their shard was split during the read
+        groups = [group for group in groups if not draft.changes.keys().isdisjoint(group)]
+        for group in groups:
+            check_keys(group, db.limits)
+        replies = yield from together([db.send(_write_of(draft, group)) for group in groups])
+        conflicts, failure = [], None
+        for group, reply in zip(groups, replies, strict=True):
+            error = write_error(reply, len(group))
+            if error is None:
+                self._has_written = True
+            elif isinstance(error, ConditionFailed) or (
+                isinstance(error, InvalidArgument) and "shards" in error.detail
+            ):
+                conflicts += group  # with another write, or with a split
+            elif not isinstance(failure, OutcomeUnknown):
+                failure = error
+        if failure is not None:
+            raise failure
+        return conflicts
+
+
+def _write_of(draft: Draft, keys: list[bytes]) -> Write:
+    """Return the write of the changes to these keys, on condition that what was read from them is unchanged."""
+    rows = list(map(draft.changes.get, keys))
+    kinds = bytes([CHECK if row is None else DELETE if row.value is None else PUT for row in rows])
+    values = [(row or ABSENT).value or b"" for row in rows]
+    write = Write(0, 0, 0, None, None, 0, kinds if kinds.strip(kinds[:1]) else kinds[0], keys, values)
+    if any(ttls := [(row or ABSENT).ttl_ms for row in rows]):
+        write.ttl_ms = ttls
+    if not draft.observed.keys().isdisjoint(keys):
+        write.expected = list(map(draft.observed.get, keys))
+    return write

@@ -1,0 +1,283 @@
+"""A connection whose commands are answered in order: Redis or JSON lines. Its `Session` knows the protocol.
+
+Invariants: one command, or one run of commands, is in progress at a time, so each sees the earlier ones. What was
+received before the peer closed its side is still answered.
+
+Unlike the wire protocol, it keeps reading while replies are unread, because clients send a whole pipeline before they
+read. Commands wait as long as there is room for them. After that replies pile up, until their limit closes the
+connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from typing import Any, Protocol
+
+from shardkv.errors import LocalProtocolError, ProtocolError, ShardKVError
+from shardkv.transport.admission import ConnectionLoad
+from shardkv.transport.loop import Tasks
+from shardkv.transport.outbox import set_socket_options
+from shardkv.transport.server import Server
+from shardkv.transport.server_connection import CALL_ROWS, FRAME_ROWS, ROWS_PER_TURN, Incoming, ServerConnection
+from shardkv.wire.frames import Call, Read, Request, Values, Write, Written
+from shardkv.wire.hello import Identity
+from shardkv.wire.messages import Context
+from shardkv.wire.rows import Gathered
+from shardkv_router.protocols.backend import Backend
+from shardkv_router.protocols.steps import Steps, Wait
+
+log = logging.getLogger(__name__)
+
+READ_AHEAD_BYTES = 4 * 1024 * 1024
+"""Size of waiting commands at which reading pauses, as long as the peer reads its replies."""
+SMALL_REPLY_BYTES = 16 * 1024
+"""Maximum size of a reply that waits for the next ones, to be sent with them."""
+
+
+class Session(Protocol):
+    """The protocol of one connection, without I/O."""
+
+    name: str
+    contexts: dict[int, Context]
+    """The keyspaces that its frames name."""
+    buffer: bytearray
+    """Received data that is not parsed yet. The connection appends to it."""
+    has_quit: bool
+
+    def next_command(self, *, at_end: bool) -> Steps[bytes] | None:
+        """Return the next command, whose result is its reply; None: it needs more data. Raises ProtocolError.
+
+        `at_end`: no more data will come.
+        """
+
+    def held_bytes(self) -> tuple[int, int]:
+        """Return the memory that it holds besides `buffer`: for an incomplete command, and for anything else."""
+
+    def encode_error(self, error: ShardKVError) -> bytes:
+        """Return the reply for an error."""
+
+
+class TextConnection(ServerConnection):
+    """Runs the commands of a session, and passes their frames to the router's service."""
+
+    def __init__(self, server: Server, backend: Backend, session: Session) -> None:
+        super().__init__(server)
+        self._backend = backend
+        self._session = session
+        self.contexts = session.contexts
+        self.peer = Identity("client", session.name).hello()
+        self._requests.set_limits(client=True, ordered=False)
+        self._command: Steps[bytes] | None = None
+        self._unsent: deque[Request | Wait] = deque()
+        """Frames of the command's current step that the service has not got yet."""
+        self._replies: list[Any] = []
+        """For each started frame of this step, its reply."""
+        self._open: dict[int, tuple[int, Request | None, bytes | None]] = {}
+        """By id: the place in `_replies`, the frame, and the session of its write id."""
+        self._partial: dict[int, Gathered] = {}
+        self._waits = Tasks()
+        self._at_end = False
+
+    # asyncio.Protocol
+
+    def _attach(self, transport: asyncio.BaseTransport) -> None:
+        super()._attach(transport)
+        # The kernel also takes a peer for dead that does not read because it is still sending its pipeline.
+        set_socket_options(transport, dead_peer_ms=self.limits.output_timeout_ms)
+
+    def data_received(self, data: bytes) -> None:
+        self._received_at = self._server.loop.time()
+        self._session.buffer += data
+        if self._command is None:
+            self.resume()
+        else:
+            self._adjust_reading()
+
+    def eof_received(self) -> bool:
+        self._at_end = True
+        self.resume()
+        return True
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        self._command = None
+        self._session.buffer.clear()
+        self._unsent.clear()
+
+    # Commands
+
+    def resume(self) -> None:
+        if not self.is_queued:
+            self.is_queued = True
+            self._server.add_ready(self)
+
+    def collect(self, batch: list[Incoming], now: float, wall: int) -> int:
+        rows = 0
+        while rows < ROWS_PER_TURN and self._transport is not None and not self._transport.is_closing():
+            if self._unsent and not (self._open and self._requests.at_limit(1)):
+                rows += self._start(self._unsent.popleft(), batch, now)
+            elif self._command is None and self._take_command():
+                rows += FRAME_ROWS
+                self._advance(None)
+            else:
+                break
+        self.is_queued = rows >= ROWS_PER_TURN
+        if self._outbox:
+            self._flush()
+        if self._session.buffer or not self._reading or self._server.busy:
+            self._adjust_reading()
+        return rows
+
+    def _take_command(self) -> bool:
+        """Take the next command, if there is one and it may start. Close the connection after the last one."""
+        session = self._session
+        if not self.writable and len(session.buffer) < self.limits.bytes_in_flight_max:
+            return False
+        try:
+            self._command = session.next_command(at_end=self._at_end)
+        except ProtocolError as error:
+            self._reject_peer(error)
+            return False
+        if self._command is not None:
+            self._frames_taken += 1
+            return True
+        if self._at_end or session.has_quit:
+            self.close()
+        return False
+
+    def _advance(self, replies: Any) -> None:
+        """Run the command up to its next step, or to its end."""
+        assert self._command is not None
+        try:
+            self._unsent += self._command.send(replies)
+        except StopIteration as end:
+            self._command = None
+            self._send(end.value)
+        except Exception as error:
+            log.exception("command_failed protocol=%s", self._session.name)
+            self._command = None
+            self._reject_peer(LocalProtocolError(f"The command failed inside the server: {error!r}."))
+
+    def _start(self, request: Request | Wait, batch: list[Incoming], now: float) -> int:
+        """Add a frame to the batch, or start other work. Returns its cost in rows."""
+        self._frames_taken = request_id = self._frames_taken + 1
+        self._received_at = now  # it is not idle while a long pipeline runs
+        place, session = len(self._replies), None
+        self._replies.append(None)
+        if isinstance(request, Read):
+            rows, size = len(request.keys), sum(map(len, request.keys))
+        elif isinstance(request, Write):
+            rows, size = len(request.keys), sum(map(len, request.keys + request.values))
+            session = self._backend.write_ids.lend(request)
+        elif isinstance(request, Call):
+            rows, size = CALL_ROWS, len(request.payload)
+        else:
+            self._open[request_id] = place, None, None
+            self._waits.start(self._wait(request_id, request))
+            return CALL_ROWS
+        request.id = request_id
+        request.deadline_ms = request.deadline_ms or self._backend.options.command_timeout_ms
+        deadline = now + request.deadline_ms / 1000
+        self._open[request_id] = place, request, session
+        self._requests.start(request, size, deadline)
+        if self._server.busy and (refusal := self._refusal_reason(deadline, now)) is not None:
+            self.fail(request_id, refusal)
+        else:
+            batch.append((self, request, deadline))
+        return rows
+
+    async def _wait(self, request_id: int, work: Wait) -> None:
+        try:
+            result = await work()
+        except Exception as error:  # noqa: BLE001 - the command raises it
+            result = error
+        self._on_reply(request_id, result)
+
+    # Replies
+
+    def answer(self, reply: Any) -> None:
+        request_id, is_read = reply.id, type(reply) is Values
+        self._requests.finish(reply, sum(map(len, filter(None, reply.values))) if is_read else 0)
+        if request_id not in self._open:
+            return
+        self._server.answered += 1
+        if request_id in self._partial:
+            if is_read:
+                self.answer_some(reply)
+                reply = self._partial[request_id].answer()
+            del self._partial[request_id]
+        self._on_reply(request_id, reply)
+
+    def answer_some(self, reply: Values | Written) -> None:
+        if reply.id in self._open and isinstance(frame := self._open[reply.id][1], Read):
+            gathered = self._partial.setdefault(reply.id, Gathered(frame))
+            gathered.take(reply, range(len(frame.keys)))
+            for one in reply.problems:
+                gathered.fail(one.places, one)
+
+    def _on_reply(self, request_id: int, reply: Any) -> None:
+        place, _, session = self._open.pop(request_id)
+        if session is not None:
+            self._backend.write_ids.take_back(session)
+        if self._command is None:
+            return
+        self._replies[place] = reply
+        if not self._open and not self._unsent:
+            replies, self._replies = self._replies, []
+            self._advance(replies)
+        self.resume()
+
+    def _send(self, data: bytes) -> None:
+        self._sent_bytes += len(data)
+        self._outbox.append(data)
+        if self._transport is None:
+            return
+        if not self.writable and self._transport.get_write_buffer_size() > self.limits.output_bytes_max:
+            self.abort("slow_reader_closed")
+        elif len(data) > SMALL_REPLY_BYTES:
+            self._flush()
+
+    def _flush(self) -> None:
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.write(b"".join(self._outbox))
+        self._outbox.clear()
+
+    def _send_last_error(self, error: ShardKVError) -> None:
+        self._send(self._session.encode_error(error))
+        self._flush()
+
+    # Limits
+
+    @property
+    def _is_working(self) -> bool:
+        """Whether there may be complete commands without a reply."""
+        return self._command is not None or self.is_queued or not self.writable
+
+    @property
+    def in_flight(self) -> int:
+        return super().in_flight + self._is_working
+
+    @property
+    def unfinished_bytes(self) -> int:
+        return 0 if self._is_working else len(self._session.buffer) + self._session.held_bytes()[0]
+
+    def load(self) -> ConnectionLoad:
+        unread = self._transport.get_write_buffer_size() if self._transport is not None else 0
+        held = self._requests.bytes + len(self._session.buffer) + sum(self._session.held_bytes())
+        return ConnectionLoad(len(self._open), held + unread, unread)
+
+    def _adjust_reading(self) -> None:
+        transport, server = self._transport, self._server
+        if transport is None or transport.is_closing() or self._at_end:
+            return
+        room = self.limits.bytes_in_flight_max if transport.get_write_buffer_size() else READ_AHEAD_BYTES
+        full = self._is_working and len(self._session.buffer) >= room
+        if server.admission.is_overloaded and self is not server.finishing:
+            full = full or server.admission.over_share(self.load())
+        if full and self._reading:
+            transport.pause_reading()
+        elif not full and not self._reading:
+            transport.resume_reading()
+        self._reading = not full
