@@ -38,6 +38,12 @@ class LastReport:
             shards.pop(shard, None)
         return shards | {each.shard: each for each in self.report.shards}
 
+    @cached_property
+    def lags(self) -> dict[tuple[int, str], tuple[int | None, float | None]]:
+        """By shard and node: the batches and seconds that a replica is behind this primary."""
+        lags = self.report.replication.lag if self.report is not None else []
+        return {(each.shard, each.node): (each.batches, each.seconds) for each in lags}
+
 
 def next_report(before: LastReport | None, report: NodeReport, at_ms: int) -> LastReport:
     """Combine a new report of a node with what it leaves out."""
@@ -59,8 +65,13 @@ class ClusterState:
     """By node: the number of changes it takes part in."""
     ids_reserved: bool = field(init=False, default=False)
     """Whether a transaction of this tick already uses new shard ids. A second one would be rejected."""
+    has_planned: bool = field(init=False, default=False)
+    """Whether the moves to a new node were planned in this tick. The plan for another one must know them."""
+    hosts: dict[str, str] = field(init=False)
+    """The host of each node."""
 
     def __post_init__(self) -> None:
+        self.hosts = {name: node.host for name, node in self.topology.nodes.items()}
         changing = self.topology.shards.changing
         self.reserved = set(changing)
         participants = {
@@ -131,26 +142,48 @@ class ClusterState:
         report = self.report_of(document) if document is not None else None
         return report.bytes if report is not None else 0
 
-    def loads(self) -> list[ShardLoad]:
-        """Return the size and load of every shard; a moving shard counts for its target."""
-        loads = []
-        for shard in self.topology.shards.values():
-            if not shard.dropped:
-                report = self.report_of(shard)
-                node = shard.change.target if shard.change is not None and shard.change.target else shard.node
-                ops_s = report.ops_s if report else 0.0
-                loads.append(ShardLoad(shard.id, node, report.bytes if report else 0, ops_s))
-        return loads
+    def in_sync(self, shard: ShardDocument) -> list[str]:
+        """Return the members of a shard's ISR that are up and still have their data."""
+        if not shard.replicated:
+            return [shard.node] if self.is_up(shard.node) else []
+        running = (each for each in shard.replicas if each.in_sync and self.is_up(each.node))
+        return [each.node for each in running if each.disk == self.topology.nodes[each.node].disk]
+
+    def load_of(self, shard: ShardDocument) -> ShardLoad:
+        """Return the size and load of a shard; a moving copy counts for its target."""
+        report, change = self.report_of(shard) or ShardReport(shard.id, 0), shard.change
+        target = change.target if change is not None else ""
+        followers = tuple([each.node for each in shard.replicas if each.node not in (shard.node, target)])
+        load = ShardLoad(shard.id, shard.node, report.bytes, report.ops_s, followers)
+        return load.moved(change.leaving or shard.node, target) if change is not None and target else load
+
+    def loads(self, *, planned: bool = False) -> list[ShardLoad]:
+        """Return `load_of` every shard. `planned`: as it will be after the moves of the running jobs."""
+        loads = {shard.id: self.load_of(shard) for shard in self.topology.shards.values() if not shard.dropped}
+        available = {*self.available_nodes()}
+        for _, job in sorted(self.topology.jobs.items()) if planned else ():
+            finished = {*job.done, *job.skipped}
+            for move in job.moves if job.state == "running" else ():
+                if move.shard in loads and move.shard not in finished and move.target in available:
+                    loads[move.shard] = loads[move.shard].moved(move.source, move.target)
+        return [*loads.values()]
 
     def plan_rebalance(self, *, only_to: str | None = None, moves_max: int | None = None) -> list[PlannedMove]:
         """Plan the moves that balance the available nodes. `only_to`: move shards only to this node."""
         return plan_rebalance(
-            self.loads(),
+            self.loads(planned=only_to is not None),
             self.available_nodes(),
             slack=self.settings.balance_slack,
             moves_max=moves_max,
             only_to=only_to,
             leave_out=self.reserved,
+            hosts=self.hosts,
+        )
+
+    def plan_move(self, shard: ShardDocument, target: str, source: str | None = None) -> PlannedMove:
+        """Plan the move of a copy, by default the primary. A follower as the target needs no data."""
+        return PlannedMove(
+            shard.id, source or shard.node, target, 0 if target in shard.isr else self.bytes_of(shard.id)
         )
 
     def rate_of(self, job: JobDocument) -> int:

@@ -12,9 +12,10 @@ from typing import Any, Literal, TypeVar, get_type_hints
 
 import msgspec
 
-from shardkv.control import jobs, keyspaces
+from shardkv.control import jobs, keyspaces, recovery, replica_count
 from shardkv.control.changes import TransactionBuilder
 from shardkv.control.cluster_state import ClusterState
+from shardkv.control.colocation import plan_colocation
 from shardkv.control.jobs import next_node_name
 from shardkv.control.planner import Plan, ShardLoad, plan_drain, plan_rebalance, preview
 from shardkv.errors import InvalidArgument
@@ -51,7 +52,7 @@ T = TypeVar("T")
 class Preview(msgspec.Struct, forbid_unknown_fields=True):
     """The arguments of `plan`."""
 
-    kind: Literal["add", "remove", "rebalance", "move", "merge", "resize"]
+    kind: Literal["add", "remove", "rebalance", "move", "merge", "resize", "replicas"]
     count: int = 1
     """add, resize: number of new nodes."""
     node: str = ""
@@ -62,6 +63,10 @@ class Preview(msgspec.Struct, forbid_unknown_fields=True):
     rate_bytes_s: int = 0
     nodes: list[str] = []
     """resize: the nodes to remove."""
+    source: str | None = None
+    """move: the node whose copy moves."""
+    keyspace: str = ""
+    replicas: int = 1
 
 
 # Nodes
@@ -76,7 +81,7 @@ def remove_node(
     accept_data_loss: str = "",
     rate_bytes_s: int = 0,
 ) -> MetaTxn:
-    owned = [shard for shard in cluster.topology.shards.values() if shard.node == name]
+    owned = [shard for shard in cluster.topology.shards.values() if shard.isr == [name] and not shard.dropped]
     if force and owned and not accept_data_loss and not cluster.is_up(name):
         raise InvalidArgument(
             f"Node {name} does not answer and has the only copy of {len(owned)} shards: removing it now loses their "
@@ -112,6 +117,12 @@ def change_settings(cluster: ClusterState, *, changed: dict[str, Any]) -> Comman
 def plan(cluster: ClusterState, arguments: dict[str, Any]) -> Plan:
     """Preview the moves of a job."""
     args = parse_arguments(Preview, arguments)
+    if args.kind == "replicas":
+        moves, rate = _planned_moves(cluster, args), cluster.settings.refill_bytes_s
+        cut_ms = replica_count.ttl_cut_ms(cluster, args.keyspace, args.replicas)
+        return msgspec.structs.replace(
+            preview(cluster.loads(), cluster.available_nodes(), moves, rate), ttl_cut_ms=cut_ms
+        )
     rate = args.rate_bytes_s or cluster.settings.rate_bytes_s
     return preview(cluster.loads(), cluster.available_nodes(), _planned_moves(cluster, args), rate)
 
@@ -123,21 +134,21 @@ def _planned_moves(cluster: ClusterState, args: Preview) -> list[PlannedMove]:
         case "remove":
             jobs.check_removable(cluster.topology, args.node)
             available = [name for name in cluster.available_nodes() if name != args.node]
-            return plan_drain(cluster.loads(), args.node, available, leave_out=cluster.reserved) if available else []
+            return plan_drain(cluster.loads(), args.node, available, leave_out=cluster.reserved, hosts=cluster.hosts)
+        case "replicas":
+            return replica_count.plan_replicas(cluster, args.keyspace, args.replicas)
         case "resize":
             return _moves_of_resize(cluster, args.count, args.nodes)
         case "rebalance":
             return cluster.plan_rebalance(moves_max=args.moves_max)
         case "move":
             (number,) = _check_count(args.shards, 1)
-            jobs.submit_move(cluster.topology, number, args.node, 0)
-            return [_move(cluster, number, args.node)]
+            jobs.submit_move(cluster.topology, number, args.node, 0, source=args.source)
+            return [cluster.plan_move(cluster.topology.shards[number], args.node, args.source)]
         case "merge":
             left, right = jobs.in_token_order(cluster.topology, *_check_count(args.shards, 2))
             jobs.submit_merge(cluster.topology, left, right, 0)
-            smaller, other = sorted((left, right), key=lambda each: (cluster.bytes_of(each), each))
-            move = _move(cluster, smaller, cluster.topology.shards[other].node)
-            return [] if move.source == move.target else [move]
+            return plan_colocation(cluster, cluster.topology.shards[left], cluster.topology.shards[right]) or []
 
 
 def _moves_of_add(cluster: ClusterState, count: int) -> list[PlannedMove]:
@@ -147,8 +158,14 @@ def _moves_of_add(cluster: ClusterState, count: int) -> list[PlannedMove]:
     for _ in range(count):
         nodes.append(next_node_name(cluster.topology, nodes))
     for name in nodes[-count:]:
-        excluded = {move.shard for move in moves} | cluster.reserved
-        planned = plan_rebalance(loads, nodes, only_to=name, leave_out=excluded, slack=cluster.settings.balance_slack)
+        planned = plan_rebalance(
+            loads,
+            nodes,
+            only_to=name,
+            leave_out=cluster.reserved,
+            hosts=_hosts(cluster, nodes),
+            slack=cluster.settings.balance_slack,
+        )
         moves += planned
         loads = _after(loads, planned)
     return moves
@@ -162,23 +179,29 @@ def _moves_of_resize(cluster: ClusterState, added: int, removed: list[str]) -> l
     slack = cluster.settings.balance_slack
     for _ in range(added):
         nodes.append(next_node_name(cluster.topology, nodes))
-        moves += plan_rebalance(_after(loads, moves), nodes, only_to=nodes[-1], slack=slack)
+        moves += plan_rebalance(
+            _after(loads, moves), nodes, only_to=nodes[-1], slack=slack, hosts=_hosts(cluster, nodes)
+        )
     for name in removed:
         jobs.check_removable(cluster.topology, name)
         nodes = [other for other in nodes if other != name]
         if not nodes:
             raise InvalidArgument(f"No available node could take the shards of {name}.", hint="Remove fewer nodes.")
-        moves += plan_drain(_after(loads, moves), name, nodes)
-    return moves + plan_rebalance(_after(loads, moves), nodes, slack=slack)
+        moves += plan_drain(_after(loads, moves), name, nodes, hosts=_hosts(cluster, nodes))
+    return moves + plan_rebalance(_after(loads, moves), nodes, slack=slack, hosts=_hosts(cluster, nodes))
 
 
 def _after(loads: list[ShardLoad], moves: list[PlannedMove]) -> list[ShardLoad]:
-    targets = {move.shard: move.target for move in moves}
-    return [ShardLoad(each.shard, targets.get(each.shard, each.node), each.bytes, each.ops_s) for each in loads]
+    by_id = {each.shard: each for each in loads}
+    for move in moves:
+        by_id[move.shard] = by_id[move.shard].moved(move.source, move.target)
+    return [*by_id.values()]
 
 
-def _move(cluster: ClusterState, shard: int, target: str) -> PlannedMove:
-    return PlannedMove(shard, cluster.topology.shards[shard].node, target, cluster.bytes_of(shard))
+def _hosts(cluster: ClusterState, nodes: list[str]) -> dict[str, str]:
+    """The host of each node. A new node is expected on a new host, unless the cluster has only one."""
+    known = {*cluster.hosts.values()}
+    return {name: min(known) if len(known) == 1 else name for name in nodes} | cluster.hosts
 
 
 # Arguments
@@ -252,9 +275,14 @@ ADMIN_COMMANDS: dict[str, AdminCommand] = {
     "merge_shards": _new_job(jobs.submit_merge),
     "create_keyspace": _change_of("name", keyspaces.create_keyspace),
     "drop_keyspace": _change_of("name", keyspaces.drop_keyspace),
+    "set_replicas": _new_job(replica_count.submit_replicas),
+    "recover": _change_of("lost", recovery.recover),
+    "accept_clock": _change_of("node", recovery.accept_clock),
     "pause_job": _change_of("job", jobs.pause),
     "resume_job": _change_of("job", jobs.resume),
     "cancel_job": _change_of("job", jobs.cancel),
     "set_rate": _change_of("job", jobs.set_rate),
     "change_settings": _change_of("changed", change_settings),
 }
+NEED_REPORTS = frozenset(ADMIN_COMMANDS[name] for name in ("set_replicas", "recover", "accept_clock"))
+"""Commands that decide by what the nodes report."""

@@ -19,9 +19,11 @@ import msgspec
 from shardkv.control import keyspaces
 from shardkv.control.changes import TransactionBuilder, add_abort, adjust, carriers
 from shardkv.control.cluster_state import ClusterState, LastReport, next_report
+from shardkv.control.healing import Healer
 from shardkv.control.job_steps import JobRun
 from shardkv.control.jobs import ACTIVE, ENDED, submit_job
 from shardkv.control.node_report import NodeReport, ShardReport
+from shardkv.control.replica_count import is_complete
 from shardkv.topology.documents import HASH_TOKENS, JOBS, SHARDS, Change, JobDocument, ShardDocument
 from shardkv.topology.view import KeyspaceView, Topology
 from shardkv.wire.messages import MetaTxn
@@ -124,6 +126,8 @@ def _split_candidates(
         report = cluster.report_of(shard)
         if report is None or shard.dropped or shard.keyspace not in topology.keyspaces:
             continue
+        if any(cluster.is_up(each.node) for each in shard.replicas if not each.in_sync):
+            continue  # its catch-up would start over
         by = "size" if number in large else "load"
         if _helps(cluster, topology.keyspaces[shard.keyspace], shard, report, by):
             yield shard, by
@@ -154,7 +158,10 @@ def _merge_candidates(cluster: ClusterState) -> Iterator[tuple[ShardDocument, Sh
     for name, view in topology.keyspaces.items():
         if not 0 < topology.keyspace_documents[name].shards < len(view.shards):
             continue
+        replicas = topology.keyspace_documents[name].replicas
         for left, right in pairwise(view.shards):
+            if not (is_complete(left, replicas) and is_complete(right, replicas)):
+                continue
             one, other = cluster.report_of(left), cluster.report_of(right)
             if one and other and one.bytes + other.bytes <= bytes_max and one.ops_s + other.ops_s <= ops_max:
                 yield left, right
@@ -173,6 +180,7 @@ class Controller:
     _progress: dict[str, tuple[object, int]] = field(default_factory=dict)
     """By change: the last reported progress, and since when it has not changed."""
     _auto_split_merge: AutoSplitMerge = field(default_factory=AutoSplitMerge)
+    _healer: Healer = field(default_factory=Healer)
 
     def on_report(self, report: NodeReport, now_ms: int) -> None:
         """Store the report of a node, unless it is from an earlier incarnation. `now_ms`: monotonic time."""
@@ -195,6 +203,7 @@ class Controller:
             _remove_parents(cluster),
             *self._check_changes(cluster),
             *(JobRun(cluster, job, wall_ms, self.new_change_id).txn() for job in jobs),
+            *self._healer.txns(cluster, wall_ms),
             self._auto_split_merge.txn(cluster, wall_ms),
             _delete_old_jobs(topology),
         ]

@@ -7,31 +7,29 @@ and a cancelled job starts nothing. Results are derived from the shards; none ar
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable
 from itertools import accumulate
-from typing import Any
 
 import msgspec
 
 from shardkv.control.changes import (
-    TransactionBuilder,
-    abandon,
     begin_merge,
-    begin_move,
     begin_split,
     check_neighbors,
     check_split_at,
 )
-from shardkv.control.cluster_state import ClusterState
+from shardkv.control.colocation import plan_colocation
+from shardkv.control.healing import needs_repair
+from shardkv.control.job_txn import STARTS_MAX, JobTxn
 from shardkv.control.jobs import ENDED
 from shardkv.control.keyspaces import desired_state
 from shardkv.control.planner import plan_drain
+from shardkv.control.recovery import add_recoveries, choose_survivor, safe_term
+from shardkv.control.replica_count import adjust_replicas, is_complete
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import (
     HASH_TOKENS,
     JOBS,
     WANTED,
-    Attempt,
     DesiredNodeDocument,
     JobDocument,
     PlannedMove,
@@ -40,8 +38,6 @@ from shardkv.topology.documents import (
 )
 from shardkv.wire.messages import MetaTxn
 
-STARTS_MAX = 20
-"""Changes started per transaction."""
 LIST_MAX = 1_000
 """Moves and shards in each list of a job. Older ones are removed from the list."""
 PLAN_BYTES_MAX = 256 * 1024
@@ -54,18 +50,8 @@ def _first_stage(moves: list[PlannedMove]) -> list[PlannedMove]:
     return moves[: bisect_left(list(sizes), PLAN_BYTES_MAX)]
 
 
-class JobRun:
+class JobRun(JobTxn):
     """One job during one tick of the controller."""
-
-    def __init__(self, cluster: ClusterState, job: JobDocument, wall_ms: int, new_change_id: Callable[[], str]) -> None:
-        self._cluster = cluster
-        self._topology = cluster.topology
-        self._settings = cluster.settings
-        self._original = self._job = job
-        self._wall_ms = wall_ms
-        self._new_change_id = new_change_id
-        self._builder = TransactionBuilder(cluster.topology)
-        self._started = 0
 
     def txn(self) -> MetaTxn | None:
         """Return the transaction of the job's next step; None if there is nothing to do."""
@@ -79,7 +65,7 @@ class JobRun:
             steps = {
                 "add": self._add,
                 "remove": self._remove,
-                "rebalance": self._rebalance,
+                "rebalance": self._set_replicas if "replicas" in self._job.args else self._rebalance,
                 "move": self._move,
                 "split": self._split,
                 "merge": self._merge,
@@ -89,17 +75,6 @@ class JobRun:
             return None
         self._builder.put(f"{JOBS}{self._job.id}", self._job)
         return self._builder.txn()
-
-    # The job's document
-
-    def _set(self, **fields: Any) -> None:
-        self._job = msgspec.structs.replace(self._job, **fields)
-
-    def _end(self, state: str, problem: str = "", **fields: Any) -> None:
-        self._set(state=state, problem=problem, ended_ms=self._wall_ms, attempts={}, **fields)
-
-    def _start(self, moves: list[PlannedMove]) -> None:
-        self._set(state="running", moves=moves, started_ms=self._wall_ms)
 
     def _start_stage(self, moves: list[PlannedMove]) -> None:
         """Start a plan. Of one that is too large to store, start a part; the rest is planned again after it."""
@@ -117,7 +92,8 @@ class JobRun:
                 self._end("failed", f"Node {node} is {desired_state(self._topology, node)}: it takes no shards.")
             elif not self._cluster.is_up(node):
                 self._set(problem=f"Node {node} has not joined yet.")
-            elif not self._needs_reports():
+            elif not self._needs_reports() and not self._cluster.has_planned:
+                self._cluster.has_planned = True
                 self._start_stage(self._cluster.plan_rebalance(only_to=node, moves_max=self._moves_max()))
         self._run_moves()
 
@@ -128,6 +104,20 @@ class JobRun:
             else:
                 self._start_stage(self._cluster.plan_rebalance(moves_max=self._moves_max()))
         self._run_moves()
+
+    def _set_replicas(self) -> None:
+        name, replicas = self._job.args["keyspace"], self._job.args["replicas"]
+        if name not in self._topology.keyspaces or self._topology.keyspace_documents[name].replicas != replicas:
+            self._end("failed", f"Keyspace {name!r} was dropped.")
+            return
+        if self._job.state == "planned":
+            self._start([])
+        shards = self._topology.keyspaces[name].shards
+        self._set(done=[shard.id for shard in shards if is_complete(shard, replicas)])
+        if incomplete := [shard for shard in shards if not is_complete(shard, replicas)]:
+            self._set(problem=adjust_replicas(self._cluster, self._builder, incomplete, replicas))
+        else:
+            self._end("done")
 
     def _moves_max(self) -> int | None:
         limit: int | None = self._job.args.get("moves_left", self._job.args.get("moves_max"))
@@ -149,31 +139,32 @@ class JobRun:
             if shard is None:
                 self._end("failed", f"There is no shard {self._job.args['shard']} any more.")
                 return
-            planned = PlannedMove(shard.id, shard.node, self._job.args["node"], self._cluster.bytes_of(shard.id))
-            self._start([planned])
+            self._start([self._cluster.plan_move(shard, self._job.args["node"], self._job.args.get("source"))])
         self._run_moves(alone=True)
 
     def _remove(self) -> None:
         node = self._job.args["node"]
         if self._job.state == "planned":
             self._start([])
-        owned = [shard for shard in self._topology.shards.values() if shard.node == node]
+        unreachable = self._cluster.is_unreachable(node) or node not in self._topology.nodes
+        held = (shard for shard in self._topology.shards.values() if node in shard.holders)
+        owned = [shard for shard in held if not (shard.dropped and unreachable)]  # the drop waits for this removal
         changing = self._topology.shards.changing.values()
         incoming = [shard for shard in changing if shard.change and shard.change.target == node]
         self._record_moves(owned)
         if not owned and not incoming:
             self._stop_node(node)
             return
-        unreachable = self._cluster.is_unreachable(node) or node not in self._topology.nodes
-        if unreachable and self._job.args.get("accept_data_loss") == node:
-            self._abandon([shard for shard in owned if shard.id not in self._cluster.reserved])
-        elif unreachable:
+        sole = [shard for shard in owned if shard.isr == [node]] if unreachable else []
+        if sole and self._job.args.get("accept_data_loss") == node:
+            self._abandon(node, [shard for shard in sole if shard.id not in self._cluster.reserved])
+        elif sole:
             self._set(
-                problem=f"Node {node} is not running and has the only copy of {len(owned)} shards. Start it again, or "
+                problem=f"Node {node} is not running and has the only copy of {len(sole)} shards. Start it again, or "
                 f"accept the loss of its data: `shardkv cluster remove-node {node} --force --accept-data-loss {node}`."
             )
         else:
-            self._drain(node)
+            self._drain(node, {shard.id: shard for shard in owned})
 
     def _record_moves(self, owned: list[ShardDocument]) -> None:
         """Record shards that have left the node as done."""
@@ -185,21 +176,25 @@ class JobRun:
             attempts = {shard: each for shard, each in self._job.attempts.items() if shard in remaining}
             self._set(done=[*self._job.done, *arrived][-LIST_MAX:], attempts=attempts)
 
-    def _drain(self, node: str) -> None:
+    def _drain(self, node: str, owned: dict[int, ShardDocument]) -> None:
         """Plan moves for shards without a usable target, and start the moves that are due."""
         available = [name for name in self._cluster.available_nodes() if name != node]
         if not available:
             self._set(problem="No other node can take shards now.")
             return
-        planned = {move.shard for move in self._job.moves if move.target in available}
-        moves = plan_drain(self._cluster.loads(), node, available, leave_out=planned | self._cluster.reserved)
-        replanned = {move.shard for move in moves}
-        kept = [move for move in self._job.moves if move.shard not in replanned]
-        self._set(moves=[*kept, *moves][-LIST_MAX:])
-        for move in self._job.moves:
-            shard = self._topology.shards.get(move.shard)
-            if shard is not None and shard.node == node:
-                self._start_move(shard, move.target)
+
+        def usable(move: PlannedMove) -> bool:
+            return move.shard in owned and move.target in available and move.target not in owned[move.shard].holders
+
+        covered = {move.shard for move in self._job.moves if usable(move)} | self._cluster.reserved
+        if unplanned := {number for number, shard in owned.items() if not shard.dropped} - covered:
+            moves = plan_drain(self._cluster.loads(), node, available, leave_out=covered, hosts=self._cluster.hosts)
+            kept = [move for move in self._job.moves if move.shard not in unplanned]
+            self._set(moves=[*kept, *moves][-LIST_MAX:])
+            if not moves:
+                self._set(problem=f"Every other running node already has a copy of shard {min(unplanned)}.")
+        for move in filter(usable, self._job.moves):
+            self._start_move(owned[move.shard], node, move.target)
 
     def _stop_node(self, node: str) -> None:
         """Remove the empty node. No new move can target it, since moves compare the document that this changes."""
@@ -210,19 +205,18 @@ class JobRun:
         self._builder.put(f"{WANTED}{node}", msgspec.structs.replace(wanted, state="removed"))
         self._end("done")
 
-    def _abandon(self, lost: list[ShardDocument]) -> None:
-        available = self._cluster.available_nodes()
-        if not available:
-            self._set(problem="No other node can take shards now.")
+    def _abandon(self, node: str, lost: list[ShardDocument]) -> None:
+        """Continue these shards without their last in-sync copy: from a replica that is behind, or empty."""
+        try:
+            plan = [choose_survivor(self._cluster, shard, [node]) for shard in lost[:STARTS_MAX]]
+        except InvalidArgument as error:
+            self._set(problem=str(error))
             return
-        lost = lost[:STARTS_MAX]
-        for number, shard in enumerate(lost):
-            abandon(self._builder, shard, available[number % len(available)])
-            if self._builder.is_full:
-                lost = lost[: number + 1]
-                break
-        self._cluster.reserve(lost)
-        self._set(skipped=[*self._job.skipped, *(shard.id for shard in lost)][-LIST_MAX:])
+        if plan:
+            self._set(args={"term": safe_term(self._cluster)} | self._job.args)
+            done = lost[: len(add_recoveries(self._builder, plan, self._job.args["term"]))]
+            self._cluster.reserve(done)
+            self._set(skipped=[*self._job.skipped, *(shard.id for shard in done if not shard.replicated)][-LIST_MAX:])
 
     def _split(self) -> None:
         number = self._job.args["shard"]
@@ -237,7 +231,7 @@ class JobRun:
                 self._end("done", done=children)
             return
         at = self._split_token(shard)
-        if at is not None and self._may_start(shard) and self._cluster.may_change(shard.node) and self._reserve_ids():
+        if at is not None and self._may_rewrite(shard):
             begin_split(self._builder, shard, at, change=self._new_change_id(), **self._change_fields())
             self._on_started([shard], shard.node)
 
@@ -279,22 +273,20 @@ class JobRun:
     def _merge_or_colocate(self, left: ShardDocument, right: ShardDocument) -> None:
         try:
             check_neighbors(left, right)
+            moves = plan_colocation(self._cluster, left, right)
         except InvalidArgument as error:
             self._end("failed", error.message)
             return
-        if left.node == right.node:
-            ready = self._may_start(left) and right.id not in self._cluster.reserved
-            if ready and self._cluster.may_change(left.node) and self._reserve_ids():
-                begin_merge(self._builder, left, right, change=self._new_change_id(), **self._change_fields())
-                self._on_started([left, right], left.node)
+        if moves is None:
+            self._set(problem=f"Neither the nodes of shard {left.id} nor those of shard {right.id} take shards now.")
             return
-        smaller, other = sorted((left, right), key=lambda each: (self._cluster.bytes_of(each.id), each.id))
-        if not self._cluster.accepts_shards(other.node):
-            smaller, other = other, smaller
-        if not self._cluster.accepts_shards(other.node):
-            self._set(problem=f"Neither node {left.node} nor node {right.node} takes shards now.")
-            return
-        self._start_move(smaller, other.node)
+        if left.replicated and not left.problem and not right.problem:
+            self._set(attempts={})  # the steps so far have succeeded
+        if moves:
+            self._step(self._topology.shards[moves[0].shard], moves[0])
+        elif self._may_rewrite(left, right):
+            begin_merge(self._builder, left, right, change=self._new_change_id(), **self._change_fields())
+            self._on_started([left, right], left.node)
 
     # Moves
 
@@ -305,13 +297,14 @@ class JobRun:
             if move.shard in finished or move.shard in skipped or self._job.state != "running":
                 continue
             shard = self._topology.shards.get(move.shard)
-            if shard is not None and shard.node == move.target:
+            if shard is not None and shard.change is not None and shard.change.job == self._job.id:
+                continue
+            if shard is not None and _has_arrived(shard, move):
                 finished.add(move.shard)
-            elif shard is None or shard.node != move.source or not self._cluster.accepts_shards(move.target):
-                if shard is None or shard.change is None or shard.change.job != self._job.id:
-                    skipped.add(move.shard)
+            elif shard is None or self._is_obsolete(shard, move):
+                skipped.add(move.shard)
             else:
-                self._start_move(shard, move.target)
+                self._step(shard, move)
         if self._job.state != "running":
             return
         if finished != {*self._job.done} or skipped != {*self._job.skipped}:
@@ -325,55 +318,28 @@ class JobRun:
             else:
                 self._end("done")
 
-    def _start_move(self, shard: ShardDocument, target: str) -> None:
-        if not self._may_start(shard):
-            return
-        if not self._cluster.may_change(shard.node, target):
-            unreachable = next(filter(self._cluster.is_unreachable, (shard.node, target)), None)
-            if unreachable is not None:
-                self._set(problem=f"Waiting for node {unreachable}, which is not running.")
-            return
-        begin_move(self._builder, shard, target, change=self._new_change_id(), **self._change_fields())
-        self._on_started([shard], shard.node, target)
+    def _step(self, shard: ShardDocument, move: PlannedMove) -> None:
+        if move.target in shard.holders:
+            self._hand_over(shard, move.target)
+        else:
+            self._start_move(shard, move.source, move.target)
 
-    # Starting changes
-
-    def _change_fields(self) -> dict[str, int]:
-        return {"job": self._job.id, "rate_bytes_s": self._cluster.rate_of(self._job)}
-
-    def _may_start(self, shard: ShardDocument) -> bool:
-        """Whether a change of this shard is due. Fails the job after too many attempts."""
-        if self._job.state in ENDED or self._started >= STARTS_MAX or self._builder.is_full:
-            return False
-        if shard.id in self._cluster.reserved or shard.dropped:
-            return False
-        attempt = self._job.attempts.get(shard.id)
-        if attempt is None:
+    def _is_obsolete(self, shard: ShardDocument, move: PlannedMove) -> bool:
+        cluster, args = self._cluster, self._job.args
+        if move.source not in shard.holders or not cluster.accepts_shards(move.target):
             return True
-        if self._wall_ms < attempt.next_ms <= self._wall_ms + self._settings.backoff_most_ms:
-            return False
-        if attempt.count >= self._settings.attempts_max:
-            reason = shard.problem or "The reason is unknown."
-            self._builder = TransactionBuilder(self._topology)
-            self._end("failed", f"Shard {shard.id} was tried {attempt.count} times. {reason}")
-            return False
-        return True
+        if move.target in shard.holders:  # a handover, unless another job has put a copy there
+            wanted = "source" not in args if self._job.kind == "move" else shard.node == move.source
+            return shard.change is None and not wanted
+        if "repair" in args:
+            return cluster.is_unreachable(move.target) or not needs_repair(cluster, shard, move.source)
+        return False
 
-    def _reserve_ids(self) -> bool:
-        """Reserve the shard id counter for this tick; return False if another job has it."""
-        if self._cluster.ids_reserved:
-            return False
-        self._cluster.ids_reserved = True
-        return True
 
-    def _on_started(self, shards: list[ShardDocument], *nodes: str) -> None:
-        self._started += 1
-        self._cluster.reserve(shards, *nodes)
-        number = shards[0].id
-        count = self._job.attempts[number].count + 1 if number in self._job.attempts else 1
-        pause_ms = min(self._settings.backoff_ms << min(count - 1, 20), self._settings.backoff_most_ms)
-        attempts = self._job.attempts | {number: Attempt(count, self._wall_ms + pause_ms)}
-        self._set(attempts=attempts, problem="")
+def _has_arrived(shard: ShardDocument, move: PlannedMove) -> bool:
+    if shard.change is not None and shard.change.target == move.target:
+        return False
+    return shard.node == move.target or (move.target in shard.holders and move.source not in shard.holders)
 
 
 def _in_order(job: JobDocument, shards: set[int]) -> list[int]:

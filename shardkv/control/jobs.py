@@ -19,6 +19,7 @@ import msgspec
 
 from shardkv.control.changes import TransactionBuilder, check_neighbors, check_split_at
 from shardkv.control.keyspaces import active_nodes, desired_state, starter_of
+from shardkv.control.replicas import copies_of
 from shardkv.errors import InvalidArgument
 from shardkv.names import check_name
 from shardkv.topology.documents import (
@@ -34,6 +35,7 @@ from shardkv.topology.documents import (
     ShardDocument,
 )
 from shardkv.topology.view import Topology
+from shardkv.units import counted
 from shardkv.wire.messages import MetaTxn
 
 ENDED: frozenset[JobState] = frozenset(("cancelled", "done", "failed"))
@@ -132,10 +134,18 @@ def check_removable(topology: Topology, node: str) -> None:
         raise InvalidArgument(f"There is no node {node}.")
     if desired_state(topology, node) == "removed":
         raise InvalidArgument(f"Node {node} has already been removed.")
-    if not [name for name in active_nodes(topology) if name != node]:
+    remaining = len({*active_nodes(topology)} - {node})
+    if not remaining:
         raise InvalidArgument(
             f"Node {node} is the last one; no other node could take its shards.", hint="Add a node first."
         )
+    for name, keyspace in sorted(topology.keyspace_documents.items()):
+        copies = max([keyspace.replicas, *map(copies_of, topology.shards.by_keyspace.get(name, {}).values())])
+        if remaining < copies and not keyspace.dropped:
+            raise InvalidArgument(
+                f"Keyspace {name!r} has {copies} replicas, but only {counted(remaining, 'node')} would remain.",
+                hint=f"Add a node first, or lower the number with `shardkv keyspace set {name} --replicas N`.",
+            )
 
 
 def _removals(topology: Topology, node: str) -> list[JobDocument]:
@@ -160,14 +170,19 @@ def submit_rebalance(
     return submit_job(topology, "rebalance", {"moves_max": moves_max}, now_ms, rate_bytes_s, moves)
 
 
-def submit_move(topology: Topology, shard: int, node: str, now_ms: int, *, rate_bytes_s: int = 0) -> MetaTxn:
-    owner = _usable_shard(topology, shard).node
+def submit_move(
+    topology: Topology, shard: int, node: str, now_ms: int, *, source: str | None = None, rate_bytes_s: int = 0
+) -> MetaTxn:
+    """Move the copy on `source` to `node`. Without `source`, make `node` the primary: by a handover if it follows."""
+    document = _usable_shard(topology, shard)
+    if source is not None and source not in document.holders:
+        raise InvalidArgument(f"Shard {shard} is not on node {source}, but on {', '.join(document.holders)}.")
     if node not in topology.nodes or desired_state(topology, node) != "active":
         state = desired_state(topology, node) if node in topology.nodes else "not registered"
         raise InvalidArgument(f"Node {node} takes no shards: it is {state}.")
-    if owner == node:
+    if node == document.node or (source is not None and node in document.holders):
         raise InvalidArgument(f"Shard {shard} is already on node {node}.")
-    return submit_job(topology, "move", {"shard": shard, "node": node}, now_ms, rate_bytes_s)
+    return submit_job(topology, "move", {"shard": shard, "node": node, "source": source}, now_ms, rate_bytes_s)
 
 
 def submit_split(

@@ -2,12 +2,15 @@
 
 A plan moves each shard at most once and prefers a few large moves. It moves no more than the excess of a node over the
 mean where that is possible. It balances bytes first, then load as far as the bytes stay balanced.
-Invariant: a balanced cluster gets an empty plan.
+Bytes count for each replica, and load for the primary.
+Invariants: a balanced cluster gets an empty plan. Balancing never gathers the replicas of a shard on fewer hosts.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import chain
 
 import msgspec
 
@@ -30,13 +33,25 @@ class ShardLoad(msgspec.Struct, frozen=True):
     node: str
     bytes: int
     ops_s: float = 0.0
+    followers: tuple[str, ...] = ()
+
+    @property
+    def holders(self) -> tuple[str, ...]:
+        return (self.node, *self.followers)
+
+    def moved(self, source: str, target: str) -> ShardLoad:
+        """Return the shard after the copy on `source` has moved, unless `target` already has one."""
+        if target in self.holders:
+            return self
+        node, *followers = (target if name == source else name for name in self.holders)
+        return ShardLoad(self.shard, node, self.bytes, self.ops_s, tuple(followers))
 
 
 class Plan(msgspec.Struct, frozen=True, omit_defaults=True):
     """Preview of the moves of a job."""
 
     moves: list[PlannedMove]
-    """(shard, source, target, bytes) each."""
+    """(shard, source, target, bytes) each. A new replica has no source, and a removed one has no target."""
     bytes: int
     eta_s: float
     """Seconds that the busiest node needs to send and receive its shards, at the given rate or 100 MB/s."""
@@ -44,6 +59,8 @@ class Plan(msgspec.Struct, frozen=True, omit_defaults=True):
     """Bytes by node before the moves."""
     after: dict[str, int] = {}
     """Bytes by node after the moves."""
+    ttl_cut_ms: int = 0
+    """By how much new replicas can shorten running TTLs, because the clocks of the nodes differ."""
 
 
 def preview(
@@ -52,15 +69,17 @@ def preview(
     """Return the effect of `moves` on the nodes that own `shards`, and on `nodes`."""
     before = dict.fromkeys(nodes, 0)
     for shard in shards:
-        before[shard.node] = before.get(shard.node, 0) + shard.bytes
+        for node in shard.holders:
+            before[node] = before.get(node, 0) + shard.bytes
     after, traffic = dict(before), dict[str, int]()
     for move in moves:
         after[move.source] = after.get(move.source, 0) - move.bytes
         after[move.target] = after.get(move.target, 0) + move.bytes
-        for node in (move.source, move.target):
+        for node in filter(None, (move.source, move.target) if move.target else ()):
             traffic[node] = traffic.get(node, 0) + move.bytes
+    after.pop("", None)
     eta_s = max(traffic.values(), default=0) / (rate_bytes_s or ASSUMED_BYTES_S)
-    return Plan(list(moves), sum(move.bytes for move in moves), eta_s, before, after)
+    return Plan(list(moves), sum(move.bytes for move in moves if move.target), eta_s, before, after)
 
 
 def plan_rebalance(
@@ -71,17 +90,23 @@ def plan_rebalance(
     moves_max: int | None = None,
     only_to: str | None = None,
     leave_out: Collection[int] = (),
+    hosts: Mapping[str, str] | None = None,
 ) -> list[PlannedMove]:
     """Plan moves after which each of `nodes` stores about the mean.
 
     There are none if all of them are within `slack` of the mean. Otherwise it aims for half of that. Shards on other
-    nodes and those in `leave_out` do not move. `only_to`: move shards only to this node.
+    nodes and those in `leave_out` do not move. `only_to`: move shards only to this node. `hosts`: of each node.
     """
-    layout = _Layout(shards, nodes, leave_out)
-    if only_to is not None or layout.spread() > slack:
-        _balance(layout, slack / 2, moves_max, only_to)
+    layout = Layout(shards, nodes, leave_out, hosts)
+    groups = [[*nodes]]
+    if len(layout.by_host) > 1 and any(shard.followers for shard in shards):
+        _separate(layout, shards, moves_max, only_to)
+        groups += layout.by_host.values()  # a host with few nodes can be stuck above the mean
+    for group in groups:
+        if only_to in group or (only_to is None and _spread([layout.weights[name] for name in group]) > slack):
+            _balance(layout, group, slack / 2, moves_max, only_to)
     loaded = max(layout.ops.values(), default=0) >= NODE_OPS_MIN
-    if only_to is None and loaded and layout.spread(by="ops") > 2 * slack:
+    if only_to is None and loaded and _spread(layout.ops.values()) > 2 * slack:
         _balance_load(layout, slack, moves_max)
     return layout.moves
 
@@ -92,34 +117,53 @@ def plan_drain(
     nodes: Sequence[str],
     *,
     leave_out: Collection[int] = (),
+    hosts: Mapping[str, str] | None = None,
+    room: Mapping[str, int] | None = None,
 ) -> list[PlannedMove]:
-    """Plan moves of all shards of `source` to the other `nodes` (at least one), always to the emptiest.
+    """Plan moves of the copies on `source` to the emptiest other `nodes`. Omits those that no node can take.
 
-    `leave_out`: shards that are already planned or moving.
+    `leave_out`: shards that are already planned or moving. `room`: the bytes that a node can take, if limited.
     """
-    layout = _Layout(shards, [name for name in nodes if name != source], leave_out)
-    leaving = [shard for shard in shards if shard.node == source and shard.shard not in leave_out]
+    layout, free = Layout(shards, [name for name in nodes if name != source], leave_out, hosts), dict(room or {})
+    leaving = [shard for shard in shards if source in shard.holders and shard.shard not in leave_out]
     for shard in sorted(leaving, key=lambda each: (-each.bytes, each.shard)):
-        layout.move(shard, min(layout.weights, key=lambda name: (layout.weights[name], layout.ops[name], name)))
+        targets = (name for name in layout.weights if free.get(name, shard.bytes) >= shard.bytes)
+        target = layout.emptiest(targets, beside=[name for name in shard.holders if name != source])
+        if target is not None:
+            layout.move(shard, source, target)
+            if target in free:
+                free[target] -= shard.bytes
     return layout.moves
 
 
-class _Layout:
+class Layout:
     """Weight and load of each node during planning. A fixed weight per shard also balances their number."""
 
-    def __init__(self, shards: Sequence[ShardLoad], nodes: Iterable[str], fixed: Collection[int]) -> None:
+    def __init__(
+        self, shards: Sequence[ShardLoad], nodes: Iterable[str], fixed: Collection[int], hosts: Mapping[str, str] | None
+    ) -> None:
         self.weights = dict.fromkeys(nodes, 0.0)
         self.ops = dict.fromkeys(self.weights, 0.0)
         self.movable: dict[str, list[ShardLoad]] = {name: [] for name in self.weights}
-        """By node, the shards that may still be moved."""
+        """By node, the shards that may still be moved, the smallest first."""
+        self.free: set[int] = set()
+        """Their ids. A shard with a copy on an unavailable node is left for the job that replaces that copy."""
         self.moves: list[PlannedMove] = []
+        self._host_of = (hosts or {}).get
+        self.by_host: dict[str | None, list[str]] = {}
+        for name in self.weights:
+            self.by_host.setdefault(self._host_of(name), []).append(name)
         self._weight_min = max(SHARD_BYTES, sum(shard.bytes for shard in shards) // (100 * len(shards) or 1))
-        for shard in shards:
-            if shard.node in self.weights:
-                self.weights[shard.node] += self.weight(shard)
+        for shard in sorted(shards, key=_by_size):
+            present, weight = [name for name in shard.holders if name in self.weights], self.weight(shard)
+            if shard.shard not in fixed and len(present) > len(shard.followers):
+                self.free.add(shard.shard)
+            for name in present:
+                self.weights[name] += weight
+                if shard.shard in self.free:
+                    self.movable[name].append(shard)
+            if shard.node in self.ops:
                 self.ops[shard.node] += shard.ops_s
-                if shard.shard not in fixed:
-                    self.movable[shard.node].append(shard)
 
     def weight(self, shard: ShardLoad) -> int:
         """Return the weight of a shard: an integer, so that a move between equal loads has no gain by rounding."""
@@ -129,55 +173,99 @@ class _Layout:
         amounts: dict[str, float] = getattr(self, by)
         return sum(amounts.values()) / len(amounts) if amounts else 0.0
 
-    def spread(self, by: str = "weights") -> float:
-        """The largest deviation of a node from the mean, as a fraction of the mean."""
-        amounts: dict[str, float] = getattr(self, by)
-        mean = self.mean(by)
-        return max((abs(amount - mean) / mean for amount in amounts.values()), default=0.0) if mean else 0.0
+    def shifted(self, shard: ShardLoad, target: str) -> int:
+        """Return the weight that a move adds to its target. A move to a follower is only a handover."""
+        return 0 if target in shard.followers else self.weight(shard)
 
-    def move(self, shard: ShardLoad, target: str) -> None:
-        if shard.node in self.weights:
-            self.weights[shard.node] -= self.weight(shard)
-            self.ops[shard.node] -= shard.ops_s
-            self.movable[shard.node].remove(shard)
-        self.weights[target] += self.weight(shard)
-        self.ops[target] += shard.ops_s
-        self.moves.append(PlannedMove(shard.shard, shard.node, target, shard.bytes))
+    def sharing(self, shard: ShardLoad, source: str, node: str) -> int:
+        """Return how many copies of a shard, apart from that on `source`, are on the host of `node`."""
+        return [self._host_of(name) for name in shard.holders if name != source].count(self._host_of(node))
+
+    def may_move(self, shard: ShardLoad, source: str, target: str) -> bool:
+        return target not in shard.holders and self.sharing(shard, source, target) <= self.sharing(
+            shard, source, source
+        )
+
+    def primaries(self, source: str, target: str) -> list[ShardLoad]:
+        """Return the shards whose load can go from one node to the other, by a move or a handover."""
+        led = (shard for shard in self.movable[source] if shard.node == source)
+        return [shard for shard in led if target in shard.followers or self.may_move(shard, source, target)]
+
+    def emptiest(self, nodes: Iterable[str], *, beside: Collection[str]) -> str | None:
+        """Return the best node for a copy whose siblings are on the nodes `beside`: on another host, if possible."""
+        taken = [*map(self._host_of, beside)]
+        return min(
+            (name for name in nodes if name not in beside),
+            key=lambda name: (taken.count(self._host_of(name)), self.weights[name], self.ops[name], name),
+            default=None,
+        )
+
+    def count(self, shard: ShardLoad, node: str, copies: int) -> None:
+        """Add the weight of a copy to a node; with -1, subtract it."""
+        if node in self.weights:
+            self.weights[node] += copies * self.weight(shard)
+
+    def move(self, shard: ShardLoad, source: str, target: str) -> None:
+        copies = int(target not in shard.followers)
+        for node, sign in ((source, -1), (target, 1)):
+            self.count(shard, node, sign * copies)
+            if source == shard.node and node in self.ops:
+                self.ops[node] += sign * shard.ops_s
+        for node in shard.holders if shard.shard in self.free else ():
+            del self.movable[node][bisect_left(self.movable[node], _by_size(shard), key=_by_size)]
+        self.free.discard(shard.shard)
+        self.moves.append(PlannedMove(shard.shard, source, target, copies * shard.bytes))
 
 
-def _balance(layout: _Layout, slack: float, moves_max: int | None, only_to: str | None) -> None:
-    mean = layout.mean()
-    while (moves_max is None or len(layout.moves) < moves_max) and (best := _best_move(layout, mean, slack, only_to)):
-        layout.move(*best)
+def _by_size(shard: ShardLoad) -> tuple[int, int]:
+    return shard.bytes, -shard.shard
 
 
-def _best_move(layout: _Layout, mean: float, slack: float, only_to: str | None) -> tuple[ShardLoad, str] | None:
-    """A move from the fullest possible node to the emptiest; None: balanced, or no move helps."""
-    targets = (
-        [only_to] if only_to is not None else sorted(layout.weights, key=lambda name: (layout.weights[name], name))
-    )
-    sources = sorted(layout.weights, key=lambda name: (-layout.weights[name], name))
-    for target in targets:
-        for source in sources:
+def _spread(amounts: Collection[float]) -> float:
+    """The largest deviation from the mean, as a fraction of the mean."""
+    mean = sum(amounts) / (len(amounts) or 1)
+    return max(abs(amount - mean) / mean for amount in amounts) if mean else 0.0
+
+
+def _separate(layout: Layout, shards: Sequence[ShardLoad], moves_max: int | None, only_to: str | None) -> None:
+    """Move replicas that share a host to a host with fewer of them."""
+    for shard in shards:
+        if len(layout.moves) == moves_max:
+            return
+        if shard.shard not in layout.free:
+            continue
+        sharing, _, source = max((layout.sharing(shard, n, n), layout.weights[n], n) for n in shard.holders)
+        target = layout.emptiest([only_to] if only_to else layout.weights, beside=shard.holders) if sharing else None
+        if target is not None and layout.sharing(shard, source, target) < sharing:
+            layout.move(shard, source, target)
+
+
+def _balance(layout: Layout, nodes: list[str], slack: float, moves_max: int | None, only_to: str | None) -> None:
+    """Move shards to the emptiest of `nodes`, one at a time. A node that cannot take any is not tried again."""
+    mean = sum(layout.weights[name] for name in nodes) / len(nodes)
+    targets = {only_to} if only_to is not None else {*nodes}
+    while targets and (moves_max is None or len(layout.moves) < moves_max):
+        target = min(targets, key=lambda name: (layout.weights[name], name))
+        for source in sorted(nodes, key=lambda name: (-layout.weights[name], name)):
             room, excess = mean - layout.weights[target], layout.weights[source] - mean
             if min(room, excess) <= 0 or max(room, 0 if only_to else excess) <= slack * mean:
                 continue
-            shard = _pick_shard(layout, source, room, excess, layout.weights[source] - layout.weights[target])
-            if shard is not None:
-                return shard, target
-    return None
+            if shard := _pick_shard(layout, source, target, min(room, excess)):
+                layout.move(shard, source, target)
+                break
+        else:
+            targets.remove(target)
 
 
-def _pick_shard(layout: _Layout, source: str, room: float, excess: float, gap: float) -> ShardLoad | None:
-    """The largest shard that moves neither node past the mean; otherwise the smallest that narrows the gap."""
-    fits = [shard for shard in layout.movable[source] if layout.weight(shard) <= min(room, excess)]
-    if fits:
-        return max(fits, key=lambda each: (each.bytes, -each.shard))
-    closer = [shard for shard in layout.movable[source] if layout.weight(shard) < gap]
-    return min(closer, key=lambda each: (each.bytes, each.shard), default=None)
+def _pick_shard(layout: Layout, source: str, target: str, fit: float) -> ShardLoad | None:
+    """The largest shard up to the weight `fit`; otherwise the smallest that narrows the gap between the nodes."""
+    shards, gap = layout.movable[source], layout.weights[source] - layout.weights[target]
+    fitting, narrowing = bisect_right(shards, fit, key=layout.weight), bisect_left(shards, gap, key=layout.weight)
+    ranked = map(shards.__getitem__, chain(reversed(range(fitting)), range(fitting, narrowing)))
+    return next((shard for shard in ranked if layout.may_move(shard, source, target)), None)
 
 
-def _balance_load(layout: _Layout, slack: float, moves_max: int | None) -> None:
+def _balance_load(layout: Layout, slack: float, moves_max: int | None) -> None:
     """Move or swap shards to relieve the busiest node, while the bytes stay within the slack."""
     mean = layout.mean("ops")
     while moves_max is None or len(layout.moves) < moves_max:
@@ -190,21 +278,21 @@ def _balance_load(layout: _Layout, slack: float, moves_max: int | None) -> None:
         if not moves or (moves_max is not None and len(layout.moves) + len(moves) > moves_max):
             return
         for shard, node in moves:
-            layout.move(shard, node)
+            layout.move(shard, shard.node, node)
 
 
 def _best_load_move(
-    layout: _Layout, source: str, target: str, excess: float, slack: float
+    layout: Layout, source: str, target: str, excess: float, slack: float
 ) -> list[tuple[ShardLoad, str]]:
     """The move or swap that transfers the most load up to `excess`, if any."""
     mean = layout.mean()
-    busiest = sorted(layout.movable[source], key=lambda each: (-each.ops_s, each.shard))[:SWAP_CANDIDATES]
-    least_busy = sorted(layout.movable[target], key=lambda each: (each.ops_s, each.shard))[:SWAP_CANDIDATES]
+    busiest = sorted(layout.primaries(source, target), key=lambda each: (-each.ops_s, each.shard))[:SWAP_CANDIDATES]
+    least_busy = sorted(layout.primaries(target, source), key=lambda each: (each.ops_s, each.shard))[:SWAP_CANDIDATES]
     by_rank: dict[tuple[float, int, int, int], list[tuple[ShardLoad, str]]] = {}
     for shard in busiest:
         for other in [None, *least_busy]:
             gain = shard.ops_s - (other.ops_s if other else 0.0)
-            shift = layout.weight(shard) - (layout.weight(other) if other else 0.0)
+            shift = layout.shifted(shard, target) - (layout.shifted(other, source) if other else 0.0)
             after = (layout.weights[source] - shift, layout.weights[target] + shift)
             if not excess / 10 < gain <= excess or any(abs(each - mean) > slack * mean for each in after):
                 continue

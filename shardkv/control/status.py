@@ -14,11 +14,24 @@ import msgspec
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.jobs import ENDED
 from shardkv.control.keyspaces import desired_state, starter_of
-from shardkv.control.node_report import ChangeReport, ShardReport
+from shardkv.control.node_report import ChangeReport, ReplicationReport, ShardReport
+from shardkv.control.placement import upgrade_problem
 from shardkv.control.planner import ASSUMED_BYTES_S
+from shardkv.control.replica_status import (
+    Behind,
+    ReplicaStatus,
+    describe_behind,
+    describe_replicas,
+    hosts_of,
+    is_fully_replicated,
+    listed,
+    replica_advice,
+)
+from shardkv.control.replicas import copies_of
 from shardkv.control.slow_nodes import slow_nodes
 from shardkv.metrics import Latency
 from shardkv.topology.documents import (
+    SHARD_ID_COUNTER,
     ChangeKind,
     ControllerSettings,
     JobDocument,
@@ -67,6 +80,13 @@ class Job(msgspec.Struct, frozen=True, omit_defaults=True):
     """Total transfer rate of the changes in progress."""
     eta_s: float | None = None
     """Estimated seconds until it is done; None: unknown."""
+    shards_total: int = 0
+    """Number of shards to move, or whose replicas change."""
+
+    @property
+    def title(self) -> str:
+        """Its kind, or for these two forms of a rebalance, "replicas" or "repair"."""
+        return next((name for name in ("replicas", "repair") if name in self.asked), self.kind)
 
     @property
     def ended(self) -> bool:
@@ -86,13 +106,6 @@ class ChangeStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     paused: bool = False
 
 
-class ReplicaStatus(msgspec.Struct, frozen=True):
-    """One copy of a shard."""
-
-    node: str
-    in_sync: bool
-
-
 class Shard(msgspec.Struct, frozen=True, omit_defaults=True):
     """A half-open interval of tokens and its owner."""
 
@@ -109,7 +122,7 @@ class Shard(msgspec.Struct, frozen=True, omit_defaults=True):
     problem: str = ""
     """Why its last change was aborted; empty if it was not."""
     replicas: list[ReplicaStatus] = []
-    """All copies, including the primary on `node`. Empty: that is the only one."""
+    """All copies. The first is the primary, on `node`."""
 
 
 class Keyspace(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -122,6 +135,13 @@ class Keyspace(msgspec.Struct, frozen=True, omit_defaults=True):
     """Current number of shards."""
     bytes: int | None = None
     """Total size; None if the size of any shard is unknown."""
+    replicas: int = 1
+    """Copies that each shard should have."""
+    fully_replicated: int | None = None
+    """Shards that are served, with all copies in sync on nodes that answer; None: unknown."""
+    behind: list[Behind] = []
+    sharing_hosts: int = 0
+    """Shards with several copies on one host."""
 
 
 class Node(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -136,9 +156,9 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     started_by: Literal["launcher", "operator"] = "launcher"
     incarnation: int = 0
     shards: int = 0
-    """Number of shards it owns."""
+    """Number of shards it owns, as their primary."""
     bytes: int | None = None
-    """Size of its shards; None if it does not report."""
+    """Size of its copies; None if it does not report."""
     ops_s: float | None = None
     free_bytes: int | None = None
     fenced: list[int] = []
@@ -155,6 +175,14 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     """What the metadata store lacks, if the node ignores it as outdated."""
     version: str = ""
     """Its version of shardkv; empty if it does not report."""
+    replicas: int = 0
+    """Number of shards that it has a copy of, as primary or follower."""
+    sole_copies: int = 0
+    """Number of shards without an in-sync copy on another node."""
+    takeovers: int = 0
+    """Shards that it has taken over from a failed primary since it started."""
+    isr_changes: int = 0
+    """How often it has marked a follower as behind or in sync since it started."""
 
 
 class Compaction(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -209,6 +237,8 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     store_problem: str = ""
     """Why the metadata store is unreachable; the rest of the status is then from before that."""
     last_backup: LastBackupDocument | None = None
+    placing: bool = False
+    """Whether the cluster is new, and still waits for the nodes of its first keyspace."""
 
 
 Settings = ControllerSettings
@@ -233,8 +263,15 @@ def describe_job(cluster: ClusterState, job: JobDocument) -> Job:
         bytes_done=bytes_done,
         bytes_total=bytes_total,
         bytes_s=bytes_s,
+        shards_total=len(_resized(cluster, job) or job.moves),
         eta_s=_eta_s(cluster, job, bytes_total - bytes_done, bytes_s),
     )
+
+
+def _resized(cluster: ClusterState, job: JobDocument) -> list[ShardDocument]:
+    """The shards whose number of replicas a job sets."""
+    view = cluster.topology.keyspaces.get(job.args.get("keyspace", ""))
+    return view.shards if view is not None and job.state not in ENDED else []
 
 
 def _bytes_of(cluster: ClusterState, job: JobDocument, changes: list[ChangeReport]) -> tuple[int, int]:
@@ -242,6 +279,7 @@ def _bytes_of(cluster: ClusterState, job: JobDocument, changes: list[ChangeRepor
     finished = {*job.done, *job.skipped}
     in_progress = {change.shard: change for change in changes}
     planned = {move.shard: move.bytes for move in job.moves}
+    planned |= {shard.id: cluster.bytes_of(shard.id) for shard in _resized(cluster, job)}
     for shard, change in in_progress.items():
         planned[shard] = max(planned.get(shard, 0), change.bytes_total, cluster.bytes_of(shard))
     done = 0
@@ -260,7 +298,8 @@ def _eta_s(cluster: ClusterState, job: JobDocument, left: int, bytes_s: float) -
         return 0.0
     if job.state != "running" or not left:
         return None
-    rate = bytes_s or cluster.rate_of(job) or ASSUMED_BYTES_S
+    limit = cluster.settings.refill_bytes_s if "replicas" in job.args else cluster.rate_of(job)
+    rate = bytes_s or limit or ASSUMED_BYTES_S
     return left / rate
 
 
@@ -300,7 +339,7 @@ def _describe_shard(cluster: ClusterState, shard: ShardDocument, partition: Part
         ops_s=report.ops_s if report else None,
         change=status,
         problem=shard.problem,
-        replicas=[ReplicaStatus(each.node, each.in_sync) for each in shard.replicas],
+        replicas=describe_replicas(cluster, shard),
     )
 
 
@@ -313,8 +352,19 @@ def describe_keyspaces(cluster: ClusterState, only: str | None = None) -> list[K
         state: KeyspaceState = "serving" if document.placing is None else "being made"
         reports = [cluster.report_of(shard) for shard in shards.values()]
         size = None if None in reports else sum(report.bytes for report in reports if report)
+        complete = sum(is_fully_replicated(cluster, shard, document.replicas) for shard in shards.values())
         keyspaces.append(
-            Keyspace(name, document.partition, "being dropped" if document.dropped else state, len(shards), size)
+            Keyspace(
+                name,
+                document.partition,
+                "being dropped" if document.dropped else state,
+                len(shards),
+                size,
+                replicas=document.replicas,
+                fully_replicated=complete if only is None else None,
+                behind=describe_behind(cluster, [*shards.values()]) if only is None else [],
+                sharing_hosts=sum(hosts_of(cluster, shard) < copies_of(shard) for shard in shards.values()),
+            )
         )
     return keyspaces
 
@@ -324,20 +374,23 @@ def describe_nodes(cluster: ClusterState) -> list[Node]:
     topology = cluster.topology
     owned: dict[str, list[ShardDocument]] = {}
     for shard in topology.shards.values():
-        owned.setdefault(shard.node, []).append(shard)
+        for name in shard.holders:
+            owned.setdefault(name, []).append(shard)
     names = {*topology.nodes, *topology.wanted, *owned}
     nodes = [_describe_node(cluster, name, owned.get(name, [])) for name in sorted(names, key=lambda n: (len(n), n))]
     slow = slow_nodes({node.name: node.latency for node in nodes if node.latency is not None})
     return [msgspec.structs.replace(node, slow=slow.get(node.name, "")) for node in nodes]
 
 
-def _describe_node(cluster: ClusterState, name: str, owned: list[ShardDocument]) -> Node:
+def _describe_node(cluster: ClusterState, name: str, held: list[ShardDocument]) -> Node:
+    owned = [shard for shard in held if shard.node == name]
     registered, wanted = cluster.topology.nodes.get(name), cluster.topology.wanted.get(name)
     last = cluster.last_reports.get(name)
     report = last.report if last is not None and cluster.is_up(name) else None
     reports: list[ShardReport] = (
         [shard_report for shard in owned if (shard_report := cluster.report_of(shard))] if report else []
     )
+    counters = report.replication if report else ReplicationReport()
     desired = desired_state(cluster.topology, name)
     return Node(
         name=name,
@@ -348,7 +401,11 @@ def _describe_node(cluster: ClusterState, name: str, owned: list[ShardDocument])
         started_by=starter_of(cluster.topology, name),
         incarnation=registered.incarnation if registered else 0,
         shards=len(owned),
-        bytes=sum(each.bytes for each in reports) if report else None,
+        replicas=len(held),
+        sole_copies=sum(shard.isr == [name] for shard in owned),
+        takeovers=counters.takeovers,
+        isr_changes=counters.isr_shrinks + counters.isr_expands,
+        bytes=sum(cluster.bytes_of(shard.id) for shard in held) if report else None,
         ops_s=sum(each.ops_s for each in reports) if report else None,
         free_bytes=report.free_bytes if report else None,
         fenced=report.fenced if report else [],
@@ -392,10 +449,12 @@ def describe_status(
             *(_process_advice(process) for process in processes if process.problem),
             *_placement_advice(cluster),
             *_clock_advice(cluster),
+            *replica_advice(cluster),
             *_advice(nodes, jobs),
         ],
         processes=[*processes],
         seen_by=seen_by,
+        placing=not topology.shards and SHARD_ID_COUNTER not in topology.counters,
         store_problem=store_problem,
     )
 
@@ -432,8 +491,11 @@ def _process_advice(process: Process) -> str:
 def _placement_advice(cluster: ClusterState) -> list[str]:
     """What a new cluster is waiting for."""
     document, joined = cluster.topology.cluster, len(cluster.topology.members)
-    if document is None or cluster.topology.keyspace_documents or joined >= document.nodes_wanted:
+    if document is None or cluster.topology.keyspace_documents:
         return []
+    if joined >= document.nodes_wanted:
+        problem = upgrade_problem(cluster.topology) if document.replicas > 1 else ""
+        return [f"{problem} Shards are placed once they are upgraded."] if problem else []
     return [
         f"Shards are placed once {document.nodes_wanted} nodes have joined; {joined} have so far. Start the others."
     ]
@@ -470,23 +532,28 @@ def _advice(nodes: list[Node], jobs: list[Job]) -> list[str]:
         if node.state == "not joined":
             where = f" on host {node.host}" if node.host else ""
             advice.append(f"Node {node.name} has not joined yet: start it{where}, or remove it.")
-        elif node.state == "not answering" and node.shards:
+        elif node.state == "not answering" and node.sole_copies:
             advice.append(
-                f"Node {node.name} does not answer, and has the only copy of {counted(node.shards, 'shard')}: "
+                f"Node {node.name} does not answer, and has the only copy of {counted(node.sole_copies, 'shard')}: "
+                f"{_restart_hint(node)}"
+            )
+        elif node.state == "not answering" and node.replicas:
+            advice.append(
+                f"Node {node.name} does not answer, and has a replica of {counted(node.replicas, 'shard')}: "
                 f"{_restart_hint(node)}"
             )
         if node.missing:
             advice.append(
-                f"Node {node.name} has no data for {_listed(node.missing)}, which it owns. Restart it with its "
+                f"Node {node.name} has no data for {listed(node.missing)}, which it owns. Restart it with its "
                 "original data directory."
             )
         if node.kept and node.state == "serving":
             advice.append(
-                f"Node {node.name} keeps data of {_listed(node.kept)}, which it does not own. It is deleted "
+                f"Node {node.name} keeps data of {listed(node.kept)}, which it does not own. It is deleted "
                 "automatically once the metadata store confirms the new owner. If you restored the metadata from a "
                 "backup, check before deleting anything."
             )
-    advice += [f"Job {job.id} ({job.kind}) is waiting: {job.problem}" for job in jobs if job.problem]
+    advice += [f"Job {job.id} ({job.title}) is waiting: {job.problem}" for job in jobs if job.problem]
     advice += [
         f"Job {job.id} is paused; resume it with `shardkv job resume {job.id}`."
         for job in jobs
@@ -499,9 +566,3 @@ def _restart_hint(node: Node) -> str:
     if node.started_by == "launcher":
         return f"start it again. See `shardkv cluster logs {node.name}` for the cause, or `journalctl` with systemd."
     return f"check on {node.host or node.address} that it runs on its original data directory and is reachable."
-
-
-def _listed(shards: list[int]) -> str:
-    shown = ", ".join(map(str, shards[:5]))
-    more = f" and {len(shards) - 5} more" if len(shards) > 5 else ""
-    return f"{'shard' if len(shards) == 1 else 'shards'} {shown}{more}"

@@ -20,7 +20,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from shardkv.control.cluster_state import ClusterState
-from shardkv.control.commands import ADMIN_COMMANDS, AdminCommand, CommandResult, parse_arguments, plan
+from shardkv.control.commands import ADMIN_COMMANDS, NEED_REPORTS, AdminCommand, CommandResult, parse_arguments, plan
+from shardkv.control.recovery import plan_recovery
 from shardkv.control.status import (
     Compaction,
     Process,
@@ -72,6 +73,7 @@ class AdminHandlers:
             "topology": self._topology,
             "jobs": self._jobs,
             "plan": self._plan,
+            "plan_recovery": self._plan_recovery,
             "shards": self._shards,
             "keyspaces": self._keyspaces,
             "nodes": self._nodes,
@@ -94,10 +96,10 @@ class AdminHandlers:
     def close(self) -> None:
         self._reports.stop()
 
-    async def _cluster_state(self, *, reports: bool = True) -> ClusterState:
+    async def _cluster_state(self, *, reports: bool = True, fresh: bool = False) -> ClusterState:
         await self._service.catch_up()
         topology = self._view.topology
-        last_reports = await self._reports.latest(topology) if reports else {}
+        last_reports = await self._reports.latest(topology, fresh=fresh) if reports else {}
         return ClusterState(topology, last_reports, steady_ms())
 
     # Changes
@@ -107,9 +109,9 @@ class AdminHandlers:
         token = arguments.pop("token", None) or os.urandom(8).hex()
         if not isinstance(token, str) or not TOKEN.fullmatch(token):
             raise InvalidArgument("A request token must have 8 to 64 letters, digits, - or _.")
-        needs_reports = arguments.get("force") is True
+        needs_reports = arguments.get("force") is True or command in NEED_REPORTS
         for _ in range(ATTEMPTS_MAX):
-            cluster = await self._cluster_state(reports=needs_reports)
+            cluster = await self._cluster_state(reports=needs_reports, fresh=True)
             stored = self._view.get(f"{REPLIES}{token}")
             if stored is not None and stored.value is not None:
                 reply: dict[str, Any] = msgspec.msgpack.decode(stored.value)["answer"]
@@ -186,6 +188,10 @@ class AdminHandlers:
     async def _plan(self, arguments: dict[str, Any]) -> dict[str, Any]:
         return {"plan": plan(await self._cluster_state(), arguments)}
 
+    async def _plan_recovery(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        lost = parse_arguments(RecoveryRequest, arguments).lost
+        return {"shards": plan_recovery(await self._cluster_state(fresh=True), lost)}
+
     async def _shards(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """Return all shards, or only those of `keyspace`."""
         cluster, keyspace = await self._cluster_state(), arguments.get("keyspace")
@@ -209,7 +215,9 @@ class AdminHandlers:
         except MetadataUnavailable as error:
             store_problem = error.message
         topology, metas, me = self._view.topology, registered_metas(self._view), self._me()
-        last_reports, processes = await asyncio.gather(self._reports.latest(topology), self._check_processes())
+        last_reports, processes = await asyncio.gather(
+            self._reports.latest(topology, fresh=arguments.get("fresh") is True), self._check_processes()
+        )
         status = describe_status(
             ClusterState(topology, last_reports, steady_ms()),
             processes,
@@ -258,6 +266,12 @@ async def _call(process: Identity, address: str, op: Op, message: Any, me: Calla
         return await channel.call(op, message, timeout_s=ANSWER_TIMEOUT_S)
     finally:
         await channel.close()
+
+
+class RecoveryRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The arguments of `plan_recovery`."""
+
+    lost: list[str]
 
 
 class CompactRequest(msgspec.Struct, forbid_unknown_fields=True):

@@ -17,7 +17,7 @@ from contextlib import suppress
 import msgspec
 
 from shardkv.control.cluster_state import LastReport
-from shardkv.control.node_report import NodeReport
+from shardkv.control.node_report import NodeReport, ReplicationReport
 from shardkv.errors import ShardKVError
 from shardkv.metadata.store import steady_ms
 from shardkv.topology.view import Topology
@@ -37,9 +37,17 @@ class _ReportedStatus(msgspec.Struct):
     """The part of a node's status that is used here."""
 
     report: NodeReport | None = None
+    replication: ReplicationReport | None = None
 
 
 _decoder = msgspec.msgpack.Decoder(_ReportedStatus)
+
+
+def _decode_report(payload: msgspec.Raw) -> NodeReport | None:
+    status = _decoder.decode(payload)
+    if status.report is None or status.replication is None:
+        return status.report
+    return msgspec.structs.replace(status.report, replication=status.replication)
 
 
 REPORT_WAIT_MS = 1_000
@@ -123,7 +131,7 @@ class ReportPoller:
                     request, sent, retry_at = awaited, awaited, now + AWAITED_RETRY_S
                 with suppress(ShardKVError, msgspec.MsgspecError):
                     payload = await peer.call(Op.STATUS, raw(request), timeout_s=ANSWER_TIMEOUT_S)
-                    report = _decoder.decode(payload).report
+                    report = _decode_report(payload)
                     if report is not None and report.name == name:
                         revision = report.revision
                         self._on_report(report)
@@ -141,15 +149,19 @@ class NodeReports:
         self._arrived = asyncio.Event()
         self._idle_timer: asyncio.TimerHandle | None = None
 
-    async def latest(self, topology: Topology) -> dict[str, LastReport]:
-        """Return the newest report of every node; None for nodes that do not answer."""
+    async def latest(self, topology: Topology, *, fresh: bool = False) -> dict[str, LastReport]:
+        """Return the newest report of every node; None for nodes that do not answer.
+
+        `fresh`: only reports that arrive after this call, so that a node that has just failed does not count as up.
+        """
+        since_ms = steady_ms() if fresh else None
         loop = asyncio.get_running_loop()
         if self._idle_timer is not None:
             self._idle_timer.cancel()
         self._idle_timer = loop.call_later(REPORTS_IDLE_S, self.stop)
         self._poller.poll(topology, POLL_INTERVAL_S)
         started = loop.time()
-        while missing := {name for name in topology.members if not self._is_fresh(topology, name)}:
+        while missing := {name for name in topology.members if not self._is_fresh(topology, name, since_ms)}:
             if missing <= {name for name, last in self._last_reports.items() if last.report is None}:
                 break
             self._arrived.clear()
@@ -172,8 +184,10 @@ class NodeReports:
         self._last_reports[report.name] = LastReport(report, steady_ms())
         self._arrived.set()
 
-    def _is_fresh(self, topology: Topology, name: str) -> bool:
+    def _is_fresh(self, topology: Topology, name: str, since_ms: int | None) -> bool:
         last = self._last_reports.get(name)
         if last is None or last.report is None or last.report.incarnation != topology.nodes[name].incarnation:
             return False
+        if since_ms is not None:
+            return last.at_ms >= since_ms
         return steady_ms() - last.at_ms < 1000 * (POLL_INTERVAL_S + REPORT_TIMEOUT_S)

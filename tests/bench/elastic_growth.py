@@ -21,6 +21,7 @@ from shardkv import Admin, Client
 from shardkv.errors import ShardKVError
 from shardkv.topology.documents import (
     CLUSTER_KEY,
+    FEATURES,
     HASH_TOKENS,
     KEYSPACES,
     NODES,
@@ -171,7 +172,7 @@ def shards_row() -> Row:
         f"{KEYSPACES}default": encode_document(KeyspaceDocument("default", "hash")),
     }
     for number in range(1, 4):
-        node = NodeDocument(f"node-{number}", "00" * 16, 1, "127.0.0.1:7401", 1)
+        node = NodeDocument(f"node-{number}", "00" * 16, 1, "127.0.0.1:7401", 1, features=FEATURES)
         documents[f"{NODES}{node.name}"] = encode_document(node)
     starts = [HASH_TOKENS * number // SHARD_COUNT for number in range(SHARD_COUNT)]
     for number, (start, stop) in enumerate(zip(starts, [*starts[1:], None], strict=True), 1):

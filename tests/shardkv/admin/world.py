@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from shardkv.control.cluster_state import ClusterState, LastReport
 from shardkv.control.node_report import ChangeReport, NodeReport, ShardReport
 from shardkv.topology.documents import (
+    FEATURES,
     ClusterDocument,
     KeyspaceDocument,
     NodeDocument,
@@ -38,7 +39,7 @@ def made(nodes: int = 2, shards: int = 4, partition: str = "hash") -> Topology:
 
 
 def node(name: str) -> NodeDocument:
-    return NodeDocument(name, f"s-{name}", 1, "127.0.0.1:1", 1)
+    return NodeDocument(name, f"s-{name}", 1, "127.0.0.1:1", 1, features=FEATURES)
 
 
 def after(topology: Topology, txn: MetaTxn) -> Topology:

@@ -24,6 +24,7 @@ from shardkv.control.node_steps import Serve, owned_label
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import (
     CONTROLLER_SETTINGS,
+    FEATURES,
     NODES,
     ControllerSettings,
     NodeDocument,
@@ -91,7 +92,9 @@ class Cluster:
         )
         self.nodes = [Node(world, name) for name in NODE_NAMES]
         documents: dict[str, Any] = {CONTROLLER_SETTINGS: settings}
-        documents |= {f"{NODES}{name}": NodeDocument(name, "", 0, f"{name}:1", 1) for name in NODE_NAMES}
+        documents |= {
+            f"{NODES}{name}": NodeDocument(name, "", 0, f"{name}:1", 1, features=FEATURES) for name in NODE_NAMES
+        }
         world.store.apply(MetaTxn([], [MetaPut(key, encode_document(each)) for key, each in documents.items()]))
         cuts = CUTS if partition == "range" else []
         world.store.apply(create_keyspace(world.store.topology, "default", partition, shards=3, split_at=cuts))

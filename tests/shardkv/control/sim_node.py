@@ -28,7 +28,7 @@ from shardkv.control.node_steps import (
     owned_label,
     parse_label,
 )
-from shardkv.topology.documents import NODES, Change, NodeDocument, encode_document
+from shardkv.topology.documents import FEATURES, NODES, Change, NodeDocument, encode_document
 from shardkv.topology.tokens import TOKEN_OF
 from shardkv.wire.messages import MetaCompare, MetaPut, MetaTxn, MetaTxnReply
 from tests.shardkv.control.sim_world import Broken, Process, World
@@ -195,7 +195,9 @@ class Node(Process):
             return
         if self.view.revision:
             self.incarnation = known.incarnation + 1 if known is not None else 1
-            document = NodeDocument(self.name, "", self.incarnation, f"{self.name}:1", 1, start_id=self.start_id)
+            document = NodeDocument(
+                self.name, "", self.incarnation, f"{self.name}:1", 1, start_id=self.start_id, features=FEATURES
+            )
             key = f"{NODES}{self.name}"
             put = MetaPut(key, encode_document(document))
             self.transact(MetaTxn([MetaCompare(key, self.view.revision_of(key))], [put]))

@@ -14,7 +14,14 @@ from shardkv.control.cluster_state import NodeReport, ShardReport, next_report
 from shardkv.control.controller import Controller
 from shardkv.control.keyspaces import create_keyspace, drop_keyspace
 from shardkv.errors import InvalidArgument
-from shardkv.topology.documents import ControllerSettings, DesiredNodeDocument, JobDocument, NodeDocument, PlannedMove
+from shardkv.topology.documents import (
+    FEATURES,
+    ControllerSettings,
+    DesiredNodeDocument,
+    JobDocument,
+    NodeDocument,
+    PlannedMove,
+)
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaTxn
 from tests.shardkv.control.world import Book
@@ -97,7 +104,7 @@ def test_a_new_node_gets_its_share_and_no_node_has_too_much_to_do() -> None:
     play.ask(jobs.submit_add(play.book.topology, "n3", 0))
     play.tick(3)
     assert play.job().state == "planned" and play.job().problem == "Node n3 has not joined yet."
-    play.book.put(**{"nodes/n3": NodeDocument("n3", "s", 1, "n3:1", 1)})
+    play.book.put(**{"nodes/n3": NodeDocument("n3", "s", 1, "n3:1", 1, features=FEATURES)})
     play.tick(20)
     assert play.job().state == "done"
     assert play.counts() == {"n1": 8, "n2": 8, "n3": 8}
@@ -193,7 +200,7 @@ def test_changes_that_cannot_end_well_are_aborted(cause: str) -> None:
     play.ask(jobs.submit_move(play.book.topology, 1, "n2", 0))
     play.tick()
     if cause == "restarted":
-        play.book.put(**{"nodes/n2": NodeDocument("n2", "s", 2, "n2:1", 1)})
+        play.book.put(**{"nodes/n2": NodeDocument("n2", "s", 2, "n2:1", 1, features=FEATURES)})
     if cause == "away":
         play.silent.add("n2")
     play.tick(35 if cause == "stuck" else 12)

@@ -7,7 +7,7 @@ from shardkv.control import job_steps, jobs, keyspaces
 from shardkv.control.changes import commit
 from shardkv.control.controller import Controller
 from shardkv.metadata.admin_handlers import EXPIRED_DELETES_MAX
-from shardkv.topology.documents import NodeDocument
+from shardkv.topology.documents import FEATURES, NodeDocument
 from tests.shardkv.control.world import Book
 
 
@@ -40,7 +40,7 @@ def test_a_keyspace_on_200_nodes_is_created_and_dropped(shape):
 def test_a_plan_that_is_too_large_for_one_document_runs_in_stages(monkeypatch):
     monkeypatch.setattr(job_steps, "PLAN_BYTES_MAX", 40)
     book, ids = Book("a", shards=20), map(str, range(1000))
-    book.put(**{"nodes/b": NodeDocument("b", "s", 1, "b:1", 1)})
+    book.put(**{"nodes/b": NodeDocument("b", "s", 1, "b:1", 1, features=FEATURES)})
     book.apply(jobs.submit_rebalance(book.topology, 0))
     controller = Controller(lambda: next(ids))
     for _ in range(30):

@@ -347,7 +347,7 @@ def test_topology_and_jobs_are_told_to_who_asks(tmp_path: Path) -> None:
     [
         (raw({"verb": "jobs", "id": 7}), "There is no job 7"),
         (raw({"verb": "jobs", "id": [7]}), r"There is no job \[7\]"),
-        (raw({"verb": "abolish"}), "Valid: add_node, .*, topology"),
+        (raw({"verb": "abolish"}), "Valid: .*add_node, .*, topology"),
         (raw({"id": 7}), "names no verb"),
         (raw(["jobs"]), "malformed"),
         (raw({"verb": "jobs", "more": "x" * 70_000}), "longer than"),

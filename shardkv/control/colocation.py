@@ -1,0 +1,37 @@
+"""Brings two shards to the same nodes and the same primary, as their merge requires."""
+
+from __future__ import annotations
+
+from shardkv.control.cluster_state import ClusterState
+from shardkv.control.replicas import copies_of
+from shardkv.errors import InvalidArgument
+from shardkv.topology.documents import PlannedMove, ShardDocument
+
+
+def plan_colocation(cluster: ClusterState, left: ShardDocument, right: ShardDocument) -> list[PlannedMove] | None:
+    """Return the moves, of the smaller shard if possible. None: the nodes of neither shard can take the other.
+
+    Raises InvalidArgument if the shards have different numbers of replicas.
+    """
+    if copies_of(left) != copies_of(right):
+        raise InvalidArgument(
+            f"Shards {left.id} and {right.id} have different numbers of replicas.",
+            hint="Merge them once `shardkv keyspace set` has finished.",
+        )
+    smaller, larger = sorted((left, right), key=lambda each: (cluster.bytes_of(each.id), each.id))
+    plans = [_follow(cluster, smaller, larger), _follow(cluster, larger, smaller)]
+    possible = [moves for moves in plans if all(cluster.accepts_shards(move.target) for move in moves)]
+    return min(possible, key=lambda moves: any(cluster.is_unreachable(move.target) for move in moves), default=None)
+
+
+def _follow(cluster: ClusterState, shard: ShardDocument, other: ShardDocument) -> list[PlannedMove]:
+    """Move each copy within its host where possible, so that the hosts stay different in between."""
+    load, goal, hosts = cluster.load_of(shard), cluster.load_of(other), cluster.hosts
+    moves = []
+    while pairs := [
+        (a, b) for a in load.holders for b in goal.holders if a not in goal.holders and b not in load.holders
+    ]:
+        source, target = min(pairs, key=lambda pair: hosts.get(pair[0]) != hosts.get(pair[1]))
+        moves.append(PlannedMove(shard.id, source, target, load.bytes))
+        load = load.moved(source, target)
+    return moves if load.node == goal.node else [*moves, PlannedMove(shard.id, load.node, goal.node, 0)]

@@ -1,0 +1,170 @@
+"""What the controller does after a failure: it replaces the replicas of absent nodes, and spreads the primaries again.
+
+The nodes fail over and catch up by themselves. Nothing here is needed to keep a shard available.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from shardkv.control.changes import TransactionBuilder
+from shardkv.control.cluster_state import ClusterState
+from shardkv.control.jobs import ENDED, submit_job
+from shardkv.control.planner import plan_drain
+from shardkv.topology.documents import JobDocument, PlannedMove, ShardDocument
+from shardkv.wire.messages import MetaTxn
+
+CHECK_INTERVAL_MS = 1_000
+REPAIR_INTERVAL_MS = 10_000
+"""Pause after a search for repairs that found no room."""
+STEADY_MS = 3_000
+"""Time for which a node must have been running and in sync before it gets primaries."""
+HOLD_MS = 600_000
+"""Time for which a failed or cancelled repair is not repeated, and a shard that a user moved keeps its primary."""
+REPAIR_MOVES_MAX = 1_000
+"""Moves per job. The next job continues."""
+
+
+@dataclass(slots=True)
+class Healer:
+    """Remembers only since when nodes are steady, and what it has already checked."""
+
+    _check_at_ms: int | None = None
+    _repair_at_ms: int | None = None
+    _steady_since: dict[tuple[str, int], int] = field(default_factory=dict)
+    """By node and incarnation."""
+    _behind: tuple[int, set[str]] = field(default_factory=lambda: (-1, set()))
+    """A revision, and the nodes with a replica outside the ISR at that revision."""
+    _balanced: object = None
+    """The inputs of the last search for handovers that found none."""
+
+    def txns(self, cluster: ClusterState, wall_ms: int) -> list[MetaTxn | None]:
+        if self._check_at_ms is not None and cluster.now_ms < self._check_at_ms:
+            return []
+        self._check_at_ms = cluster.now_ms + CHECK_INTERVAL_MS
+        return [self._repair(cluster, wall_ms), self._spread(cluster, wall_ms)]
+
+    def _repair(self, cluster: ClusterState, wall_ms: int) -> MetaTxn | None:
+        absent = _absent_nodes(cluster, wall_ms)
+        if not absent or (self._repair_at_ms is not None and cluster.now_ms < self._repair_at_ms):
+            return None
+        holders = {node for shard in cluster.topology.shards.values() if shard.replicated for node in shard.holders}
+        for node in sorted(absent & holders):
+            if moves := plan_repair(cluster, node)[:REPAIR_MOVES_MAX]:
+                return submit_job(cluster.topology, "rebalance", {"repair": node}, wall_ms, moves=moves)
+        self._repair_at_ms = cluster.now_ms + REPAIR_INTERVAL_MS
+        return None
+
+    def _spread(self, cluster: ClusterState, wall_ms: int) -> MetaTxn | None:
+        topology = cluster.topology
+        steady = self._steady_nodes(cluster) if cluster.settings.auto_spread else set()
+        pinned = {shard for job in topology.jobs.values() for shard in _pinned_by(job, wall_ms)}
+        inputs = (topology.revision, steady, pinned, {*filter(cluster.is_unreachable, topology.nodes)})
+        if inputs == self._balanced:
+            return None
+        txn = spread_primaries(cluster, steady, pinned)
+        self._balanced = inputs if txn is None else None
+        return txn
+
+    def _steady_nodes(self, cluster: ClusterState) -> set[str]:
+        topology, now_ms = cluster.topology, cluster.now_ms
+        if self._behind[0] != topology.revision:
+            shards = (shard for shard in topology.shards.values() if shard.change is None and not shard.dropped)
+            behind = {each.node for shard in shards for each in shard.replicas if not each.in_sync}
+            self._behind = topology.revision, behind
+        names = {*cluster.available_nodes()} - self._behind[1]
+        starts = [(name, topology.nodes[name].incarnation) for name in names]
+        self._steady_since = {start: self._steady_since.get(start, now_ms) for start in starts}
+        return {name for (name, _), since_ms in self._steady_since.items() if now_ms - since_ms >= STEADY_MS}
+
+
+def _is_recent(job: JobDocument, wall_ms: int) -> bool:
+    return job.state not in ENDED or 0 <= wall_ms - job.ended_ms < HOLD_MS
+
+
+# Repair
+
+
+def _absent_nodes(cluster: ClusterState, wall_ms: int) -> set[str]:
+    """The active nodes that have been absent for long enough, and that no job takes care of."""
+    settings, jobs = cluster.settings, cluster.topology.jobs.values()
+    if not settings.auto_replace:
+        return set()
+    limit_ms = max(settings.replace_after_ms, settings.away_ms)
+    absent = {name for name, last in cluster.last_reports.items() if cluster.now_ms - last.at_ms > limit_ms}
+    handled = {job.args.get("repair") for job in jobs if job.state != "done" and _is_recent(job, wall_ms)}
+    return {name for name in absent if cluster.accepts_shards(name) and name not in handled}
+
+
+def needs_repair(cluster: ClusterState, shard: ShardDocument, node: str) -> bool:
+    """Whether the replica on an unreachable node should be replaced, and another one can supply the data.
+
+    A node that only the controller cannot reach stays in the ISR, and keeps its replicas.
+    """
+    in_sync = cluster.in_sync(shard)
+    return bool(in_sync) and not cluster.is_up(node) and (node not in shard.isr or len(in_sync) < shard.min_isr)
+
+
+def plan_repair(cluster: ClusterState, node: str) -> list[PlannedMove]:
+    """Plan the moves that replace the replicas on a node, as far as the other nodes have room."""
+    held = (shard for shard in cluster.topology.shards.values() if node in shard.holders)
+    leave_out = cluster.reserved | {shard.id for shard in held if not needs_repair(cluster, shard, node)}
+    reports = (last.report for last in cluster.last_reports.values() if last.report is not None)
+    room = {report.name: report.free_bytes // 2 for report in reports if report.free_bytes is not None}  # to compact
+    loads, nodes = cluster.loads(planned=True), cluster.available_nodes()
+    return plan_drain(loads, node, nodes, leave_out=leave_out, hosts=cluster.hosts, room=room)
+
+
+# Primaries
+
+
+def _pinned_by(job: JobDocument, wall_ms: int) -> list[int]:
+    """The shards whose primary a job relies on."""
+    if job.state in ENDED and not (job.kind == "move" and _is_recent(job, wall_ms)):
+        return []
+    named = [job.args[name] for name in ("shard", "left", "right") if name in job.args]
+    return [*named, *(move.shard for move in job.moves)]
+
+
+def spread_primaries(cluster: ClusterState, steady: Collection[str], pinned: Collection[int]) -> MetaTxn | None:
+    """Request handovers to `steady` nodes, and withdraw those that cannot succeed. Quiet shards go first.
+
+    Each handover evens out a keyspace, or the cluster without making a keyspace less even, so they come to an end.
+    """
+    builder = TransactionBuilder(cluster.topology)
+    views = cluster.topology.keyspaces.values()
+    keyspaces = [shards for view in views if (shards := [shard for shard in view.shards if shard.replicated])]
+    overall = Counter(shard.successor or shard.node for shards in keyspaces for shard in shards)
+    for shards in keyspaces:
+        led = Counter(shard.successor or shard.node for shard in shards)
+        for shard in sorted(shards, key=lambda each: report.ops_s if (report := cluster.report_of(each)) else 0.0):
+            if shard.successor:
+                if shard.successor in shard.isr and not cluster.is_unreachable(shard.successor):
+                    continue
+                successor = ""
+            elif (
+                shard.id in pinned
+                or shard.id in cluster.reserved
+                or not (successor := _choose_successor(shard, steady, led, overall))
+            ):
+                continue
+            builder.put_shard(replace(shard, successor=successor))
+            if builder.is_full:
+                return builder.txn()
+    return builder.txn() if builder else None
+
+
+def _choose_successor(shard: ShardDocument, steady: Collection[str], led: Counter[str], overall: Counter[str]) -> str:
+    """Return the follower that should lead a shard, if any, and update the counts of primaries."""
+    primary = shard.node
+    best = min((name for name in shard.isr if name in steady), key=lambda n: (led[n], overall[n]), default=primary)
+    if (led[primary] - led[best], overall[primary] - overall[best]) <= (1, 1):
+        return ""
+    for counts in (led, overall):
+        counts[primary] -= 1
+        counts[best] += 1
+    return best

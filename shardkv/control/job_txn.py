@@ -1,0 +1,135 @@
+"""`JobTxn`: what all kinds of jobs do in a step. It updates the job, and starts changes within the limits."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from shardkv.control.changes import (
+    TransactionBuilder,
+    begin_move,
+)
+from shardkv.control.cluster_state import ClusterState
+from shardkv.control.jobs import ENDED
+from shardkv.control.placement import upgrade_problem
+from shardkv.control.replicas import appointed
+from shardkv.topology.documents import (
+    NODES,
+    Attempt,
+    JobDocument,
+    PlannedMove,
+    ShardDocument,
+)
+
+STARTS_MAX = 20
+"""Changes started per transaction."""
+
+
+class JobTxn:
+    """The transaction of one job during one tick of the controller."""
+
+    def __init__(self, cluster: ClusterState, job: JobDocument, wall_ms: int, new_change_id: Callable[[], str]) -> None:
+        self._cluster = cluster
+        self._topology = cluster.topology
+        self._settings = cluster.settings
+        self._original = self._job = job
+        self._wall_ms = wall_ms
+        self._new_change_id = new_change_id
+        self._builder = TransactionBuilder(cluster.topology)
+        self._started = 0
+
+    # The job's document
+
+    def _set(self, **fields: Any) -> None:
+        self._job = msgspec.structs.replace(self._job, **fields)
+
+    def _end(self, state: str, problem: str = "", **fields: Any) -> None:
+        self._set(state=state, problem=problem, ended_ms=self._wall_ms, attempts={}, **fields)
+
+    def _start(self, moves: list[PlannedMove]) -> None:
+        self._set(state="running", moves=moves, started_ms=self._wall_ms)
+
+    # Starting changes
+
+    def _change_fields(self) -> dict[str, int]:
+        return {"job": self._job.id, "rate_bytes_s": self._cluster.rate_of(self._job)}
+
+    def _may_start(self, shard: ShardDocument) -> bool:
+        """Whether a change of this shard is due. Fails the job after too many attempts."""
+        if self._job.state in ENDED or self._started >= STARTS_MAX or self._builder.is_full:
+            return False
+        if shard.id in self._cluster.reserved or shard.dropped or shard.successor:
+            return False
+        attempt = self._job.attempts.get(shard.id)
+        if attempt is None:
+            return True
+        if self._wall_ms < attempt.next_ms <= self._wall_ms + self._settings.backoff_most_ms:
+            return False
+        if attempt.count >= self._settings.attempts_max:
+            reason = shard.problem or "The reason is unknown."
+            self._builder = TransactionBuilder(self._topology)
+            self._end("failed", f"Shard {shard.id} was tried {attempt.count} times. {reason}")
+            return False
+        return True
+
+    def _reserve_ids(self) -> bool:
+        """Reserve the shard id counter for this tick; return False if another job has it."""
+        if self._cluster.ids_reserved:
+            return False
+        self._cluster.ids_reserved = True
+        return True
+
+    def _on_started(self, shards: list[ShardDocument], *nodes: str) -> None:
+        self._started += 1
+        self._cluster.reserve(shards, *nodes)
+        number = shards[0].id
+        count = self._job.attempts[number].count + 1 if number in self._job.attempts else 1
+        pause_ms = min(self._settings.backoff_ms << min(count - 1, 20), self._settings.backoff_most_ms)
+        attempts = self._job.attempts | {number: Attempt(count, self._wall_ms + pause_ms)}
+        self._set(attempts=attempts, problem="")
+
+    def _wait_for(self, *nodes: str) -> None:
+        unreachable = next(filter(self._cluster.is_unreachable, nodes), None)
+        if unreachable is not None:
+            self._set(problem=f"Waiting for node {unreachable}, which is not running.")
+
+    def _may_rewrite(self, *shards: ShardDocument) -> bool:
+        """Whether a split or merge of these shards, which have the same primary, can start now."""
+        first = shards[0]
+        if not self._may_start(first) or any(each.id in self._cluster.reserved or each.successor for each in shards):
+            return False
+        if len({*first.holders}.intersection(*map(self._cluster.in_sync, shards))) < first.min_isr:
+            self._wait_for(*first.holders)
+            return False
+        return self._cluster.may_change(first.node) and self._reserve_ids()
+
+    def _start_move(self, shard: ShardDocument, source: str, target: str) -> None:
+        """Start to replace the copy on `source`, which may be down, if that is due."""
+        cluster = self._cluster
+        if not self._may_start(shard):
+            return
+        if cluster.is_unreachable(shard.node) and (survivors := cluster.in_sync(shard)):
+            # With too few replicas left, no follower takes over by itself. But only a primary can fill the target.
+            self._builder.require_unchanged(f"{NODES}{survivors[0]}")
+            self._builder.put_shard(appointed(shard, self._topology.nodes[survivors[0]]))
+            cluster.reserve([shard])
+        elif not cluster.may_change(shard.node, target):
+            self._wait_for(shard.node, target)
+        elif problem := upgrade_problem(self._topology):
+            self._set(problem=f"{problem} Shards move once they are upgraded.")
+        else:
+            begin_move(
+                self._builder, shard, target, leaving=source, change=self._new_change_id(), **self._change_fields()
+            )
+            self._on_started([shard], shard.node, target)
+
+    def _hand_over(self, shard: ShardDocument, follower: str) -> None:
+        if not self._may_start(shard):
+            return
+        if follower in self._cluster.in_sync(shard):
+            self._builder.put_shard(msgspec.structs.replace(shard, successor=follower))
+            self._on_started([shard])
+        else:
+            self._set(problem=f"Waiting for the replica of shard {shard.id} on node {follower} to be in sync.")

@@ -1,0 +1,164 @@
+"""Changes the number of replicas of a keyspace, a few shards at a time.
+
+Invariant: the job stores no plan. What remains to be done follows from the shards, so splits, moves and failovers can
+happen in between.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from msgspec.structs import replace
+
+from shardkv.control.changes import TransactionBuilder
+from shardkv.control.cluster_state import ClusterState
+from shardkv.control.jobs import ACTIVE, new_job
+from shardkv.control.keyspaces import active_nodes
+from shardkv.control.placement import check_replicas, upgrade_problem
+from shardkv.control.planner import Layout
+from shardkv.control.replicas import copies_of, majority, with_learners, without_followers
+from shardkv.errors import InvalidArgument
+from shardkv.topology.documents import KEYSPACES, NODES, WANTED, PlannedMove, ShardDocument
+from shardkv.topology.view import Topology
+from shardkv.wire.messages import MetaTxn
+
+TTL_CUT_MS_MAX = 1_000
+"""The operator must accept a larger difference between the expiry clocks."""
+
+
+def submit_replicas(
+    cluster: ClusterState, now_ms: int, *, keyspace: str, replicas: int, accept_clocks: bool = False
+) -> MetaTxn:
+    """Set the number of replicas of a keyspace, and create the job that adds or removes copies."""
+    topology = cluster.topology
+    _check(topology, keyspace, replicas)
+    if not accept_clocks and (cut_ms := ttl_cut_ms(cluster, keyspace, replicas)):
+        raise InvalidArgument(
+            f"The clocks of the nodes differ by {cut_ms / 1000:,.1f} s. Replicas follow the clock that is ahead, so "
+            "running TTLs would end up to that much earlier.",
+            hint="Pass accept_clocks=True to accept that.",
+        )
+    builder = TransactionBuilder(topology)
+    builder.put(f"{KEYSPACES}{keyspace}", replace(topology.keyspace_documents[keyspace], replicas=replicas))
+    new_job(builder, "rebalance", {"keyspace": keyspace, "replicas": replicas}, now_ms)
+    return builder.txn()
+
+
+def _check(topology: Topology, keyspace: str, replicas: int) -> None:
+    topology.keyspace(keyspace)
+    check_replicas(topology, replicas, len(active_nodes(topology)))
+    for job in topology.jobs.values():
+        if job.state in ACTIVE and job.args.get("keyspace") == keyspace:
+            raise InvalidArgument(
+                f"Job {job.id} is already changing the replicas of keyspace {keyspace!r}.",
+                hint=f"Wait for it, or run `shardkv job cancel {job.id}`.",
+            )
+
+
+def ttl_cut_ms(cluster: ClusterState, keyspace: str, replicas: int) -> int:
+    """Return by how much new replicas can shorten running TTLs; 0 if that is negligible."""
+    if all(copies_of(shard) >= replicas for shard in cluster.topology.keyspace(keyspace).shards):
+        return 0
+    offsets: list[tuple[str, int]] = []
+    host_ahead: dict[str, int] = {}
+    for name, last in cluster.last_reports.items():
+        report = last.report
+        if report is not None and report.wall_ms is not None and report.replication.clock_ms:
+            host, ahead = cluster.hosts[name], report.wall_ms - last.at_ms
+            host_ahead[host] = max(ahead, host_ahead.get(host, ahead))  # a slow report only looks behind
+            offsets.append((host, report.replication.clock_ms - report.wall_ms))
+    clocks = [host_ahead[host] + offset for host, offset in offsets]
+    difference = max(clocks, default=0) - min(clocks, default=0)
+    return difference if difference > TTL_CUT_MS_MAX else 0
+
+
+def plan_replicas(cluster: ClusterState, keyspace: str, replicas: int) -> list[PlannedMove]:
+    """Preview the job. A new copy has no source, and a removed one has no target."""
+    _check(cluster.topology, keyspace, replicas)
+    layout, moves = _layout(cluster), []
+    for shard in cluster.topology.keyspace(keyspace).shards:
+        size = cluster.bytes_of(shard.id)
+        moves += [PlannedMove(shard.id, "", node, size) for node in _additions(cluster, layout, shard, replicas)]
+        moves += [PlannedMove(shard.id, node, "", size) for node in _removals(cluster, layout, shard, replicas)]
+    return moves
+
+
+def is_complete(shard: ShardDocument, replicas: int) -> bool:
+    """Whether a shard has this many copies, all in sync."""
+    return copies_of(shard) == replicas <= len(shard.isr)
+
+
+def adjust_replicas(
+    cluster: ClusterState, builder: TransactionBuilder, shards: list[ShardDocument], replicas: int
+) -> str:
+    """Add or remove the copies that are due, of these incomplete shards. Return what the job waits for, if anything."""
+    if replicas > 1 and (problem := upgrade_problem(cluster.topology)):
+        return problem
+    layout, problem = _layout(cluster), ""
+    filling = Counter(shard.node for shard in shards if any(map(cluster.is_up, {*shard.holders} - {*shard.isr})))
+    for shard in shards:
+        if shard.id in cluster.reserved or shard.successor:
+            continue
+        if len(shard.holders) > replicas:
+            _shrink(cluster, builder, shard, _removals(cluster, layout, shard, replicas))
+        elif len(shard.holders) < replicas and filling[shard.node] < cluster.settings.changes_per_node:
+            if len({*layout.weights, *shard.holders}) < replicas:
+                return f"Waiting for {replicas} nodes that can take shards."
+            filling[shard.node] += 1
+            _grow(cluster, builder, shard, _additions(cluster, layout, shard, replicas))
+        if shard.id in cluster.reserved:
+            if builder.is_full:
+                break
+        elif not problem and (absent := next(filter(cluster.is_unreachable, shard.holders), None)):
+            problem = f"Waiting for node {absent}, which is not running."
+    return problem
+
+
+def _layout(cluster: ClusterState) -> Layout:
+    return Layout(cluster.loads(), cluster.available_nodes(), (), cluster.hosts)
+
+
+def _additions(cluster: ClusterState, layout: Layout, shard: ShardDocument, replicas: int) -> list[str]:
+    load = cluster.load_of(shard)
+    added: list[str] = []
+    for _ in range(replicas - copies_of(shard)):
+        node = layout.emptiest(layout.weights, beside=[*load.holders, *added])
+        if node is not None:
+            layout.count(load, node, 1)
+            added.append(node)
+    return added
+
+
+def _removals(cluster: ClusterState, layout: Layout, shard: ShardDocument, replicas: int) -> list[str]:
+    """The followers to remove. Those that stay are in sync and on different hosts, as far as possible."""
+    load, in_sync = cluster.load_of(shard), cluster.in_sync(shard)
+    kept = [load.node]
+    while len(kept) < min(replicas, len(load.holders)):
+        others = [node for node in load.holders if node not in kept]
+        best = layout.emptiest((node for node in others if node in in_sync and node in layout.weights), beside=kept)
+        kept.append(best or max(others, key=in_sync.__contains__))
+    removed = [node for node in load.holders if node not in kept]
+    for node in removed:
+        layout.count(load, node, -1)
+    return removed
+
+
+def _grow(cluster: ClusterState, builder: TransactionBuilder, shard: ShardDocument, added: list[str]) -> None:
+    nodes = cluster.topology.nodes
+    if shard.node in cluster.in_sync(shard):
+        builder.require_unchanged(*(f"{NODES}{name}" for name in (shard.node, *added)))
+        builder.require_unchanged(*(f"{WANTED}{name}" for name in added))
+        builder.put_shard(with_learners(shard, nodes[shard.node], [nodes[name] for name in added]))
+        cluster.reserve([shard])
+
+
+def _shrink(cluster: ClusterState, builder: TransactionBuilder, shard: ShardDocument, removed: list[str]) -> None:
+    """Remove followers, but only while the copies that stay are known to be intact."""
+    after = without_followers(shard, removed)
+    if after is None or cluster.report_of(shard) is None:
+        return
+    intact = cluster.in_sync(after)
+    if shard.node in intact and len(intact) >= majority(len(after.holders)):
+        builder.require_unchanged(*(f"{NODES}{name}" for name in intact))
+        builder.put_shard(after)
+        cluster.reserve([shard])

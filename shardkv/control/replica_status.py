@@ -1,0 +1,131 @@
+"""The replicas in the status of a cluster: which are in sync, who is behind, and what the operator can do."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import msgspec
+
+from shardkv.control.cluster_state import ClusterState
+from shardkv.control.jobs import ACTIVE
+from shardkv.control.replicas import copies_of
+from shardkv.topology.documents import ShardDocument
+from shardkv.units import counted
+
+
+class ReplicaStatus(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One copy of a shard."""
+
+    node: str
+    in_sync: bool
+    """Whether it has every acknowledged write."""
+    batches: int | None = None
+    """Batches of writes that it lacks; None if its primary reports no lag."""
+    seconds: float | None = None
+    """How far it is behind in time."""
+
+
+class Behind(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A node whose replicas in a keyspace are not in sync, or that does not answer."""
+
+    node: str
+    shards: int
+    batches: int | None = None
+    """Batches of writes that these shards lack in total; None: unknown."""
+    seconds: float | None = None
+    """The largest lag of these shards."""
+
+
+def describe_replicas(cluster: ClusterState, shard: ShardDocument) -> list[ReplicaStatus]:
+    """Return all copies of a shard, the primary first."""
+    last, isr = cluster.last_reports.get(shard.node), shard.isr
+    lags = last.lags if last is not None else {}
+    return [
+        ReplicaStatus(node, node in isr, *lags.get((shard.id, node), (None, None)))
+        for node in sorted(shard.holders, key=shard.node.__ne__)
+    ]
+
+
+def is_fully_replicated(cluster: ClusterState, shard: ShardDocument, replicas: int) -> bool:
+    """Whether a shard is served, and has all its copies in sync on nodes that answer."""
+    return len(cluster.in_sync(shard)) >= max(replicas, copies_of(shard)) and cluster.report_of(shard) is not None
+
+
+def describe_behind(cluster: ClusterState, shards: list[ShardDocument]) -> list[Behind]:
+    """Return the nodes that are behind with these shards. The target of a move does not count."""
+    by_node: dict[str, list[ReplicaStatus]] = {}
+    for shard in shards:
+        fine = {*cluster.in_sync(shard), shard.change.target if shard.change else ""}
+        for replica in describe_replicas(cluster, shard) if copies_of(shard) > 1 else ():
+            if replica.node not in fine:
+                by_node.setdefault(replica.node, []).append(replica)
+    behind = []
+    for node, replicas in sorted(by_node.items()):
+        batches = [each.batches for each in replicas if each.batches is not None]
+        seconds = max((each.seconds for each in replicas if each.seconds is not None), default=None)
+        behind.append(Behind(node, len(replicas), sum(batches) if batches else None, seconds))
+    return behind
+
+
+def hosts_of(cluster: ClusterState, shard: ShardDocument) -> int:
+    """Return the number of hosts with a copy of a shard."""
+    return len({cluster.hosts.get(node) for node in shard.holders})
+
+
+def replica_advice(cluster: ClusterState) -> list[str]:
+    return [*_outage_advice(cluster), *_drift_advice(cluster), *_keyspace_advice(cluster)]
+
+
+def _outage_advice(cluster: ClusterState) -> Iterator[str]:
+    """Advice about shards with too few replicas to be served, grouped by the nodes that they miss."""
+    outages: dict[tuple[bool, tuple[str, ...]], list[int]] = {}
+    for number, shard in sorted(cluster.topology.shards.items()):
+        if copies_of(shard) > 1 and not shard.dropped and len(in_sync := cluster.in_sync(shard)) < shard.min_isr:
+            missing = {*shard.holders} - {*in_sync} if in_sync else {*shard.isr}
+            outages.setdefault((bool(in_sync), tuple(sorted(missing))), []).append(number)
+    for (survives, nodes), shards in sorted(outages.items()):
+        names = ", ".join(nodes)
+        if not survives:
+            yield (
+                f"All in-sync replicas of {listed(shards)} are missing: {names}. Start one of these nodes on its data "
+                f"directory. If they all lost it, run `shardkv cluster recover --accept-data-loss {' '.join(nodes)}`."
+            )
+        elif any(map(cluster.is_up, nodes)):
+            yield f"Too few replicas of {listed(shards)} are in sync to serve. Wait for {names} to catch up."
+        else:
+            yield (
+                f"Too few replicas of {listed(shards)} are left to serve; missing: {names}. Start these nodes, on "
+                "empty data directories if theirs are lost. The remaining replica has all the data."
+            )
+
+
+def _drift_advice(cluster: ClusterState) -> Iterator[str]:
+    reports = [last.report for last in cluster.last_reports.values() if last.report is not None]
+    ahead = {peer: ms for report in reports for peer, ms in report.replication.clocks.items() if ms > 0}
+    for peer, ms in sorted(ahead.items()):
+        yield (
+            f"The clock of node {peer} is {ms / 1000:,.0f} s ahead, so other replicas ignore it. If it is wrong, "
+            "correct it and start the node on an empty data directory. If it is right, run "
+            f"`shardkv cluster recover --accept-clock {peer}`."
+        )
+
+
+def _keyspace_advice(cluster: ClusterState) -> Iterator[str]:
+    topology = cluster.topology
+    changing = {job.args.get("keyspace") for job in topology.jobs.values() if job.state in ACTIVE}
+    hosts = len({cluster.hosts[name] for name in cluster.available_nodes()})
+    for name, view in sorted(topology.keyspaces.items()):
+        replicas = topology.keyspace_documents[name].replicas
+        if name not in changing and (wrong := [each.id for each in view.shards if copies_of(each) != replicas]):
+            yield (
+                f"Keyspace {name} should have {counted(replicas, 'replica')}, but has another number of {listed(wrong)}"
+                f". Run `shardkv keyspace set {name} --replicas {replicas}`."
+            )
+        if crowded := [each.id for each in view.shards if hosts_of(cluster, each) < min(hosts, copies_of(each))]:
+            yield f"Replicas of {listed(crowded)} share a host. Run `shardkv cluster rebalance` to separate them."
+
+
+def listed(shards: list[int]) -> str:
+    shown = ", ".join(map(str, shards[:5]))
+    more = f" and {len(shards) - 5} more" if len(shards) > 5 else ""
+    return f"{'shard' if len(shards) == 1 else 'shards'} {shown}{more}"

@@ -1,0 +1,103 @@
+"""What the status says about lost replicas, and which copy `cluster recover` continues with."""
+
+import pytest
+from msgspec.structs import replace
+
+from shardkv.control.node_report import LagReport, ReplicationReport
+from shardkv.control.replica_status import Behind
+from shardkv.control.status import describe_status
+from shardkv.errors import InvalidArgument
+from shardkv.topology.documents import ClusterDocument
+from tests.shardkv.control.replica_world import ReplicaWorld
+
+
+def report(world, node, **fields):
+    world.reported[node] = {"replication": ReplicationReport(**fields)}
+
+
+def without_isr(hosts="abc", **shape):
+    """n3 falls behind, and returns after n1 and n2 have failed."""
+    world = ReplicaWorld(hosts, **shape)
+    world.fail("n3")
+    world.down = {"n1", "n2"}
+    return world
+
+
+def test_status_says_who_is_behind_and_by_how_much():
+    world = ReplicaWorld("abc", shards=2)
+    assert describe_status(world.state()).keyspaces[0].fully_replicated == 2
+    world.fail("n3")
+    report(world, "n1", lag=[LagReport(1, "n3", 5, 2.0)])
+    report(world, "n2", lag=[LagReport(2, "n3", 7, 3.0)])
+    (keyspace,) = describe_status(world.state()).keyspaces
+    assert (keyspace.fully_replicated, keyspace.behind) == (0, [Behind("n3", 2, 12, 3.0)])
+    world.fail("n2")
+    assert "missing: n2, n3. Start these nodes" in describe_status(world.state()).advice[0]
+    assert "recover --accept-data-loss n1 n2" in describe_status(without_isr().state()).advice[0]
+
+
+def test_the_highest_position_wins_and_the_others_start_over():
+    world = ReplicaWorld("abcde", shards=1, replicas=5)
+    world.fail("n4", "n5")
+    world.down = {"n1", "n2", "n3", "n5"}
+    report(world, "n4", positions={1: (1, 1, 900)}, term=70)
+    report(world, "n5", positions={1: (1, 2, 800)})
+    with pytest.raises(InvalidArgument, match="n5 does not answer"):
+        world.ask("recover", lost=["n1", "n2", "n3"])
+    world.down.remove("n5")
+    world.ask("recover", lost=["n1", "n2", "n3"])
+    shard = world.book.shard(1)
+    assert (shard.node, shard.isr, shard.term_min) == ("n5", ["n5"], 1070)
+    assert [each.since for each in shard.replicas] == [shard.epoch] * 4 + [1]
+
+
+def test_shards_with_an_in_sync_copy_are_left_alone():
+    world = without_isr()
+    assert world.ask("recover", lost=["n1"])["shards"] == []
+    world.down = {"n1"}
+    assert world.ask("recover", lost=["n1", "n2"])["shards"] == []
+    with pytest.raises(InvalidArgument, match="There is no node n9"):
+        world.ask("recover", lost=["n9"])
+
+
+def test_a_repaired_store_is_better_than_nothing():
+    world = without_isr(shards=1)
+    world.book.put(**{"nodes/n2": replace(world.book.topology.nodes["n2"], repairs=1)})
+    world.down = {"n1"}
+    assert world.ask("recover", lost=["n1", "n2"])["shards"][0].data == "repaired"
+    assert world.state().in_sync(world.book.shard(1)) == ["n2"]
+    assert world.book.shard(1).replica_on("n2").since == 1
+
+
+def test_many_shards_without_any_copy_start_empty_in_one_term():
+    world = without_isr(shards=150)
+    first = world.ask("recover", lost=["n1", "n2"])
+    assert first["more"] and not world.ask("recover", lost=["n1", "n2"], term=first["term"])["more"]
+    for shard in world.shards:
+        assert (shard.isr, shard.term_min, shard.last_change) == (["n3"], first["term"], "")
+        assert shard.replica_on("n3").since == shard.owned_since == shard.epoch
+
+
+def test_removing_the_last_in_sync_copy_needs_consent():
+    world = without_isr()
+    world.ask("recover", lost=["n1", "n2"])
+    world.book.join("n4", "d")
+    world.down = {"n3"}
+    with pytest.raises(InvalidArgument, match="only copy of 12 shards"):
+        world.ask("remove_node", name="n3", force=True)
+    world.ask("remove_node", name="n3", force=True, accept_data_loss="n3")
+    world.finish()
+    assert all({*shard.isr} == {"n1", "n2", "n4"} for shard in world.shards)
+
+
+def test_a_clock_is_accepted_and_never_set_back():
+    world = ReplicaWorld("abc")
+    world.book.put(cluster=ClusterDocument("c", 3, "hash", 12, []))
+    report(world, "n1", clock_ms=1_000, clocks={"n2": 90_000})
+    report(world, "n2", clock_ms=91_000)
+    assert "recover --accept-clock n2" in describe_status(world.state()).advice[0]
+    for node in ("n2", "n1"):
+        world.ask("accept_clock", node=node)
+        assert world.book.topology.cluster.clock_min_ms == 91_000
+    with pytest.raises(InvalidArgument, match="no running node n9"):
+        world.ask("accept_clock", node="n9")
