@@ -6,7 +6,8 @@
 The script adds nodes, or removes the newest ones, until the cluster has the number you pass. You can interrupt it and
 run it again: jobs continue in the background.
 
-Exits with 0 if the cluster has the requested size, and with 3 if a job failed.
+Exits with 0 if the cluster has the requested size, with 2 if that is too small for its replicas,
+and with 3 if a job failed.
 """
 
 from __future__ import annotations
@@ -26,6 +27,10 @@ def main() -> int:
         active = [node.name for node in admin.nodes() if node.wish == "active"]
         missing = options.nodes - len(active)
         print(f"The cluster has {len(active)} nodes: {', '.join(active)}.")
+        replicas = max((keyspace.replicas for keyspace in admin.keyspaces()), default=1)
+        if options.nodes < replicas:
+            print(f"--nodes must be at least {replicas}, the number of replicas.", file=sys.stderr)
+            return 2
         if options.dry_run:
             preview(admin, max(missing, 0), active[options.nodes :], options.rate * MB)
             return 0
@@ -43,7 +48,9 @@ def main() -> int:
             done = followed(admin, admin.rebalance(rate_bytes_s=options.rate * MB)) and done
         for node in admin.nodes():
             if node.wish == "active":
-                print(f"{node.name}: {node.shards} shards, {(node.bytes or 0) / MB:.1f} MB, {node.state}")
+                print(
+                    f"{node.name}: {node.replicas or node.shards} shards, {(node.bytes or 0) / MB:.1f} MB, {node.state}"
+                )
     return 0 if done else 3
 
 

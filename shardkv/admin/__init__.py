@@ -3,6 +3,8 @@
 from shardkv.admin.admin import Added, Admin
 from shardkv.control.node_report import ChangeReport
 from shardkv.control.planner import Plan
+from shardkv.control.recovery import Recovered
+from shardkv.control.replica_status import Behind, ReplicaStatus
 from shardkv.control.status import Compaction, Job, Keyspace, Node, Process, Settings, Shard, Status
 from shardkv.metrics import Latency, SlowRequest, SlowRequests
 from shardkv.topology.documents import PlannedMove
@@ -10,6 +12,7 @@ from shardkv.topology.documents import PlannedMove
 __all__ = [
     "Added",
     "Admin",
+    "Behind",
     "ChangeReport",
     "Compaction",
     "Job",
@@ -19,6 +22,8 @@ __all__ = [
     "Plan",
     "PlannedMove",
     "Process",
+    "Recovered",
+    "ReplicaStatus",
     "Settings",
     "Shard",
     "SlowRequest",

@@ -22,6 +22,7 @@ from typing import Any, Literal, Self, overload
 import msgspec
 
 from shardkv.admin.admin_connection import AdminConnection
+from shardkv.admin.replica_calls import ReplicaCalls
 from shardkv.client.arguments import default_router, to_addresses, to_column, to_timeout_s
 from shardkv.client.sync import Client
 from shardkv.control.planner import Plan
@@ -49,7 +50,7 @@ class Added(msgspec.Struct, frozen=True):
     """The job that moves its share of the data to it; 0 with `rebalance=False`."""
 
 
-class Admin:
+class Admin(ReplicaCalls):
     """Administration client for a cluster.
 
     `addresses`: router address "HOST:PORT"; comma-separated or a list for several. `timeout`: seconds per call,
@@ -135,8 +136,8 @@ class Admin:
     ) -> Job:
         """Move all shards of a node to other nodes, then remove it. Its launcher stops it.
 
-        The job waits for a node that does not answer. `force`: do not wait; raises InvalidArgument if the node has the
-        only copy of a shard. `accept_data_loss`: the name of the node again, to remove it even so and lose that data.
+        The job waits for a node that does not answer and has the last in-sync copy of a shard. `force`: raise
+        InvalidArgument instead. `accept_data_loss`: the name of the node again, to remove it and lose that data.
         """
         args = {
             "name": name,
@@ -181,9 +182,10 @@ class Admin:
         """Preview the moves of jobs that run one after another: add nodes, remove the named ones, then rebalance."""
         return self._plan(kind="resize", count=add, nodes=remove, rate_bytes_s=rate_bytes_s)
 
-    def plan_move(self, shard: int, node: str, *, rate_bytes_s: int = 0) -> Plan:
+    def plan_move(self, shard: int, node: str, *, source: str | None = None, rate_bytes_s: int = 0) -> Plan:
         """Preview the move of one shard."""
-        return self._plan(kind="move", shards=[shard], node=node, rate_bytes_s=rate_bytes_s)
+        args = {"source": source} if source is not None else {}
+        return self._plan(kind="move", shards=[shard], node=node, rate_bytes_s=rate_bytes_s, **args)
 
     def plan_merge(self, left: int, right: int, *, rate_bytes_s: int = 0) -> Plan:
         """Preview the move that a merge needs: the smaller shard moves first, unless both are on the same node."""
@@ -230,9 +232,15 @@ class Admin:
         """Return all shards, or those of one keyspace, in order of their tokens. Raises UnknownKeyspace."""
         return self._connection.query("shards", list[Shard], keyspace=keyspace)
 
-    def move_shard(self, shard: int, node: str, *, rate_bytes_s: int = 0, token: str | None = None) -> Job:
-        """Move a shard to another node. It stays available except for a few milliseconds at the end."""
-        return self._change_job("move_shard", {"shard": shard, "node": node, "rate_bytes_s": rate_bytes_s}, token)
+    def move_shard(
+        self, shard: int, node: str, *, source: str | None = None, rate_bytes_s: int = 0, token: str | None = None
+    ) -> Job:
+        """Move a shard to another node. It stays available except for a few milliseconds at the end.
+
+        `source`: the node whose replica moves. By default `node` becomes the primary, without a copy if it follows.
+        """
+        args = {"shard": shard, "node": node, "rate_bytes_s": rate_bytes_s}
+        return self._change_job("move_shard", args if source is None else args | {"source": source}, token)
 
     def split_shard(
         self, shard: int, *, at: int | Text | None = None, rate_bytes_s: int = 0, token: str | None = None

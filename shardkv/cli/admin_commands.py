@@ -15,6 +15,7 @@ from shardkv.cli.admin_options import (
     job_options,
     plain,
     selected_address,
+    shards_of,
     show_plan,
     size_text,
     token_text,
@@ -34,6 +35,7 @@ from shardkv.cli.options import (
     wants_json,
     yes_option,
 )
+from shardkv.cli.replica_commands import set_keyspace
 from shardkv.units import counted, table
 
 if TYPE_CHECKING:
@@ -52,6 +54,9 @@ def keyspace() -> None:
       shardkv keyspace create people --partition range --split-at m
       shardkv --keyspace people put ada 1815
     """
+
+
+keyspace.add_command(set_keyspace)
 
 
 @keyspace.command()
@@ -78,7 +83,8 @@ def create(admin: Admin, /, name: str, **shape: Any) -> None:
             "fewer shards or --partition range.",
             err=True,
         )
-    show(plain(created), f"Keyspace {name} is ready: {created.partition}, {counted(created.shards, 'shard')}.")
+    copies = f", {created.replicas} replicas" if created.replicas > 1 else ""
+    show(plain(created), f"Keyspace {name} is ready: {created.partition}, {counted(created.shards, 'shard')}{copies}.")
 
 
 @keyspace.command("list")
@@ -92,8 +98,14 @@ def list_keyspaces(admin: Admin) -> None:
       shardkv keyspace list
     """
     all_keyspaces = admin.keyspaces()
-    rows = [(each.name, each.partition, str(each.shards), size_text(each.bytes), each.state) for each in all_keyspaces]
-    show({"keyspaces": plain(all_keyspaces)}, table(("keyspace", "partition", "shards", "size", "state"), rows))
+    rows = [
+        (each.name, each.partition, str(each.shards), size_text(each.bytes), each.state, str(each.replicas))
+        for each in all_keyspaces
+    ]
+    show(
+        {"keyspaces": plain(all_keyspaces)},
+        table(("keyspace", "partition", "shards", "size", "state", "replicas"), rows),
+    )
 
 
 @keyspace.command()
@@ -129,15 +141,24 @@ def shard() -> None:
 @json_option()
 @with_admin
 def list_shards(admin: Admin, *, keyspace: str | None) -> None:
-    """List the shards with their first key, node, size and load.
+    """List the shards with their first key, node, size and load; with replicas, the primary and the followers.
 
     \b
     Example:
       shardkv shard list --keyspace default
     """
     all_shards = admin.shards(keyspace)
-    header = ("shard", "keyspace", "from", "node", "epoch", "size", "ops/s", "change")
-    show({"shards": plain(all_shards)}, table(header, [_shard_row(item) for item in all_shards]))
+    header: tuple[str, ...] = ("shard", "keyspace", "from", "node", "epoch", "size", "ops/s", "change")
+    rows = [_shard_row(item) for item in all_shards]
+    if any(followers := [_followers_text(item) for item in all_shards]):
+        header = (*header[:3], "primary", "followers", *header[4:])
+        rows = [(*row[:4], text or "-", *row[4:]) for row, text in zip(rows, followers, strict=True)]
+    show({"shards": plain(all_shards)}, table(header, rows))
+
+
+def _followers_text(shard: Shard) -> str:
+    followers = [each for each in shard.replicas[1:] if shard.change is None or each.node != shard.change.target]
+    return ",".join(each.node if each.in_sync else f"{each.node}(behind)" for each in followers)
 
 
 def _shard_row(shard: Shard) -> tuple[str, ...]:
@@ -154,18 +175,21 @@ def _shard_row(shard: Shard) -> tuple[str, ...]:
 @shard.command()
 @click.argument("shard_id", metavar="ID", type=int)
 @click.argument("node", shell_complete=nodes)
+@click.option("--from", "source", metavar="NODE", shell_complete=nodes, help="Move the replica on this node.")
 @job_options
 @with_admin
-def move(admin: Admin, shard_id: int, node: str, *, rate_bytes_s: int, no_wait: bool) -> int:
+def move(admin: Admin, shard_id: int, node: str, *, source: str | None, rate_bytes_s: int, no_wait: bool) -> int:
     """Move a shard to another node. It stays available except for a few milliseconds at the end.
+
+    With replicas and without --from, NODE becomes the primary. If it is a follower, no data is copied.
 
     \b
     Example:
       shardkv shard move 3 node-2 --rate 50
     """
-    plan = admin.plan_move(shard_id, node, rate_bytes_s=rate_bytes_s)
+    plan = admin.plan_move(shard_id, node, source=source, rate_bytes_s=rate_bytes_s)
     show_plan(plan)
-    job = admin.move_shard(shard_id, node, rate_bytes_s=rate_bytes_s)
+    job = admin.move_shard(shard_id, node, source=source, rate_bytes_s=rate_bytes_s)
     return follow_job(admin, job, no_wait=no_wait, plan=plan)
 
 
@@ -255,10 +279,11 @@ def list_jobs(admin: Admin) -> None:
 
 
 def _job_row(job: Job) -> tuple[str, ...]:
-    shards = f"{len(job.done) + len(job.skipped)}/{len(job.moves)}" if job.moves else str(len(job.done))
+    total = shards_of(job)
+    shards = f"{len(job.done) + len(job.skipped)}/{total}" if total else str(len(job.done))
     return (
         str(job.id),
-        job.kind,
+        job.title,
         job.state,
         _request_text(job),
         shards,

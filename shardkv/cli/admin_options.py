@@ -148,8 +148,11 @@ def show_plan(plan: Plan) -> None:
     if not plan.moves:
         click.echo("Plan: nothing to move.")
         return
-    click.echo(f"Plan: move {counted(len(plan.moves), 'shard')} ({size_text(plan.bytes)}) in {about(plan.eta_s)}.")
-    rows = [(str(move.shard), move.source, move.target, size_text(move.bytes)) for move in plan.moves[:MOVES_SHOWN]]
+    click.echo(f"Plan: {_plan_text(plan)} ({size_text(plan.bytes)}) in {about(plan.eta_s)}.")
+    rows = [
+        (str(move.shard), move.source or "(new)", move.target or "(removed)", size_text(move.bytes))
+        for move in plan.moves[:MOVES_SHOWN]
+    ]
     click.echo(table(("shard", "from", "to", "size"), rows))
     if len(plan.moves) > MOVES_SHOWN:
         click.echo(f"  and {len(plan.moves) - MOVES_SHOWN} more")
@@ -158,11 +161,25 @@ def show_plan(plan: Plan) -> None:
     click.echo(table(("node", "now", "after"), loads))
 
 
+def _plan_text(plan: Plan) -> str:
+    counts = (
+        ("move", sum(bool(move.source and move.target) for move in plan.moves), "shard"),
+        ("add", sum(not move.source for move in plan.moves), "replica"),
+        ("remove", sum(not move.target for move in plan.moves), "replica"),
+    )
+    return ", ".join(f"{verb} {counted(count, noun)}" for verb, count, noun in counts if count)
+
+
+def shards_of(job: Job) -> int:
+    """Return the number of shards that a job works on. Version 0.1.0 sends only its moves."""
+    return job.shards_total or len(job.moves)
+
+
 def job_line(job: Job) -> str:
     """Describe the state of a job in one line."""
     finished = len(job.done) + len(job.skipped)
-    shards = f", {finished} of {counted(len(job.moves), 'shard')}" if job.moves else ""
-    return f"Job {job.id} ({job.kind}) is {job.state}{shards}. {job.problem}".rstrip()
+    shards = f", {finished} of {counted(shards_of(job), 'shard')}" if shards_of(job) else ""
+    return f"Job {job.id} ({job.title}) is {job.state}{shards}. {job.problem}".rstrip()
 
 
 # Following jobs
@@ -187,13 +204,13 @@ class JobProgress(ProgressBar):
 
     def show(self, job: Job) -> None:
         """Show the current state of the job."""
-        message = f"Job {job.id} ({job.kind}): {job.problem or job.state}" if not job.ended else ""
+        message = f"Job {job.id} ({job.title}): {job.problem or job.state}" if not job.ended else ""
         if message and message != self._last_message and (job.problem or self._bar is None):
             self.print(message)
         self._last_message = message or self._last_message
         total, done = job.bytes_total, job.bytes_done
         if not total:
-            total, done = len(job.moves), len(job.done) + len(job.skipped)
+            total, done = shards_of(job), len(job.done) + len(job.skipped)
         remaining = f", {time_text(job.eta_s)} left" if job.eta_s is not None else ""
         rate = f"{size_text(job.bytes_s)}/s{remaining}" if job.changes else ""
         self.update(done, rate, description=_progress_label(job), total=total or None)
@@ -201,9 +218,9 @@ class JobProgress(ProgressBar):
 
 def _progress_label(job: Job) -> str:
     finished = len(job.done) + len(job.skipped)
-    shards = f" {finished}/{len(job.moves)} shards" if job.moves else ""
+    shards = f" {finished}/{shards_of(job)} shards" if shards_of(job) else ""
     phases = sorted({change.phase for change in job.changes})
-    return f"job {job.id} {job.kind}{shards} {job.state}{': ' if phases else ''}{', '.join(phases)}"
+    return f"job {job.id} {job.title}{shards} {job.state}{': ' if phases else ''}{', '.join(phases)}"
 
 
 def watch(admin: Admin, job: Job) -> Job:
@@ -231,7 +248,10 @@ def _result_line(job: Job) -> str:
         return job_line(job)
     if job.kind in ("split", "merge"):
         shards = f"{'shard' if len(job.done) == 1 else 'shards'} {' and '.join(map(str, job.done)) or 'unknown'}"
-        return f"Job {job.id} ({job.kind}) finished in {duration}: {shards}."
+        return f"Job {job.id} ({job.title}) finished in {duration}: {shards}."
+    if job.title == "replicas":
+        result = f"keyspace {job.asked['keyspace']} has {counted(job.asked['replicas'], 'replica')}"
+        return f"Job {job.id} (replicas) finished in {duration}: {result}."
     skipped = f"; {counted(len(job.skipped), 'shard')} moved by other jobs" if job.skipped else ""
     moved = f"{counted(len(job.done), 'shard')} moved" if job.moves else "nothing to move"
-    return f"Job {job.id} ({job.kind}) finished in {duration}: {moved}{skipped}."
+    return f"Job {job.id} ({job.title}) finished in {duration}: {moved}{skipped}."

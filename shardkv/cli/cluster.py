@@ -41,22 +41,27 @@ REFRESH_INTERVAL_S = 2.0
 LOG_INTERVAL_S = 0.2
 LOG_LINE = re.compile(r"(?P<time>\S+Z) (?P<level>[A-Z]+) (?P<process>\S+) (?P<text>.*)")
 
-NODE_COMMANDS = ("add-node", "remove-node", "forget", "rebalance", "compact", "settings")
-"""Commands in `cluster_nodes.py`."""
+LAZY_COMMANDS = {
+    **dict.fromkeys(("add-node", "remove-node", "forget", "rebalance", "compact", "settings"), "cluster_nodes"),
+    **dict.fromkeys(("wait", "recover"), "replica_commands"),
+}
+"""The module of each command that is not in this one."""
 
 _data_dir = click.option("--data-dir", metavar="DIR", help="Data directory of the cluster.  [default: shardkv-data]")
 
 
 class ClusterGroup(click.Group):
-    """The group `cluster`. It loads `cluster_nodes.py` only for the commands there, so that a launcher stays small."""
+    """The group `cluster`. It loads other modules only for their commands, so that a launcher stays small."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return sorted([*super().list_commands(ctx), *NODE_COMMANDS])
+        return sorted([*super().list_commands(ctx), *LAZY_COMMANDS])
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name not in NODE_COMMANDS:
+        if cmd_name not in LAZY_COMMANDS:
             return super().get_command(ctx, cmd_name)
-        command: click.Command = getattr(import_module("shardkv.cli.cluster_nodes"), cmd_name.replace("-", "_"))
+        command: click.Command = getattr(
+            import_module(f"shardkv.cli.{LAZY_COMMANDS[cmd_name]}"), cmd_name.replace("-", "_")
+        )
         return command
 
 
@@ -161,7 +166,7 @@ def status(
     keep_watching: bool,
 ) -> int:
     """Show the state of every process, the data on each node, the running jobs, and what to do next if there is a
-    problem. Exits with 3 if a node, a router, a metadata process or a member of etcd is not ready.
+    problem. Exits with 3 if a process or a member of etcd is not ready, or a shard is not fully replicated.
 
     On several machines it names the process that checked the others, and what that process cannot see.
 

@@ -156,9 +156,9 @@ def remove_node(
 ) -> int:
     """Move all shards of a node to the other nodes, then stop it.
 
-    If the node is down, the command waits for it, because no other node has its data. --force removes it without
-    waiting. If it still owns shards, you must also confirm the data loss with --accept-data-loss; the other nodes then
-    start with empty shards in their place.
+    If the node is down, its replicas are copied from the other nodes. If it has the last in-sync copy of a shard, the
+    command waits for it, or fails with --force. With --accept-data-loss, such shards continue from a replica that is
+    behind, or empty.
 
     \b
     Example:

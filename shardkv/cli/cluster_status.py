@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from shardkv.cli.admin_options import plain, size_text
+from shardkv.cli.admin_options import plain, size_text, time_text
 from shardkv.metrics import duration_text
-from shardkv.units import table
+from shardkv.units import counted, table
 
 SERVING = "serving"
 TIMEOUT_S = 6.0
@@ -109,8 +109,13 @@ def serves(status: dict[str, Any]) -> bool:
         {process["role"] for process in cluster["processes"]} >= ROLES
         and all(process["state"] == SERVING for process in [*cluster["processes"], *nodes])
         and not any(node["missing"] or node.get("outdated") for node in nodes)
+        and all(each["fully_replicated"] == each["shards"] for each in _replicated(cluster))
         and not any(process.get("alarm") for process in cluster["processes"])
     )
+
+
+def _replicated(cluster: dict[str, Any]) -> list[dict[str, Any]]:
+    return [each for each in cluster["keyspaces"] if each["replicas"] > 1 and each["state"] == SERVING]
 
 
 def cluster_text(status: dict[str, Any]) -> str:
@@ -119,7 +124,7 @@ def cluster_text(status: dict[str, Any]) -> str:
     if cluster is not None:
         shown = {process["name"] for process in status.get("processes", ())}
         parts += _others([process for process in cluster["processes"] if process["name"] not in shown])
-        parts += [_nodes(cluster), *_jobs(cluster), *_advice(cluster)]
+        parts += [_nodes(cluster), *_replicas(cluster), *_jobs(cluster), *_advice(cluster)]
     return "\n\n".join(parts)
 
 
@@ -201,13 +206,46 @@ def _node(node: dict[str, Any]) -> tuple[str, ...]:
     )
 
 
+def _replicas(cluster: dict[str, Any]) -> list[str]:
+    """Format the replicas by node and by keyspace, if any keyspace has some."""
+    if not _replicated(cluster):
+        return []
+    nodes = [
+        tuple(str(node[name]) for name in ("name", "replicas", "shards", "takeovers", "isr_changes"))
+        for node in cluster["nodes"]
+        if node["wish"] != "removed"
+    ]
+    keyspaces = [
+        (
+            each["name"],
+            str(each["replicas"]),
+            f"{each['fully_replicated']} of {each['shards']}",
+            counted(each["sharing_hosts"], "shard") if each["sharing_hosts"] else "-",
+            "; ".join(map(_behind, each["behind"])) or "-",
+        )
+        for each in cluster["keyspaces"]
+    ]
+    return [
+        table(("node", "replicas", "primary of", "takeovers", "in-sync changes"), nodes),
+        table(("keyspace", "replicas", "fully replicated", "sharing a host", "behind"), keyspaces),
+    ]
+
+
+def _behind(behind: dict[str, Any]) -> str:
+    batches = f", {behind['batches']:,} {'batch' if behind['batches'] == 1 else 'batches'}" if behind["batches"] else ""
+    seconds = f", {time_text(behind['seconds'])}" if behind["seconds"] else ""
+    return f"{behind['node']}: {counted(behind['shards'], 'shard')}{batches}{seconds}"
+
+
 def _jobs(cluster: dict[str, Any]) -> list[str]:
     rows = [
         (
             str(job["id"]),
             job["kind"],
             job["state"],
-            f"{len(job['done']) + len(job['skipped'])}/{len(job['moves'])}" if job["moves"] else "-",
+            f"{len(job['done']) + len(job['skipped'])}/{total}"
+            if (total := job["shards_total"] or len(job["moves"]))
+            else "-",
             f"{size_text(job['bytes_done'])} of {size_text(job['bytes_total'])}",
             f"{size_text(job['bytes_s'])}/s",
         )

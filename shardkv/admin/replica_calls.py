@@ -1,0 +1,117 @@
+"""The methods of `Admin` for replicas: their number, waiting for them, and recovery."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator
+
+import msgspec
+
+from shardkv.admin.admin_connection import AdminConnection
+from shardkv.client.arguments import to_timeout_s
+from shardkv.control.planner import Plan
+from shardkv.control.recovery import Recovered
+from shardkv.control.status import Job, Status
+from shardkv.errors import DeadlineExceeded, UnavailableError
+
+READY_POLL_S = 0.1
+STATUS_TIMEOUT_S = 5.0
+"""Enough for a status that waits for a silent store and for silent nodes."""
+
+
+class _RecoveryStep(msgspec.Struct):
+    shards: list[Recovered]
+    term: int
+    more: bool
+
+
+class ReplicaCalls:
+    """A part of `Admin`."""
+
+    _connection: AdminConnection
+    _timeout_s: float
+
+    def plan_replicas(self, keyspace: str, replicas: int) -> Plan:
+        """Preview `set_replicas`."""
+        return self._connection.query("plan", Plan, kind="replicas", keyspace=keyspace, replicas=replicas)
+
+    def set_replicas(
+        self, keyspace: str, replicas: int, *, accept_clocks: bool = False, token: str | None = None
+    ) -> Job:
+        """Change the number of replicas of a keyspace to 1, 3 or 5. It stays available.
+
+        `accept_clocks`: add replicas even if the clocks of the nodes differ by more than a second. Running TTLs then
+        end earlier, by up to the `ttl_cut_ms` of the plan.
+        """
+        args = {"keyspace": keyspace, "replicas": replicas, "accept_clocks": accept_clocks}
+        job = self._connection.change("set_replicas", args, token, int, field="job")
+        return self._connection.query("jobs", list[Job], id=job)[0]
+
+    def wait_ready(self, *, timeout: float | None = None, on_wait: Callable[[str], object] | None = None) -> Status:
+        """Wait until every process serves, every replica is in sync and no job runs. Paused jobs do not count.
+
+        `on_wait` is called with the reason after each check that fails. Raises DeadlineExceeded with the last one.
+        """
+        timeout_s = to_timeout_s(timeout, self._timeout_s)
+        end = time.monotonic() + timeout_s
+        while True:
+            try:
+                status = self._connection.query("status", Status, timeout_s=STATUS_TIMEOUT_S, fresh=True)
+                reason = next(_unready(status), "")
+            except (UnavailableError, DeadlineExceeded) as error:
+                reason = error.message
+            if not reason:
+                return status
+            if time.monotonic() >= end:
+                raise DeadlineExceeded(
+                    f"The cluster is not ready after {timeout_s:g} s. {reason}", hint="See `shardkv cluster status`."
+                )
+            if on_wait is not None:
+                on_wait(reason)
+            time.sleep(READY_POLL_S)
+
+    def recover(self, accept_data_loss: Iterable[str], *, dry_run: bool = False) -> list[Recovered]:
+        """Give up the data of these nodes, and return the shards that had no in-sync replica elsewhere.
+
+        Each continues with its newest remaining copy, or empty. `dry_run`: change nothing. An interrupted call can be
+        repeated. Raises InvalidArgument if another node with a copy does not answer.
+        """
+        lost = [accept_data_loss] if isinstance(accept_data_loss, str) else list(accept_data_loss)
+        if dry_run:
+            return self._connection.query("plan_recovery", list[Recovered], field="shards", lost=lost)
+        step, shards = _RecoveryStep([], term=0, more=True), []
+        while step.more:
+            step = self._connection.change("recover", {"lost": lost, "term": step.term}, None, _RecoveryStep)
+            shards += step.shards
+        return shards
+
+    def accept_clock(self, node: str, *, token: str | None = None) -> int:
+        """Advance the expiry clocks of all nodes to that of `node`, and return its time in milliseconds.
+
+        Keys that have expired by that clock are deleted. This cannot be undone.
+        """
+        return self._connection.change("accept_clock", {"node": node}, token, int, field="clock_ms")
+
+
+def _unready(status: Status) -> Iterator[str]:
+    """Yield the reasons why a cluster is not ready."""
+    if status.store_problem:
+        yield status.store_problem
+    for node in status.nodes:
+        if node.state not in ("serving", "removed"):
+            yield f"Node {node.name} is {node.state}."
+    for process in status.processes:
+        if process.state != "serving":
+            yield f"{process.name} does not serve: {process.state}."
+    if not any(process.role == "router" for process in status.processes):
+        yield "No router has started."
+    if status.placing:
+        yield "The first keyspace is not placed yet."
+    for job in status.jobs:
+        if job.state != "paused":
+            yield f"Job {job.id} ({job.title}) is {job.state}. {job.problem}".rstrip()
+    for each in status.keyspaces:
+        if each.state != "serving":
+            yield f"Keyspace {each.name} is {each.state}."
+        elif each.fully_replicated not in (None, each.shards):
+            yield f"Keyspace {each.name} has {each.fully_replicated} of {each.shards} shards fully replicated."

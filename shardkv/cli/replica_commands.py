@@ -1,0 +1,138 @@
+"""`shardkv keyspace set`, `shardkv cluster wait` and `shardkv cluster recover`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from shardkv.cli.admin_options import MOVES_SHOWN, follow_job, plain, selected_address, show_plan, with_admin
+from shardkv.cli.options import confirm, json_option, keyspaces, nodes, router_address, router_options, show, yes_option
+from shardkv.cli.progress import cancel_slow_message
+from shardkv.units import counted, table
+
+if TYPE_CHECKING:
+    from shardkv.admin import Admin, Recovered
+
+WAIT_MESSAGE_INTERVAL_S = 2.0
+DATA = {"older": "a replica that was behind", "repaired": "the repaired store", "empty": "no data"}
+
+
+@click.command("set", short_help="Change the number of replicas of a keyspace.")
+@click.argument("name", shell_complete=keyspaces)
+@click.option("--replicas", type=int, required=True, help="Copies of each shard: 1, 3 or 5.")
+@click.option("--dry-run", is_flag=True, help="Only show the plan.")
+@click.option("--no-wait", is_flag=True, help="Return immediately; follow with `shardkv job watch`.")
+@yes_option
+@json_option()
+@with_admin
+def set_keyspace(admin: Admin, name: str, *, replicas: int, dry_run: bool, no_wait: bool, yes: bool) -> int:
+    """Change the number of replicas of a keyspace. It stays available.
+
+    The setting refill_bytes_s limits the rate of the copies. The command asks for confirmation only if the clocks of
+    the nodes differ by more than a second.
+
+    \b
+    Example:
+      shardkv keyspace set default --replicas 3 --dry-run
+      shardkv keyspace set default --replicas 3
+    """
+    plan = admin.plan_replicas(name, replicas)
+    show_plan(plan)
+    if plan.ttl_cut_ms:
+        confirm(
+            f"The clocks of the nodes differ by {plan.ttl_cut_ms / 1000:,.1f} s. Replicas follow the clock that is "
+            "ahead, so running TTLs will end up to that much earlier.",
+            yes=yes or dry_run,
+        )
+    if dry_run:
+        show(plain({"plan": plan, "job": None}))
+        return 0
+    job = admin.set_replicas(name, replicas, accept_clocks=yes or bool(plan.ttl_cut_ms))
+    return follow_job(admin, job, no_wait=no_wait, plan=plan)
+
+
+@click.command(short_help="Wait until the cluster is healthy and idle.")
+@router_options
+@click.option("--timeout", type=float, default=600.0, metavar="SECONDS", help="How long to wait.")
+@json_option("Print the cluster's status as JSON.")
+@click.pass_context
+def wait(ctx: click.Context, router: str | None, data_dir: str | None, timeout: float) -> None:
+    """Wait until every process serves, every replica is in sync and no job runs. Exits with 3 after the timeout.
+
+    \b
+    Example:
+      shardkv cluster wait --timeout 60
+    """
+    from time import monotonic
+
+    from shardkv.admin import Admin
+
+    shown, shown_at = "", monotonic()
+
+    def on_wait(reason: str) -> None:
+        nonlocal shown, shown_at
+        if reason != shown and monotonic() - shown_at >= WAIT_MESSAGE_INTERVAL_S:
+            shown, shown_at = reason, monotonic()
+            click.echo(f"Waiting: {reason}", err=True)
+
+    with Admin(router_address(ctx, router, data_dir)) as admin:
+        show(plain(admin.wait_ready(timeout=timeout, on_wait=on_wait)), "The cluster is ready.")
+
+
+@click.command(short_help="Continue after all in-sync replicas are lost, or clocks disagree.")
+@click.argument("names", nargs=-1, required=True, metavar="NODE...", shell_complete=nodes)
+@click.option("--accept-data-loss", is_flag=True, help="The data of these nodes is lost permanently.")
+@click.option("--accept-clock", is_flag=True, help="The clock of this node is right; advance all others to it.")
+@click.option("--dry-run", is_flag=True, help="With --accept-data-loss, only show what would happen.")
+@yes_option
+@json_option()
+@with_admin
+def recover(
+    admin: Admin, names: tuple[str, ...], *, accept_data_loss: bool, accept_clock: bool, dry_run: bool, yes: bool
+) -> None:
+    """Serve shards again that the cluster cannot heal by itself. `shardkv cluster status` says when that is needed.
+
+    --accept-data-loss changes only the shards whose in-sync replicas were all on the named nodes. Each continues with
+    its newest remaining copy, or empty. The lost nodes can then start on empty directories.
+
+    \b
+    Example:
+      shardkv cluster recover --accept-data-loss node-1 node-2
+      shardkv cluster recover --accept-clock node-3
+    """
+    if accept_data_loss == accept_clock:
+        raise click.UsageError("Pass either --accept-data-loss or --accept-clock.")
+    if accept_data_loss:
+        _accept_data_loss(admin, names, dry_run=dry_run, yes=yes)
+        return
+    if len(names) > 1 or dry_run:
+        raise click.UsageError("--accept-clock takes one node, and has no --dry-run.")
+    confirm(f"All keys at {selected_address()} that have expired by the clock of {names[0]} will be deleted.", yes=yes)
+    show({"clock_ms": admin.accept_clock(names[0])}, f"All nodes advance their clocks to that of {names[0]}.")
+
+
+def _accept_data_loss(admin: Admin, names: tuple[str, ...], *, dry_run: bool, yes: bool) -> None:
+    plan = admin.recover(names, dry_run=True)
+    cancel_slow_message()
+    if not plan:
+        show({"shards": []}, "Nothing to recover: every shard has an in-sync replica that runs, or is on another node.")
+    elif dry_run:
+        show({"shards": plain(plan)}, _table(plan, len(plan)))
+    else:
+        confirm(
+            f"{_table(plan, MOVES_SHOWN)}\nWrites that exist only on {', '.join(names)}, in the cluster at "
+            f"{selected_address()}, will be permanently lost.",
+            yes=yes,
+        )
+        done = admin.recover(names)
+        text = f"Recovered {counted(len(done), 'shard')}. Start the lost nodes, then run `shardkv cluster wait`."
+        show({"shards": plain(done)}, text)
+
+
+def _table(plan: list[Recovered], shown: int) -> str:
+    """Format the first shards of a plan, beginning with those that lose everything."""
+    ordered = sorted(plan, key=lambda each: each.data != "empty")
+    rows = [(str(each.shard), each.keyspace, each.node, DATA[each.data]) for each in ordered[:shown]]
+    more = f"\n  and {len(plan) - shown} more" if len(plan) > shown else ""
+    return table(("shard", "keyspace", "new primary", "continues with"), rows) + more

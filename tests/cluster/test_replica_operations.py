@@ -1,0 +1,216 @@
+"""What an operator does with a replicated cluster, against real processes and while a client works."""
+
+import json
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from shardkv import Admin, DeadlineExceeded, InvalidArgument, ShardUnavailable
+from tests.worlds.cluster import cluster_world, shardkv, until
+
+ROWS = {b"row:%d" % number: b"%d" % number * 20 for number in range(500)}
+CONFIG = "[launcher]\nrestart_most_ms = 1000\n[router]\npark_ms = %d\n"
+GROW = Path(__file__).parents[2] / "configs" / "ops" / "grow_cluster.py"
+
+
+@contextmanager
+def filled(directory, *, nodes=3, replicas=3, park_ms=30_000):
+    options = ("--nodes", str(nodes), "--replicas", str(replicas), "--shards", "6")
+    with (
+        cluster_world(directory, *options, config=CONFIG % park_ms) as world,
+        Admin(world.address, timeout=45) as admin,
+    ):
+        admin.wait_ready()
+        with world.client(timeout=30) as db:
+            db.put_many(ROWS)
+        yield world, admin
+        with world.client(timeout=30) as db:
+            assert dict(db.scan(prefix="row:")) == ROWS
+
+
+@contextmanager
+def working(world):
+    """Increment counters and scan during the block. Any error or wrong result fails the test."""
+    stop = threading.Event()
+
+    def work():
+        with world.client(timeout=30) as db:
+            count = 0
+            while not stop.wait(0.05):
+                count += 1
+                assert [db.incr(f"counter:{number}") for number in range(8)] == [count] * 8
+                assert dict(db.scan(prefix="row:")) == ROWS
+            return count
+
+    with ThreadPoolExecutor(1) as pool:
+        worker = pool.submit(work)
+        try:
+            yield
+        finally:
+            stop.set()
+        assert worker.result() > 0
+
+
+@contextmanager
+def frozen(world, *names):
+    world.kill(*names, number=signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        world.kill(*(name for name in names if name in world.records()), number=signal.SIGCONT)
+
+
+def wipe(world, *names):
+    world.kill(*names, number=signal.SIGSTOP)
+    for name in names:
+        shutil.rmtree(world.data_dir / name)
+    world.kill(*names)
+
+
+def finish(admin, job):
+    job = admin.wait_job(job.id)
+    assert job.state == "done", job.problem
+    return job
+
+
+def in_sync(admin):
+    return Counter(each.node for shard in admin.shards() for each in shard.replicas if each.in_sync)
+
+
+def command(world, *arguments):
+    return subprocess.run(shardkv(*arguments, "--router", world.address), capture_output=True, text=True, check=False)
+
+
+def test_a_keyspace_gains_replicas_survives_a_lost_disk_and_goes_back(tmp_path):
+    with filled(tmp_path, replicas=1) as (world, admin), working(world):
+        assert "add 12 replicas" in world.run("keyspace", "set", "default", "--replicas", "3", "--dry-run")
+        assert not admin.jobs()
+        finish(admin, admin.set_replicas("default", 3))
+        with pytest.raises(InvalidArgument, match="only 2 nodes would remain"):
+            admin.remove_node("node-1")
+        wipe(world, "node-1")
+        admin.wait_ready()
+        assert in_sync(admin) == {"node-1": 6, "node-2": 6, "node-3": 6}
+        finish(admin, admin.set_replicas("default", 1))
+        assert in_sync(admin).total() == 6
+
+
+def test_fewer_nodes_than_replicas_are_refused(tmp_path):
+    up = shardkv("cluster", "up", "--nodes", "2", "--replicas", "3", "--port", "0", "--data-dir", str(tmp_path))
+    done = subprocess.run(up, capture_output=True, text=True, check=False, timeout=60)
+    assert done.returncode == 2 and "needs at least 3 nodes" in done.stderr
+
+
+@pytest.mark.long
+def test_status_shows_who_is_behind_and_primaries_spread_again(tmp_path):
+    with filled(tmp_path) as (world, admin), working(world):
+        with frozen(world, "node-3"):
+            until(lambda: not in_sync(admin)["node-3"])
+            status = command(world, "cluster", "status")
+            assert status.returncode == 3 and "0 of 6" in status.stdout and "node-3: 6 shards" in status.stdout
+            assert world.run("shard", "list").count("node-3(behind)") == 6
+            assert sum(node.takeovers for node in admin.nodes()) >= 1
+            assert command(world, "cluster", "wait", "--timeout", "0.1").returncode == 3
+        world.run("cluster", "wait")
+        assert "6 of 6" in world.run("cluster", "status")
+        until(lambda: [node.shards for node in admin.nodes()] == [2, 2, 2])
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_the_cluster_grows_changes_its_shards_and_shrinks(tmp_path):
+    with filled(tmp_path) as (world, admin), working(world):
+        grow = [sys.executable, str(GROW), "--router", world.address, "--nodes"]
+        subprocess.run([*grow, "5"], check=True, timeout=120)
+        assert sorted(in_sync(admin).values()) == [3, 3, 4, 4, 4]
+        assert len(finish(admin, admin.split_shard(1)).done) == 2
+        for pair in ((2, 3), (4, 5)):
+            finish(admin, admin.merge_shards(*pair))
+        primary, follower, other = (each.node for each in admin.shards()[-1].replicas)
+        free = min({node.name for node in admin.nodes()} - {primary, follower, other})
+        world.run("shard", "move", "6", free, "--from", follower)
+        assert {each.node for each in admin.shards()[-1].replicas} == {primary, other, free}
+        leader = next(name for name in (other, free) if name != admin.shards()[-1].node)
+        finish(admin, admin.move_shard(6, leader))
+        assert admin.shards()[-1].node == leader
+        assert subprocess.run([*grow, "2"], check=False).returncode == 2
+        subprocess.run([*grow, "3"], check=True, timeout=120)
+        admin.wait_ready()
+        assert in_sync(admin) == {"node-1": 5, "node-2": 5, "node-3": 5}
+
+
+@pytest.mark.long
+def test_a_node_that_stays_away_is_replaced(tmp_path):
+    with filled(tmp_path, nodes=4) as (world, admin), working(world), frozen(world, "node-4"):
+        admin.change_settings(away_ms=7000, replace_after_ms=7000)
+        until(admin.jobs)
+        assert finish(admin, admin.jobs()[0]).title == "repair"
+        assert in_sync(admin) == {"node-1": 6, "node-2": 6, "node-3": 6}
+
+
+@pytest.mark.long
+def test_two_dead_nodes_are_removed_without_a_loss(tmp_path):
+    with filled(tmp_path, nodes=5) as (world, admin):
+        admin.change_settings(away_ms=7000)
+        world.kill("launcher")
+        world.kill("node-1", "node-2")
+        for job in [admin.remove_node(name, force=True) for name in ("node-1", "node-2")]:
+            finish(admin, job)
+        admin.wait_ready()
+        assert in_sync(admin) == {"node-3": 6, "node-4": 6, "node-5": 6}
+
+
+@pytest.mark.long
+def test_no_call_fails_in_a_rolling_restart(tmp_path):
+    with filled(tmp_path) as (world, admin), working(world):
+        world.run("cluster", "restart", "--rolling", "--data-dir", str(world.data_dir))
+        assert in_sync(admin).total() == 18
+
+
+@pytest.mark.long
+def test_two_lost_disks_need_no_operator_if_the_third_is_in_sync(tmp_path):
+    with filled(tmp_path) as (world, admin):
+        wipe(world, "node-1", "node-2")
+        admin.wait_ready()
+
+
+@pytest.mark.long
+def test_recover_continues_with_a_replica_that_was_behind(tmp_path):
+    with filled(tmp_path, park_ms=1000) as (world, admin), world.client(timeout=30) as db:
+        with frozen(world, "node-3"):
+            until(lambda: not in_sync(admin)["node-3"])
+            version = db.put("late", "write")
+            wipe(world, "node-1", "node-2")
+        with pytest.raises(ShardUnavailable, match=r"Shard \d .*node-1, node-2.*--accept-data-loss node-1 node-2"):
+            db.get("late", timeout=3)
+        with pytest.raises(DeadlineExceeded):
+            admin.wait_ready(timeout=0.1)
+        assert admin.recover("node-1") == []
+        recover = ("cluster", "recover", "--accept-data-loss", "node-1", "node-2")
+        assert world.run(*recover, "--dry-run").count("a replica that was behind") == 6
+        assert len(json.loads(world.run(*recover, "--yes", "--json"))["shards"]) == 6
+        admin.wait_ready()
+        assert db.put("late", "again") > version
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_recover_starts_empty_after_all_disks_are_lost(tmp_path, replicas):
+    with filled(tmp_path, replicas=replicas) as (world, admin), world.client(timeout=30) as db:
+        lost, version = ("node-1", "node-2", "node-3"), db.put("late", "write")
+        wipe(world, *lost)
+        with pytest.raises(InvalidArgument, match="add-node"):
+            admin.recover(lost)
+        admin.wait_joined(admin.add_node(rebalance=False).node)
+        assert [each.data for each in admin.recover(lost)] == ["empty"] * 6
+        admin.wait_ready()
+        assert db.count() == 0 and db.put("late", "again") > version
+        db.put_many(ROWS)
