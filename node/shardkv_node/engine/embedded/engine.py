@@ -135,6 +135,7 @@ class Engine(EngineReader[Value], Generic[Value, In]):
         self._tablet = self._find_tablet()
         with self._mutex, self._gate:
             self._commits = GroupCommit(self._store, self._tablet, self._gate, self._progress)
+            self._guard = self._commits.guard
             self._find, self._find_many = self._store.getters(self._tablet)
         self._stopped = threading.Event()
         call_on_fork(self)
@@ -421,7 +422,12 @@ class Engine(EngineReader[Value], Generic[Value, In]):
         """
         self._check_usable()
         with self._mutex, self._gate:
-            return Snapshot(self, self._store.snapshot((self._tablet,)))
+            snapshot = self._store.snapshot((self._tablet,))
+            if self._guard.is_overdue():
+                snapshot.close()
+                with self._commits.paused():
+                    snapshot = self._store.snapshot((self._tablet,))
+            return Snapshot(self, snapshot)
 
     # --- maintenance ---
 

@@ -19,6 +19,7 @@ from contextlib import contextmanager
 from itertools import pairwise
 
 from shardkv.errors import ShardKVError, StorageError
+from shardkv_node.engine.embedded.expiry_guard import ExpiryGuard
 from shardkv_node.engine.embedded.fast_path import FastPutPath, StoreGate
 from shardkv_node.engine.log.syncer import attempt
 from shardkv_node.engine.store import Store
@@ -64,6 +65,7 @@ class GroupCommit:
         self._pauses = 0
         self._closed = False
         self._synced = store.options.durability == "always"
+        self.guard = ExpiryGuard(store, gate, self.paused)
 
     def put(self, key: bytes, value: bytes) -> int:
         """Write one row immediately and without a group, if possible. Returns its version, or 0: then use `submit`.
@@ -180,6 +182,7 @@ class GroupCommit:
             self._withdraw(queued)
             raise
         finally:
+            self.guard.finished = self.guard.started
             self._wake(taken)
             self._pass_on()
 
@@ -238,6 +241,10 @@ class GroupCommit:
     def _commit(self, writes: list[WriteRequest]) -> None:
         """Log, sync and apply these writes as one group."""
         store = self._store
+        for write in writes:
+            if write.conditions or write.expiries or (write.want_existed and write.needs_value):
+                self.guard.started += 1
+                break
         group = store.writer.log_group(writes)
         if store.log.sync_due():
             self._sync()

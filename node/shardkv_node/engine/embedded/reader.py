@@ -23,6 +23,7 @@ from shardkv.units import ms_to_seconds
 from shardkv.value_codec import CheckedCodec, Item
 from shardkv.wire.checks import check_keys, check_limit, next_prefix, to_version
 from shardkv.write_batch import Text, pack_text, pack_texts
+from shardkv_node.engine.embedded.expiry_guard import ExpiryGuard
 from shardkv_node.engine.readable_store import Get, GetMany, ReadableStore, StoreSnapshot
 from shardkv_node.engine.rows.source import ScanPage
 
@@ -43,6 +44,7 @@ class EngineReader(ABC, Generic[Value]):
     """The read operations. A subclass sets the attributes and implements `_check_usable`."""
 
     _mutex: threading.RLock
+    _guard: ExpiryGuard
     _reads: ReadableStore
     _tablet: int
     _limits: Limits
@@ -79,21 +81,24 @@ class EngineReader(ABC, Generic[Value]):
             key = self._pack(key)
         if not SAME_PROCESS[0]:
             notice_fork()
+        finished = self._guard.finished
         value = self._find(key)
-        if value is None:
+        if value is None and (finished == self._guard.started or (value := self._guard.read(self._find, key)) is None):
             return default
         return value if self._codec is None else self._codec.decode(value)
 
     def exists(self, key: Text) -> bool:
         """Return whether `key` exists."""
-        return self._find(self._pack(key)) is not None
+        packed, finished = self._pack(key), self._guard.finished
+        if self._find(packed) is not None:
+            return True
+        return finished != self._guard.started and self._guard.read(self._find, packed) is not None
 
     def ttl(self, key: Text) -> float | None:
         """Return the seconds until `key` expires: `math.inf` if it never does, None if the key does not exist."""
         packed = self._pack(key)
         self._check_usable()
-        with self._mutex:
-            row = self._reads.get_row(self._tablet, packed)
+        row = self._guard.read(self._reads.get_row, self._tablet, packed)
         return None if row is None else ms_to_seconds(row[2])
 
     def get_versioned(self, key: Text) -> tuple[Value, int] | None:
@@ -104,8 +109,7 @@ class EngineReader(ABC, Generic[Value]):
         """
         packed = self._pack(key)
         self._check_usable()
-        with self._mutex:
-            row = self._reads.get_versioned(self._tablet, packed)
+        row = self._guard.read(self._reads.get_versioned, self._tablet, packed)
         return None if row is None else (self._decode(row[0]), row[1])
 
     def get_many(self, keys: Iterable[AnyKey]) -> dict[AnyKey, Value | None]:
@@ -117,7 +121,11 @@ class EngineReader(ABC, Generic[Value]):
         packed = pack_texts(given, "key")
         check_keys(packed, self._limits)
         self._check_usable()
-        return dict(zip(given, self._decode_all(self._find_many(packed)), strict=True))
+        finished = self._guard.finished
+        values = self._find_many(packed)
+        if finished != self._guard.started and None in values:
+            values = self._guard.read(self._find_many, packed)
+        return dict(zip(given, self._decode_all(values), strict=True))
 
     def count(self, start: Text = b"", stop: Text | None = None, *, prefix: Text | None = None) -> int:
         """Return the number of keys in [start, stop); `prefix` narrows the range."""
@@ -242,7 +250,7 @@ class EngineReader(ABC, Generic[Value]):
         while True:
             with self._mutex:  # released between the steps, so that other threads can continue
                 if reads.ready_to_scan(tablets):
-                    return reads.scan_page(tablets, start, stop, **options)
+                    return self._guard.read(reads.scan_page, tablets, start, stop, **options)
 
     def _pack(self, key: Text) -> bytes:
         """Return the key as bytes. Raises `InvalidArgument`, `InvalidKey` or `KeyTooLarge`."""
@@ -260,7 +268,7 @@ class Snapshot(EngineReader[Value]):
     def __init__(self, engine: EngineReader[Value], snapshot: StoreSnapshot) -> None:
         self._engine, self._codec = engine, engine._codec
         self._snapshot = self._reads = snapshot
-        self._mutex, self._tablet = engine._mutex, engine._tablet
+        self._mutex, self._guard, self._tablet = engine._mutex, engine._guard, engine._tablet
         self._limits, self._key_bytes_max = engine._limits, engine._key_bytes_max
         self._pid = os.getpid()
 

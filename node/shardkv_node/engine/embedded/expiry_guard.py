@@ -1,0 +1,49 @@
+"""Keeps a key from reading as expired while another thread extends its TTL; see writes/write_reads.py.
+
+Reads run during the sync of a group. If a row on which that group depends has expired by the end of a read, the read
+waits for the group and runs again.
+
+A read without the mutex can only be wrong about a key that it did not find. It notes `finished` first, and after a miss
+compares it with `started`: if they are equal, no group that could extend a key overlapped the read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import ParamSpec, TypeVar
+
+from shardkv_node.engine.embedded.fast_path import StoreGate
+from shardkv_node.engine.store import Store
+
+Arguments = ParamSpec("Arguments")
+Result = TypeVar("Result")
+
+
+class ExpiryGuard:
+    """The guard of one store. `paused` waits for the group in flight, and holds back further ones."""
+
+    __slots__ = ("_gate", "_paused", "_store", "finished", "started")
+
+    def __init__(self, store: Store, gate: StoreGate, paused: Callable[[], AbstractContextManager[None]]) -> None:
+        self._store = store
+        self._gate = gate
+        self._paused = paused
+        self.started = self.finished = 0
+        """Number of groups with conditions, TTLs, or writes that need a current value."""
+
+    def is_overdue(self) -> bool:
+        """Return whether the group in flight depends on a row that has expired. Requires: the mutex is held."""
+        group = self._store.groups.in_flight
+        if group is None or not group.read_limits:
+            return False
+        return min(group.read_limits.values()) <= self._store.time_ms()
+
+    def read(self, read: Callable[Arguments, Result], *args: Arguments.args, **options: Arguments.kwargs) -> Result:
+        """Return the result of a read that runs under the mutex, twice if necessary."""
+        with self._gate.mutex:
+            result = read(*args, **options)
+            if self.started == self.finished or not self.is_overdue():
+                return result
+            with self._gate, self._paused():
+                return read(*args, **options)
