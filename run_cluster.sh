@@ -26,7 +26,7 @@ make_environment() {
 }
 
 pip_install() {
-    "$venv/bin/python" -m pip install --quiet --disable-pip-version-check --editable "$here${extra:+[$extra]}"
+    "$venv/bin/python" -m pip install --quiet --disable-pip-version-check --editable "${here}[web${extra:+,$extra}]"
 }
 
 install_project() {

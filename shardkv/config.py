@@ -61,6 +61,8 @@ class ClusterSection(msgspec.Struct, frozen=True, kw_only=True):
     advertise: str = ""
     insecure: bool = False
     secret_file: str = ""
+    web: bool = False
+    web_port: Port = 7480
 
 
 class MetadataSection(msgspec.Struct, frozen=True, kw_only=True):

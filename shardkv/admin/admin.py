@@ -29,6 +29,7 @@ from shardkv.control.planner import Plan
 from shardkv.control.status import Compaction, Job, Keyspace, Node, Settings, Shard, Status
 from shardkv.data_directory import SECRET_VARIABLE, read_secret
 from shardkv.errors import DeadlineExceeded, InvalidArgument
+from shardkv.metrics import SlowRequests
 from shardkv.paths import expand_home
 from shardkv.topology.documents import Partition, TopologyBound
 from shardkv.write_batch import Text
@@ -390,6 +391,10 @@ class Admin(ReplicaCalls):
     def status(self) -> Status:
         """Return the status of the cluster: nodes, keyspaces, active jobs, other processes, and advice on problems."""
         return self._connection.query("status", Status)
+
+    def slow_requests(self) -> SlowRequests:
+        """Return recent requests that took over 100 ms, from all routers and nodes, and the nodes that are slow."""
+        return self._connection.query("slow", SlowRequests)
 
     def compact(self, nodes: Iterable[str] | None = None) -> list[Compaction]:
         """Free the disk space of deleted, overwritten and expired rows now, and return the result for each node.

@@ -44,6 +44,7 @@ LOG_LINE = re.compile(r"(?P<time>\S+Z) (?P<level>[A-Z]+) (?P<process>\S+) (?P<te
 LAZY_COMMANDS = {
     **dict.fromkeys(("add-node", "remove-node", "forget", "rebalance", "compact", "settings"), "cluster_nodes"),
     **dict.fromkeys(("wait", "recover"), "replica_commands"),
+    "slow": "monitoring",
 }
 """The module of each command that is not in this one."""
 
@@ -86,6 +87,8 @@ def cluster() -> None:
 @click.option("--bind", metavar="HOST", help="Address that the routers listen on.  [default: 127.0.0.1]")
 @click.option("--port", type=int, help="Port; 0 picks a free one.  [default: the previous port, initially 7400]")
 @click.option("--insecure", is_flag=True, default=None, help="Allow an address that other machines can reach.")
+@click.option("--web", is_flag=True, default=None, help="Serve a status page and Prometheus metrics on 127.0.0.1.")
+@click.option("--web-port", type=int, help="Port of the status page; implies --web.  [default: 7480]")
 @click.option("--memtable-bytes", type=size, help="Memory per node for unflushed writes, such as 64M.")
 @durability_option
 @config_option
@@ -119,6 +122,8 @@ def up(
             "--json needs --detach, because a cluster in the foreground prints messages while it runs."
         )
     os.umask(PRIVATE_UMASK)
+    if cluster_options["web_port"] is not None:
+        cluster_options["web"] = True
     options = {f"cluster.{key}": value for key, value in cluster_options.items()}
     options |= {"engine.memtable_bytes_max": memtable_bytes, "engine.durability": durability}
     config = load_config(config_file, options)

@@ -20,8 +20,12 @@ from shardkv.launcher.state import ClusterFile, Layout, ProcessesFile
 from shardkv.names import check_name, is_name
 from shardkv.transport.address import format_address, is_loopback
 from shardkv.units import counted
+from shardkv.web import check_installed
 
 META = "meta"
+WEB = "web"
+WEB_HOST = "127.0.0.1"
+"""The page has no login, so it stays on this machine wherever the routers listen."""
 ANY_PORTS = (20_000, 32_000)
 """Range of the random port at which the search for a free one starts, so that two clusters rarely choose the same."""
 
@@ -50,6 +54,8 @@ class ClusterPlan(msgspec.Struct, frozen=True):
     """Nodes that were removed from the cluster, and are not started again."""
     port_kept: bool
     """Whether the port is that of an earlier start, because none was given, and differs from the default."""
+    web_port: int | None = None
+    """Port of the status page; None: there is none."""
 
     @property
     def meta_address(self) -> str:
@@ -93,7 +99,21 @@ def make_plan(
     config_file = config_file and str(Path(config_file).absolute())
     removed = tuple(before.removed) if before is not None else ()
     port_kept = known is not None and "cluster.port" not in config.given and port != section.port
-    return ClusterPlan(layout, file, section.routers, section.bind, config, config_file, nodes, removed, port_kept)
+    web_port = _web_port(section, port, nodes)
+    return ClusterPlan(
+        layout, file, section.routers, section.bind, config, config_file, nodes, removed, port_kept, web_port
+    )
+
+
+def _web_port(section: ClusterSection, routers_port: int, nodes: tuple[str, ...]) -> int | None:
+    if not section.web:
+        return None
+    check_installed()
+    if WEB in nodes:
+        raise LaunchError(f"A node is named {WEB}, like the process of --web.", hint="Run `shardkv web` instead.")
+    if section.web_port == routers_port:
+        raise LaunchError(f"The routers use port {routers_port}.", hint="Choose another port with --web-port.")
+    return section.web_port or free_port(WEB_HOST, near=routers_port + 1)
 
 
 def _node_names(initial_count: int, before: ProcessesFile | None, layout: Layout) -> tuple[str, ...]:
@@ -157,10 +177,14 @@ def _check_shape(config: Config, known: ClusterFile, layout: Layout, nodes_now: 
 
 
 def process_specs(plan: ClusterPlan) -> list[ProcessSpec]:
-    """Return the processes of the cluster: the metadata process, the nodes and the routers."""
+    """Return the processes of the cluster: the metadata process, the nodes, the routers and the web process."""
     nodes = [node_spec(plan, name) for name in plan.nodes]
     routers = [_router(plan, number) for number in range(1, plan.routers + 1)]
-    return [_meta(plan), *nodes, *routers]
+    return [_meta(plan), *nodes, *routers, *([_web(plan)] if plan.web_port else [])]
+
+
+def _web(plan: ClusterPlan) -> ProcessSpec:
+    return _spec(plan, WEB, "web", ["shardkv", "web"], ["--router", plan.meta_address, "--port", str(plan.web_port)])
 
 
 def _meta(plan: ClusterPlan) -> ProcessSpec:

@@ -125,7 +125,7 @@ def recognize(pid: int, layout: Layout) -> ProcessRecord | None:
             return None
     except OSError:
         return None
-    role = _ROLE_OF_MODULE[command[3]]
+    role = "web" if command[3:5] == ["shardkv", "web"] else _ROLE_OF_MODULE[command[3]]
     return ProcessRecord(name=name, role=role, command=command, pid=pid, birth=birth, state="starting")
 
 

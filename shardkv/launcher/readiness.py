@@ -17,7 +17,7 @@ import msgspec
 
 from shardkv.client.blocking_connection import BlockingConnection, reason_of
 from shardkv.errors import ShardKVError, UnavailableError
-from shardkv.launcher.plan import META
+from shardkv.launcher.plan import META, WEB, WEB_HOST
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.system import wakeup_pipe
 from shardkv.topology.documents import WANTED, DesiredNodeDocument
@@ -54,10 +54,12 @@ def check_health(
     pids: Mapping[str, int],
     *,
     remembered: Mapping[str, Registered] | None = None,
+    web_port: int | None = None,
 ) -> HealthReport:
     """Ping every process in `pids` (by name; pid 0 if it does not run).
 
-    `remembered`: last known registrations, used if the metadata process does not answer.
+    `remembered`: last known registrations, used if the metadata process does not answer. `web_port`: that of the
+    web process, if there is one.
     """
     health = HealthReport(registered=dict(remembered or {}))
     try:
@@ -69,9 +71,11 @@ def check_health(
         health.addresses[META] = meta_address
         registered = {META: {"pid": status["pid"], "address": meta_address}, **status["nodes"], **status["routers"]}
         health.registered = {name: Registered(one["pid"], one["address"]) for name, one in registered.items()}
+    if web_port is not None:
+        _check_web(health, web_port)
     for name, pid in pids.items():
         known = health.registered.get(name)
-        if name == META:
+        if name == META or (name == WEB and web_port is not None):
             continue
         if known is None or known.pid != pid:
             health.problems[name] = "It has not registered yet."
@@ -83,6 +87,21 @@ def check_health(
         else:
             health.addresses[name] = known.address
     return health
+
+
+def _check_web(health: HealthReport, port: int) -> None:
+    """Ask the web process for its pid, since it does not register in the metadata store."""
+    from http.client import HTTPConnection, HTTPException
+
+    url = f"http://{WEB_HOST}:{port}"
+    try:
+        with closing(HTTPConnection(WEB_HOST, port, timeout=PING_TIMEOUT_S)) as connection:
+            connection.request("GET", "/ready")
+            pid = msgspec.json.decode(connection.getresponse().read(PAGE_BYTES), type=dict[str, int])["pid"]
+    except (OSError, HTTPException, msgspec.MsgspecError, KeyError):
+        health.problems[WEB] = f"It does not answer at {url}."
+    else:
+        health.registered[WEB], health.addresses[WEB] = Registered(pid, url), url
 
 
 def routing_problem(routers: Iterable[str], cluster_id: str | None) -> str:

@@ -24,7 +24,7 @@ from shardkv.launcher.supervisor import KILL_WAIT_S, stop_in_order
 from shardkv.system import birth_of, memory_of
 
 RESTART_ORDER = ("node", "router", "meta")
-"""All roles. A cluster needs at least one process of each to serve."""
+"""A cluster needs at least one process of each of these roles to serve."""
 POLL_INTERVAL_S = 0.05
 SERVING, DEGRADED, ENDED, STOPPED = "serving", "degraded", "ended", "stopped"
 
@@ -45,7 +45,7 @@ def cluster_status(layout: Layout, *, memory: bool = True) -> dict[str, Any]:
     remembered = {record.name: Registered(record.pid, record.address) for record in file.processes if record.address}
     health = HealthReport()
     if any(running.values()):
-        health = check_health(address_of(cluster, META), running, remembered=remembered)
+        health = check_health(address_of(cluster, META), running, remembered=remembered, web_port=file.web_port)
     processes = []
     for record in file.processes:
         pid = running[record.name]
@@ -173,7 +173,7 @@ def restart_rolling(layout: Layout, *, timeout_s: float) -> Iterator[Restarted]:
             hint="Run `shardkv cluster down`, then `shardkv cluster up`.",
         )
     _wait_serving(layout, time.monotonic() + timeout_s, "Nothing was restarted, because the cluster is not healthy")
-    for role in RESTART_ORDER:
+    for role in (*RESTART_ORDER, "web"):
         for record in [record for record in _records(layout) if record.role == role and record.state != "stopped"]:
             yield _restart(layout, record, timeout_s)
 

@@ -126,18 +126,18 @@ def _problem(folder: Path) -> str:
 _PORT_MIN = 1024
 
 
-def check_port(host: str, port: int) -> None:
-    """Raise LaunchError if this machine cannot listen on `port`."""
+def check_port(host: str, port: int, option: str = "--port") -> None:
+    """Raise LaunchError if this machine cannot listen on `port`, which the user sets with `option`."""
     problem = _bind_errno(host, port)
     if problem == errno.EADDRINUSE:
         raise LaunchError(
             f"Port {port} on {host} is taken by another program.",
-            hint="Stop that program, or choose another port with --port.",
+            hint=f"Stop that program, or choose another port with {option}.",
         )
     if problem:
         raise LaunchError(
             f"Cannot listen on port {port} on {host}: {os.strerror(problem).lower()}.",
-            hint="Check --bind and --port.",
+            hint=f"Check --bind and {option}.",
         )
 
 

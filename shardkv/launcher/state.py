@@ -119,6 +119,7 @@ class ProcessesFile(msgspec.Struct, kw_only=True):
     processes: list[ProcessRecord]
     removed: list[str] = []
     """Nodes that were removed from the cluster, and are not started again."""
+    web_port: int | None = None
     launcher_version: str = "0.1.0"
     """0.1.0 does not record it."""
 

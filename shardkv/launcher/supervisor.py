@@ -99,7 +99,8 @@ def describe_exit(exit_code: int | None) -> str:
     return f"exited with code {exit_code}"
 
 
-STOP_ORDER = ("router", "node", "meta")
+REQUIRED_ROLES = ("router", "node", "meta")
+STOP_ORDER = ("web", *REQUIRED_ROLES)
 STICKY_STATES = ("crash loop", "failed")
 """States that stay across restarts, until the process serves; a crash loop, until it has served for a while."""
 KILL_WAIT_S = 5.0
@@ -184,6 +185,9 @@ class Supervisor:
                     self._add(name)
             elif child.spec.role == "node" and document.state == "removed" and child.kill_at is None:
                 self._remove(child)
+            elif child.spec.role == "web" and document.state != "removed" and name not in self._invalid_names:
+                self._invalid_names.add(name)
+                self._report(f"Cannot start the added node {name}: the status page has that name. Use another one.")
         self.save()
 
     def _new_child(self, spec: ProcessSpec) -> Child:
@@ -291,7 +295,7 @@ class Supervisor:
 
     def is_cluster(self, names: Collection[str]) -> bool:
         """Whether these processes include one of each role, which is enough to serve."""
-        return {child.spec.role for name, child in self.children.items() if name in names} == set(STOP_ORDER)
+        return {child.spec.role for name, child in self.children.items() if name in names} >= set(REQUIRED_ROLES)
 
     def pids(self) -> dict[str, int]:
         """Return the pid of each process, or 0 if it does not run."""
@@ -349,7 +353,11 @@ class Supervisor:
         """Write `processes.json` if anything has changed. If that fails, report it once and continue."""
         records = [child.record for child in self.children.values()]
         file = ProcessesFile(
-            bind=self._plan.bind, processes=records, removed=sorted(self._removed), launcher_version=__version__
+            bind=self._plan.bind,
+            processes=records,
+            removed=sorted(self._removed),
+            web_port=self._plan.web_port,
+            launcher_version=__version__,
         )
         contents = msgspec.json.encode(file)
         if contents == self._saved or self.displaced():

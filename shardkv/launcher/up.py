@@ -26,7 +26,7 @@ from shardkv.data_directory import DirectoryLock, make_secret
 from shardkv.errors import LaunchError, StorageError, StoreLocked, UnsupportedFormat
 from shardkv.interpreter import python_executable
 from shardkv.launcher.lost_data import check_metadata, displaced_error
-from shardkv.launcher.plan import ClusterPlan, make_plan
+from shardkv.launcher.plan import WEB, WEB_HOST, ClusterPlan, make_plan
 from shardkv.launcher.processes import cluster_at
 from shardkv.launcher.sockets import check_port, remove_folder, restore_folder, socket_folder
 from shardkv.launcher.state import ClusterFile, Layout, ProcessesFile, read_state, write_private, write_state
@@ -66,6 +66,7 @@ def summary(started: Started) -> str:
     header = ("process", "pid", "own address", "log (in the data directory)")
     command = command_name() + ("" if plan.address == f"127.0.0.1:{DEFAULT_PORT}" else f" --router {plan.address}")
     adopted = f" Already running: {', '.join(started.adopted)}." if started.adopted else ""
+    page = f"http://{WEB_HOST}:{plan.web_port}" if plan.web_port else "off; --web turns it on, with Prometheus metrics"
     problems = [f"  {name}: {problem}" for name, problem in started.problems.items()]
     if problems:
         intro = "Some processes do not serve yet. The launcher keeps trying; check with `shardkv cluster status`:"
@@ -75,6 +76,7 @@ def summary(started: Started) -> str:
             f"shardkv is ready after {started.seconds:.1f} s: {file.partition}, {file.shards} shards.{adopted}",
             f"  address         {plan.address}{' (same port as last time)' if plan.port_kept else ''}",
             f"  data directory  {layout.directory}",
+            f"  status page     {page}",
             f"  copies          {_copies_text(started)}",
             "",
             table(header, rows),
@@ -191,6 +193,8 @@ def _start(plan: ClusterPlan, supervisor: Supervisor, before: ProcessesFile | No
     adopted = supervisor.adopt(before.processes if before is not None else [])
     if not any(supervisor.children[name].spec.role == "router" for name in adopted):
         _check_routers_port(plan)
+    if plan.web_port is not None and WEB not in adopted:
+        check_port(WEB_HOST, plan.web_port, "--web-port")
     if read_state(layout.cluster_file, ClusterFile) != plan.file:
         write_state(layout.cluster_file, plan.file)
     make_secret(Path(plan.config.cluster.secret_file or layout.secret))
@@ -240,7 +244,7 @@ def _wait_until_ready(
     while not _must_stop(supervisor, signals):
         restore_folder(plan.layout, plan.file.sockets)
         supervisor.watch(signals.fd, timeout_s=READY_POLL_INTERVAL_S)
-        health = check_health(plan.meta_address, supervisor.pids())
+        health = check_health(plan.meta_address, supervisor.pids(), web_port=plan.web_port)
         supervisor.note_registered(health.registered)
         problems = health.problems or _routing_problems(plan, supervisor, health)
         if not problems:
@@ -303,7 +307,7 @@ def _watch(plan: ClusterPlan, supervisor: Supervisor, signals: _Signals) -> None
             supervisor.watch(signals.fd, watcher.fd, timeout_s=timeout_s)
             supervisor.apply_desired_nodes(watcher.desired_nodes())
             if any_starting:
-                supervisor.note_registered(check_health(plan.meta_address, {}).registered)
+                supervisor.note_registered(check_health(plan.meta_address, {}, web_port=plan.web_port).registered)
     finally:
         watcher.close()
 

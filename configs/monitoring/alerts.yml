@@ -1,0 +1,141 @@
+# Prometheus alert rules for shardkv. The thresholds are starting points; docs/monitoring.md explains the metrics.
+
+groups:
+  - name: shardkv
+    rules:
+      - alert: ShardkvWebDown
+        expr: up{job=~"shardkv.*"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The web process at {{ $labels.instance }} does not answer."
+          description: "Other alerts cannot fire without it. See `shardkv cluster logs web`."
+
+      - alert: ShardkvProcessDown
+        expr: shardkv_up == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.process }} does not answer."
+          description: "See `shardkv cluster status`, and the log of the process."
+
+      - alert: ShardkvProcessFlapping
+        expr: changes(shardkv_up[10m]) > 5 or changes(shardkv_process_start_time_seconds[10m]) > 2
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.process }} keeps restarting or missing scrapes."
+          description: "See its log, and the load and memory of its machine."
+
+      - alert: ShardkvMetadataDown
+        expr: max by (job) (shardkv_metadata_up) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The metadata cannot be reached."
+          description: "No node can start and no shard can move or fail over. Check the metadata processes and etcd."
+
+      - alert: ShardkvShardsUnavailable
+        expr: min by (job) (shardkv_shards{state="unavailable"}) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} shards cannot be read or written."
+          description: "`shardkv cluster status` names the nodes to start."
+
+      - alert: ShardkvShardsUnderReplicated
+        expr: min by (job) (shardkv_shards{state="under_replicated"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} shards have a replica that is out of sync."
+          description: "Start or replace the node that `shardkv cluster status` names."
+
+      - alert: ShardkvReplicaLag
+        expr: shardkv_replica_lag_seconds > 10
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A follower is {{ $value | humanizeDuration }} behind {{ $labels.process }}."
+          description: "Check the disks of the other nodes, and the network between them."
+
+      - alert: ShardkvFailover
+        expr: increase(shardkv_failovers_total[10m]) > 0
+        labels: {severity: info}
+        annotations:
+          summary: "{{ $labels.process }} took over shards from a failed primary."
+          description: "Find out from the logs why the primary failed."
+
+      - alert: ShardkvNodeSlow
+        expr: avg_over_time(shardkv_node_slow[2m]) > 0.5
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.process }} is slow."
+          description: "`shardkv cluster slow` shows where the time goes."
+
+      - alert: ShardkvHighLatency
+        expr: |
+          histogram_quantile(0.99, sum by (job, process, le) (
+            rate(shardkv_request_duration_seconds_bucket{operation!~"scan|count|delete_range"}[5m]))) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The p99 latency of {{ $labels.process }} is {{ $value | humanizeDuration }}."
+          description: "`shardkv cluster slow` shows where the time goes."
+
+      - alert: ShardkvErrors
+        expr: |
+          sum by (job, process) (rate(shardkv_errors_total{
+            code=~"deadline_exceeded|outcome_unknown|overloaded|shard_unavailable|disk_full|corruption"}[5m]))
+          / sum by (job, process) (rate(shardkv_request_duration_seconds_count[5m])) > 0.01
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.process }} fail."
+          description: "The label `code` of shardkv_errors_total says why."
+
+      - alert: ShardkvSlowSyncs
+        expr: histogram_quantile(0.99, rate(shardkv_sync_duration_seconds_bucket[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Syncs on {{ $labels.process }} take {{ $value | humanizeDuration }} (p99)."
+          description: "Its disk is overloaded or failing."
+
+      - alert: ShardkvWriteStalls
+        expr: rate(shardkv_write_stall_seconds_total[5m]) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Writes on {{ $labels.process }} are stalled {{ $value | humanizePercentage }} of the time."
+          description: "Flushes and compactions do not keep up. Add a node, or use a faster disk."
+
+      - alert: ShardkvDiskNearlyFull
+        expr: shardkv_disk_free_bytes / shardkv_disk_size_bytes < 0.1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.process }} has {{ $value | humanizePercentage }} left."
+          description: "Free some space, or add a node."
+
+      - alert: ShardkvStoreDamaged
+        expr: shardkv_corrupt_tables > 0 or shardkv_store_failed > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.process }} has damaged tables, or cannot write to its disk."
+          description: "See its log, and docs/store-tools.md."
+
+      - alert: ShardkvJobWaiting
+        expr: max by (job) (shardkv_jobs_waiting) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "A job has been waiting for half an hour."
+          description: "`shardkv job list` says what it waits for."
+
+      - alert: ShardkvBackupOld
+        expr: min by (job) (shardkv_last_backup_age_seconds) > 26 * 3600
+        labels: {severity: warning}
+        annotations:
+          summary: "The last backup is {{ $value | humanizeDuration }} old."
+          description: "Check the command that takes the daily backup."

@@ -1,0 +1,18 @@
+# Scrapes a cluster that was started with `shardkv cluster up --web`:
+#
+#   prometheus --config.file configs/monitoring/prometheus.yml
+
+global:
+  scrape_interval: 15s
+  evaluation_interval: 15s
+
+rule_files:
+  - alerts.yml
+
+scrape_configs:
+  # One job for each cluster. The alerts expect its name to start with "shardkv".
+  - job_name: shardkv
+    # With a web process on each machine, list all of them, and let each report only the processes of its machine:
+    # params: {local: ["1"]}
+    static_configs:
+      - targets: ["127.0.0.1:7480"]

@@ -1,0 +1,115 @@
+"""`shardkv web` and `shardkv cluster slow`."""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from shardkv.cli.admin_options import plain, with_admin
+from shardkv.cli.options import json_option, router_address, router_options, show
+from shardkv.server_command import config_option
+from shardkv.units import table
+
+if TYPE_CHECKING:
+    from shardkv.admin import Admin, SlowRequest, SlowRequests
+
+
+@click.command(short_help="Serve the status page and Prometheus metrics.")
+@router_options
+@click.option("--bind", metavar="HOST", default="127.0.0.1", help="Address to listen on.")
+@click.option("--port", "--web-port", type=int, help="Port to listen on; 0 picks a free one.  [default: 7480]")
+@click.option("--insecure", is_flag=True, help="Allow an address that other machines can reach.")
+@click.option("--secret-file", metavar="FILE", help="File with the secret of a cluster on several machines.")
+@config_option
+@click.option("--log-file", metavar="FILE", help="Log to this file, with rotation, instead of stderr.")
+@click.pass_context
+def web(
+    ctx: click.Context,
+    router: str | None,
+    data_dir: str | None,
+    bind: str,
+    port: int | None,
+    insecure: bool,
+    secret_file: str | None,
+    config_file: str | None,
+    log_file: str | None,
+) -> int:
+    """Serve a read-only status page at / and Prometheus metrics at /metrics, for the whole cluster, until Ctrl-C.
+
+    Needs `pip install 'shardkv[web]'`. `shardkv cluster up --web` runs this command for you.
+
+    \b
+    Example:
+      shardkv web
+      shardkv web --router 10.0.0.1:7400 --secret-file /etc/shardkv/secret
+    """
+    import msgspec
+
+    from shardkv.config import load_config
+    from shardkv.data_directory import SECRET_VARIABLE, read_secret
+    from shardkv.logs import configure_logging
+    from shardkv.transport.loop import run_program
+    from shardkv.web import check_installed
+
+    check_installed()
+    from shardkv.web.process import WebProcess
+
+    config = load_config(config_file, {"cluster.web_port": port, "cluster.secret_file": secret_file})
+    path = config.cluster.secret_file or os.environ.get(SECRET_VARIABLE)
+    address, secret = router_address(ctx, router, data_dir), read_secret(path) if path else None
+    process = WebProcess(address, bind, config.cluster.web_port, secret=secret, insecure=insecure)
+    configure_logging("web", log_file=Path(log_file) if log_file else None, **msgspec.structs.asdict(config.logs))
+    if not log_file:
+        click.echo(f"Serving {process.url} and {process.url}/metrics for the cluster at {address}. Ctrl-C stops it.")
+    return run_program(process.run)
+
+
+@click.command(short_help="List recent slow requests, and name slow nodes.")
+@click.option("-n", "--limit", default=20, type=click.IntRange(1), help="Number of requests to list.")
+@json_option()
+@with_admin
+def slow(admin: Admin, limit: int) -> None:
+    """List recent requests that took over 100 ms, newest first, with where the time went, and name slow nodes.
+
+    A request that went through a router can appear twice: as the router saw it, and as its node did. Keys and values
+    are never recorded.
+
+    \b
+    Example:
+      shardkv cluster slow
+      shardkv cluster slow --limit 100 --json
+    """
+    found = admin.slow_requests()
+    del found.requests[limit:]
+    show(plain(found), _slow_text(found))
+
+
+def _slow_text(found: SlowRequests) -> str:
+    from shardkv.metrics import SLOW_S, duration_text
+
+    notes = [f"Node {name} is slow. {reason}" for name, reason in sorted(found.slow_nodes.items())]
+    notes += [f"No report from {name}: {problem}" for name, problem in sorted(found.silent.items())]
+    listing = f"No request has taken longer than {duration_text(SLOW_S)}."
+    if found.requests:
+        header = ("when", "took", "operation", "keys", "shard", "node", "seen by", "where the time went")
+        listing = table(header, [_row(request) for request in found.requests])
+    return "\n".join([*notes, "", listing]).lstrip("\n")
+
+
+def _row(request: SlowRequest) -> tuple[str, ...]:
+    from shardkv.metrics import duration_text, spent_text
+
+    return (
+        time.strftime("%b %d %H:%M:%S", time.localtime(request.at_ms / 1000)),
+        duration_text(request.seconds),
+        request.operation,
+        str(request.rows or "-"),
+        ",".join(map(str, request.shards)) or "-",
+        ",".join(request.nodes) or "-",
+        request.process,
+        spent_text(request) + (f"; failed with {request.error}" if request.error else ""),
+    )

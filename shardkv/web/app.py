@@ -1,0 +1,99 @@
+"""The routes of the web process. All of them only read."""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import os
+import socket
+from collections.abc import Awaitable, Callable
+from importlib.resources import files
+
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import JSONResponse, PlainTextResponse, Response
+from starlette.routing import Route
+
+from shardkv.errors import InvalidArgument
+from shardkv.transport.address import is_socket, parse_address
+from shardkv.web.collector import Collector
+from shardkv.web.exposition import exposition
+from shardkv.web.overview import overview
+
+HEADERS = {
+    "Content-Security-Policy": "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+    "X-Content-Type-Options": "nosniff",
+    "Cache-Control": "no-store",
+}
+MEDIA_TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
+METRICS_TYPE = "text/plain; version=0.0.4"
+
+Endpoint = Callable[[Request], Awaitable[Response]]
+
+
+def create_app(collector: Collector, *, any_host: bool) -> Starlette:
+    """Create the application. `any_host`: also answer requests that name this server by a DNS name."""
+
+    async def metrics(request: Request) -> Response:
+        snapshot, addresses = await collector.snapshot(), None
+        if request.query_params.get("local") in ("1", "true"):
+            addresses = await asyncio.to_thread(local_addresses, [each.address for each in snapshot.processes])
+        return Response(exposition(snapshot, addresses), media_type=METRICS_TYPE)
+
+    async def page_data(request: Request) -> Response:
+        return Response(overview(await collector.snapshot()), media_type="application/json")
+
+    async def ready(request: Request) -> Response:
+        return JSONResponse({"pid": os.getpid()})
+
+    endpoints: dict[str, Endpoint] = {"metrics": metrics, "overview.json": page_data, "ready": ready}
+    for file in (files("shardkv.web") / "static").iterdir():
+        if media_type := MEDIA_TYPES.get(file.name.rpartition(".")[2]):
+            endpoints[file.name.removesuffix("index.html")] = _static(file.read_bytes(), media_type)
+    return Starlette(routes=[Route(f"/{path}", _guarded(each, any_host=any_host)) for path, each in endpoints.items()])
+
+
+def _static(content: bytes, media_type: str) -> Endpoint:
+    async def endpoint(request: Request) -> Response:
+        return Response(content, media_type=media_type)
+
+    return endpoint
+
+
+def _guarded(endpoint: Endpoint, *, any_host: bool) -> Endpoint:
+    """Check the Host header, or any web site could point a name of its own at 127.0.0.1 and read the page."""
+
+    async def guarded(request: Request) -> Response:
+        if any_host or _is_literal_host(request.headers.get("host", "localhost")):
+            response = await endpoint(request)
+        else:
+            response = PlainTextResponse("Unknown host name. Use localhost or an IP address.\n", 400)
+        response.headers.update(HEADERS)
+        return response
+
+    return guarded
+
+
+def _is_literal_host(header: str) -> bool:
+    host = header[1:].partition("]")[0] if header.startswith("[") else header.partition(":")[0]
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return host.lower() == "localhost"
+    return True
+
+
+def local_addresses(addresses: list[str]) -> set[str]:
+    """Return the addresses that belong to this machine. Blocks while it resolves names."""
+    return set(filter(_is_local, addresses))
+
+
+def _is_local(address: str) -> bool:
+    try:
+        host, _ = parse_address(address.rpartition("://")[2])
+        if not is_socket(host):
+            with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
+                probe.bind((host, 0))
+    except (OSError, InvalidArgument):
+        return False
+    return True

@@ -1,0 +1,169 @@
+"""A snapshot as Prometheus metrics. docs/monitoring.md lists them; a name or label is never changed once released.
+
+Invariants: a silent process has `shardkv_up 0` and no other series. No label names a shard, a key or a user, so the
+number of series does not grow with the data.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from itertools import accumulate
+from typing import Any, get_args
+
+from prometheus_client import generate_latest
+from prometheus_client.core import Metric
+from prometheus_client.registry import Collector, CollectorRegistry
+from prometheus_client.utils import floatToGoString
+
+from shardkv.control.jobs import ENDED
+from shardkv.control.status import Status
+from shardkv.metrics import BOUNDS_S, Histogram, ProcessMetrics
+from shardkv.topology.documents import JobState
+from shardkv.web.collector import Snapshot
+from shardkv.web.health import shard_states
+
+Labels = dict[str, str]
+
+DETAILS = {
+    "parked": ("parked_requests", "Requests that wait in a router for an unavailable shard."),
+    "transactions": ("metadata_transactions_total", "Transactions sent to the metadata store."),
+    "groups": ("commit_groups_total", "Groups of writes that were logged together."),
+    "disk.free": ("disk_free_bytes", "Free space in the file system of the node."),
+    "disk.total": ("disk_size_bytes", "Size of the file system of the node."),
+    "engine.stalls": ("write_stalls_total", "Times that writes stopped for flushes or compactions."),
+    "engine.stalled_ms": ("write_stall_seconds_total", "Time for which writes were stopped."),
+    "engine.slowed_ms": ("write_delay_seconds_total", "Time by which writes were slowed down for compactions."),
+    "engine.flushes": ("flushes_total", "Flushes of memtables."),
+    "engine.bytes_flushed": ("flush_bytes_total", "Bytes of flushes."),
+    "engine.compactions": ("compactions_total", "Compactions."),
+    "engine.bytes_compacted": ("compaction_bytes_total", "Bytes of compactions."),
+    "engine.job_failures": ("background_failures_total", "Failed flushes and compactions."),
+    "engine.cache_hits": ("cache_hits_total", "Lookups that the cache answered."),
+    "engine.cache_misses": ("cache_misses_total", "Lookups that missed the cache."),
+    "engine.cache_bytes": ("cache_bytes", "Memory of the cache."),
+    "engine.memtable_bytes": ("memtable_bytes", "Memory of the active memtables."),
+    "engine.scrub_corrupt_tables": ("corrupt_tables", "Tables in which the background check found damage."),
+    "engine.poisoned": ("store_failed", "1 if the store refuses writes after a failure of its disk."),
+    "replication.takeovers": ("failovers_total", "Shards that this node took over from a failed primary."),
+    "replication.handovers": ("handovers_total", "Planned changes of a primary."),
+    "replication.isr_shrinks": ("in_sync_removals_total", "Replicas that were removed from an in-sync set."),
+    "replication.isr_expands": ("in_sync_additions_total", "Replicas that joined an in-sync set."),
+    "replication.snapshots": ("replica_snapshots_total", "Whole copies of a shard that replicas needed."),
+    "replication.log_bytes": ("replication_log_bytes", "Recent writes that are kept for followers."),
+}
+"""By path in `ProcessMetrics.details`: the name and help of its metric."""
+NO_REPLICATION = {path.partition(".")[2]: 0 for path in DETAILS if path.startswith("replication.")} | {"lag": ()}
+"""The figures of a node that reports none."""
+
+ALERTED_CODES = ("deadline_exceeded", "outcome_unknown", "overloaded", "shard_unavailable", "disk_full", "corruption")
+"""These start at 0, because `rate` misses the first increase of a series that did not exist before."""
+_LEVEL = re.compile(r"level(\d+)_bytes")
+_BUCKETS = [floatToGoString(bound) for bound in (*BOUNDS_S, "inf")]  # type: ignore[no-untyped-call]
+
+
+class _Families(Collector):
+    """The metric families of one scrape. Names are given without the prefix `shardkv_`."""
+
+    def __init__(self) -> None:
+        self._families: dict[str, Metric] = {}
+
+    def add(self, name: str, help_text: str, labels: Labels, value: float | None) -> None:
+        """Add a sample of a counter, if the name ends in `_total`, or of a gauge. None is omitted."""
+        if value is not None:
+            kind = "counter" if name.endswith("_total") else "gauge"
+            self._family(name.removesuffix("_total"), help_text, kind).add_sample(f"shardkv_{name}", labels, value)
+
+    def add_histogram(self, name: str, help_text: str, labels: Labels, histogram: Histogram) -> None:
+        family = self._family(name, help_text, "histogram")
+        for bound, count in zip(_BUCKETS, accumulate(histogram.counts), strict=True):
+            family.add_sample(f"{family.name}_bucket", {**labels, "le": bound}, count)
+        family.add_sample(f"{family.name}_count", labels, sum(histogram.counts))
+        family.add_sample(f"{family.name}_sum", labels, histogram.sum_s)
+
+    def _family(self, name: str, help_text: str, kind: str) -> Metric:
+        if name not in self._families:
+            self._families[name] = Metric(f"shardkv_{name}", help_text, kind)
+        return self._families[name]
+
+    def collect(self) -> Iterable[Metric]:
+        return self._families.values()
+
+
+def exposition(snapshot: Snapshot, addresses: set[str] | None = None) -> bytes:
+    """Return the metrics in the text format. `addresses`: of the processes to include; None: all."""
+    out, status = _Families(), None if snapshot.problem else snapshot.status
+    is_reached = status is not None and not status.store_problem
+    out.add("metadata_up", "1 if a metadata process answers and reaches its store.", {}, is_reached)
+    nodes = {node.name: node for node in status.nodes} if status is not None else {}
+    for process in snapshot.processes:
+        if addresses is not None and process.address not in addresses:
+            continue
+        labels = {"process": process.name, "role": process.role}
+        out.add("up", "1 if the process answered within a second.", labels, process.up)
+        if process.metrics is not None:
+            _add_process(out, labels, process.metrics)
+            _add_details(out, labels, process.metrics.details)
+        if process.up and process.role == "node" and (node := nodes.get(process.name)) is not None:
+            out.add("node_slow", "1 if the status of the cluster calls the node slow.", labels, bool(node.slow))
+            out.add("node_shards", "Shards that the node serves.", labels, node.shards)
+            out.add("node_data_bytes", "Keys and values in these shards, before compression.", labels, node.bytes)
+    if status is not None:
+        _add_cluster(out, snapshot, status)
+    registry = CollectorRegistry()
+    registry.register(out)
+    return generate_latest(registry)
+
+
+def _add_process(out: _Families, labels: Labels, metrics: ProcessMetrics) -> None:
+    out.add("process_start_time_seconds", "Start of the process, since 1970.", labels, metrics.started_ms / 1000)
+    out.add("process_cpu_seconds_total", "CPU time, without worker processes.", labels, metrics.cpu_s)
+    out.add("process_resident_memory_bytes", "Memory, without worker processes.", labels, metrics.resident_bytes)
+    out.add("connections", "Accepted connections that are open.", labels, metrics.connections)
+    out.add_histogram("loop_lag_seconds", "Delay of a timer on the event loop.", labels, metrics.loop_lag)
+    if metrics.sync is not None:
+        out.add_histogram("sync_duration_seconds", "Duration of syncs of the log.", labels, metrics.sync)
+    if labels["role"] == "meta":
+        return
+    for name, operation in metrics.operations.items():
+        named = {**labels, "operation": name}
+        out.add_histogram("request_duration_seconds", "Time until a request is answered.", named, operation)
+        out.add("rows_total", "Keys named in requests.", named, operation.rows)
+    for code, count in (dict.fromkeys(ALERTED_CODES, 0) | metrics.errors).items():
+        out.add("errors_total", "Requests that failed, in whole or in part.", {**labels, "code": code}, count)
+
+
+def _add_details(out: _Families, labels: Labels, details: Mapping[str, Any]) -> None:
+    if labels["role"] == "node":
+        details = {"replication": NO_REPLICATION, **details}
+    for path, (name, help_text) in DETAILS.items():
+        section, _, key = path.rpartition(".")
+        value = (details.get(section, {}) if section else details).get(key)
+        out.add(name, help_text, labels, value / 1000 if value and key.endswith("_ms") else value)
+    if "engine" in details:
+        engine = details["engine"]
+        for level in sorted({"0", *(found[1] for found in map(_LEVEL.fullmatch, engine) if found)}):
+            named = {**labels, "level": level}
+            out.add("tables", "Table files.", named, engine.get(f"level{level}_tables", 0))
+            out.add("table_bytes", "Size of the table files.", named, engine.get(f"level{level}_bytes", 0))
+    if "replication" in details:
+        for unit in ("seconds", "batches"):
+            worst = max((lag[unit] for lag in details["replication"]["lag"]), default=0)
+            out.add(f"replica_lag_{unit}", "Lag of the follower that is furthest behind this primary.", labels, worst)
+
+
+def _add_cluster(out: _Families, snapshot: Snapshot, status: Status) -> None:
+    shards = Counter(shard_states(snapshot).values())
+    for state in ("healthy", "under_replicated", "unavailable"):
+        out.add("shards", "Shards of all keyspaces.", {"state": state}, shards[state])
+    jobs = Counter(job.state for job in status.jobs)
+    for job_state in get_args(JobState):
+        if job_state not in ENDED:
+            out.add("jobs", "Jobs that have not ended.", {"state": job_state}, jobs[job_state])
+    out.add("jobs_waiting", "Jobs that report a problem.", {}, sum(bool(job.problem) for job in status.jobs))
+    remaining = sum(job.bytes_total - job.bytes_done for job in status.jobs)
+    out.add("job_remaining_bytes", "Data that jobs still have to move.", {}, remaining)
+    if status.last_backup is not None:
+        age_s = max(0, snapshot.at_ms - status.last_backup.taken_ms) / 1000
+        out.add("last_backup_age_seconds", "Age of the data in the newest complete backup.", {}, age_s)

@@ -1,0 +1,93 @@
+"""Judges a snapshot: the state of each shard, and the verdict at the top of the page."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Literal
+
+import msgspec
+
+from shardkv.control.slow_nodes import slow_nodes
+from shardkv.units import counted
+from shardkv.web.collector import ProcessState, Snapshot
+
+DISK_FREE_SHARE_MIN = 0.05
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """Something that needs attention."""
+
+    level: Literal["bad", "warn"]
+    title: str
+    detail: str = ""
+
+
+class Health(msgspec.Struct, frozen=True):
+    level: Literal["ok", "busy", "warn", "bad"]
+    title: str
+    findings: list[Finding]
+    """The most serious first."""
+
+
+def shard_states(snapshot: Snapshot) -> dict[int, str]:
+    """Return "healthy", "under_replicated" or "unavailable" for each shard."""
+    up = {process.name for process in snapshot.processes if process.role == "node" and process.up}
+    nodes = snapshot.status.nodes if snapshot.status is not None else []
+    missing = {(node.name, shard) for node in nodes for shard in node.missing}
+    states = {}
+    for shard in snapshot.shards:
+        if shard.node not in up or (shard.node, shard.id) in missing:
+            states[shard.id] = "unavailable"
+        elif all(replica.in_sync and replica.node in up for replica in shard.replicas):
+            states[shard.id] = "healthy"
+        else:
+            states[shard.id] = "under_replicated"
+    return states
+
+
+def slow_nodes_of(snapshot: Snapshot) -> dict[str, str]:
+    """Return the slow nodes with the reasons. This needs no metadata process."""
+    nodes = [process for process in snapshot.processes if process.role == "node"]
+    return slow_nodes({node.name: node.metrics.latency for node in nodes if node.metrics is not None})
+
+
+def health_of(snapshot: Snapshot) -> Health:
+    if snapshot.status is None or (snapshot.problem and not any(process.up for process in snapshot.processes)):
+        return Health("bad", "Unreachable", [Finding("bad", "The cluster does not answer.", snapshot.problem)])
+    findings = [finding for process in snapshot.processes for finding in _process_findings(process)]
+    findings += [Finding("warn", f"{name} is slow.", reason) for name, reason in slow_nodes_of(snapshot).items()]
+    findings += _cluster_findings(snapshot, snapshot.problem or snapshot.status.store_problem)
+    if findings:
+        findings.sort(key=lambda finding: finding.level != "bad")
+        return Health(findings[0].level, "Degraded", findings)
+    if any(job.state == "running" for job in snapshot.status.jobs):
+        return Health("busy", "Healthy, rebalancing", [])
+    return Health("ok", "Healthy", [])
+
+
+def _process_findings(process: ProcessState) -> Iterator[Finding]:
+    if not process.up:
+        yield Finding("bad", f"{process.name} does not answer.", process.problem)
+    details = process.metrics.details if process.metrics is not None else {}
+    engine, disk = details.get("engine", {}), details.get("disk")
+    if engine.get("poisoned"):
+        yield Finding("bad", f"{process.name} refuses writes.", "A write to its disk failed; see its log.")
+    if damaged := engine.get("scrub_corrupt_tables"):
+        yield Finding("bad", f"{process.name} has {counted(damaged, 'damaged table')}.", "See its log.")
+    if disk and disk["free"] < DISK_FREE_SHARE_MIN * disk["total"]:
+        yield Finding("warn", f"The disk of {process.name} is nearly full.", f"{disk['free'] / 1e9:.1f} GB are free.")
+
+
+def _cluster_findings(snapshot: Snapshot, metadata_problem: str) -> Iterator[Finding]:
+    states = Counter(shard_states(snapshot).values())
+    total = counted(len(snapshot.shards), "shard")
+    if states["unavailable"]:
+        yield Finding("bad", f"{states['unavailable']:,} of {total} cannot be read or written.")
+    if states["under_replicated"]:
+        yield Finding("warn", f"A replica is out of sync in {states['under_replicated']:,} of {total}.")
+    if not any(process.role == "router" for process in snapshot.processes):
+        yield Finding("bad", "No router is running.", "New clients cannot connect.")
+    if metadata_problem:
+        detail = f"Shards and jobs are shown as last seen. {metadata_problem}"
+        yield Finding("warn", "The metadata cannot be reached.", detail)

@@ -1,0 +1,77 @@
+"""A snapshot as the JSON that the page polls. It is private to the page, and may change with any release."""
+
+from __future__ import annotations
+
+from heapq import nlargest
+from typing import Any
+
+import msgspec
+
+from shardkv.control.status import Job, Shard
+from shardkv.metrics import CAUSES, HISTORY_S
+from shardkv.topology.documents import TopologyBound
+from shardkv.web.collector import ProcessState, Snapshot
+from shardkv.web.health import health_of, shard_states, slow_nodes_of
+
+SLOW_REQUESTS_SHOWN = 50
+BOUND_BYTES_SHOWN = 80
+
+
+def overview(snapshot: Snapshot) -> bytes:
+    status, states, slow = snapshot.status, shard_states(snapshot), slow_nodes_of(snapshot)
+    requests = [request for process in snapshot.processes for request in process.slow]
+    return msgspec.json.encode(
+        {
+            "at_ms": snapshot.at_ms,
+            "history_s": HISTORY_S,
+            "cluster_id": status.cluster_id if status else "",
+            "health": health_of(snapshot),
+            "advice": status.advice if status and not snapshot.problem else [],
+            "last_backup": status and status.last_backup,
+            "processes": [_process(process, slow) for process in snapshot.processes],
+            "shards": [_shard(shard, states[shard.id]) for shard in snapshot.shards],
+            "jobs": [_job(job) for job in status.jobs] if status else [],
+            "slow": nlargest(SLOW_REQUESTS_SHOWN, requests, key=lambda request: request.at_ms),
+            "causes": CAUSES,
+        }
+    )
+
+
+def _process(process: ProcessState, slow: dict[str, str]) -> dict[str, Any]:
+    fields = {name: getattr(process, name) for name in ("name", "role", "address", "up", "problem", "history")}
+    if process.metrics is None:
+        return fields
+    return fields | {
+        "slow": process.role == "node" and process.name in slow,
+        "latency": process.metrics.latency,
+        "started_ms": process.metrics.started_ms,
+        "resident_bytes": process.metrics.resident_bytes,
+        "disk": process.metrics.details.get("disk"),
+    }
+
+
+def _shard(shard: Shard, state: str) -> dict[str, Any]:
+    return msgspec.structs.asdict(shard) | {
+        "start": _bound(shard.start),
+        "stop": None if shard.stop is None else _bound(shard.stop),
+        "replicas": [{"node": replica.node, "in_sync": replica.in_sync} for replica in shard.replicas],
+        "state": state,
+    }
+
+
+def _bound(bound: TopologyBound) -> str:
+    """Format a hash as 16 hexadecimal digits, and a key with unprintable characters escaped."""
+    if isinstance(bound, int):
+        return f"{bound:016x}"
+    text = bound[:BOUND_BYTES_SHOWN].decode(errors="backslashreplace") + "…" * (len(bound) > BOUND_BYTES_SHOWN)
+    return "".join(letter if letter.isprintable() else ascii(letter)[1:-1] for letter in text)
+
+
+def _job(job: Job) -> dict[str, Any]:
+    names = ("id", "kind", "state", "problem", "bytes_done", "bytes_total", "bytes_s", "eta_s")
+    return {name: getattr(job, name) for name in names} | {
+        "node": job.asked.get("node"),
+        "shard": job.asked.get("shard"),
+        "moves": len(job.moves),
+        "moves_done": len(job.done) + len(job.skipped),
+    }

@@ -1,0 +1,83 @@
+// Polls the web process while the page is visible, and shows each answer.
+
+import { showCharts } from "./charts.js";
+import { byId, render } from "./dom.js";
+import { clock } from "./format.js";
+import { showHealth, showPanels } from "./panels.js";
+import { showShards } from "./shards.js";
+
+const POLL_MS = 2000;
+const TIMEOUT_MS = 10_000;
+const COLORS = 8;
+
+let paused = false;
+let shownAtMs = null;
+
+function show(cluster) {
+  cluster.nodes = cluster.processes.filter((process) => process.role === "node");
+  for (const process of cluster.processes) {
+    const index = cluster.nodes.indexOf(process);
+    process.color = index < 0 ? "var(--line)" : `var(--series-${index % COLORS})`;
+    process.now = process.up ? process.history.at(-1) : null;
+  }
+  shownAtMs = cluster.at_ms;
+  byId("content").hidden = !cluster.processes.length;
+  byId("content").className = "";
+  render(byId("cluster"), cluster.cluster_id && `cluster ${cluster.cluster_id.slice(0, 8)}`);
+  showLive("ok", "Live");
+  showPanels(cluster);
+  showCharts(cluster);
+  showShards(cluster);
+}
+
+function showOffline() {
+  const detail = `The cluster may still be serving.${shownAtMs ? ` The figures below are from ${clock(shownAtMs)}.` : ""}`;
+  showHealth({ level: "warn", title: "Reconnecting …", findings: [{ title: "The web process does not answer.", detail }] });
+  showLive("bad", "Offline");
+  byId("content").className = "stale";
+}
+
+function showLive(level, text) {
+  byId("live").className = `state ${level}`;
+  render(byId("live"), text);
+}
+
+async function poll() {
+  try {
+    if (paused || (document.hidden && shownAtMs)) return;
+    const cluster = await fetch("overview.json", { signal: AbortSignal.timeout(TIMEOUT_MS) })
+      .then((response) => (response.ok ? response.json() : null))
+      .catch(() => null);
+    if (paused) return;
+    if (cluster) show(cluster);
+    else showOffline();
+  } finally {
+    setTimeout(poll, POLL_MS);
+  }
+}
+
+byId("pause").addEventListener("click", () => {
+  paused = !paused;
+  render(byId("pause"), paused ? "Resume" : "Pause");
+  showLive("warn", paused ? "Paused" : "Updating");
+});
+
+// The theme follows the system, unless the user has chosen the other one.
+
+const systemIsDark = matchMedia("(prefers-color-scheme: dark)");
+const isDark = () => (localStorage.theme ? localStorage.theme === "dark" : systemIsDark.matches);
+
+function applyTheme() {
+  document.documentElement.style.colorScheme = localStorage.theme ?? "";
+  render(byId("theme"), isDark() ? "Light" : "Dark");
+}
+
+byId("theme").addEventListener("click", () => {
+  if (isDark() === systemIsDark.matches) localStorage.theme = isDark() ? "light" : "dark";
+  else localStorage.removeItem("theme");
+  applyTheme();
+});
+systemIsDark.addEventListener("change", applyTheme);
+
+poll();
+applyTheme();

@@ -1,0 +1,105 @@
+// The verdict, the headline figures, jobs, processes and slow requests.
+
+import { byId, h, render, swatch, table } from "./dom.js";
+import { clock, counted, latency, percent, period, rate, size, sum } from "./format.js";
+
+const CAUSE_COLORS = { paused: "--bad", sync: "--series-3", stall: "--series-4", node: "--series-0", network: "--series-2" };
+
+/** Messages of the cluster put commands in backticks. */
+const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
+
+export function showHealth({ level, title, findings }, notes = []) {
+  document.title = `${title} · shardkv`;
+  byId("health").className = `card ${level}`;
+  render(byId("verdict"), title);
+  render(byId("findings"),
+    findings.map((finding) => h("p", {}, h("b", {}, finding.title), " ", withCode(finding.detail))),
+    notes.map((note) => h("p", { class: "muted" }, withCode(note))));
+}
+
+export function showPanels(cluster) {
+  const { health, processes, shards, jobs, advice } = cluster;
+  const summary = `All ${processes.length} processes answer, and every shard is served. `
+    + (jobs.length ? `${counted(jobs.length, "job")} in progress.` : "No job is running.");
+  showHealth(health, health.findings.length || !shards.length ? advice : [summary, ...advice]);
+  render(byId("figures"), figures(cluster).map(([name, value, note]) =>
+    h("div", { class: "card" }, h("dt", {}, name), h("dd", { class: "figure" }, value), h("dd", { class: "muted" }, note))));
+  byId("jobs-card").hidden = !jobs.length;
+  render(byId("jobs"), jobs.map(jobRow));
+  render(byId("processes"), processTable(cluster));
+  render(byId("slow"), cluster.slow.length ? slowTable(cluster) : h("p", { class: "muted" }, "None so far."));
+}
+
+function figures({ nodes, shards, last_backup: backup, at_ms }) {
+  const [reads, writes] = ["reads_s", "writes_s"].map((name) => sum(nodes, (node) => node.now?.[name]));
+  const [slowest] = nodes.filter((node) => node.latency?.p99_s).sort((a, b) => b.latency.p99_s - a.latency.p99_s);
+  const keyspaces = new Set(shards.map((shard) => shard.keyspace)).size;
+  const atLeast = shards.some((shard) => shard.bytes == null) ? "≥ " : "";
+  return [
+    ["Keys per second", rate(reads + writes), `${rate(reads)} read, ${rate(writes)} written`],
+    ["Highest p99 latency", latency(slowest?.latency.p99_s), slowest ? `on ${slowest.name}` : "no recent requests"],
+    ["Data", atLeast + size(sum(shards, (shard) => shard.bytes)),
+      `${counted(shards.length, "shard")} in ${counted(keyspaces, "keyspace")}`],
+    ["Last backup", backup ? `${period((at_ms - backup.taken_ms) / 1000)} ago` : "–", backup?.id ?? "none recorded"],
+  ];
+}
+
+function jobRow(job) {
+  const share = job.bytes_total ? job.bytes_done / job.bytes_total : job.moves_done / (job.moves || 1);
+  const subject = [job.shard != null && `shard ${job.shard}`, job.node].filter(Boolean).join(" to ");
+  const progress = [
+    job.moves && `${job.moves_done} of ${counted(job.moves, "shard")}`,
+    job.bytes_total && `${size(job.bytes_done)} of ${size(job.bytes_total)}`,
+    job.bytes_s && `${size(job.bytes_s)}/s`,
+    job.eta_s && `about ${period(job.eta_s)} left`,
+  ];
+  return h("div", { class: "job" },
+    h("b", {}, `Job ${job.id}: ${job.kind} ${subject}`),
+    h("span", { class: `state ${job.state === "running" && !job.problem ? "busy" : "warn"}` }, job.state),
+    h("span", { class: "muted" }, progress.filter(Boolean).join(" · ")),
+    h("div", { class: "bar", role: "progressbar", "aria-label": `Job ${job.id}`, "aria-valuenow": Math.round(share * 100) },
+      h("span", { style: `width: ${percent(share)}` })),
+    job.problem && h("p", {}, withCode(job.problem)));
+}
+
+function processState({ up, slow, problem }) {
+  const [level, text] = !up ? ["bad", "no answer"] : slow ? ["warn", "slow"] : ["ok", "serving"];
+  return [h("span", { class: `state ${level}` }, text), up && problem && h("div", { class: "muted" }, problem)];
+}
+
+function processTable({ processes, at_ms }) {
+  const traffic = (process) => (process.role === "meta" ? null : process.now);
+  const marked = (process, text) => (process.slow ? h("b", { class: "warn marked" }, text) : text);
+  return table([
+    ["Process", "", (each) => h("b", { title: `${each.role} at ${each.address}` }, swatch(each.color), each.name)],
+    ["State", "", processState],
+    ["Keys/s", "number", (each) => rate(traffic(each) && each.now.reads_s + each.now.writes_s)],
+    ["p50", "number wide", (each) => latency(each.latency?.p50_s)],
+    ["p99", "number", (each) => marked(each, latency(each.latency?.p99_s))],
+    ["Paused", "number", (each) => marked(each, percent(each.latency && each.latency.paused_s / each.latency.window_s))],
+    ["Errors/s", "number", (each) => rate(traffic(each)?.errors_s)],
+    ["CPU", "number", (each) => percent(each.now?.cpu)],
+    ["Memory (RSS)", "number", (each) => size(each.resident_bytes)],
+    ["Free disk", "number", (each) => size(each.disk?.free)],
+    ["Uptime", "number", (each) => period(each.started_ms && (at_ms - each.started_ms) / 1000)],
+  ], processes);
+}
+
+function slowTable({ slow, causes, at_ms }) {
+  const color = (cause) => `var(${CAUSE_COLORS[cause] ?? "--muted"})`;
+  const spent = (request) => [
+    h("span", { class: "bar" }, Object.entries(request.spent_s).map(([cause, seconds]) =>
+      h("span", { style: `width: ${percent(seconds / request.seconds)}; background: ${color(cause)}` }))),
+    Object.entries(request.spent_s).map(([cause, seconds]) => `${causes[cause] ?? cause} ${latency(seconds)}`).join(", "),
+    request.error && h("b", { class: "bad marked" }, ` ${request.error}`),
+  ];
+  return table([
+    ["When", "", (each) => h("span", { title: clock(each.at_ms) }, `${period((at_ms - each.at_ms) / 1000)} ago`)],
+    ["Took", "number", (each) => h("b", {}, latency(each.seconds))],
+    ["Node", "", (each) => each.nodes.join(", ") || "–"],
+    ["Operation", "", (each) => [each.operation, each.rows > 1 && h("span", { class: "muted" }, ` ${counted(each.rows, "key")}`)]],
+    ["Shard", "", (each) => h("span", { title: each.keyspace }, each.shards.join(", ") || "–")],
+    ["Seen by", "", (each) => each.process],
+    ["Where the time went", "", spent],
+  ], slow);
+}
