@@ -3,7 +3,8 @@
 With several addresses, it switches to another process if the current one is unreachable or cannot reach the store.
 
 Invariants: a follower never gets a view of another cluster, or one combined from two stores: if the revision of the
-store goes back, the view is rebuilt from scratch. If the outcome of a transaction is unknown, it is reported as such.
+store goes back, or its digest differs, the view is rebuilt from scratch. If the outcome of a transaction is unknown, it
+is reported as such.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from shardkv.errors import (
     VersionMismatch,
 )
 from shardkv.limits import DEFAULT_LIMITS, Limits
+from shardkv.metadata.digest import Digest
 from shardkv.topology.view import Topology
 from shardkv.transport.channel import Channel
 from shardkv.transport.loop import Backoff
@@ -116,7 +118,7 @@ class MetaClient:
 
         While the store is unreachable, it retries and sends no views. Raises ClusterMismatch, VersionMismatch.
         """
-        topology = Topology()
+        topology, digest = Topology(), Digest()
         backoff = Backoff()
         while True:
             try:
@@ -126,9 +128,13 @@ class MetaClient:
                 await backoff.pause()
                 continue
             backoff = Backoff()
+            digest.update(delta.entries)
             if delta.revision < topology.revision:
                 log.warning("metadata_revision_decreased from=%d to=%d", topology.revision, delta.revision)
-                topology = Topology()
+                topology, digest = Topology(), Digest()
+            elif topology.revision and delta.digest not in (None, digest.value):
+                log.warning("metadata_replaced revision=%d", delta.revision)
+                topology, digest = Topology(), Digest()
             elif delta.revision > topology.revision:
                 entries = [(entry.key, entry.value, entry.revision) for entry in delta.entries]
                 topology = topology.with_entries(delta.revision, entries)

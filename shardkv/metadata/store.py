@@ -276,7 +276,7 @@ class StoreView:
             if entry.revision <= revision:
                 break
             newer.append(entry)
-        return MetaEntries(self.revision, sorted(newer, key=lambda entry: entry.key))
+        return MetaEntries(self.revision, sorted(newer, key=lambda entry: entry.key), self._digest.value)
 
     async def moved(self, timeout_s: float | None = None) -> bool:
         """Wait for the next change of the view; return False after `timeout_s`."""

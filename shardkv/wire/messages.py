@@ -313,6 +313,8 @@ class MetaWatch(Message):
 class MetaEntries(Message):
     revision: int
     entries: list[MetaEntry]
+    digest: int | None = None
+    """For a watch: the checksum of all entries at this revision."""
 
 
 _admin_decoder: msgspec.msgpack.Decoder[dict[str, Any]] = msgspec.msgpack.Decoder(dict[str, Any])
