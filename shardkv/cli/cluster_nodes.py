@@ -218,12 +218,17 @@ def rebalance(admin: Admin, *, dry_run: bool, max_moves: int | None, rate_bytes_
       shardkv cluster rebalance --dry-run
       shardkv cluster rebalance --max-moves 4 --rate 50
     """
+    from shardkv.control.job_steps import first_stage
+
     plan = admin.rebalance(dry_run=True, moves_max=max_moves, rate_bytes_s=rate_bytes_s)
     show_plan(plan)
     if dry_run or not plan.moves:
         show(plain({"plan": plan, "job": None}))
         return 0
-    job = admin.rebalance(plan=plan, rate_bytes_s=rate_bytes_s)
+    if first_stage(plan.moves) == plan.moves:
+        job = admin.rebalance(plan=plan, rate_bytes_s=rate_bytes_s)
+    else:  # too large to store: the job plans its stages itself
+        job = admin.rebalance(moves_max=len(plan.moves), rate_bytes_s=rate_bytes_s)
     return follow_job(admin, job, no_wait=no_wait, plan=plan)
 
 

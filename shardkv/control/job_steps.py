@@ -44,7 +44,7 @@ PLAN_BYTES_MAX = 256 * 1024
 """Size of the moves in a job's document, which must fit into a transaction that is otherwise full."""
 
 
-def _first_stage(moves: list[PlannedMove]) -> list[PlannedMove]:
+def first_stage(moves: list[PlannedMove]) -> list[PlannedMove]:
     """The moves that fit into the job's document, together with their ids in the list of finished moves."""
     sizes = accumulate(len(msgspec.msgpack.encode((move, move.shard))) for move in moves)
     return moves[: bisect_left(list(sizes), PLAN_BYTES_MAX)]
@@ -78,7 +78,7 @@ class JobRun(JobTxn):
 
     def _start_stage(self, moves: list[PlannedMove]) -> None:
         """Start a plan. Of one that is too large to store, start a part; the rest is planned again after it."""
-        stage = _first_stage(moves)
+        stage = first_stage(moves)
         args = {name: value for name, value in self._job.args.items() if name != "moves_left"}
         self._set(args=args | {"moves_left": len(moves) - len(stage)} if stage != moves else args)
         self._start(stage)
