@@ -122,9 +122,9 @@ class EngineSection:
     scrub_bytes_per_s: BytesOrNone = 1 * MIB
     """Rate at which tables are re-read in the background, at most once an hour, to detect damage; 0: off. The default
     reads 86 GB a day; increase it for larger stores."""
-    workers: Annotated[int, msgspec.Meta(ge=0, le=1)] = 1
+    workers: Annotated[int, msgspec.Meta(ge=0, le=2)] = 1
     """Number of processes for flushes, and as many for compactions. They exit when idle. 0: flushes and compactions run
-    inside the caller, which waits for them."""
+    inside the caller, which waits for them. 2 means the same as 1."""
     open_files_max: Annotated[int, msgspec.Meta(ge=8, le=1 << 20)] = 256
     """Number of tables kept open for reading. Stay well below the file limit of the process."""
     manifest_bytes_max: Bytes = 4 * MIB

@@ -146,7 +146,9 @@ def _others(processes: list[dict[str, Any]]) -> list[str]:
 
 
 def _processes(status: dict[str, Any]) -> str:
-    launcher = f"process {status['launcher_pid']}" if status["launcher_pid"] else "none"
+    launcher = (
+        f"process {status['launcher_pid']}, version {status['launcher_version']}" if status["launcher_pid"] else "none"
+    )
     if status["launched_elsewhere"]:
         launcher = "in another container, on another machine or as another user"
     elif not status["launcher_pid"] and status["state"] != "stopped":

@@ -51,8 +51,10 @@ class Installation:
         paths = [source, source / "node", source / "router", sysconfig.get_path("purelib")]
         packages = next(self.directory.glob("lib/*/site-packages"))
         (packages / "shardkv.pth").write_text("".join(f"{path}\n" for path in paths))
-        entry = tomllib.loads((source / "pyproject.toml").read_text())["project"]["scripts"]["shardkv"]
-        module, function = entry.split(":")
+        project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
+        if "entry-points" in project and "version" in project:
+            _write_metadata(packages / "shardkv.dist-info", project)
+        module, function = project["scripts"]["shardkv"].split(":")
         script = f"#!{self.python}\nfrom {module} import {function}\n\nraise SystemExit({function}())\n"
         Path(self.shardkv).write_text(script)
         os.chmod(self.shardkv, 0o755)
@@ -64,6 +66,15 @@ class Installation:
         )
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
+
+
+def _write_metadata(directory: Path, project: dict) -> None:
+    """The first release finds its version and some of its commands there."""
+    directory.mkdir(exist_ok=True)
+    (directory / "METADATA").write_text(f"Name: shardkv\nVersion: {project['version']}\n")
+    with (directory / "entry_points.txt").open("w") as file:
+        for group, entries in project["entry-points"].items():
+            print(f"[{group}]", *(f"{name} = {target}" for name, target in entries.items()), sep="\n", file=file)
 
 
 def release(commit: str) -> Installation:

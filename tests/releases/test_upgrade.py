@@ -1,0 +1,124 @@
+"""The programs of the last release together with today's."""
+
+import json
+import os
+import signal
+import subprocess
+from contextlib import contextmanager
+
+import pytest
+
+from shardkv import Admin, __version__
+from tests.worlds.ports import free_port
+from tests.worlds.releases import FIRST, ROOT, SECOND, Installation, release
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
+
+CALLS = """
+import asyncio, sys
+from shardkv import Admin, AsyncClient, Client, ConditionFailed, __version__
+
+assert __version__ == "0.1.0"
+address, keyspace = sys.argv[1:]
+rows = {b"k%03d" % number: b"v" for number in range(200)}
+
+async def calls(direct):
+    async with AsyncClient(address, keyspace=keyspace, direct=direct, timeout=30) as db:
+        await db.put_many(rows)
+        assert {key: value async for key, value in db.scan(prefix="k")} == rows
+        assert await db.get("k001") == b"v"
+
+for direct in False, True:
+    asyncio.run(calls(direct))
+    with Client(address, keyspace=keyspace, direct=direct, timeout=30) as db, db.lock("lock", ttl=60):
+        assert db.get_many(list(rows)) == rows
+        version = db.put("a", "1", ttl=100, if_absent=True)
+        assert db.incr("a") == 2 and 0 < db.ttl("a") <= 100 and db.persist("a")
+        try:
+            db.put("a", "9", if_version=version)
+        except ConditionFailed:
+            pass
+        assert db.pop("a") == b"2" and not db.exists("a")
+        assert db.count(prefix="k") == db.delete_range(prefix="k") == len(rows)
+with Admin(address, timeout=30) as admin:
+    assert admin.status().nodes and admin.shards() and admin.keyspaces() and admin.settings()
+print("passed")
+"""
+
+LOAD = """
+import select, sys
+from shardkv import Client
+
+clients = [Client(sys.argv[1], direct=direct, timeout=60) for direct in (False, True)]
+count = 0
+while not select.select([sys.stdin], [], [], 0.002)[0]:
+    db = clients[count % 2]
+    assert db.incr(f"counter{count % 7}") == count // 7 + 1
+    db.put(f"row{count}", str(count) * 300)
+    count += 1
+    if count == 300:
+        print("running", flush=True)
+assert dict(db.scan(prefix="row")) == {b"row%d" % n: b"%d" % n * 300 for n in range(count)}
+"""
+
+
+@pytest.mark.parametrize("partition", ["hash", "range"])
+def test_clients_of_the_last_release_work(shared_cluster, partition):
+    assert release(SECOND).run(CALLS, shared_cluster.address, shared_cluster.new_keyspace(partition)) == "passed\n"
+
+
+@contextmanager
+def old_cluster(commit, directory):
+    """Yield its address, a function that runs `shardkv`, and one that replaces the installed files with today's."""
+    installation, files, port = Installation(directory / "venv"), directory / "installed", free_port()
+    files.symlink_to(release(commit).source)
+    installation.install(files)
+
+    def run(line, *, code=0):
+        done = subprocess.run([installation.shardkv, *line.split()], cwd=directory, capture_output=True, text=True)
+        assert done.returncode == code, done.stdout + done.stderr
+        return done.stderr if code else done.stdout
+
+    def upgrade():
+        (directory / "new").symlink_to(ROOT)
+        (directory / "new").replace(files)
+
+    (directory / "small.toml").write_text("[engine]\nmemtable_bytes_max = 65536\n")
+    run(f"cluster up --detach --nodes 2 --routers 2 --shards 4 --port {port} --config small.toml")
+    try:
+        yield f"127.0.0.1:{port}", run, upgrade
+    finally:
+        run("cluster down")
+
+
+def versions(run):
+    cluster = json.loads(run("cluster status --json"))["cluster"]
+    return {process["version"] for process in cluster["nodes"] + cluster["processes"]}
+
+
+def test_a_rolling_restart_upgrades_the_last_release_under_load(tmp_path):
+    with old_cluster(SECOND, tmp_path) as (address, run, upgrade):
+        command = [release(SECOND).python, "-I", "-c", LOAD, address]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as load:
+            assert load.stdout.readline() == b"running\n"
+            upgrade()
+            assert __version__ not in versions(run)
+            run("cluster restart --rolling")
+            assert versions(run) == {__version__}
+            launcher = json.loads(run("cluster status --json"))["launcher_pid"]
+            os.kill(launcher, signal.SIGKILL)
+            run("cluster up --detach --routers 2 --config small.toml")
+            assert json.loads(run("cluster status --json"))["launcher_version"] == __version__
+            with Admin(address, timeout=60) as admin:
+                assert admin.wait_job(admin.move_shard(1, "node-2").id).state == "done"
+        assert load.returncode == 0
+
+
+def test_the_first_release_needs_a_full_stop_and_is_told_so(tmp_path):
+    with old_cluster(FIRST, tmp_path) as (address, run, upgrade):
+        run(f"put a kept --router {address}")
+        upgrade()
+        assert "shardkv cluster down" in run("cluster restart --rolling", code=3)
+        run("cluster down")
+        run("cluster up --detach")
+        assert run(f"get a --router {address}").strip() == "kept"
