@@ -59,8 +59,9 @@ class Follower:
             return f"The clock of node {sender} is too far ahead."
         if self._node.hung:
             return "The disk does not respond."
-        error = self._storage.engine.refusal() if request.groups else None
-        return error.message if error is not None and any(group.rows != NO_ROWS for group in request.groups) else ""
+        has_new_rows = request.groups and request.groups[-1].rows != NO_ROWS  # an epoch starts even on a full disk
+        error = self._storage.engine.refusal() if has_new_rows else None
+        return "" if error is None else error.message
 
     def _match(self, append: Append, chains: dict[int, Chain]) -> tuple[int, Position]:
         """Return the position up to which the log is known to equal the primary's. Adds the chain to `chains` if the

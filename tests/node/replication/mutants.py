@@ -1,0 +1,79 @@
+"""Each rule of REPLICATION.md, removed from the real code by an edit of its source. The simulation must notice."""
+
+import inspect
+import sys
+import textwrap
+
+from shardkv.control import replicas
+from shardkv_node.replication.core.clocks import Clocks
+from shardkv_node.replication.core.follower import Follower
+from shardkv_node.replication.core.membership import Membership
+from shardkv_node.replication.core.primary import Primary
+from shardkv_node.replication.core.replicator import Replicator
+from shardkv_node.replication.log.chain import Chain
+from shardkv_node.replication.log.segments import Segments
+from shardkv_node.replication.log.storage import Storage
+from shardkv_node.replication.log.stream import StreamReader
+
+
+def mutate(monkeypatch, function, *edits):
+    """Replace the code of a function. `edits`: pairs of a text in it and its replacement."""
+    source = inspect.getsource(function)
+    for old, new in zip(edits[::2], edits[1::2], strict=True):
+        assert old in source, f"{function.__qualname__} no longer has {old!r}"
+        source = source.replace(old, new)
+    names = {}
+    exec(
+        "from __future__ import annotations\n" + textwrap.dedent(source), vars(sys.modules[function.__module__]), names
+    )
+    monkeypatch.setattr(function, "__code__", names[function.__name__].__code__)
+
+
+MUTANTS = {
+    "P1 a majority commits": (Primary._is_replicated, "in leader.required", "in leader.required[:1]"),
+    "P1 acknowledged before the sync": (Follower.receive, "if request.groups and chains", "if False"),
+    "P1 the primary does not sync": (
+        Primary._is_replicated,
+        "self._storage.is_durable(chain, len(chain.pending))",
+        "1",
+    ),
+    "P1 an ISR of one commits": (Primary.update_required, "replica.document.min_isr", "1"),
+    "P2 served before the first batch": (Primary._refresh, "not leader.chain.pending", "True"),
+    "P2 versions start over": (Primary.start, "next_version(floor)", "next_version(0)"),
+    "P3 a restart resumes its epoch": (Replicator._is_appointed, "me.incarnation", "document.incarnation"),
+    "P3 a learner takes over": (Membership._take_over, "in document.isr if", "in document.holders if"),
+    "P4 earlier epochs are accepted": (Follower._match, "append.epoch < replica.promised", "False"),
+    "P5 epochs are not compared": (Chain.count_through, "position == self.end", "position.version == self.end.version"),
+    "P5 a new epoch discards batches": (
+        Primary.promise,
+        "document = replica.document",
+        "document, c = replica.document, replica.chain; c and not c.committed and c.__init__(c.checkpoint())",
+    ),
+    "P6 unmatched batches commit": (Follower._commit, "min(append.commit, matched.version)", "append.commit"),
+    "P6 applied before the sync": (Storage.apply, " or order[0] > self.segments.synced", ""),
+    "P7 reads are not confirmed": (Primary.confirm, "node.round += 1", "return done(True)"),
+    "P7 an earlier answer confirms": (Primary.confirm, "node.round += 1", "node.host.soon(self._release_rounds)"),
+    "P8 no longer required once sent": (
+        Membership._change_isr,
+        "leader.shrinking_at = min(",
+        "leader.required = [one for one in leader.required if one.peer.name not in failed]; min(",
+    ),
+    "P8 the ISR shrinks to one": (Membership._change_isr, ">= document.min_isr", ">= 1"),
+    "P8 a takeover shrinks it to one": (replicas.taken_over, ">= shard.min_isr", ">= 1"),
+    "P9 a joining learner is not required": (Primary.update_required, " or each.joining is not None", ""),
+    "P9 added without the first batch": (
+        Membership._joins,
+        *(" and learner.match >= learner.goal", ""),
+        *("max(chain.commit, leader.first)", "0"),
+    ),
+    "P10 an empty disk keeps its entry": (replicas.disowned, "shard.epoch + 1)", "shard.owned_since, True)"),
+    "P11 a late snapshot is installed": (Follower.needs_snapshot, "chain.count_through(position) is not None", "False"),
+    "P11 adopted before its checkpoint": (Storage.begin, "self.segments.append(Checkpoint(starts))", "pass"),
+    "P12 the engine is not synced": (Segments.roll, "sync_engine(on_engine_synced)", "on_engine_synced(None)"),
+    "P12 pending batches are not repeated": (Storage._first_records, "links in pending", "links in []"),
+    "P13 clocks are not followed": (Clocks.follow, "ahead_ms > 0", "False"),
+    "P13 one peer moves the clock": (Clocks.follow, "agreeing <", "agreeing + 1 <"),
+    "superseded batches are streamed": (StreamReader._next_links, "chain.has_applied(position)", "True"),
+    "a move ends before its target is in sync": (replicas.moved, "return None", "pass"),
+    "members of a split need not be ready": (replicas.inherited, "*ready", "*parents[0].isr"),
+}

@@ -1,0 +1,69 @@
+"""The replication protocol under directed schedules and random faults, and that these notice each missing rule."""
+
+from collections import Counter
+
+import pytest
+
+from shardkv_node.replication.log import storage
+from tests.node.replication.mutants import MUTANTS, mutate
+from tests.node.replication.scenarios import SCENARIOS, Scenario, play
+from tests.node.replication.sim import Storm
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_a_directed_schedule(scenario):
+    play(scenario)
+
+
+@pytest.mark.parametrize("seeds", [range(24), pytest.param(range(24, 400), marks=pytest.mark.long)], ids=str)
+def test_random_faults_and_changes_lose_nothing(seeds):
+    counts = sum((Storm(seed).run() for seed in seeds), Counter())
+    assert counts.keys() >= {"reads", "writes", "wipes", "new primaries", "snapshots", "moves", "splits", "merges"}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("rule", MUTANTS)
+def test_a_missing_rule_is_noticed(rule, monkeypatch):
+    mutate(monkeypatch, *MUTANTS[rule])
+    with pytest.raises(AssertionError):
+        for scenario in SCENARIOS:
+            play(scenario)
+        for seed in range(150):
+            Storm(seed).run()
+
+
+def test_shards_of_one_group_have_their_own_outcomes():
+    world = Scenario(starts=(b"", b"c"))
+    world.appoint(world.b)
+    world.connect()
+    world.appoint(world.c, "AC", 0)
+    world.connect("ABC")
+    world.b.read([b"a", b"c"])
+    world.write(world.b, [b"a", b"c"])
+    assert world.checks.seen == {b"a": 1, b"c": 1}
+    assert not world.counts["reads"]
+    world.heal()
+
+
+def test_a_follower_whose_engine_is_far_behind_delays_its_answers(monkeypatch):
+    monkeypatch.setattr(storage, "BACKLOG_BYTES_MAX", 0)
+    world = Scenario()
+    world.wait(0.3)
+    world.b.disk.stalled_until = world.now + 1
+    world.write(world.a)
+    assert world.counts["writes"] == 2, "uncommitted data does not count"
+    world.write(world.a)
+    assert world.counts["writes"] == 2
+    world.wait(1)
+    assert world.counts["writes"] == 3
+
+
+def test_a_full_follower_accepts_the_first_batch_of_an_epoch_but_no_rows():
+    world = Scenario()
+    world.c.disk.refusal = lambda: storage.StorageError("The disk is full.")
+    world.appoint(world.b)
+    assert world.b.served
+    assert world.shard.isr == ["A", "B", "C"]
+    world.write(world.b)
+    world.wait(2)
+    assert (world.shard.isr, world.counts["writes"]) == (["A", "B"], 2)
