@@ -11,11 +11,11 @@ from typing import Any, Literal
 
 import msgspec
 
+from shardkv.control.advice import advise
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.jobs import ENDED
 from shardkv.control.keyspaces import desired_state, starter_of
 from shardkv.control.node_report import ChangeReport, ReplicationReport, ShardReport
-from shardkv.control.placement import upgrade_problem
 from shardkv.control.planner import ASSUMED_BYTES_S
 from shardkv.control.replica_status import (
     Behind,
@@ -24,8 +24,6 @@ from shardkv.control.replica_status import (
     describe_replicas,
     hosts_of,
     is_fully_replicated,
-    listed,
-    replica_advice,
 )
 from shardkv.control.replicas import copies_of
 from shardkv.control.slow_nodes import slow_nodes
@@ -44,8 +42,6 @@ from shardkv.topology.documents import (
     ShardDocument,
     TopologyBound,
 )
-from shardkv.topology.history import OUTDATED_HINT
-from shardkv.units import counted
 
 ProcessRole = Literal["meta", "router", "etcd"]
 NodeState = Literal["serving", "not answering", "not joined", "removed"]
@@ -442,127 +438,9 @@ def describe_status(
         nodes,
         describe_keyspaces(cluster),
         jobs,
-        advice=[
-            *_store_advice(store_problem, processes),
-            *sorted({process.alarm for process in processes if process.alarm}),
-            *_outdated_advice(nodes),
-            *(_process_advice(process) for process in processes if process.problem),
-            *_placement_advice(cluster),
-            *_clock_advice(cluster),
-            *replica_advice(cluster),
-            *_advice(nodes, jobs),
-        ],
+        advice=advise(cluster, nodes, jobs, processes, store_problem),
         processes=[*processes],
         seen_by=seen_by,
         placing=not topology.shards and SHARD_ID_COUNTER not in topology.counters,
         store_problem=store_problem,
     )
-
-
-def _outdated_advice(nodes: list[Node]) -> list[str]:
-    return [
-        f"The metadata store is outdated, says {node.name}, so no shard can move. {node.outdated} {OUTDATED_HINT}"
-        for node in nodes
-        if node.outdated
-    ][:1]
-
-
-def _store_advice(problem: str, processes: Sequence[Process]) -> list[str]:
-    if not problem:
-        return []
-    if any(process.role == "etcd" and process.state == "serving" for process in processes):
-        return [f"{problem} Keys and values are still served, but no node can start and no shard can move."]
-    return [
-        f"The metadata store cannot be reached: {problem} Keys and values are still served, but no node can start and "
-        "no shard can move. Start the members of etcd; more than half of them must run."
-    ]
-
-
-def _process_advice(process: Process) -> str:
-    if process.role == "etcd":
-        return f"Member {process.name} of etcd does not answer at {process.address}: start it. {process.problem}"
-    kind = "Router" if process.role == "router" else "Metadata process"
-    return (
-        f"{kind} {process.name} does not answer at {process.address}: start it or, if it is gone permanently, run "
-        f"`shardkv cluster forget {process.name}`. {process.problem}"
-    )
-
-
-def _placement_advice(cluster: ClusterState) -> list[str]:
-    """What a new cluster is waiting for."""
-    document, joined = cluster.topology.cluster, len(cluster.topology.members)
-    if document is None or cluster.topology.keyspace_documents:
-        return []
-    if joined >= document.nodes_wanted:
-        problem = upgrade_problem(cluster.topology) if document.replicas > 1 else ""
-        return [f"{problem} Shards are placed once they are upgraded."] if problem else []
-    return [
-        f"Shards are placed once {document.nodes_wanted} nodes have joined; {joined} have so far. Start the others."
-    ]
-
-
-CLOCK_DIFFERENCE_MAX_MS = 1000
-"""Warn about larger clock differences. With NTP they are smaller."""
-
-
-def _clock_advice(cluster: ClusterState) -> list[str]:
-    """Advice if the clocks of two machines differ."""
-    ahead_ms = {
-        name: last.report.wall_ms - last.at_ms  # relative to the clock of this process
-        for name, last in cluster.last_reports.items()
-        if last.report is not None and last.report.wall_ms is not None and name in cluster.topology.nodes
-    }
-    if not ahead_ms:
-        return []
-    ahead, behind = max(ahead_ms, key=ahead_ms.__getitem__), min(ahead_ms, key=ahead_ms.__getitem__)
-    difference_ms = ahead_ms[ahead] - ahead_ms[behind]
-    hosts = {cluster.topology.nodes[name].host for name in (ahead, behind)}
-    if difference_ms < CLOCK_DIFFERENCE_MAX_MS or len(hosts) == 1:  # on one machine, only the reports were slow
-        return []
-    return [
-        f"The clock of node {ahead} is {difference_ms / 1000:,.1f} s ahead of that of node {behind}. Synchronize both "
-        "machines with NTP."
-    ]
-
-
-def _advice(nodes: list[Node], jobs: list[Job]) -> list[str]:
-    """Advice about nodes and jobs that need attention."""
-    advice = []
-    for node in nodes:
-        if node.state == "not joined":
-            where = f" on host {node.host}" if node.host else ""
-            advice.append(f"Node {node.name} has not joined yet: start it{where}, or remove it.")
-        elif node.state == "not answering" and node.sole_copies:
-            advice.append(
-                f"Node {node.name} does not answer, and has the only copy of {counted(node.sole_copies, 'shard')}: "
-                f"{_restart_hint(node)}"
-            )
-        elif node.state == "not answering" and node.replicas:
-            advice.append(
-                f"Node {node.name} does not answer, and has a replica of {counted(node.replicas, 'shard')}: "
-                f"{_restart_hint(node)}"
-            )
-        if node.missing:
-            advice.append(
-                f"Node {node.name} has no data for {listed(node.missing)}, which it owns. Restart it with its "
-                "original data directory."
-            )
-        if node.kept and node.state == "serving":
-            advice.append(
-                f"Node {node.name} keeps data of {listed(node.kept)}, which it does not own. It is deleted "
-                "automatically once the metadata store confirms the new owner. If you restored the metadata from a "
-                "backup, check before deleting anything."
-            )
-    advice += [f"Job {job.id} ({job.title}) is waiting: {job.problem}" for job in jobs if job.problem]
-    advice += [
-        f"Job {job.id} is paused; resume it with `shardkv job resume {job.id}`."
-        for job in jobs
-        if job.state == "paused"
-    ]
-    return advice
-
-
-def _restart_hint(node: Node) -> str:
-    if node.started_by == "launcher":
-        return f"start it again. See `shardkv cluster logs {node.name}` for the cause, or `journalctl` with systemd."
-    return f"check on {node.host or node.address} that it runs on its original data directory and is reachable."
