@@ -12,6 +12,7 @@ import contextlib
 import functools
 import itertools
 import os
+import shutil
 import signal
 import subprocess
 import time
@@ -78,6 +79,30 @@ class ShardkvCluster:
                 time.sleep(POLL_INTERVAL_S)
         return name
 
+    def wipe_node(self, name: str | None = None) -> str:
+        """Kill a node, by default the first, and delete its data, as if its disk had failed; return its name.
+
+        This first waits until all replicas are in sync. The node is restarted empty, and fetches its shards from the
+        others. Raises InvalidArgument if it has the only copy of a shard.
+        """
+        from shardkv.errors import InvalidArgument
+
+        name = name or self.nodes[0]
+        admin = self._cleanup.enter_context(_admin(self.address))
+        if any(node.name == name and node.sole_copies for node in admin.wait_ready().nodes):
+            raise InvalidArgument(
+                f"Node {name} has the only copy of some shards.", hint="Set `shardkv_replicas = 3` in pytest.ini."
+            )
+        with self._process(name) as process:
+            process.send(signal.SIGSTOP)  # so that it is not restarted before its directory is gone
+            wiped = (self.data_dir / name).rename(self.data_dir.parent / f"wiped-{process.pid}")
+            process.send(signal.SIGKILL)
+            while not process.ended():
+                time.sleep(POLL_INTERVAL_S)
+        shutil.rmtree(wiped, ignore_errors=True)
+        self._cleanup.callback(admin.wait_ready)
+        return name
+
     def pause_node(self, name: str | None = None) -> contextlib.ExitStack:
         """Pause a node, by default the first, so that it does not answer, as if its machine hung.
 
@@ -132,6 +157,7 @@ class ShardkvCluster:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addini("shardkv_nodes", "Storage nodes of the cluster behind the fixture shardkv_cluster.", default="3")
+    parser.addini("shardkv_replicas", "Copies of each shard in that cluster: 1, 3 or 5.", default="1")
 
 
 @pytest.fixture(scope="session")
@@ -149,6 +175,7 @@ def _shardkv_running(
     data_dir, config, output = directory / "data", directory / "shardkv.toml", directory / "launcher.log"
     nodes = str(pytestconfig.getini("shardkv_nodes"))
     options = ["--port", "0", "--data-dir", str(data_dir), "--nodes", nodes, "--config", str(config)]
+    options += ["--replicas", str(pytestconfig.getini("shardkv_replicas"))]
     config.write_text(CONFIG)
     pid = os.getpid()
     with output.open("wb") as file:
@@ -188,7 +215,7 @@ def shardkv_cluster_factory(_shardkv_running: tuple[str, Path, Iterator[int]]) -
 def shardkv_cluster(shardkv_cluster_factory: ClusterFactory) -> Iterator[ShardkvCluster]:
     """A real shardkv cluster with an empty keyspace for this test.
 
-    `shardkv_cluster.client()` connects to it; `kill_node()`, `pause_node()` and `add_node()` change it.
+    `shardkv_cluster.client()` connects to it; `kill_node()`, `wipe_node()`, `pause_node()` and `add_node()` change it.
     """
     with shardkv_cluster_factory() as cluster:
         yield cluster

@@ -69,3 +69,21 @@ def test_a_run_without_the_fixture_loads_no_client(pytester: pytest.Pytester) ->
         """
     )
     pytester.runpytest_subprocess("-p", "no:xdist").assert_outcomes(passed=1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_nodes_can_be_wiped_only_with_replicas(pytester: pytest.Pytester, replicas: int) -> None:
+    pytester.makeini(f"[pytest]\nshardkv_replicas = {replicas}\n")
+    pytester.makepyfile(
+        """
+        def test_wipe(shardkv_cluster):
+            db = shardkv_cluster.client(timeout=30)
+            for count, name in enumerate(shardkv_cluster.nodes, 1):
+                (mark := shardkv_cluster.data_dir / name / "mark").touch()
+                shardkv_cluster.wipe_node(name)
+                assert db.incr("wipes") == count and not mark.exists()
+        """
+    )
+    done = pytester.runpytest_subprocess("-p", "no:xdist")
+    done.stdout.fnmatch_lines(["*1 passed in*" if replicas == 3 else "E*node-1 has the only copy*"])
