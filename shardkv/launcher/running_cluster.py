@@ -15,7 +15,7 @@ from typing import Any
 
 from shardkv.client.arguments import local_address
 from shardkv.data_directory import holds_lock, is_locked, lock_holder
-from shardkv.errors import LaunchError, StorageError
+from shardkv.errors import LaunchError, ShardKVError, StorageError
 from shardkv.launcher.plan import META, address_of
 from shardkv.launcher.processes import RunningProcess, find_running, is_running, take_over, wait_for_end
 from shardkv.launcher.sockets import remove_folder
@@ -26,6 +26,7 @@ from shardkv.system import birth_of, memory_of
 RESTART_ORDER = ("node", "router", "meta")
 """A cluster needs at least one process of each of these roles to serve."""
 POLL_INTERVAL_S = 0.05
+REPLICAS_TIMEOUT_S = 5.0
 SERVING, DEGRADED, ENDED, STOPPED = "serving", "degraded", "ended", "stopped"
 
 
@@ -200,7 +201,7 @@ def _restart(layout: Layout, record: ProcessRecord, timeout_s: float) -> Restart
 
 
 def _wait_serving(layout: Layout, end: float, complaint: str) -> None:
-    """Wait until every process answers and every shard can be read. Raises LaunchError after `end` (monotonic)."""
+    """Wait until all processes and shards serve, and are in sync. Raises LaunchError after `end` (monotonic)."""
     while True:
         status = cluster_status(layout, memory=False)
         problem = _problem(status)
@@ -218,7 +219,20 @@ def _problem(status: dict[str, Any]) -> str:
         if process["state"] != SERVING:
             return f"{process['name']} is {process['state']}."
     routers = [process["address"] for process in status["processes"] if process["role"] == "router"]
-    return routing_problem(routers, status["cluster_id"])
+    return routing_problem(routers, status["cluster_id"]) or _replica_problem(status)
+
+
+def _replica_problem(status: dict[str, Any]) -> str:
+    from shardkv.admin import Admin
+
+    if all(keyspace.get("replicas", 1) == 1 for keyspace in status["keyspaces"].values()):
+        return ""
+    try:
+        with Admin(status["meta_address"], timeout=REPLICAS_TIMEOUT_S) as admin:
+            behind = {each.node for keyspace in admin.keyspaces() for each in keyspace.behind}
+    except ShardKVError as error:
+        return error.message
+    return f"The replicas on {', '.join(sorted(behind))} are not in sync." if behind else ""
 
 
 def _records(layout: Layout) -> list[ProcessRecord]:
