@@ -97,8 +97,8 @@ class NodeLinks:
 
     def unavailable(self, shard: ShardDocument | None) -> ShardUnavailable:
         """Return the error for a shard that is unavailable."""
-        if shard is not None and shard.min_isr > 1 and (error := self._too_few_replicas(shard)):
-            return error
+        if shard is not None and shard.min_isr > 1:
+            return self._replicas_unavailable(shard)
         node, shard_id = (shard.node, shard.id) if shard is not None else (None, None)
         reason = self.problem(node) if node is not None else "No node owns it."
         return ShardUnavailable(
@@ -107,23 +107,16 @@ class NodeLinks:
             hint="Other shards keep working; retry later.",
         )
 
-    def _too_few_replicas(self, shard: ShardDocument) -> ShardUnavailable | None:
-        left = [node for node in shard.isr if self.usable(node) is not None]
-        if len(left) >= shard.min_isr:
-            return None
-        missing = sorted({*shard.holders} - {*left})
-        hint = "Start these nodes, on empty data directories if theirs are lost, and let them catch up."
-        if not left:
-            isr = sorted(shard.isr)
-            hint = (
-                f"Start {' or '.join(isr)}. If the data of all of these is lost, run "
-                f"`shardkv cluster recover --accept-data-loss {' '.join(isr)}`."
-            )
+    def _replicas_unavailable(self, shard: ShardDocument) -> ShardUnavailable:
+        """A node that answers may still have lost its data, so the hint covers that case too."""
+        isr = sorted(shard.isr)
+        missing = sorted(node for node in shard.holders if node not in isr or self.usable(node) is None)
         return ShardUnavailable(
-            f"Shard {shard.id} is unavailable: it needs {shard.min_isr} in-sync replicas and has {len(left)}. "
-            f"Missing or behind: {', '.join(missing)}.",
+            f"Shard {shard.id} is unavailable: {self.problem(shard.node)} It needs {shard.min_isr} in-sync replicas; "
+            f"last in sync: {', '.join(isr)}; missing or behind: {', '.join(missing) or 'none known'}.",
             detail={"shard": shard.id, "node": shard.node, "missing": missing},
-            hint=hint,
+            hint="See `shardkv cluster status`. Start the missing nodes, on empty directories if theirs are lost. Only "
+            f"if all in-sync copies are lost, run `shardkv cluster recover --accept-data-loss {' '.join(isr)}`.",
         )
 
     async def close(self) -> None:

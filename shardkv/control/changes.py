@@ -265,17 +265,3 @@ def adjust(
         assert shard.change is not None
         change = msgspec.structs.replace(shard.change, paused=paused, rate_bytes_s=rate_bytes_s)
         builder.put_shard(msgspec.structs.replace(shard, change=change))
-
-
-def abandon(builder: TransactionBuilder, shard: ShardDocument, node: str) -> None:
-    """Give a shard whose only copy is lost to `node`, empty. The old copy is deleted if its node returns.
-
-    The old owner may still serve clients that have an older topology, so the operator must have accepted the loss.
-    """
-    builder.require_unchanged(f"{NODES}{node}", f"{WANTED}{node}")
-    epoch = shard.epoch + 1
-    builder.put_shard(
-        msgspec.structs.replace(
-            shard, node=node, epoch=epoch, owned_since=epoch, change=None, last_change="", source=shard.node, problem=""
-        )
-    )

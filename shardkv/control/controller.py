@@ -184,6 +184,8 @@ class Controller:
 
     def on_report(self, report: NodeReport, now_ms: int) -> None:
         """Store the report of a node, unless it is from an earlier incarnation. `now_ms`: monotonic time."""
+        if not report.revision and not report.outdated:
+            return  # it has not registered, and may be an empty directory that never will
         before = self._last_reports.get(report.name)
         if before is None or before.report is None or before.report.incarnation <= report.incarnation:
             self._last_reports[report.name] = next_report(before, report, now_ms)

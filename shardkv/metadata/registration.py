@@ -55,7 +55,7 @@ async def register_node(
             compares = [MetaCompare(key, revision)]
             if isinstance(registered, NodeDocument):
                 is_new = registered.store_id != document.store_id and registered.incarnation < document.incarnation
-                if empty is not None and is_new and _has_replicas(topology := await _topology(client)):
+                if empty is not None and is_new and _is_replaceable(topology := await _topology(client), document.name):
                     compares += await check_replacement(topology, document.name, empty)
                 else:
                     _check_same_directory(registered, document, start_ids)
@@ -87,7 +87,10 @@ async def _topology(client: MetaClient) -> Topology:
     return Topology().with_entries(found.revision, [(each.key, each.value, each.revision) for each in found.entries])
 
 
-def _has_replicas(topology: Topology) -> bool:
+def _is_replaceable(topology: Topology, name: str) -> bool:
+    """Whether the cluster has replicas, or the node has no shards left after an accepted loss of data."""
+    if not topology.shards.per_node[name] and any(shard.term_min for shard in topology.shards.values()):
+        return True
     is_default = topology.cluster is not None and topology.cluster.replicas > 1
     return is_default or any(keyspace.replicas > 1 for keyspace in topology.keyspace_documents.values())
 

@@ -158,10 +158,12 @@ def test_a_node_that_stays_away_is_replaced(tmp_path):
 
 @pytest.mark.long
 def test_two_dead_nodes_are_removed_without_a_loss(tmp_path):
-    with filled(tmp_path, nodes=5) as (world, admin):
+    with filled(tmp_path, nodes=5, park_ms=3000) as (world, admin):
         admin.change_settings(away_ms=7000)
         world.kill("launcher")
         world.kill("node-1", "node-2")
+        with world.client(timeout=30) as db, pytest.raises(ShardUnavailable, match="missing or behind: node-1, node-2"):
+            db.get_many(ROWS, timeout=8)
         for job in [admin.remove_node(name, force=True) for name in ("node-1", "node-2")]:
             finish(admin, job)
         admin.wait_ready()
@@ -207,6 +209,7 @@ def test_recover_starts_empty_after_all_disks_are_lost(tmp_path, replicas):
     with filled(tmp_path, replicas=replicas) as (world, admin), world.client(timeout=30) as db:
         lost, version = ("node-1", "node-2", "node-3"), db.put("late", "write")
         wipe(world, *lost)
+        until(lambda: all(node.state != "serving" for node in admin.nodes()))
         with pytest.raises(InvalidArgument, match="add-node"):
             admin.recover(lost)
         admin.wait_joined(admin.add_node(rebalance=False).node)
@@ -214,3 +217,29 @@ def test_recover_starts_empty_after_all_disks_are_lost(tmp_path, replicas):
         admin.wait_ready()
         assert db.count() == 0 and db.put("late", "again") > version
         db.put_many(ROWS)
+
+
+CLOCK_AHEAD = """
+import os, sys, time
+if "node-3" in sys.orig_argv:
+    real, flag = time.time_ns, os.path.join(os.path.dirname(__file__), "ahead")
+    time.time_ns = lambda: real() + 3600 * 10**9 * os.path.exists(flag)
+"""
+
+
+@pytest.mark.long
+def test_a_clock_that_is_ahead_counts_once_it_is_accepted(tmp_path, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text(CLOCK_AHEAD)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    with filled(tmp_path) as (world, admin), world.client(timeout=30) as db:
+        db.put("session", "open", ttl=1800)
+        admin.create_keyspace("single", replicas=1, shards=1)
+        (tmp_path / "ahead").touch()
+        until(lambda: "--accept-clock node-3" in " ".join(admin.status().advice))
+        assert db.get("session") == b"open"
+        (tmp_path / "ahead").unlink()  # the expiry clock stays ahead
+        until(lambda: admin.plan_replicas("single", 3).ttl_cut_ms > 3_500_000)
+        world.run("cluster", "recover", "--accept-clock", "node-3", "--yes")
+        admin.wait_ready()
+        assert db.get("session") is None
+        until(lambda: not admin.status().advice)

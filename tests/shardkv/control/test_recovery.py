@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from shardkv.control.node_report import LagReport, ReplicationReport
+from shardkv.control.node_report import LagReport, NodeReport, ReplicationReport
 from shardkv.control.replica_status import Behind
 from shardkv.control.status import describe_status
 from shardkv.errors import InvalidArgument
@@ -101,3 +101,11 @@ def test_a_clock_is_accepted_and_never_set_back():
         assert world.book.topology.cluster.clock_min_ms == 91_000
     with pytest.raises(InvalidArgument, match="no running node n9"):
         world.ask("accept_clock", node="n9")
+
+
+def test_an_empty_directory_that_never_registered_does_not_hide_the_real_node():
+    world = ReplicaWorld("abc")
+    world.controller.on_report(NodeReport("n2", incarnation=9, revision=0), world.now_ms)
+    world.ask("move_shard", shard=1, node="n2")
+    world.finish()
+    assert world.book.shard(1).node == "n2"
