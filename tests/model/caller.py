@@ -82,7 +82,7 @@ class Caller:
             options |= self.maybe(timeout=50)
         if isinstance(options.get("ttl"), int):
             options |= self.maybe(ttl=timedelta(seconds=options["ttl"]))
-        if "ttl" in options and self.takes(method, "ttl_ms") and self.rng.random() < 0.4:
+        if isinstance(options.get("ttl"), int | float) and self.takes(method, "ttl_ms") and self.rng.random() < 0.4:
             options["ttl_ms"] = round(options.pop("ttl") * 1000)
         bound = signature(type(self.db), method).bind(self.db, *arguments, **options)
         self.used.update((method, name) for name in bound.arguments)
