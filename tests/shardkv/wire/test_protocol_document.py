@@ -39,6 +39,10 @@ from shardkv.wire.frames import (
 )
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Count, Kind, Op, raw
+from shardkv_node.changes.replica_changes import ChangeReady, ChangeStep
+from shardkv_node.replication import snapshots
+from shardkv_node.replication.core.messages import Replicated
+from shardkv_node.replication.links import Piece
 from tests.worlds.cluster import ClusterWorld
 
 DOCUMENT = (Path(shardkv.wire.__file__).parent / "PROTOCOL.md").read_text()
@@ -120,6 +124,12 @@ PAYLOADS: dict[str, tuple[type[Message] | None, type[Message] | None]] = {
     "MOVE_TAIL": (messages.MoveTail, messages.MoveTailReply),
     "MOVE_FENCE": (messages.MoveFence, messages.MoveFenced),
     "MOVE_END": (messages.MoveEnd, None),
+    "REPLICATE": (Piece, Replicated),
+    "SNAPSHOT_BEGIN": (snapshots.SnapshotBegin, snapshots.SnapshotBegun),
+    "SNAPSHOT_DUMP": (snapshots.SnapshotDump, Piece),
+    "SNAPSHOT_FILE": (snapshots.SnapshotFile, Piece),
+    "SNAPSHOT_CLOCK": (None, None),
+    "CHANGE_STEP": (ChangeStep, ChangeReady),
 }
 
 
