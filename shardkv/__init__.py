@@ -10,6 +10,8 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from shardkv.version import __version__ as __version__
+
 if TYPE_CHECKING:
     from shardkv.admin.admin import Admin
     from shardkv.client.aio import AsyncClient
@@ -78,7 +80,6 @@ __all__ = [
     "WrongShard",
 ]
 
-__version__ = "0.2.0"
 
 _MODULES = {
     "Admin": "shardkv.admin.admin",

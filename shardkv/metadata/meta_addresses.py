@@ -7,11 +7,11 @@ from contextlib import suppress
 
 import msgspec
 
-from shardkv import __version__
 from shardkv.errors import DiskFull, OutcomeUnknown, ShardKVError, UnavailableError
 from shardkv.metadata.store import MetaStore, StoreView
 from shardkv.topology.documents import FEATURES, METAS, MetaDocument, encode_document
 from shardkv.transport.loop import Backoff
+from shardkv.version import __version__
 from shardkv.wire.messages import MetaCompare, MetaPut
 
 REMOVE_TIMEOUT_S = 0.5
