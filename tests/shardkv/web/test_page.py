@@ -1,0 +1,91 @@
+"""The status page in Chromium."""
+
+import shutil
+
+import pytest
+
+from shardkv import Admin
+from tests.worlds.cluster import until
+from tests.worlds.web import frozen, mostly_frozen, repeating, shards_of
+
+pytestmark = [pytest.mark.long, pytest.mark.skipif(not shutil.which("chromium"), reason="chromium is not installed")]
+
+
+@pytest.fixture
+def page(world):
+    """The open page. It must raise no error, and request nothing from elsewhere."""
+    from playwright.sync_api import sync_playwright
+
+    problems = []
+    with (
+        sync_playwright() as playwright,
+        playwright.chromium.launch(executable_path=shutil.which("chromium")) as browser,
+    ):
+        page = browser.new_page()
+        page.on("pageerror", lambda error: problems.append(error))
+        page.on("console", lambda message: "net::" in message.text or problems.append(message.text))
+        page.on("request", lambda request: request.url.startswith(world.web.url) or problems.append(request.url))
+        page.goto(world.web.url)
+        page.wait_for_selector(".tile")
+        yield page
+    assert problems == []
+
+
+def shows(page, selector, text):
+    until(lambda: text in page.inner_text(selector), what=f"{text} in {selector}")
+
+
+def test_it_works_by_keyboard_on_a_phone_and_in_the_dark(world, page):
+    shows(page, "h1", "Healthy")
+    assert (page.locator("#processes tbody tr").count(), page.locator(".tile").count()) == (5, 16)
+    page.wait_for_selector("#throughput .area", state="attached")
+    page.press("#throughput", "ArrowLeft")
+    assert ":" in page.inner_text("#latency .when")
+
+    page.focus("#keyspace")
+    for key in ("Tab", "Home", "ArrowDown", "ArrowRight"):
+        page.keyboard.press(key)
+    second = sorted(shards_of(world, "node-2"))[1]
+    shows(page, "#shard", f"Shard {second}\n")
+    before = page.inner_text("#processes")
+    until(lambda: page.inner_text("#processes") != before)
+    assert page.evaluate("document.activeElement.dataset.shard") == str(second)
+
+    background = "getComputedStyle(document.body).backgroundColor"
+    light = page.evaluate(background)
+    page.emulate_media(color_scheme="dark")
+    assert page.evaluate(background) != light
+    page.press("#theme", "Enter")
+    assert page.evaluate(background) == light
+
+    page.set_viewport_size({"width": 320, "height": 640})
+    assert page.evaluate("document.documentElement.scrollWidth") == 320
+
+
+def test_keys_stay_text(world, page):
+    markup = "<img src=x onerror=console.log(1)>"
+    with Admin(world.address) as admin:
+        admin.create_keyspace("odd", partition="range", split_at=[markup.encode() + b"\xff\x1b"])
+    page.select_option("#keyspace", "odd")
+    shows(page, "#shard", markup + r"\xff\x1b")
+    assert (page.locator(".tile").count(), page.locator("main img").count()) == (2, 0)
+
+
+def test_it_follows_a_move_a_slow_node_and_outages(world, page):
+    with Admin(world.address) as admin, world.client(timeout=30) as db:
+        db.put_many({str(number): "x" * 1000 for number in range(3000)})
+        job = admin.move_shard(min(shards_of(world, "node-1")), "node-3", rate_bytes_s=1000)
+        shows(page, "#jobs", "to node-3")
+        shows(page, "#shards", "receiving")
+        admin.cancel_job(job.id)
+        keys = [str(number) for number in range(50)]
+        with repeating(lambda stop: db.get_many(keys)), mostly_frozen(world.pid("node-2")):
+            shows(page, "#health", "node-2 is slow")
+            shows(page, "#slow", "process paused")
+    with frozen(world, "node-3"):
+        shows(page, "#health", "node-3 does not answer")
+        assert page.locator(".tile.unavailable").count() == len(shards_of(world, "node-3"))
+    page.context.set_offline(True)
+    shows(page, "#health", "The web process does not answer")
+    page.context.set_offline(False)
+    shows(page, "#live", "Live")

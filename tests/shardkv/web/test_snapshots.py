@@ -1,0 +1,60 @@
+"""Metrics and verdicts for states that take long to bring about in a real cluster."""
+
+import pytest
+
+from shardkv.control.status import ReplicaStatus, Shard, Status
+from shardkv.transport.meter import Meter
+from shardkv.web.collector import ProcessState, Snapshot
+from shardkv.web.exposition import exposition
+from shardkv.web.health import health_of, shard_states
+from tests.worlds.web import total
+
+
+def snapshot(details, *, in_sync=True, down=""):
+    """A router and two nodes with one shard, whose primary is `a`. `details` are those of `a`."""
+    processes = [
+        ProcessState("node", "a", "a:1", down != "a", metrics=Meter(str).report(0, details)),
+        ProcessState("node", "b", "b:1", down != "b"),
+        ProcessState("router", "r", "a:2", True),
+    ]
+    shard = Shard(1, "k", "hash", 0, None, "a", 1, replicas=[ReplicaStatus("a", True), ReplicaStatus("b", in_sync)])
+    return Snapshot(0, processes, Status("id", 1, [], [], []), [shard])
+
+
+@pytest.mark.parametrize(
+    ("options", "state", "level"),
+    [
+        ({}, "healthy", "ok"),
+        ({"in_sync": False}, "under_replicated", "warn"),
+        ({"down": "b"}, "under_replicated", "bad"),
+        ({"down": "a"}, "unavailable", "bad"),
+    ],
+)
+def test_the_state_of_a_shard_follows_its_replicas(options, state, level):
+    seen = snapshot({}, **options)
+    assert (shard_states(seen), health_of(seen).level) == ({1: state}, level)
+
+
+def test_damage_comes_before_a_disk_that_is_nearly_full():
+    health = health_of(snapshot({"disk": {"free": 4, "total": 100}, "engine": {"scrub_corrupt_tables": 2}}))
+    assert [each.title for each in health.findings] == ["a has 2 damaged tables.", "The disk of a is nearly full."]
+
+
+def test_lag_is_that_of_the_worst_follower_and_times_are_seconds():
+    lag = [
+        {"shard": 1, "node": "b", "batches": 9, "seconds": 0.5},
+        {"shard": 2, "node": "b", "batches": 2, "seconds": 3},
+    ]
+    text = exposition(snapshot({"replication": {"takeovers": 4, "lag": lag}, "engine": {"stalled_ms": 1500}})).decode()
+    names = ("replica_lag_seconds", "replica_lag_batches", "failovers_total", "write_stall_seconds_total")
+    assert [total(text, name) for name in names] == [3, 9, 4, 1.5]
+
+
+def test_a_local_scrape_omits_other_machines():
+    text = exposition(snapshot({}), {"a:1", "a:2"}).decode()
+    assert (total(text, "up"), total(text, "up", process="b"), total(text, "shards", state="healthy")) == (2, None, 1)
+
+
+def test_a_cluster_that_never_answered():
+    seen = Snapshot(0, [], None, [], "Nothing listens there.")
+    assert (health_of(seen).title, total(exposition(seen).decode(), "metadata_up")) == ("Unreachable", 0)

@@ -1,0 +1,230 @@
+"""`cluster up --web`, as Prometheus and an operator at a terminal see it."""
+
+import itertools
+import json
+import re
+import shutil
+import socket
+import subprocess
+import time
+from contextlib import suppress
+from pathlib import Path
+from urllib.parse import urlencode
+
+import psutil
+import pytest
+
+from shardkv import Admin, ConditionFailed
+from shardkv.cli.main import main
+from shardkv.web.exposition import DETAILS
+from tests.worlds.cluster import shardkv, until
+from tests.worlds.etcd_cluster import etcd_cluster
+from tests.worlds.ports import free_port
+from tests.worlds.web import Web, frozen, mostly_frozen, record_backup, repeating, samples, shards_of, total, web_world
+
+ROOT = Path(__file__).parents[3]
+CONFIGS = ROOT / "configs" / "monitoring"
+needs_prometheus = pytest.mark.skipif(not shutil.which("promtool"), reason="prometheus is not installed")
+
+
+def test_requests_rows_and_errors_are_counted_exactly(world):
+    with world.client(direct=False, timeout=30) as db:
+        for _ in range(7):
+            db.incr("counter")
+        db.delete_many([f"gone:{number}" for number in range(50)])
+        with pytest.raises(ConditionFailed):
+            db.put("counter", "0", if_absent=True)
+    web = world.web
+    for role in ("router", "node"):
+        until(lambda role=role: web.total("errors_total", code="condition_failed", role=role) == 1)
+        until(lambda role=role: web.total("request_duration_seconds_count", operation="incr", role=role) == 7)
+        until(lambda role=role: web.total("rows_total", operation="delete", role=role) == 50)
+    until(lambda: web.total("request_duration_seconds_count", operation="delete", role="router") == 1)
+    until(lambda: web.total("sync_duration_seconds_count") >= 8)
+    until(lambda: total(web.get("/metrics?local=1"), "up") == 5)
+
+
+def test_the_age_of_the_last_backup(world):
+    record_backup(world, int((time.time() - 7200) * 1000))
+    until(lambda: 7200 <= (world.web.total("last_backup_age_seconds") or 0) < 7300)
+
+
+def test_it_only_reads_and_only_for_this_machine(world):
+    web = world.web
+    assert web.request("/", Host="localhost:9000")[0] == web.request("/", Host="[::1]:9000")[0] == 200
+    assert web.request("/overview.json", Host="rebound.example")[0] == 400
+    assert web.request("/overview.json", "POST")[0] == 405
+    assert web.request("/../app.py")[0] == 404
+    listening = [each.laddr for each in psutil.Process(world.pid("web")).net_connections() if each.status == "LISTEN"]
+    assert listening == [("127.0.0.1", web.port)]
+
+
+def test_without_the_flag_there_is_no_web_process(shared_cluster):
+    until(lambda: "--web" in shared_cluster.output)
+    assert "web" not in shared_cluster.records()
+
+
+def test_a_start_that_cannot_work_says_what_to_do(world, capsys, monkeypatch):
+    command = ["web", "--router", world.address, "--port", str(world.web.port)]
+    assert main(command) == 3
+    assert "Choose another port" in capsys.readouterr().err
+    assert main([*command, "--bind", "0.0.0.0"]) == 2
+    assert "--insecure" in capsys.readouterr().err
+    monkeypatch.setattr("shardkv.web.LIBRARIES", ["not_installed"])
+    assert main(command) == 2
+    assert "shardkv[web]" in capsys.readouterr().err
+
+
+def test_the_manual_lists_exactly_the_metrics(world):
+    section = (ROOT / "docs" / "monitoring.md").read_text().partition("### Metrics")[2].partition("\n## ")[0]
+    listed = set(re.findall(r"`(\w+)`", "".join(re.findall(r"^\|[^|]+", section, re.M))))
+    assert listed >= {name for name, _ in DETAILS.values()}
+    record_backup(world, 1)
+    until(lambda: world.web.total("last_backup_age_seconds"))
+    assert listed == set(re.findall(r"^# TYPE shardkv_(\w+)", world.web.get("/metrics"), re.M))
+
+
+@needs_prometheus
+def test_promtool_accepts_the_metrics_and_the_rules(world):
+    subprocess.run(["promtool", "check", "metrics"], input=world.web.get("/metrics"), text=True, check=True)
+    subprocess.run(["promtool", "check", "config", CONFIGS / "prometheus.yml"], check=True)
+
+
+@pytest.fixture
+def prometheus(world, tmp_path):
+    """The API of a Prometheus with the shipped configuration, at a faster pace."""
+    config = (CONFIGS / "prometheus.yml").read_text().replace("7480", str(world.web.port)).replace("15s", "2s")
+    (tmp_path / "prometheus.yml").write_text(config)
+    shutil.copy(CONFIGS / "alerts.yml", tmp_path)
+    server = Web(free_port())
+    options = [
+        "--config.file=prometheus.yml",
+        "--storage.tsdb.path=data",
+        f"--web.listen-address=127.0.0.1:{server.port}",
+    ]
+
+    def is_ready():
+        with suppress(OSError):
+            return server.request("/-/ready")[0] == 200
+
+    with subprocess.Popen(["prometheus", "--log.level=error", *options], cwd=tmp_path) as process:
+        try:
+            until(is_ready)
+            yield lambda path, **query: json.loads(server.get(f"/api/v1/{path}?{urlencode(query)}"))["data"]
+        finally:
+            process.kill()
+
+
+@needs_prometheus
+def test_prometheus_has_data_for_every_query_of_the_dashboard_and_the_alerts(world, prometheus):
+    record_backup(world, 1)
+    panels = json.loads((CONFIGS / "grafana-dashboard.json").read_text())["panels"]
+    queries = [target["expr"] for panel in panels for target in panel.get("targets", ())]
+    for rule in prometheus("rules")["groups"][0]["rules"]:
+        prometheus("query", query=rule["query"])
+        queries += re.sub(r" (>|<|==) ", r" \1 bool ", rule["query"]).split(" or ")  # a result even if all is well
+    assert len(queries) > 40
+    for query in queries:
+        query = query.replace("$job", "shardkv").replace("$__rate_interval", "1m")
+        until(lambda query=query: prometheus("query", query=query)["result"], what=query)
+    until(lambda: prometheus("query", query='ALERTS{alertname="ShardkvBackupOld", alertstate="firing"}')["result"])
+
+
+def test_a_node_that_is_mostly_frozen_is_found_in_one_command(world, capsys):
+    def printed(*command):
+        main(["cluster", *command, "--router", world.address])
+        return capsys.readouterr().out
+
+    def blamed(process, cause):
+        found = [each for each in admin.slow_requests().requests if (each.process, each.nodes) == (process, ["node-2"])]
+        return [each for each in found if each.operation == "put" and each.spent_s.get(cause, 0) > 0.25]
+
+    shards, keys = shards_of(world, "node-2"), (f"private-key-{number}" for number in itertools.count())
+    with (
+        Admin(world.address) as admin,
+        world.client(direct=False, timeout=30) as db,
+        repeating(lambda stop: (db.put(next(keys), "private-value"), stop.wait(0.01))),
+        mostly_frozen(world.pid("node-2")),
+    ):
+        until(lambda: blamed("node-2", "paused") and blamed("router-1", "node"))
+        until(lambda: "Node node-2 is slow. Its process was paused" in printed("slow"))
+        until(lambda: re.search(r"node-2 .* (\d{3} ms|\d s) +\S+ +slow.*Node node-2 is slow", printed("status"), re.S))
+        until(lambda: world.web.total("node_slow", process="node-2"))
+        for request in blamed("node-2", "paused") + blamed("router-1", "node"):
+            assert request.keyspace == "default" and len(shards.intersection(request.shards)) == 1
+    assert len(json.loads(printed("slow", "--json", "-n", "1"))["requests"]) == 1
+    assert "private" not in printed("slow", "--json") + world.web.get("/overview.json") + world.logs()
+    assert "node-2 slow_request" in world.logs()
+
+
+def test_a_silent_process_is_down_and_has_no_other_series(world):
+    unavailable = len(shards_of(world, "node-3"))
+    with frozen(world, "node-3"):
+        until(lambda: world.web.total("up", process="node-3") == 0)
+        own = [each.name for each in samples(world.web.get("/metrics")) if each.labels.get("process") == "node-3"]
+        assert own == ["shardkv_up"]
+        until(lambda: world.web.total("shards", state="unavailable") == unavailable)
+    until(lambda: world.web.total("up") == 5)
+
+
+@pytest.mark.long
+def test_processes_are_reported_while_the_metadata_is_down(world):
+    until(lambda: world.web.total("up") == 5)
+    with frozen(world, "meta"):
+        until(lambda: world.web.total("metadata_up") == 0)
+        assert (world.web.total("up"), world.web.total("shards")) == (4, None)
+        assert len(world.web.overview()["shards"]) == 16
+    until(lambda: world.web.total("metadata_up") == 1)
+
+
+@pytest.mark.long
+def test_started_by_hand_for_a_cluster_with_etcd_it_outlasts_its_router_and_a_metadata_process(tmp_path):
+    with etcd_cluster(tmp_path) as cluster:
+        cluster.start()
+        command = shardkv("web", "--router", cluster.addresses[0], "--port", "0")
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+            try:
+                web = Web(int(re.search(r"http://127.0.0.1:(\d+)", process.stdout.readline())[1]))
+                until(lambda: total(web.get("/metrics?local=1"), "up", role="etcd"))
+                until(lambda: web.total("up", role="meta") == 2)
+                cluster.kill("router-1")
+                cluster.kill("meta-1")
+                until(lambda: [web.total("up", role=role) for role in ("router", "meta", "node")] == [0, 1, 2])
+                until(lambda: web.total("metadata_up") == 1)
+            finally:
+                process.terminate()
+    assert process.returncode == 0
+
+
+@pytest.mark.long
+def test_a_taken_web_port_is_refused(tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        command = shardkv("cluster", "up", "--port", "0", "--web-port", str(taken.getsockname()[1]))
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 3 and "another port with --web-port" in done.stderr
+
+
+@pytest.mark.long
+def test_the_launcher_restarts_adopts_and_stops_it(world):
+    killed = world.pid("web")
+    world.kill("web")
+    until(lambda: world.pid("web") != killed and world.records()["web"]["state"] == "running")
+    assert "Restarted web" in world.run("cluster", "restart", "--rolling", "--data-dir", str(world.data_dir))
+    until(lambda: world.web.total("up") == 5)
+    world.kill("launcher")
+    world.start()
+    until(lambda: re.search("Already running: .*web", world.output))
+    assert world.stop() == 0
+    with pytest.raises(ConnectionRefusedError):
+        world.web.get("/")
+
+
+@pytest.mark.long
+def test_a_failover_is_counted_and_leaves_every_shard_available(tmp_path):
+    with web_world(tmp_path, "--replicas", "3") as world:
+        until(lambda: world.web.total("shards", state="healthy") == 16)
+        primaries = len(shards_of(world, "node-1"))
+        with frozen(world, "node-1"):
+            until(lambda: world.web.total("failovers_total") >= primaries > 0)
+            until(lambda: world.web.total("shards", state="under_replicated") == 16)
+        until(lambda: world.web.total("shards", state="healthy") == 16)
