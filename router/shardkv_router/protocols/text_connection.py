@@ -15,7 +15,7 @@ import logging
 from collections import deque
 from typing import Any, Protocol
 
-from shardkv.errors import LocalProtocolError, ProtocolError, ShardKVError
+from shardkv.errors import LocalProtocolError, Overloaded, ProtocolError, ShardKVError
 from shardkv.transport.admission import ConnectionLoad
 from shardkv.transport.loop import Tasks
 from shardkv.transport.outbox import set_socket_options
@@ -274,8 +274,12 @@ class TextConnection(ServerConnection):
             return
         room = self.limits.bytes_in_flight_max if transport.get_write_buffer_size() else READ_AHEAD_BYTES
         full = self._is_working and len(self._session.buffer) >= room
-        if server.admission.is_overloaded and self is not server.finishing:
-            full = full or server.admission.over_share(self.load())
+        if server.admission.is_overloaded:
+            queued = ConnectionLoad(0, self._session.held_bytes()[1], 0)
+            if not self._is_working and server.admission.over_share(queued):  # a pause would never free that memory
+                self._reject_peer(Overloaded("This router is overloaded, and the open transaction is too large."))
+                return
+            full = full or (server.admission.over_share(self.load()) if self._is_working else self._over_budget())
         if full and self._reading:
             transport.pause_reading()
         elif not full and not self._reading:
