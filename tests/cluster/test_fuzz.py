@@ -25,6 +25,7 @@ from hypothesis import strategies as st
 from shardkv.transport.address import Address, parse_address
 from shardkv.wire.frames import SESSION_ID_BYTES, FrameDecoder, Refused, decode_reply, route_of
 from shardkv.wire.messages import MAGIC, PROTOCOL_VERSION, Op
+from shardkv_router.protocols.recognizer import recognize
 from tests.cluster.test_hostile_peers import unharmed
 from tests.worlds.cluster import ClusterWorld, cluster_world
 from tests.worlds.ports import connect
@@ -249,6 +250,8 @@ def converse(where: Address, writes: list[bytes]) -> None:
         peer.shutdown(socket.SHUT_WR)
         while data := peer.recv(1 << 20):
             heard += data
+    if (sent := b"".join(writes)) and recognize(sent) not in ("wire", "tls", None):
+        return  # it may be answered in another protocol
     decoder = FrameDecoder(64 * MIB)
     replies = [decode_reply(body) for body in decoder.feed(bytes(heard))]
     assert not decoder.held_bytes, "the reply stream ends inside a frame"

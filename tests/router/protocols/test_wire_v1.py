@@ -80,7 +80,7 @@ with Client(address, keyspace=keyspace, direct=direct) as db:
     assert [db.incr("n") for _ in range(50)] == list(range(1, 51))
     assert db.delete("a") and not db.delete("a")
     db.put_many(rows)
-    assert db.get_many(list(rows)) == list(rows.values())
+    assert db.get_many(list(rows)) == rows
     assert list(db.scan(prefix="row", reverse=True)) == list(rows.items())[::-1]
     with db.batch() as batch:
         batch.put("b", "1")

@@ -1,0 +1,230 @@
+"""Seeded properties of the parsers, alone and inside a router. With --long, each is fuzzed for five minutes."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import random
+import socket
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import msgpack
+import psutil
+import pytest
+
+from shardkv.errors import InvalidArgument, RemoteProtocolError
+from shardkv.json_values import decode_value, encode_value, parse_json
+from shardkv.limits import DEFAULT_LIMITS, MIB
+from shardkv.wire.frames import FrameDecoder, encode_frame
+from shardkv_router.protocols.redis.parser import Parser
+from shardkv_router.protocols.redis.patterns import Pattern
+from shardkv_router.protocols.redis.table import COMMANDS
+from tests.router.protocols.commands import WORDS
+from tests.router.protocols.conftest import FAST
+from tests.router.protocols.peers import JsonPeer, RedisPeer, pack
+from tests.router.protocols.test_wire_v1 import HELLO, OldPeer, frame
+from tests.worlds.cluster import cluster_world
+
+PIECES = [
+    b"\r\n",
+    b"\n",
+    b"*",
+    b"$",
+    b"$1\r\n",
+    b"*2\r\n",
+    b"-1",
+    b"9" * 10,
+    b'"',
+    b"\\",
+    b"[" * 150,
+    b"\xdd",
+    b"\xff",
+    b"a",
+]
+ARGUMENTS = [*(word for words in WORDS.values() for word in words), "MATCH", "COUNT", "IFEQ", "REV", "AUTH", "SETNAME"]
+
+
+def damaged(rng, data):
+    data = bytearray(data)
+    for _ in range(rng.choice([0, 1, 1, 3])):
+        at = rng.randrange(len(data) + 1)
+        data[at : at + rng.randrange(3)] = rng.choice([b"", rng.randbytes(1), rng.choice(PIECES)])
+    return bytes(data)
+
+
+def cut(rng, data):
+    ends = sorted(rng.randrange(len(data) + 1) for _ in range(rng.randrange(5)))
+    return [data[start:stop] for start, stop in zip([0, *ends], [*ends, len(data)], strict=True)]
+
+
+def parsed(pieces):
+    """Return the commands in these pieces, followed by the error, if any."""
+    parser, found = Parser(DEFAULT_LIMITS), []
+    try:
+        for piece in pieces:
+            parser.buffer += piece
+            while (commands := parser.take()) is not None:
+                found += map(list, commands)
+    except RemoteProtocolError as error:
+        found.append(error.message)
+    return found
+
+
+def json_value(rng, depth=0):
+    match rng.randrange(5 if depth < 4 else 3):
+        case 0:
+            return rng.choice([True, 0, -1.5, 2**70, [None]])
+        case 1 | 2:
+            return "".join(rng.choices('z[{"\\,é𝄞\n', k=rng.randrange(5)))
+        case 3:
+            return [json_value(rng, depth + 1) for _ in range(rng.randrange(3))]
+    return {'["' * number: json_value(rng, depth + 1) for number in range(rng.randrange(3))}
+
+
+def depth_of(value):
+    inner = list(value.values()) if isinstance(value, dict) else value
+    return 1 + max(map(depth_of, inner), default=0) if isinstance(inner, list) else 0
+
+
+def check_resp(rng):
+    widths = rng.choices([1, 2, 3], k=2)
+    commands = [
+        [b"".join(rng.choices(PIECES, k=rng.randrange(3))) for _ in range(rng.choice(widths))] for _ in range(4)
+    ]
+    data = b"".join(map(pack, commands))
+    assert parsed(cut(rng, data)) == commands
+    data = damaged(rng, rng.choice([b"", b"set 'a\\'' \"\\x41\"\n"]) + data)
+    assert parsed(cut(rng, data)) == parsed([data]), data
+
+
+def check_json(rng):
+    value = json_value(rng)
+    assert repr(decode_value(b"key", encode_value(value))) == repr(value)
+    text = json.dumps(value).encode()
+    with pytest.raises(InvalidArgument) if depth_of(value) > 1 else contextlib.nullcontext():
+        assert parse_json(text, nesting_max=1) == value
+    with contextlib.suppress(InvalidArgument):
+        assert parse_json(text := damaged(rng, text)) == json.loads(text)
+
+
+@pytest.mark.parametrize("check", [check_resp, check_json])
+def test_what_is_encoded_is_parsed_back_and_damage_is_refused_cleanly(check):
+    for seed in range(1000):
+        check(random.Random(seed))
+
+
+@pytest.mark.parametrize("start", [b"*1048577\r\n", b"*1\r\n$16777217\r\n", b"*" + b"1" * 40, b"a" * 65_536], ids=len)
+def test_a_size_past_its_limit_is_refused_before_the_data_arrives(start):
+    (error,) = parsed([start])
+    assert error.startswith("Protocol error")
+
+
+@pytest.mark.timeout(20)
+def test_a_long_value_in_small_pieces_and_a_pattern_of_many_stars_take_no_quadratic_time():
+    piece = b"\r\n" * 256
+    assert parsed([b"*1\r\n$16777216\r\n", *[piece] * 32_768, b"\r\n"]) == [[piece * 32_768]]
+    assert Pattern(b"*a" * 100 + b"*b").select([b"a" * 60_000]) == []
+
+
+# Inside a router: every conversation ends, with well-formed replies
+
+
+def say(rng, peer, data):
+    for piece in cut(rng, data):
+        peer.send(piece)
+    peer.socket.shutdown(socket.SHUT_WR)
+
+
+def talk_redis(rng, address):
+    names = rng.choices([name for name in COMMANDS if name not in (b"QUIT", b"SELECT")] + [b"MULTI", b"EXEC"] * 3, k=10)
+    commands = [
+        [*name.split(b"|"), *rng.choices(ARGUMENTS, k=6)][: abs(COMMANDS[name].arity) + rng.choice([0, 0, 0, 1, 2])]
+        for name in names
+    ]
+    data = pack("SELECT 1") + damaged(rng, b"".join(map(pack, commands)))
+    with RedisPeer(address) as peer:
+        say(rng, peer, data)
+        for _ in parsed([data]):
+            peer.read()
+        assert peer.stream.read() == b""
+
+
+def talk_json(rng, address):
+    data = b'{"command": "ping"}\n'
+    for command in rng.choices(["put", "get", "get_range", "batch_put", "delete"], k=5):
+        fields = {name: rng.choice(["z", "zz", 1]) for name in ("key", "start_key", "end_key")}
+        fields |= {"value": json_value(rng), "keys": rng.choice([["zz"], [1], "z"]), "values": [json_value(rng)]}
+        data += damaged(rng, json.dumps({"command": command, **fields}).encode()) + b"\n"
+    with JsonPeer(address) as peer:
+        say(rng, peer, data)
+        for _ in filter(bytes.strip, data.split(b"\n")):
+            assert peer.read()["status"] in ("ok", "not_found", "error")
+        assert peer.stream.read() == b""
+
+
+def talk_wire_v1(rng, address):
+    keys, pick = rng.choices([b"y", b"yy", b"yyy", b""], k=rng.choice([0, 1, 1, 2])), rng.choice
+    write_id, conditions = (
+        pick([None, [b"y" * 16, rng.randrange(3)]]),
+        pick([None, [keys, [0]], [[b"y"], [pick([0, -1])]]]),
+    )
+    write = [write_id, conditions, pick([1, 1, 2, 5, 6, 7, 8, b"\1\2"]), keys, [pick([b"1", b""])] * len(keys), True]
+    requests = [
+        (1, 10, [keys, pick([True, False]), pick([True, False])]),
+        (2, 11, [*write, pick([None, None, 0, 1])]),
+        (3, 12, [b"y", b"z", False, False, 2, 100, None]),
+        (4, 21, [None, 0]),
+    ]
+    with OldPeer(address) as peer:
+        peer.send(HELLO)
+        peer.read()
+        for piece in cut(
+            rng, encode_frame(damaged(rng, frame(*rng.sample(requests, 3))[4:])) + frame((2**40, 2, None))
+        ):
+            peer.send(piece)
+        while peer.read()[0] not in (0, 2**40):
+            pass
+        say(rng, peer, damaged(rng, HELLO))
+        for body in FrameDecoder(MIB).feed(peer.stream.read()):
+            assert len(msgpack.unpackb(body)) == 2
+
+
+def assert_no_crash(world):
+    for log in (world.data_dir / "logs").glob("*.log"):
+        assert log.read_text().partition("Traceback")[2][:3000] == ""
+
+
+@pytest.mark.parametrize("talk", [talk_redis, talk_json, talk_wire_v1])
+def test_damaged_conversations(world, talk):
+    for seed in range(60):
+        talk(random.Random(seed), world.address)
+    assert_no_crash(world)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_five_minutes_of_fuzzing(tmp_path):
+    def fuzz(talk, check):
+        count = 0
+        while time.monotonic() < end:
+            seed = os.urandom(8).hex()
+            try:
+                talk(rng := random.Random(seed), world.address)
+                for _ in range(5 if check else 0):
+                    check(rng)
+            except BaseException as error:
+                error.add_note(f"{talk.__name__} with seed {seed!r}")
+                raise
+            count += 1
+        return count
+
+    with cluster_world(tmp_path, "--nodes", "1", "--routers", "1", config=FAST) as world, ThreadPoolExecutor(3) as pool:
+        router = psutil.Process(world.pid("router-1"))
+        before, end = router.memory_info().rss, time.monotonic() + 300
+        counts = list(pool.map(fuzz, [talk_redis, talk_json, talk_wire_v1], [check_resp, check_json, None]))
+        grown = router.memory_info().rss - before
+        print(f"{counts} conversations, router grew by {grown / MIB:.1f} MiB")
+        assert grown < 64 * MIB
+        assert_no_crash(world)
