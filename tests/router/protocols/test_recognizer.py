@@ -1,0 +1,78 @@
+"""One port for all protocols, and none for web pages."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+
+from shardkv_router.protocols.recognizer import recognize
+from tests.router.protocols.conftest import FAST
+from tests.router.protocols.peers import JsonPeer, Peer, RedisPeer, needs, pack
+from tests.router.protocols.test_wire_v1 import HELLO
+from tests.worlds.cluster import cluster_world, until
+
+
+@pytest.mark.parametrize(
+    ("start", "kind"),
+    [
+        (b"\0\0\0\x29\x98", "wire"),
+        (HELLO, "wire_v1"),
+        (pack("PING"), "redis"),
+        (b"\r\nget a\n", "redis"),
+        (b"\xef\xbb\xbf {", "json_lines"),
+        (b"GET / HTTP/1.1\r\n", "http"),
+        (b"\x16\3\1", "tls"),
+    ],
+)
+def test_it_does_not_matter_how_the_first_bytes_arrive(start, kind):
+    assert {recognize(start[:length]) for length in range(1, len(start) + 1)} - {None} == {kind}
+
+
+@pytest.mark.parametrize("method", [b"GET", b"POST", b"PUT", b"OPTIONS", b"SET", b"*3"])
+@pytest.mark.parametrize("path_bytes", [1, 100_000])
+def test_a_web_page_cannot_write(world, method, path_bytes):
+    body = b"SET evil 1\r\n" + pack("SET evil 1") + b'{"command": "put", "key": "evil", "value": 1}\n'
+    with Peer(world.address) as peer, world.client() as db:
+        peer.send(b"%b %b HTTP/1.1\r\nHost: localhost\r\n\r\n%b" % (method, b"/" * path_bytes, body))
+        assert re.fullmatch(rb"HTTP/1.1 400 .*http://127.0.0.1:7480/.\n", peer.stream.read(), re.S)
+        assert db.get("evil") is db.get("/") is None
+
+
+def test_tls_is_closed_with_a_line_in_the_log(world):
+    with Peer(world.address) as peer:
+        peer.send(b"\x16\3\1\0\5hello")
+        peer.stream.read()
+    until(lambda: "does not use TLS" in world.logs())
+
+
+@pytest.mark.parametrize("program", [pytest.param(name, marks=needs(name)) for name in ("nc", "redis-cli")])
+def test_the_readme_prints_what_it_shows(world, program):
+    readme = (Path(__file__).parents[3] / "README.md").read_text()
+    shown = re.findall(rf"^\$ (.*\b{program} .*)\n(.*\n)", readme, re.M)
+    assert len(shown) == 2
+    for command, output in shown:
+        on_terminal = command.replace("7400", str(world.port)).replace("redis-cli", "redis-cli --no-raw")
+        assert subprocess.check_output(["sh", "-c", on_terminal], text=True, timeout=30) == output
+
+
+@pytest.mark.long
+def test_a_user_may_take_longer_than_a_hello_to_type(world):
+    with JsonPeer(world.address) as peer:
+        time.sleep(6.5)
+        assert peer("ping")["status"] == "ok"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("off", ["redis", "json_lines", "wire_v1"])
+def test_each_protocol_can_be_turned_off(tmp_path, off):
+    with cluster_world(tmp_path, "--nodes", "1", config=f"{FAST}[router]\n{off} = false\n") as world:
+        for name, start in {"redis": pack("PING"), "json_lines": b'{"command": "ping"}\n', "wire_v1": HELLO}.items():
+            with RedisPeer(world.address) as peer:
+                peer.send(start)
+                reply = peer.stream.read1()
+            assert reply
+            assert (f"{name} = false".encode() in reply) == (name == off)
