@@ -1,6 +1,7 @@
 """The model-based test: every public data operation, under every fault, against a dict.
 
     python -m tests.model --seconds 600 --seed 7      runs it for that long, and prints its counts
+    python -m tests.model --replicas                  the same with three replicas, failovers and lost disks
 
 Each caller owns the keys with its prefix, so every answer has one right value. There is a caller for each operation in
 a hash and in a range keyspace. In a round, a fault starts and all callers run their own operation into it, then random

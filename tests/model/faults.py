@@ -131,8 +131,13 @@ def restarted_node(run):
 # Shards
 
 
+def holders(shard):
+    return [replica.node for replica in shard.replicas]
+
+
 def _move(run, shard):
-    return run.admin.move_shard(shard.id, run.rng.choice([node for node in run.world.nodes if node != shard.node]))
+    target = run.rng.choice([node for node in run.world.nodes if node not in holders(shard)])
+    return run.admin.move_shard(shard.id, target, source=run.rng.choice(holders(shard)))
 
 
 def _split(run, keyspace):
@@ -157,6 +162,10 @@ def _merge(run, keyspace):
 
 def _move_any(run, keyspace):
     return _move(run, run.rng.choice(run.admin.shards(keyspace)))
+
+
+def change_any(run, keyspace):
+    return run.rng.choice([_move_any, _split, _merge])(run, keyspace)
 
 
 def _change_under_load(run, change):

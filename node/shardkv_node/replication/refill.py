@@ -14,7 +14,7 @@ from contextlib import nullcontext
 from functools import partial
 
 from shardkv.control.node_steps import owned_label
-from shardkv.control.replicas import copies_of
+from shardkv.control.replicas import copies_of, intact_members
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError, ShardUnavailable, UnavailableError
 from shardkv.transport.channel import Channel
 from shardkv.transport.loop import Backoff, Tasks
@@ -46,7 +46,7 @@ class Refill:
         self._core = core
         self._storage = core.node.storage
         self._running: dict[LocalReplica, asyncio.Task[None]] = {}
-        self._turn = asyncio.Semaphore(SNAPSHOTS_AT_ONCE)
+        self._turn, self._urgent_turn = asyncio.Semaphore(SNAPSHOTS_AT_ONCE), asyncio.Semaphore(SNAPSHOTS_AT_ONCE)
         self._pacing = Pacing(ChangeProgress("", 0, "ship"), lambda: context.views.newest.settings.refill_bytes_s)
         self._removing = Tasks()
         self.installed = 0
@@ -84,7 +84,7 @@ class Refill:
         try:
             while self._core.node.name not in replica.document.isr:
                 try:
-                    async with self._turn if pacing is self._pacing else nullcontext():
+                    async with self._turn_of(replica) if pacing is self._pacing else nullcontext():
                         await self._attempt(replica, directory, pacing)
                     return
                 except _RETRIED as error:
@@ -92,6 +92,11 @@ class Refill:
                 await backoff.pause()
         finally:
             self._removing.start(self._context.after_threads(partial(shutil.rmtree, directory, ignore_errors=True)))
+
+    def _turn_of(self, replica: LocalReplica) -> asyncio.Semaphore:
+        """A shard that cannot be served without this replica does not wait behind the others."""
+        members = intact_members(replica.document, self._context.views.newest.nodes)
+        return self._urgent_turn if len(members) < replica.document.min_isr else self._turn
 
     async def _attempt(self, replica: LocalReplica, directory: str, pacing: Pacing) -> None:
         await pacing.wait_unpaused()

@@ -55,6 +55,8 @@ class Follower:
             answer()
 
     def _refusal(self, sender: str, request: Replicate) -> str:
+        if not self._node.topology.revision:  # it may be an empty directory under the name of a member
+            return "The node has not registered yet."
         if not self._clocks.follow(sender, request.clock_ms):
             return f"The clock of node {sender} is too far ahead."
         if self._node.hung:

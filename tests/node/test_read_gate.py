@@ -1,0 +1,140 @@
+"""What a node reveals while its followers are silent (P7), or a write depends on a row that has expired (P14)."""
+
+import asyncio
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from shardkv.limits import Limits
+from shardkv.transport.server import Server
+from shardkv.wire.frames import WANT_VERSIONS, Call, Read, Refused, Written
+from shardkv.wire.hello import Identity
+from shardkv.wire.messages import NOTHING, Count, DeleteRange, Kind, Op, ScanRequest, decode_any, raw
+from shardkv_node.ownership import Ownership
+from shardkv_node.service import NodeService
+from tests.node.test_committer import new_world
+from tests.node.test_conditional_writes import ONE, OTHER, write
+from tests.shardkv.transport.test_server_time import Raw
+
+LIMITS = Limits(output_bytes_max=4096)
+READS = {
+    "get": Read(2, 0, 0, None, [b"key"], [ONE]),
+    "scan": Call(2, 0, 0, None, Op.SCAN, raw(ScanRequest(b"", None, False, False, 10, 1000, [(1, 1)]))),
+    "count": Call(2, 0, 0, None, Op.COUNT, raw(Count(b"", None)), ONE),
+    "empty delete_range": Call(2, 0, 0, None, Op.DELETE_RANGE, raw(DeleteRange(b"x", None, None)), ONE),
+}
+FIRST_WRITE = replace(write(2, 1, {b"key": b"v"}, [ONE], ttl_ms=100_000), sessions=bytes(16), numbers=1)
+UNLOGGED_WRITES = {"failed condition": write(2, 1, {b"key": b"v"}, [ONE], expected=[0]), "retry": FIRST_WRITE}
+
+
+class Node:
+    """A node whose syncs and followers answer when the test says so. Shard 1 has a key with a TTL."""
+
+    def __init__(self):
+        self.world = world = new_world()
+        self.proposals, self.rounds = [], []
+        world.committer.replicas = SimpleNamespace(
+            throttled=False,
+            propose=lambda tablets, rows, done: self.proposals.append((rows, done)),
+            confirm=lambda tablets, done: self.rounds.append(done),
+        )
+        ownership = Ownership("node-1")
+        ownership.serve(1, 1, world.tablet)
+        ownership.serve(2, 1, world.store.tablets.create(b"2"))
+        self.server = Server(
+            NodeService(world.store, ownership, world.committer, LIMITS), me=lambda: Identity("node", "n")
+        )
+
+    async def unanswered(self, *requests):
+        """Send requests, and see that later ones overtake them."""
+        self.client.send(*requests)
+        for _ in range(3):
+            self.client.send(Call(99, 0, 0, None, Op.PING, NOTHING))
+            assert (await self.client.reply()).id == 99
+            await asyncio.sleep(0)
+
+    async def store(self, request):
+        await self.unanswered(request)
+        self.world.syncer.finish()
+        assert not (await self.client.reply()).problems
+
+
+@asynccontextmanager
+async def running(*, replicated):
+    node = Node()
+    node.client = Raw(await node.server.listen("127.0.0.1", 0))
+    await node.client.connect()
+    await node.store(FIRST_WRITE)
+    await node.store(write(2, 1, {b"large": bytes(3000)}, [OTHER]))
+    if replicated:
+        node.world.committer.replicated.add(node.world.tablet)
+    yield node
+    await node.server.drain(grace_s=0)
+    node.world.store.close()
+
+
+@pytest.mark.parametrize("confirmed", [True, False])
+@pytest.mark.parametrize("kind", READS)
+async def test_a_read_is_answered_only_if_the_followers_confirm_it(kind, confirmed):
+    async with running(replicated=True) as node:
+        await node.unanswered(READS[kind])
+        node.rounds.pop()(confirmed)
+        assert getattr(await node.client.reply(), "code", None) == (None if confirmed else "shard_fenced")
+
+
+@pytest.mark.parametrize("kind", UNLOGGED_WRITES)
+async def test_a_write_without_rows_reveals_nothing_without_the_followers(kind):
+    async with running(replicated=True) as node:
+        await node.unanswered(UNLOGGED_WRITES[kind])
+        rows, done = node.proposals.pop()
+        done({node.world.tablet})
+        assert rows == []
+        assert [each.code for each in (await node.client.reply()).problems] == ["outcome_unknown"]
+
+
+async def test_each_shard_of_a_group_has_its_own_outcome_and_waits_for_its_own_log():
+    async with running(replicated=True) as node:
+        await node.unanswered(write(2, 1, {b"a": b"v", b"b": b"v"}, [ONE, OTHER], apart=True, want=WANT_VERSIONS))
+        (rows,), done = node.proposals.pop()
+        done({node.world.tablet})
+        await node.unanswered()
+        node.world.syncer.finish()
+        reply = await node.client.reply()
+        assert rows.keys == [b"a"]
+        assert [(each.places, each.code) for each in reply.problems] == [([0], "outcome_unknown")]
+        assert node.world.store.get(node.world.tablet, b"a") is None
+        assert node.world.store.get_versioned(node.world.tablet + 1, b"b") == (b"v", reply.versions[-1])
+
+
+async def test_queued_writes_end_with_their_epoch():
+    async with running(replicated=True) as node:
+        await node.unanswered(write(2, 1, {b"a": b"v"}, [ONE]))
+        await node.unanswered(write(3, 1, {b"b": b"v"}, [ONE]))
+        node.world.committer.withdraw(node.world.tablet)
+        reply = await node.client.reply()
+        assert (reply.id, reply.problems[0].code) == (3, "shard_fenced")
+
+
+async def test_held_replies_are_limited_in_size():
+    async with running(replicated=True) as node:
+        await node.unanswered(*(Read(number, 0, 0, None, [b"key", b"large"], [ONE, OTHER]) for number in (2, 3)))
+        for number in (2, 3):
+            node.rounds.pop()(True)
+            assert (await node.client.reply()).id == number
+            await node.unanswered()
+
+
+@pytest.mark.parametrize(("kind", "expected"), [("get", [b"v"]), ("scan", [b"key"]), ("count", 1)])
+async def test_a_key_does_not_vanish_while_its_extension_is_synced(kind, expected):
+    async with running(replicated=False) as node:
+        store = node.world.store
+        await node.unanswered(write(3, int(Kind.EXPIRE), {b"key": b""}, [ONE], ttl_ms=900_000))
+        store.committed.advance_clock(store.time_ms() + 200_000)
+        await node.unanswered(READS[kind])
+        node.world.syncer.finish()
+        assert isinstance(await node.client.reply(), Written)
+        reply = await node.client.reply()
+        assert not isinstance(reply, Refused)
+        assert (reply.values if kind == "get" else decode_any(reply.payload)[0]) == expected
