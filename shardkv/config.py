@@ -109,9 +109,9 @@ class EngineSection:
     l0_stall_tables: Annotated[int, msgspec.Meta(ge=2, le=1 << 20)] = 12
     """Number of flushed tables of a tablet at which writers wait for compaction. Keep the default."""
     level1_bytes_max: Bytes = 64 * MIB
-    """Maximum size of level 1; each further level can hold `level_multiplier` times as much. Keep the default."""
+    """Accepted for earlier configurations; has no effect."""
     level_multiplier: Annotated[int, msgspec.Meta(ge=2, le=1 << 20)] = 10
-    """Ratio between the maximum sizes of two successive levels. Keep the default."""
+    """Accepted for earlier configurations; has no effect."""
     compaction_bytes_max: Bytes = 128 * MIB
     """Approximate input of one compaction; larger ones are divided into several. Keep the default."""
     compaction_bytes_per_s: BytesOrNone = 0
