@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from shardkv.control.changes import TransactionBuilder
+from shardkv.control.changes import FULL_COMPARES, TransactionBuilder
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.jobs import ENDED, submit_job
 from shardkv.control.planner import plan_drain
@@ -19,6 +19,8 @@ from shardkv.topology.documents import JobDocument, PlannedMove, ShardDocument
 from shardkv.wire.messages import MetaTxn
 
 CHECK_INTERVAL_MS = 1_000
+SPREAD_MS_PER_SHARD = 2
+"""Pause between two searches for handovers, so that they take the same share of a core in a cluster of any size."""
 REPAIR_INTERVAL_MS = 10_000
 """Pause after a search for repairs that found no room."""
 STEADY_MS = 3_000
@@ -34,6 +36,7 @@ class Healer:
     """Remembers only since when nodes are steady, and what it has already checked."""
 
     _check_at_ms: int | None = None
+    _spread_at_ms: int | None = None
     _repair_at_ms: int | None = None
     _steady_since: dict[tuple[str, int], int] = field(default_factory=dict)
     """By node and incarnation."""
@@ -61,6 +64,9 @@ class Healer:
 
     def _spread(self, cluster: ClusterState, wall_ms: int) -> MetaTxn | None:
         topology = cluster.topology
+        if self._spread_at_ms is not None and cluster.now_ms < self._spread_at_ms:
+            return None
+        self._spread_at_ms = cluster.now_ms + SPREAD_MS_PER_SHARD * len(topology.shards)
         steady = self._steady_nodes(cluster) if cluster.settings.auto_spread else set()
         pinned = {shard for job in topology.jobs.values() for shard in _pinned_by(job, wall_ms)}
         inputs = (topology.revision, steady, pinned, {*filter(cluster.is_unreachable, topology.nodes)})
@@ -68,6 +74,8 @@ class Healer:
             return None
         txn = spread_primaries(cluster, steady, pinned)
         self._balanced = inputs if txn is None else None
+        if txn is not None and len(txn.compares) >= FULL_COMPARES:
+            self._spread_at_ms = None
         return txn
 
     def _steady_nodes(self, cluster: ClusterState) -> set[str]:

@@ -53,7 +53,7 @@ def missing_shards(
         if copies == 1:
             yield shard
             continue
-        turn = number // len(nodes)
+        turn = number // len(nodes) + (shards[0].id - 1) // len(nodes)  # each keyspace continues the rotation
         others = _rotated(_rotated(nodes, nodes.index(shard.node))[1:], turn)
         followers = _followers(shard.node, others, copies - 1, hosts, held)
         held.update(followers)
