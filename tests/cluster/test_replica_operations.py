@@ -8,13 +8,15 @@ import sys
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
 
 from shardkv import Admin, DeadlineExceeded, InvalidArgument, ShardUnavailable
-from tests.worlds.cluster import cluster_world, shardkv, until
+from tests.cluster.golden.test_golden import GOLDEN, check_rows
+from tests.worlds.cluster import ClusterWorld, cluster_world, shardkv, until
+from tests.worlds.etcd_cluster import etcd_cluster
 
 ROWS = {b"row:%d" % number: b"%d" % number * 20 for number in range(500)}
 CONFIG = "[launcher]\nrestart_most_ms = 1000\n[router]\npark_ms = %d\n"
@@ -217,6 +219,45 @@ def test_recover_starts_empty_after_all_disks_are_lost(tmp_path, replicas):
         admin.wait_ready()
         assert db.count() == 0 and db.put("late", "again") > version
         db.put_many(ROWS)
+
+
+@pytest.mark.long
+def test_a_directory_of_the_last_release_gains_replicas_and_goes_back(tmp_path):
+    golden = GOLDEN["v2"]
+    with closing(ClusterWorld(tmp_path)) as world, Admin(world.address, timeout=45) as admin:
+        golden.copy_to(world.data_dir)
+        world.start()
+        admin.wait_joined(admin.add_node(rebalance=False).node)
+        for replicas in (3, 1):
+            for keyspace in admin.keyspaces():
+                finish(admin, admin.set_replicas(keyspace.name, replicas))
+            if replicas == 3:
+                wipe(world, "node-1")
+            check_rows(world, golden)
+
+
+@pytest.mark.long
+def test_the_configuration_key_works_with_etcd(tmp_path):
+    with etcd_cluster(tmp_path, nodes=3, config="[cluster]\nreplicas = 3\n") as world:
+        world.start()
+        with Admin(world.addresses, timeout=45) as admin:
+            assert admin.create_keyspace("many", shards=150).replicas == 3
+            assert [(each.replicas, each.fully_replicated) for each in admin.wait_ready().keyspaces] == [
+                (3, 6),
+                (3, 150),
+            ]
+            finish(admin, admin.set_replicas("many", 1))
+
+
+@pytest.mark.long
+def test_shards_are_split_and_merged_automatically(tmp_path):
+    with filled(tmp_path, nodes=4) as (world, admin), working(world):
+        admin.change_settings(split_bytes=4000)
+        until(lambda: len(admin.shards()) > 6)
+        admin.change_settings(split_bytes=1 << 30, merge_quiet_ms=0)
+        until(lambda: len(admin.shards()) <= 6, timeout_s=60)
+        admin.wait_ready()
+        assert {(job.kind, job.state) for job in admin.jobs()} == {("split", "done"), ("merge", "done")}
 
 
 CLOCK_AHEAD = """
