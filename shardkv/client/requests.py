@@ -383,6 +383,8 @@ def sum_of(call: WriteCall) -> int:
 def common_version(calls: Sequence[WriteCall]) -> int | None:
     """Return the version of a batch; None if it was empty or spanned several shards."""
     found = calls[0].result.versions if calls else None
+    if isinstance(found, list) and len(found) == 1:  # its only row was joined with those of other calls
+        return found[0]
     return found if isinstance(found, int) else None
 
 

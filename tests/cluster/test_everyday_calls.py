@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from shardkv import AsyncClient, Client, ConditionFailed, InvalidArgument, InvalidNumber, LockHeld, LockLost
+from shardkv import AsyncClient, Client, ConditionFailed, InvalidArgument, InvalidNumber, LockHeld, LockLost, WriteBatch
 from shardkv.client.blocking_connection import BlockingConnection
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.wire.frames import Write, Written
@@ -192,3 +192,13 @@ def test_the_lock_of_a_holder_that_died_expires(shared_cluster: ClusterWorld, ke
         fence = dead.acquire()
         with db.lock("left", ttl=60, wait=30) as lock:
             assert lock.fence > fence
+
+
+async def test_concurrent_batches_of_one_key_return_their_versions(shared_cluster: ClusterWorld, keyspace: str) -> None:
+    batch = WriteBatch()
+    batch.put("joined", "v")
+    async with AsyncClient(shared_cluster.address, keyspace=keyspace) as db:
+        await db.ping()
+        versions = await asyncio.gather(*[db.write(batch) for _ in range(5)])
+        assert None not in versions
+        assert await db.get("joined", with_version=True) == (b"v", max(versions))
