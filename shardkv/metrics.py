@@ -43,6 +43,7 @@ CAUSES = {
     "sync": "disk sync",
     "stall": "write stall",
     "commit": "commit",
+    "replicas": "waiting for replicas",
     "node": "waiting for node",
     "work": "processing",
 }

@@ -13,14 +13,16 @@ from shardkv_node.engine.store import Store
 def explain(request: Request, node: str, store: Store, topology: Topology) -> Explanation:
     """Explain a request that is being answered."""
     shards = sorted(_shards_of(request))
-    keyspace = next((shard.keyspace for shard in map(topology.shards.get, shards) if shard is not None), "")
+    known = [shard for shard in map(topology.shards.get, shards) if shard is not None]
+    keyspace = known[0].keyspace if known else ""
+    replicated = not isinstance(request, Call) and any(shard.replicated for shard in known)
     if not isinstance(request, Write):
-        return Explanation(keyspace, shards, [node])
+        return Explanation(keyspace, shards, [node], otherwise="replicas" if replicated else "work")
     waits = {
         "sync": store.log.sync_times.recent_slow() if store.options.durability == "always" else [],
         "stall": store.admission.backpressure.recent_waits(),
     }
-    return Explanation(keyspace, shards, [node], waits, otherwise="commit")
+    return Explanation(keyspace, shards, [node], waits, otherwise="replicas" if replicated else "commit")
 
 
 def _shards_of(request: Request) -> set[int]:

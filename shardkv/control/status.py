@@ -119,6 +119,8 @@ class Shard(msgspec.Struct, frozen=True, omit_defaults=True):
     """Why its last change was aborted; empty if it was not."""
     replicas: list[ReplicaStatus] = []
     """All copies. The first is the primary, on `node`."""
+    min_isr: int = 1
+    """In-sync copies that it needs to be served."""
 
 
 class Keyspace(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -335,6 +337,7 @@ def _describe_shard(cluster: ClusterState, shard: ShardDocument, partition: Part
         ops_s=report.ops_s if report else None,
         change=status,
         problem=shard.problem,
+        min_isr=shard.min_isr,
         replicas=describe_replicas(cluster, shard),
     )
 

@@ -108,7 +108,7 @@ def exposition(snapshot: Snapshot, addresses: set[str] | None = None) -> bytes:
         if process.up and process.role == "node" and (node := nodes.get(process.name)) is not None:
             out.add("node_slow", "1 if the status of the cluster calls the node slow.", labels, bool(node.slow))
             out.add("node_shards", "Shards that the node serves.", labels, node.shards)
-            out.add("node_data_bytes", "Keys and values in these shards, before compression.", labels, node.bytes)
+            out.add("node_data_bytes", "Keys and values in all its copies, before compression.", labels, node.bytes)
     if status is not None:
         _add_cluster(out, snapshot, status)
     registry = CollectorRegistry()
@@ -136,7 +136,7 @@ def _add_process(out: _Families, labels: Labels, metrics: ProcessMetrics) -> Non
 
 def _add_details(out: _Families, labels: Labels, details: Mapping[str, Any]) -> None:
     if labels["role"] == "node":
-        details = {"replication": NO_REPLICATION, **details}
+        details = {**details, "replication": NO_REPLICATION | (details.get("replication") or {})}
     for path, (name, help_text) in DETAILS.items():
         section, _, key = path.rpartition(".")
         value = (details.get(section, {}) if section else details).get(key)

@@ -35,11 +35,15 @@ def shard_states(snapshot: Snapshot) -> dict[int, str]:
     up = {process.name for process in snapshot.processes if process.role == "node" and process.up}
     nodes = snapshot.status.nodes if snapshot.status is not None else []
     missing = {(node.name, shard) for node in nodes for shard in node.missing}
+    wanted = {each.name: each.replicas for each in snapshot.status.keyspaces} if snapshot.status is not None else {}
     states = {}
     for shard in snapshot.shards:
-        if shard.node not in up or (shard.node, shard.id) in missing:
+        target = shard.change.target if shard.change else ""  # its copy is an extra one until the move ends
+        copies = {shard.node, *(each.node for each in shard.replicas if each.node != target)}
+        in_sync = up & {shard.node, *(each.node for each in shard.replicas if each.in_sync)}
+        if shard.node not in up or (shard.node, shard.id) in missing or len(in_sync) < shard.min_isr:
             states[shard.id] = "unavailable"
-        elif all(replica.in_sync and replica.node in up for replica in shard.replicas):
+        elif copies <= in_sync and len(in_sync) >= wanted.get(shard.keyspace, 1):
             states[shard.id] = "healthy"
         else:
             states[shard.id] = "under_replicated"
@@ -85,7 +89,7 @@ def _cluster_findings(snapshot: Snapshot, metadata_problem: str) -> Iterator[Fin
     if states["unavailable"]:
         yield Finding("bad", f"{states['unavailable']:,} of {total} cannot be read or written.")
     if states["under_replicated"]:
-        yield Finding("warn", f"A replica is out of sync in {states['under_replicated']:,} of {total}.")
+        yield Finding("warn", f"A replica is missing or out of sync in {states['under_replicated']:,} of {total}.")
     if not any(process.role == "router" for process in snapshot.processes):
         yield Finding("bad", "No router is running.", "New clients cannot connect.")
     if metadata_problem:

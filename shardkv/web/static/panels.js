@@ -3,7 +3,9 @@
 import { byId, h, render, swatch, table } from "./dom.js";
 import { clock, counted, latency, percent, period, rate, size, sum } from "./format.js";
 
-const CAUSE_COLORS = { paused: "--bad", sync: "--series-3", stall: "--series-4", node: "--series-0", network: "--series-2" };
+const CAUSE_COLORS = {
+  paused: "--bad", sync: "--series-3", stall: "--series-4", node: "--series-0", network: "--series-2", replicas: "--series-1",
+};
 
 /** Messages of the cluster put commands in backticks. */
 const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
@@ -51,7 +53,7 @@ function jobRow(job) {
     job.moves && `${job.moves_done} of ${counted(job.moves, "shard")}`,
     job.bytes_total && `${size(job.bytes_done)} of ${size(job.bytes_total)}`,
     job.bytes_s && `${size(job.bytes_s)}/s`,
-    job.eta_s && `about ${period(job.eta_s)} left`,
+    job.eta_s >= 1 && `about ${period(job.eta_s)} left`,
   ];
   return h("div", { class: "job" },
     h("b", {}, `Job ${job.id}: ${job.kind} ${subject}`),

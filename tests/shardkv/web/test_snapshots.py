@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardkv.control.status import ReplicaStatus, Shard, Status
+from shardkv.control.status import ChangeStatus, ReplicaStatus, Shard, Status
 from shardkv.transport.meter import Meter
 from shardkv.web.collector import ProcessState, Snapshot
 from shardkv.web.exposition import exposition
@@ -10,14 +10,25 @@ from shardkv.web.health import health_of, shard_states
 from tests.worlds.web import total
 
 
-def snapshot(details, *, in_sync=True, down=""):
+def snapshot(details, *, in_sync=True, down="", change=None, min_isr=1):
     """A router and two nodes with one shard, whose primary is `a`. `details` are those of `a`."""
     processes = [
         ProcessState("node", "a", "a:1", down != "a", metrics=Meter(str).report(0, details)),
         ProcessState("node", "b", "b:1", down != "b"),
         ProcessState("router", "r", "a:2", True),
     ]
-    shard = Shard(1, "k", "hash", 0, None, "a", 1, replicas=[ReplicaStatus("a", True), ReplicaStatus("b", in_sync)])
+    shard = Shard(
+        1,
+        "k",
+        "hash",
+        0,
+        None,
+        "a",
+        1,
+        change=change,
+        min_isr=min_isr,
+        replicas=[ReplicaStatus("a", True), ReplicaStatus("b", in_sync)],
+    )
     return Snapshot(0, processes, Status("id", 1, [], [], []), [shard])
 
 
@@ -26,7 +37,9 @@ def snapshot(details, *, in_sync=True, down=""):
     [
         ({}, "healthy", "ok"),
         ({"in_sync": False}, "under_replicated", "warn"),
+        ({"in_sync": False, "change": ChangeStatus("c", "move", 1, "b")}, "healthy", "ok"),
         ({"down": "b"}, "under_replicated", "bad"),
+        ({"down": "b", "min_isr": 2}, "unavailable", "bad"),
         ({"down": "a"}, "unavailable", "bad"),
     ],
 )

@@ -84,14 +84,15 @@ class ThreadSyncer:
     """Syncs in a daemon thread, started by the first sync, or in the caller. `post` runs a callable in the owner's
     context."""
 
-    def __init__(self, post: Callable[[Callable[[], None]], None]) -> None:
+    def __init__(self, post: Callable[[Callable[[], None]], None], times: SyncTimes | None = None) -> None:
+        """`times`: record the syncs there, with those of another log on the same disk."""
         self._post = post
         self._queue: queue.SimpleQueue[tuple[Callable[[], None], Done, float] | None] = queue.SimpleQueue()
         self._closed = False
         self._wake = threading.Event()
         """Set to end the current delay."""
         self._thread: threading.Thread | None = None
-        self.times = SyncTimes()
+        self.times = times or SyncTimes()
         self._fast_syncs = 0
         """Number of fast syncs since the last slow one."""
 
