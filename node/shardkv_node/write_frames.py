@@ -261,7 +261,8 @@ class _FrameResult:
         existed = None if write.existed is None else bytes(write.existed).ljust(count, b"\0")
         sums: list[int | None] | None = None if write.add is None else [int(write.values[0])]
         popped = [write.popped] if write.pops else None
-        self._gathered.take(Written(0, 0, write.versions or write.version, existed, sums, values=popped), rows)
+        versions = write.versions and [*write.versions, *[write.version] * (count - len(write.versions))]  # for checks
+        self._gathered.take(Written(0, 0, versions or write.version, existed, sums, values=popped), rows)
         self._answer_if_complete()
 
     def fail(self, rows: Sequence[int], error: ShardKVError) -> None:

@@ -27,6 +27,7 @@ from tests.router.protocols.peers import JsonPeer, RedisPeer, pack
 from tests.router.protocols.test_wire_v1 import HELLO, OldPeer, frame
 from tests.worlds.cluster import cluster_world
 
+FUZZ_S = 300
 PIECES = [
     b"\r\n",
     b"\n",
@@ -194,6 +195,7 @@ def talk_wire_v1(rng, address):
 def assert_no_crash(world):
     for log in (world.data_dir / "logs").glob("*.log"):
         assert log.read_text().partition("Traceback")[2][:3000] == ""
+        assert "incarnation=2" not in log.read_text(), "a node has restarted"
 
 
 @pytest.mark.parametrize("talk", [talk_redis, talk_json, talk_wire_v1])
@@ -222,7 +224,7 @@ def test_five_minutes_of_fuzzing(tmp_path):
 
     with cluster_world(tmp_path, "--nodes", "1", "--routers", "1", config=FAST) as world, ThreadPoolExecutor(3) as pool:
         router = psutil.Process(world.pid("router-1"))
-        before, end = router.memory_info().rss, time.monotonic() + 300
+        before, end = router.memory_info().rss, time.monotonic() + FUZZ_S
         counts = list(pool.map(fuzz, [talk_redis, talk_json, talk_wire_v1], [check_resp, check_json, None]))
         grown = router.memory_info().rss - before
         print(f"{counts} conversations, router grew by {grown / MIB:.1f} MiB")

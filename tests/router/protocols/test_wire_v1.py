@@ -52,6 +52,13 @@ def test_conditions_increments_and_write_ids(old):
     assert old(10, "nonsense")[0] == "invalid_argument"
 
 
+def test_a_write_id_that_returns_with_a_condition_and_another_row_does_not_crash_the_node(world, old):
+    pids, write_id, keys = [world.pid("node-1"), world.pid("node-2")], [b"r" * 16, 1], [b"{r}a", b"{r}b"]
+    old(11, [write_id, None, 1, keys[:1], [b"1"], False])
+    assert old(11, [write_id, [[b"{r}c"], [0]], 1, keys, [b"1", b"2"], False])[0] == b"\0\0"
+    assert [world.pid("node-1"), world.pid("node-2")] == pids
+
+
 def test_the_requests_of_a_frame_keep_their_order(old):
     old.send(frame((1, 11, [None, None, 1, [b"first"], [b"1"], False]), (2, 10, [[b"first"]])))
     assert [old.read()[:2], old.read()] == [[1, 0], [2, 0, [[b"1"]]]]
