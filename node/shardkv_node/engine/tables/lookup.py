@@ -3,7 +3,7 @@ misses the memtables runs it.
 
 The ends of the partitions of all runs (a run is one table of level 0, or a whole deeper level) divide the keys into
 segments. In a segment, each run has at most one partition that may have the key. So a key that no table has costs one
-bisect, and a filter test for each run.
+bisect, and a filter test for each run. One filter for all runs would be slower, because too many of its bits are set.
 
 Invariant: the partitions of a segment are those that the key may be in, newest first. Any thread may look up keys.
 """

@@ -6,6 +6,8 @@ Invariants:
   - A table keeps its top index in memory. Data blocks are in the shared `BlockCache`; for partition blocks, see
     table_index.py.
 
+Files are read, not mapped: with `mmap`, a disk error would kill the process instead of raising an error.
+
 Long scans and jobs, which have no cache, read many blocks at a time. Gets may come from any thread, even while the
 table is closed; everything else only from the owner of the store.
 """
@@ -168,8 +170,10 @@ class Table(RangeSource):
             if widths is None or checksums is None:
                 return self.find_in(slot, key)
             block = bisect_left(found.last_keys, key)
-            found = found.offsets[block], found.sizes[block], checksums[block], widths[block]
-        offset, size, checksum, width = found
+            offset, size = found.offsets[block], found.sizes[block]
+            checksum, width = checksums[block], widths[block]
+        else:
+            offset, size, checksum, width = found
         file = self._files.opened.get(self.path) or self._files.get(self.path)
         framed = file.pread(offset, size - CHECK_BYTES)
         if crc32c(framed) != checksum:

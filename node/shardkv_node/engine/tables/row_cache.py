@@ -61,7 +61,7 @@ class RowCache:
         Does nothing while another thread changes the cache.
         """
         shared, values = self._shared, self.values
-        if not shared.lock.acquire(blocking=False):
+        if not shared.lock.acquire(False):  # noqa: FBT003  # a keyword is slower
             return
         try:
             size = len(key) + len(value) + ROW_OVERHEAD_BYTES
