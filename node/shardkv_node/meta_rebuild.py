@@ -17,18 +17,19 @@ import os
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 from contextlib import ExitStack, aclosing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import count
 from pathlib import Path
 
 import msgspec
 
 from shardkv.control.node_steps import Fence, Label, parse_label
+from shardkv.control.replicas import copies_of
 from shardkv.data_directory import DirectoryLock, make_directory, sync_directory
 from shardkv.errors import InvalidArgument, StorageError
 from shardkv.metadata.sqlite_store import SqliteStore
 from shardkv.metadata.store import EMBEDDED, LOCK_FILE, StoreSpec, parse_store
-from shardkv.topology.documents import NODES, CounterDocument, ShardDocument, decode_document, encode_document
+from shardkv.topology.documents import NODES, CounterDocument, Replica, ShardDocument, decode_document, encode_document
 from shardkv.topology.history import REBUILD_COUNTER, lost_change, rebuilds
 from shardkv.wire.messages import MetaPut
 from shardkv_node.engine.files.vfs import OsVfs
@@ -115,7 +116,8 @@ def rebuild(directory: str, accepted: Collection[str] = (), *, store: str = EMBE
         for key, value, _ in newest.entries:
             document = decode_document(key, value)
             if isinstance(document, ShardDocument):
-                document = _with_owner(document, nodes, absent_nodes, set(accepted), report)
+                choose = _with_only_replica if document.replicas and copies_of(document) == 1 else _with_owner
+                document = choose(document, nodes, absent_nodes, set(accepted), report)
                 report.shards += 1
                 value = msgspec.msgpack.encode(document)
             # Nodes that are present register again; lost ones are removed.
@@ -172,6 +174,30 @@ def _newest(root: Path, nodes: list[_Node]) -> SavedTopology:
         if other != newest and not lost_change(view, other_view := other.view()):
             newest, view = other, other_view
     return newest
+
+
+def _with_only_replica(
+    shard: ShardDocument, nodes: list[_Node], absent_nodes: set[str], accepted: set[str], report: Report
+) -> ShardDocument:
+    """As `_with_owner`, for an only copy that is listed as a replica, because it is moving or has moved.
+
+    A target saves the topology before it serves. So if the target is present, the move has not taken effect.
+    """
+    target = shard.replica_on(shard.change.target) if shard.change is not None else None
+    if target is not None:
+        shard = msgspec.structs.replace(shard, epoch=shard.epoch + 2, change=None)  # above that of the commit
+        if target.node in absent_nodes - accepted:  # both copies are kept; with no disk in the ISR, neither is served
+            report.missing.setdefault(target.node, []).append(shard.id)
+            source = msgspec.structs.replace(shard.replicas[0], in_sync=False)
+            unknown = Replica(target.node, "", target.since, in_sync=True)
+            return msgspec.structs.replace(shard, node=target.node, replicas=[source, unknown])
+        if shard.node not in accepted:
+            unfinished = Label(shard.id, "", target.since)
+            nodes = [replace(node, labels=[*{*node.labels} - {unfinished}]) for node in nodes]
+    after = _with_owner(shard, nodes, absent_nodes, accepted, report)
+    entry = shard.replica_on(after.node)
+    owner = Replica(after.node, "" if entry is None else entry.disk, after.owned_since, in_sync=True)
+    return msgspec.structs.replace(after, replicas=[] if after.owned_since == after.epoch else [owner])
 
 
 def _with_owner(

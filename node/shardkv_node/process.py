@@ -30,7 +30,6 @@ from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, Op
-from shardkv_node.changes.move_source import MoveService
 from shardkv_node.changes.node_context import NodeContext
 from shardkv_node.changes.reconciler import Reconciler
 from shardkv_node.changes.resolver import ChangeResolver, TopologyWatch
@@ -94,7 +93,6 @@ class NodeProcess:
         self._guard = MetadataGuard(context, Path(settings.data_dir))
         self._replication = Replication(context, self._identity, settings.node, self._end)
         self._reconciler = Reconciler(context, self._replication)
-        self._moves = MoveService(self._reconciler.source_of)
         self._compacting = CompactService(self._store)
         self._reporter = ShardReporter(context, self._reconciler, self._replication.status)
         self._service = NodeService(
@@ -103,7 +101,6 @@ class NodeProcess:
             self._committer,
             settings.limits,
             more={
-                **self._moves.handlers,
                 **self._replication.handlers,
                 Op.CHANGE_STEP: self._reconciler.on_change_step,
                 Op.COMPACT: self._compacting.handle,
@@ -111,7 +108,7 @@ class NodeProcess:
                 Op.METRICS: self._answer_metrics,
             },
             report=self._reporter.status,
-            on_gone=self._reconciler.on_gone,
+            on_gone=self._replication.on_gone,
         )
         self._server = Server(self._service, me=self.me, limits=settings.limits)
         meter = self._server.meter
@@ -159,7 +156,6 @@ class NodeProcess:
             log.info("node_drained name=%s", self._settings.name)
             return EXIT_OK
         finally:
-            await self._moves.close()
             await self._compacting.close()
             await self._replication.close()
             await self._reconciler.close()

@@ -102,9 +102,8 @@ def begin_move(
     _check_free(shard)
     builder.require_unchanged(f"{NODES}{target}", f"{WANTED}{target}")
     nodes = builder.topology.nodes
-    if shard.replicas:
-        fields["leaving"] = leaving or shard.node
-        shard = replicas.with_learners(shard, nodes[shard.node], [nodes[target]])
+    fields["leaving"] = leaving or shard.node
+    shard = replicas.with_learners(shard, nodes[shard.node], [nodes[target]])
     _begin(builder, shard, change, "move", target=target, target_incarnation=nodes[target].incarnation, **fields)
 
 
@@ -187,11 +186,10 @@ def carriers(topology: Topology, shard_id: int, change_id: str) -> list[ShardDoc
 
 
 def commit(topology: Topology, shard_id: int, change_id: str, ready: Collection[str] = ()) -> MetaTxn | None:
-    """Return the transaction that completes a change. Only the node that holds the stagings may send it.
+    """Return the transaction that completes a change. Only the primary may send it.
 
-    By then every staging must be complete, compared with the fenced source, and synced. For a replicated shard, the
-    primary sends it, and `ready` names the other replicas for which that holds. None: the change is over, or too few
-    of them are in sync.
+    In a split or merge, its stagings must be complete and synced by then, and `ready` names the other replicas for
+    which that holds. None: the change is over, or too few replicas are in sync.
     """
     carrier_shards = carriers(topology, shard_id, change_id)
     if not carrier_shards or any(shard.change is None or shard.change.id != change_id for shard in carrier_shards):
@@ -212,15 +210,13 @@ def outcome(carrier_shards: list[ShardDocument], ready: Collection[str] = ()) ->
     shard = carrier_shards[0]
     change = shard.change
     assert change is not None
-    if change.leaving:
+    if change.kind == "move":
         after = replicas.moved(shard)
         return [] if after is None else [after]
     epoch = max(each.epoch for each in carrier_shards) + 1
     successor = msgspec.structs.replace(
         shard, epoch=epoch, owned_since=epoch, change=None, last_change=change.id, source=shard.node, problem=""
     )
-    if change.kind == "move":
-        return [msgspec.structs.replace(successor, node=change.target)]
     parents = _parents(carrier_shards)
     successor = msgspec.structs.replace(
         successor,

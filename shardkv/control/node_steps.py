@@ -135,8 +135,8 @@ class Replicate(msgspec.Struct, frozen=True):
 class JoinChange(msgspec.Struct, frozen=True):
     """Take part in a change. The node rejects messages of the change that do not match this step.
 
-    `role`: "source" sends the shard, "target" fetches it and commits, "owner" splits or merges and commits,
-    "member" splits or merges another replica. In a replicated shard, the primary commits a move too.
+    `role`: "source" sends the shard and commits, "target" fetches it, "owner" splits or merges and commits,
+    "member" splits or merges another replica.
     `stagings`: labels of the tablets to fill, in the order of the change's children; missing tablets are created.
     """
 
@@ -312,12 +312,18 @@ class _StepBuilder:
     # Serving
 
     def _aborts(self) -> list[Abort]:
-        """Abort the changes that this node took part in before its last restart."""
         return [
-            Abort(shard.id, shard.change.id, f"Node {self._node} restarted during the change.")
+            Abort(shard.id, shard.change.id, problem)
             for shard in self._changing
-            if shard.change and began_before_restart(shard, self._node, self._incarnation)
+            if shard.change and (problem := self._why_not_join(shard, shard.change))
         ]
+
+    def _why_not_join(self, shard: ShardDocument, change: Change) -> str:
+        if began_before_restart(shard, self._node, self._incarnation):
+            return f"Node {self._node} restarted during the change."
+        if change.kind == "move" and not change.leaving:
+            return "An earlier version of shardkv started the move. Shards move once all processes are upgraded."
+        return ""
 
     def _serves(self, have: set[bytes], aborted: set[str]) -> list[Step]:
         steps: list[Step] = []
@@ -340,27 +346,22 @@ class _StepBuilder:
         for shard in self._changing:
             change = shard.change
             assert change is not None
-            if change.id not in steps and not began_before_restart(shard, self._node, self._incarnation):
+            if change.id not in steps and not self._why_not_join(shard, change):
                 steps[change.id] = self._join_change(shard, change)
         return list(steps.values())
 
     def _join_change(self, shard: ShardDocument, change: Change) -> JoinChange:
         carrier_shards = carriers(self._topology, shard.id, change.id)
-        if change.kind == "move" and shard.node == self._node:
-            role, filled = "source", []
-        elif change.kind == "move":
-            role, filled = "target", [] if change.leaving else [shard.id]
-        else:
-            role, filled = "owner" if shard.node == self._node else "member", change.children
+        leader, other = ("source", "target") if change.kind == "move" else ("owner", "member")
         return JoinChange(
-            role=role,
+            role=leader if shard.node == self._node else other,
             change=change,
             shards=tuple(each.id for each in carrier_shards),
             epochs=tuple(each.epoch for each in carrier_shards),
             source=shard.node,
             stagings=tuple(
                 self._staging_for(child, change.id) or staging_label(child, change.id, self._topology.revision)
-                for child in filled
+                for child in change.children
             ),
         )
 

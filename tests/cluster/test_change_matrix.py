@@ -35,17 +35,16 @@ from tests.worlds.storm import CONFIG, check_whole, left_over
 from tests.worlds.wired_cluster import WiredCluster, wired_cluster
 
 ROWS = {b"%c-still-%05d" % (b"09afkmpsuz"[number % 10], number): b"%d" % number * 20 for number in range(1_000)}
-SOURCE = ("source.begin", "source.fencing", "source.fenced", "source.drop", "source.unfence")
-TARGET = ("target.ship", "target.staged", "target.tail", "target.fence", "target.commit", "target.committed")
-TARGET_END = ("target.adopt", "target.serve")
-OWNER = ("fencing", "fenced", "staged", "commit", "committed", "adopt", "drop")
+SOURCE = [f"source.{step}" for step in ("log", "begin", "fencing", "fenced", "commit", "committed", "drop")]
+TARGET = [f"target.{step}" for step in ("ship", "staged", "commit", "committed", "applied", "serve")]
+OWNER = ("fencing", "fenced", "staged", "commit", "committed", "adopt", "drop", "unfence")
 WATCHDOG_S = 2.5
 WRITERS = 3
 
 CASES = [
     *(
         ("move", step, fault)
-        for step in (*SOURCE, *TARGET, *TARGET_END)
+        for step in (*SOURCE, *TARGET)
         for fault in ("peer", "both", "meta", "router", "late", "cancel")
     ),
     *(

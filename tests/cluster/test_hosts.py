@@ -258,7 +258,7 @@ def removed_is_well(world: Hosts) -> bool:
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("step", ["target.ship", "target.fence", "target.commit", "source.fenced"])
+@pytest.mark.parametrize("step", ["target.ship", "target.staged", "target.commit", "source.fenced"])
 def test_a_move_between_machines_that_are_cut_off_from_each_other_ends_well(tmp_path: Path, step: str) -> None:
     """Both reach the metadata process all the time, and the router reaches both."""
     source, target = "node-2", "node-3"

@@ -86,7 +86,7 @@ def test_an_aborted_move_leaves_the_shard_where_it_was(world: WiredCluster) -> N
         meta.abort(shard, change)
         done = meta.wait_over(shard, change)
         assert done is not None
-        assert (done.node, done.epoch) == (before.node, before.epoch + 1)
+        assert (done.node, done.epoch) == (before.node, before.epoch + 2)
         check_owners(world, meta)
         assert dict(db.scan()) == rows
         again = meta.wait_over(shard, meta.move(shard, there))

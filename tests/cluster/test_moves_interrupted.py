@@ -23,8 +23,8 @@ pytestmark = pytest.mark.long  # test_change_matrix has one death for each kind 
 CONFIG = SMALL + "\n[limits]\nsilence_timeout_ms = 1000\n"
 ROWS = still_rows()
 WRITERS = 3
-SOURCE_STEPS = ["begin", "fencing", "fenced", "drop", "unfence"]
-TARGET_STEPS = ["ship", "staged", "tail", "fence", "commit", "committed", "adopt", "serve"]
+SOURCE_STEPS = ["log", "begin", "fencing", "fenced", "commit", "committed", "drop"]
+TARGET_STEPS = ["ship", "staged", "commit", "committed", "applied", "serve"]
 DEFAULT = {
     "source.fenced",
     "target.commit",
@@ -33,7 +33,7 @@ DEFAULT = {
     "cut",
 }
 """Where something goes wrong in a default run."""
-OWNER_STEPS = ["fencing", "fenced", "staged", "commit", "committed", "adopt", "drop"]
+OWNER_STEPS = ["fencing", "fenced", "staged", "commit", "committed", "adopt", "drop", "unfence"]
 
 
 @pytest.fixture(scope="module", params=["hash", pytest.param("range", marks=pytest.mark.long)])
@@ -139,7 +139,7 @@ def test_a_node_killed_at_any_step_of_a_move_loses_nothing(story: Interrupted, s
     world.restart(name)
     done = story.meta.wait_over(story.shard.id, change)
     assert done is not None
-    moved = step in ("source.drop", "source.unfence", "target.committed", "target.adopt", "target.serve")
+    moved = step in ("source.committed", "source.drop", "target.committed", "target.applied", "target.serve")
     assert (done.node == story.target) == moved, done
     story.end()
 
@@ -173,7 +173,7 @@ def _middle(shard: ShardDocument) -> int | bytes:
     return (shard.start or b"0") + b"-still-01"
 
 
-@pytest.mark.parametrize("step", each("source.fenced", "target.commit", "target.tail", default=1))
+@pytest.mark.parametrize("step", each("source.fenced", "target.commit", "target.staged", default=1))
 def test_a_node_that_stands_still_longer_than_the_watchdog_ends_in_one_owner(story: Interrupted, step: str) -> None:
     world, name = story.world, story.stop_at(step, how="STOP")
     story.begin()
@@ -194,7 +194,7 @@ def test_a_fence_is_lifted_when_the_target_stands_still(story: Interrupted) -> N
     done = story.meta.wait_over(story.shard.id, change)
     assert done is not None
     assert done.node == story.source
-    assert "was fenced for more than 2 s" in done.problem
+    assert f"Node {name} did not confirm" in done.problem
     until(lambda: story.shard.id in status_of(world.proxies[story.source].address)["shards"])
     world.signal(name, signal.SIGCONT)
     story.begin()

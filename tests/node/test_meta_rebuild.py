@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.control.node_steps import Create, Fence, Serve, required_steps
+from shardkv.control.node_steps import Create, Drop, Fence, Serve, required_steps
 from shardkv.errors import InvalidArgument, StoreLocked
 from shardkv.metadata.sqlite_store import SqliteStore
 from shardkv.topology.documents import (
@@ -17,6 +17,7 @@ from shardkv.topology.documents import (
     ClusterDocument,
     KeyspaceDocument,
     NodeDocument,
+    Replica,
     ShardDocument,
     encode_document,
 )
@@ -118,6 +119,30 @@ def test_a_shard_that_was_just_moving_is_given_back_only_if_its_target_is_here(
     report = rebuild(str(tmp_path))
     assert report.missing == ({} if target_is_here else {"node-2": [1]})
     assert served(made(tmp_path), "node-1", [b"1", b"2"]) == ({1, 2} if target_is_here else {2})
+
+
+@pytest.mark.parametrize(
+    ("here", "accepted", "owners"),
+    [
+        (["node-1", "node-2"], [], ["node-1"]),
+        (["node-1"], [], []),
+        (["node-1"], ["node-2"], ["node-1"]),
+        (["node-2"], ["node-1"], ["node-2"]),
+    ],
+)
+def test_the_replica_of_an_unfinished_move_is_not_taken_for_the_shard(tmp_path, here, accepted, owners):
+    labels = {"node-1": [b"1"], "node-2": [b"1@2"]}
+    replicas = [Replica("node-1", "s1", 1, in_sync=True), Replica("node-2", "s2", 2)]
+    change = Change("d", "move", 1, 1, "node-2", 1, leaving="node-1")
+    for name in here:
+        make_node(
+            tmp_path, name, labels[name], topology([shard(1, "node-1", epoch=2, change=change, replicas=replicas)])
+        )
+    assert rebuild(str(tmp_path), accepted).missing == ({} if owners else {"node-2": [1]})
+    found = made(tmp_path)
+    assert [name for name in labels if served(found, name, labels[name])] == owners
+    dropping = [name for name in labels if Drop in map(type, required_steps(name, 2, found, labels[name], ()))]
+    assert len(dropping) == len(owners) and found.shards[1].epoch > 3
 
 
 def test_nodes_of_two_clusters_and_a_running_cluster_are_refused_by_name(tmp_path: Path) -> None:

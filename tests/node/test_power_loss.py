@@ -9,7 +9,6 @@ import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 
-import google_crc32c
 import pytest
 
 from shardkv.cli.export import open_output
@@ -17,11 +16,11 @@ from shardkv.control.node_steps import Fence
 from shardkv.data_directory import DirectoryLock
 from shardkv.launcher.state import ClusterFile, Layout, read_state, write_state
 from shardkv.metadata.sqlite_store import SqliteStore
-from shardkv.wire.messages import MovePiece
-from shardkv_node.changes.move_target import _File
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.log.syncer import InlineSyncer
 from shardkv_node.engine.store import Store
+from shardkv_node.replication.download import _File
+from shardkv_node.replication.links import Piece
 from shardkv_node.state_files import FenceFile, NodeIdentity
 from tests.node.engine.store_driver import TINY, Driver, scan
 from tests.node.engine.table_builders import write_table
@@ -60,7 +59,7 @@ def test_a_file_that_another_node_sent_is_on_disk_when_it_has_its_name(tmp_path:
     incoming.mkdir()
     file = _File(str(incoming), meta)
     data = sent.read_bytes()
-    file.put(0, len(data), MovePiece(data, google_crc32c.value(data)))
+    file.put(0, Piece.of(data))
     file.finish()
     assert disk.durable_bytes(incoming / meta.file_name) == (incoming / meta.file_name).read_bytes() == data
 

@@ -3,8 +3,8 @@
 python -m tests.worlds.buggy_node <bug> run ...
 
 reads-while-fenced   the source continues to answer gets from a shard that it has fenced
-drops-a-batch        the target leaves out a batch of the tail, and does not compare numbers
-no-records           the target takes no records of write ids, and does not compare numbers
+drops-a-batch        the target does not apply the first rows that it gets from the log
+no-records           the target takes no records of write ids
 """
 
 from __future__ import annotations
@@ -16,13 +16,12 @@ import msgspec
 
 from shardkv.wire.frames import route_of
 from shardkv_node.__main__ import node
-from shardkv_node.changes.move_target import MoveTarget
 from shardkv_node.engine.rows.columns import Columns
 from shardkv_node.engine.transfer.incoming import Incoming
 from shardkv_node.engine.transfer.memtable_dump import DumpSlice
-from shardkv_node.engine.transfer.staging import Staging, StagingImport
-from shardkv_node.engine.transfer.tail import TailBatch
+from shardkv_node.engine.transfer.staging import StagingImport
 from shardkv_node.ownership import Ownership
+from shardkv_node.replication.log.storage import Storage
 from shardkv_node.service import NodeService
 
 
@@ -57,25 +56,19 @@ def reads_while_fenced() -> None:
     NodeService._read = as_if_served  # type: ignore[method-assign]
 
 
-def _compare_nothing() -> None:
-    MoveTarget._compare = lambda self, staging, theirs: None  # type: ignore[method-assign]
-
-
 def drops_a_batch() -> None:
-    stage = Incoming.stage
+    local_numbers, started = Storage._local_numbers, set()
 
-    def leaving_out(self: Incoming, staging: Staging, batch: TailBatch) -> None:
-        if batch.writes and not staging.applied:  # only the first one
-            staging.note(staging.news_of(batch))
-        else:
-            stage(self, staging, batch)
+    def leaving_out(self, batches):
+        later = [(chain, link) for chain, link in batches if chain in started]
+        started.update(chain for chain, _ in batches)
+        return local_numbers(self, later)
 
-    Incoming.stage = leaving_out  # type: ignore[method-assign]
-    _compare_nothing()
+    Storage._local_numbers = leaving_out
 
 
 def no_records() -> None:
-    begin, add_slice, stage = Incoming.begin_staging, StagingImport.add_slice, Incoming.stage
+    begin, add_slice = Incoming.begin_staging, StagingImport.add_slice
 
     def without_tables(self: Incoming, directory: str, manifest: Any, **options: Any) -> StagingImport:
         return begin(self, directory, msgspec.structs.replace(manifest, records=[]), **options)
@@ -85,16 +78,8 @@ def no_records() -> None:
             found = DumpSlice(found.index, found.records, Columns([], b"", [], [], []))
         add_slice(self, found)
 
-    def of_another_lane(self: Incoming, staging: Staging, batch: TailBatch) -> None:
-        writes = [
-            msgspec.structs.replace(one, keys=[b"lost" + key[4:] for key in one.keys]) if one.records else one
-            for one in batch.writes
-        ]
-        stage(self, staging, TailBatch(batch.after, writes))
-
-    Incoming.begin_staging, Incoming.stage = without_tables, of_another_lane  # type: ignore[method-assign]
-    StagingImport.add_slice = without_slices  # type: ignore[method-assign]
-    _compare_nothing()
+    Incoming.begin_staging, StagingImport.add_slice = without_tables, without_slices
+    Storage._local_numbers = lambda self, batches: {link.tablet: chain.tablet for chain, link in batches}
 
 
 BUGS = {"reads-while-fenced": reads_while_fenced, "drops-a-batch": drops_a_batch, "no-records": no_records}

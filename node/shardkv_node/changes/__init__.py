@@ -3,8 +3,8 @@
     reconciler         compares the node with every new topology, and creates, adopts, drops and serves tablets
     change_task        what all tasks share: progress, rate limit, fence, and the abort after an error; the task that
                        splits a shard, or merges two, on the node that owns them
-    move_source        the owner of a moving shard: sends pinned files and new writes, and fences the shard
-    move_target        the node that fetches a moving shard, and commits the move
+    replica_changes    the tasks of a move, which adds a replica and removes one; and of splits and merges with replicas
+    clock_shift        compares the clocks of two nodes, so that the TTLs of an only copy survive its move
     node_context       what all changes share; sends commits and aborts until their outcome is known
     shard_reporter     reports shards and changes to the controller
 

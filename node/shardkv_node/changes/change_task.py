@@ -67,16 +67,15 @@ class ChangeTask(ABC):
 
 
 class Fencer:
-    """The fence of one change. Aborts the change if it is not over `fence_abort_s` after `fence` was called.
+    """The fence of a split or merge. Aborts the change if it is not over `fence_abort_s` after `fence` was called.
 
     When `fence` returns, all requests accepted for the shards are answered, and the node accepts no more until their
     epoch rises, even after a restart. Only the reconciler removes fences, when a newer topology allows it.
     """
 
-    def __init__(self, context: NodeContext, change: str, role: str) -> None:
+    def __init__(self, context: NodeContext, change: str) -> None:
         self._context = context
         self._change = change
-        self._role = role
         self._abort_timer: asyncio.TimerHandle | None = None
         self._fencing: asyncio.Task[None] | None = None
 
@@ -92,21 +91,16 @@ class Fencer:
             self._fencing = loop.create_task(self._fence(fences))
         await asyncio.shield(self._fencing)
 
-    @property
-    def done(self) -> bool:
-        """Whether the shards are fenced and drained."""
-        return self._fencing is not None and self._fencing.done() and not self._fencing.exception()
-
     async def _fence(self, fences: list[Fence]) -> None:
         newest = self._context.views.newest.shards
         if any(fence.shard not in newest or ends_fence(fence, newest[fence.shard]) for fence in fences):
             raise ShardUnavailable(f"Change {self._change} is over.")  # no later view would remove the fence
         for fence in fences:
             self._context.ownership.fence(fence.shard, fence.epoch)
-        failpoint(f"{self._role}.fencing")
+        failpoint("owner.fencing")
         await self._context.fences.add(fences)
         await self._context.drained()
-        failpoint(f"{self._role}.fenced")
+        failpoint("owner.fenced")
 
     def _on_timeout(self, shard: int) -> None:
         node, limit_s = self._context.me().name, self._context.fence_abort_s
@@ -139,7 +133,7 @@ class SplitMergeTask(ChangeTask):
     def __init__(self, context: NodeContext, step: JoinChange) -> None:
         super().__init__(context, step)
         self._labels = step.stagings
-        self._fencer = Fencer(context, step.change.id, "owner")
+        self._fencer = Fencer(context, step.change.id)
         self._parents: list[int] = []
         self._rewriting: TabletRewrite | None = None
 

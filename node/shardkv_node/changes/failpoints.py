@@ -2,24 +2,32 @@
 
 The process sends itself SIGKILL, or SIGSTOP with `:STOP`, the first time it reaches the step. Only tests set this.
 
-    source.begin      the tablet is pinned, the reply not sent
-    source.fencing    the fence is not on disk yet
-    source.fenced     the fence is on disk, the reply not sent
-    source.drop       before the shard's tablet is dropped
-    source.unfence    before the fence is removed
-    target.ship       the round has started
-    target.staged     the staging is installed
-    target.tail       a batch of the tail is applied
-    target.fence      before the fence is requested
-    target.commit     the staging is complete and synced, the commit not sent
-    target.committed  the commit was applied, the node has not acted on it yet
-    target.adopt      before the staging is adopted
-    target.serve      adopted, not served
-    owner.staged      the stagings of a split or merge are complete
+A move, in order. The steps with * occur only if the shard has one copy, and whenever else it starts or stops using the
+replication log.
+
+    source.log *        the engine is synced, the tablet has no position in the log yet
+    source.begin        the tablet is pinned, the reply not sent
+    target.ship         the transfer has started
+    target.staged       the snapshot is installed
+    source.fencing      the target is in sync, requests are not held yet
+    source.fenced       requests are held, and the last batch is applied
+    target.commit       the target has the whole log, its confirmation not sent
+    source.commit       the commit is not sent yet
+    source.committed    the commit was applied, the node has not acted on it yet
+    target.committed *  the node knows that it has the only copy; batches may be pending
+    target.applied *    the engine has synced all batches, the tablet still has its position
+    target.serve *      the tablet has left the log, and is not served yet
+    source.drop         before the tablet of the replica that left is dropped
+
+A split or merge. With replicas, every member passes `owner.staged`, and the steps from `owner.adopt` to `owner.drop`.
+
+    owner.staged        the stagings are complete
     owner.fencing, owner.fenced, owner.commit, owner.committed     as above
-    member.ready      another replica has its stagings and checkpoints, the reply not sent
-    owner.adopt       before a child is adopted
-    owner.drop        before a parent's tablet is dropped
+    member.ready        another replica has its stagings and checkpoints, the reply not sent
+    owner.adopt         before a child is adopted
+    owner.serve         adopted, not served
+    owner.drop          before a parent's tablet is dropped
+    owner.unfence       before the fence is removed
 """
 
 from __future__ import annotations

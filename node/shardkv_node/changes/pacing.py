@@ -26,7 +26,6 @@ class ChangeProgress:
         self.bytes_total = 0
         self.lag = 0
         """Number of writes not yet applied."""
-        self.rounds = 0
         self._window_started = monotonic()
         self._window_bytes_done = 0
         self._bytes_s = 0.0

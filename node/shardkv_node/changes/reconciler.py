@@ -41,8 +41,6 @@ from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call
 from shardkv_node.changes.change_task import ChangeTask, SplitMergeTask
 from shardkv_node.changes.failpoints import failpoint
-from shardkv_node.changes.move_source import MoveSource
-from shardkv_node.changes.move_target import MoveTarget
 from shardkv_node.changes.node_context import NodeContext
 from shardkv_node.changes.replica_changes import ChangeReady, ChangeStep, ReplicaChange, ReplicaMove, ReplicaSplitMerge
 from shardkv_node.changes.tablet_index import TabletIndex
@@ -61,13 +59,6 @@ SAVE_INTERVAL_S = 1.0
 DISK_FULL_RETRY_S = 1.0
 
 
-_TASKS: dict[str, type[MoveSource] | type[MoveTarget] | type[SplitMergeTask]] = {
-    "source": MoveSource,
-    "target": MoveTarget,
-    "owner": SplitMergeTask,
-}
-
-
 class Reconciler:
     """The reconcile loop of one node: keep `run` running."""
 
@@ -76,7 +67,7 @@ class Reconciler:
         self._answering = Tasks()
         self._context = context
         self._node = context.me().name
-        self._tasks: dict[str, ChangeTask | MoveSource] = {}
+        self._tasks: dict[str, ChangeTask] = {}
         """Running change tasks, by change id."""
         self._tablet_index = TabletIndex()
         self._acting_on: Topology | None = None
@@ -92,8 +83,6 @@ class Reconciler:
         self.missing: dict[int, str] = {}
         """Shards that this node owns but has no data for, and why."""
         self._slice_started = 0.0
-        self._removing = Tasks()
-        """Tasks that delete the fetched files of finished changes."""
 
     # Views
 
@@ -126,7 +115,7 @@ class Reconciler:
         """Stop all change tasks. After its next start, the node resumes or aborts their changes."""
         for task in list(self._tasks.values()):
             await task.stop()
-        self._removing.cancel()
+        self._answering.cancel()
         await self._context.resolver.close()
         self._context.threads.shutdown(wait=False, cancel_futures=True)
 
@@ -176,7 +165,7 @@ class Reconciler:
         self._stop_serving(diff, [step for step in steps if isinstance(step, Serve)])
         joined = {step.change.id: step for step in steps if isinstance(step, JoinChange)}
         await self._stop_tasks_except(joined)
-        if any(self._needs_saved_topology(step) for step in steps) or self._has_new_replicas(diff):
+        if any(isinstance(step, Create | Adopt | Drop | Unfence) for step in steps) or self._has_new_replicas(diff):
             await self._save()
         self._replication.follow(topology, topology.shards.keys() if diff.shards is None else diff.shards)
         await self._change_tablets(steps)
@@ -228,8 +217,6 @@ class Reconciler:
             task = self._tasks.pop(change)
             await task.stop()
             log.info("change_task_stopped change=%s role=%s", change, task.step.role)
-            remove = partial(shutil.rmtree, f"{self._context.incoming}/{change}", ignore_errors=True)
-            self._removing.start(self._context.after_threads(remove))
 
     async def _change_tablets(self, steps: Sequence[Step]) -> None:
         """Create all new tablets, then adopt and drop in the order of the steps, then remove fences."""
@@ -244,23 +231,15 @@ class Reconciler:
                 await self._drop(step, self._tablets.number_of(step.label))
         obsolete_fences = [step.fence for step in steps if isinstance(step, Unfence)]
         if obsolete_fences:
-            failpoint("source.unfence")
+            failpoint("owner.unfence")
             await self._context.fences.remove(obsolete_fences)
 
     async def _adopt(self, step: Adopt, number: int) -> None:
-        role = "owner" if self._is_parent(step.label) else "target"
-        failpoint(f"{role}.adopt")
+        failpoint("owner.adopt")
         started = monotonic()
         await self._context.between_groups(partial(self._context.store.incoming.adopt_staging, number, step.label))
         log.info("tablet_adopted label=%s ms=%.1f", step.label.decode(), 1000 * (monotonic() - started))
-        failpoint(f"{role}.serve")
-
-    def _needs_saved_topology(self, step: Step) -> bool:
-        """Whether the topology must be on disk before this step.
-
-        Not to adopt a shard that moved here: its label says enough, and saving would delay serving it.
-        """
-        return isinstance(step, Create | Drop | Unfence) or (isinstance(step, Adopt) and self._is_parent(step.label))
+        failpoint("owner.serve")
 
     def _has_new_replicas(self, diff: TopologyDiff) -> bool:
         """Whether the list of replicas of one of its shards differs from the saved one. A rebuild relies on those."""
@@ -269,13 +248,6 @@ class Reconciler:
             shard.id not in saved or _replica_ids(saved[shard.id]) != _replica_ids(shard)
             for shard in diff.topology.shards.values()
             if shard.replica_on(self._node) is not None
-        )
-
-    def _is_parent(self, label: bytes) -> bool:
-        parsed_label = parse_label(label)
-        document = self._context.views.newest.shards.get(parsed_label.shard) if parsed_label is not None else None
-        return (
-            document is not None and bool(document.parents) and (document.replicated or document.source == self._node)
         )
 
     async def _drop(self, step: Drop, number: int) -> None:
@@ -346,7 +318,7 @@ class Reconciler:
                 kind = ReplicaMove if step.change.kind == "move" else ReplicaSplitMerge
                 self._tasks[step.change.id] = kind(self._context, step, self._replication)
             else:
-                self._tasks[step.change.id] = _TASKS[step.role](self._context, step)
+                self._tasks[step.change.id] = SplitMergeTask(self._context, step)
 
     def on_change_step(self, connection: ServerConnection, call: Call, deadline: float | None) -> None:
         """Answer the primary of a change in which this node takes part."""
@@ -357,18 +329,6 @@ class Reconciler:
         else:
             connection.reply(call.id, ChangeReady(ready=False))
 
-    def source_of(self, change: str) -> MoveSource | None:
-        """Return the source of a move, if this node is the source in the last view it carried out."""
-        task = self._tasks.get(change)
-        return task if isinstance(task, MoveSource) else None
-
-    def on_gone(self, connection: ServerConnection) -> None:
-        """End the round of a move whose connection was closed."""
-        self._replication.on_gone(connection)
-        for task in self._tasks.values():
-            if isinstance(task, MoveSource):
-                task.on_gone(connection)
-
     # Reports
 
     @property
@@ -378,8 +338,7 @@ class Reconciler:
 
     def change_reports(self) -> list[ChangeReport]:
         """Return the progress of the changes that this node carries out."""
-        tasks = [task for task in self._tasks.values() if task.step.role in ("target", "owner")]
-        return [task.progress.report() for task in tasks if isinstance(task, ChangeTask)]
+        return [task.progress.report() for task in self._tasks.values() if task.step.role in ("target", "owner")]
 
 
 def _replica_ids(shard: ShardDocument) -> list[tuple[str, int]]:

@@ -26,6 +26,7 @@ from shardkv.wire.messages import Name, Op
 from shardkv_node.changes.change_task import STORE_POLL_INTERVAL_S, ChangeTask, SplitMergeTask
 from shardkv_node.changes.failpoints import failpoint
 from shardkv_node.changes.node_context import NodeContext, called_back
+from shardkv_node.engine.rows.columns import SEQNO_MAX
 from shardkv_node.replication.core.state import LocalReplica
 from shardkv_node.replication.log.chain import Chain
 from shardkv_node.replication.log.records import Position
@@ -34,6 +35,7 @@ from shardkv_node.replication.replication import POLL_INTERVAL_S, Replication
 log = logging.getLogger(__name__)
 
 ASK_INTERVAL_S = 0.05
+LAG_INTERVAL_S = 0.25
 CLOCK_JUMP_MS_MAX = 1000
 """The move of an only copy starts over if the difference between the two clocks changes by more."""
 
@@ -43,6 +45,8 @@ class ChangeStep(Message):
     positions: list[Position]
     """The final position of each shard. Empty: the primary only asks whether the member is prepared for them."""
     clock_ms: int
+    lag: int | None = None
+    """move: the target is not in sync yet, and lacks at most this many writes. It reports them as its progress."""
 
 
 class ChangeReady(Message):
@@ -60,6 +64,15 @@ class ReplicaChange(ChangeTask):
         self._name = context.me().name
         self._replicas: list[LocalReplica] = [replication.core.node.replicas[shard] for shard in step.shards]
         self._timer: asyncio.TimerHandle | None = None
+        self._new_view = asyncio.Event()
+
+    def update(self, step: JoinChange) -> None:
+        super().update(step)
+        self._new_view.set()
+
+    async def _wait_for_view(self) -> None:
+        self._new_view.clear()
+        await self._new_view.wait()
 
     async def stop(self) -> None:
         if self._timer is not None:
@@ -80,10 +93,10 @@ class ReplicaChange(ChangeTask):
             raise ShardUnavailable(f"Node {self._name} has no tablet of the shard.")
         return chains
 
-    async def _ask(self, node: str, positions: list[Position]) -> ChangeReady:
+    async def _ask(self, node: str, positions: list[Position], lag: int | None = None) -> ChangeReady:
         """Send a step to a member. One that does not answer is not ready."""
         link = self._replication.host.link_to(node)
-        request = ChangeStep(self.step.change.id, positions, self._context.store.time_ms())
+        request = ChangeStep(self.step.change.id, positions, self._context.store.time_ms(), lag)
         if link is not None and link.channel.connected:
             with suppress(UnavailableError, DeadlineExceeded, OutcomeUnknown):
                 timeout_s = self._context.fence_abort_s * 0.75
@@ -130,6 +143,7 @@ class ReplicaMove(ReplicaChange):
     async def _fetch(self) -> None:
         """Fetch a snapshot, and another one whenever the primary's log no longer reaches back to the last."""
         host, shard = self._replication.host, self.step.shards[0]
+        host.link_to(self.step.source)  # connected by the time it announces its tablet
         host.moves[shard] = needed = asyncio.Event()
         try:
             while True:
@@ -143,13 +157,32 @@ class ReplicaMove(ReplicaChange):
 
     async def _lead(self) -> None:
         change = self.step.change
-        while moved(self._document) is None or self.step.change.paused:
-            await asyncio.sleep(ASK_INTERVAL_S)
+        while not self._may_commit():
+            try:
+                async with asyncio.timeout(LAG_INTERVAL_S):
+                    while not self._may_commit():
+                        await self._wait_for_view()
+            except TimeoutError:
+                await self._ask(change.target, [], self._lag())
         answer = await self._ask(change.target, await self._hold() if change.leaving == self._name else [])
         if not answer.ready:
             raise ShardUnavailable(f"Node {change.target} did not confirm that it has the shard.")
         self._check_clock(answer.clock_ms)
+        failpoint("source.commit")
         await self._send_commit([change.target])
+
+    def _may_commit(self) -> bool:
+        return moved(self._document) is not None and not self.step.change.paused
+
+    def _lag(self) -> int:
+        """The versions that the target is behind, including those of other shards. 0: it has no snapshot yet."""
+        leader = self._replicas[0].leader
+        followers = [] if leader is None else leader.followers
+        for each in followers:
+            if each.peer.name == self.step.change.target and each.match >= 0:
+                end = each.leader.chain.end.version
+                return min(end - each.match, end & SEQNO_MAX)  # the store term may have risen in between
+        return 0
 
     def _abort(self, error: ShardKVError) -> None:
         super()._abort(error)
@@ -159,6 +192,10 @@ class ReplicaMove(ReplicaChange):
 
     async def answer(self, request: ChangeStep) -> ChangeReady:
         store, shift_ms = self._context.store, self._replicas[0].shift_ms
+        if request.lag is not None:
+            self.progress.lag = request.lag
+            store.admission.require()  # with a full disk, it would never catch up
+            return ChangeReady(ready=False)
         if request.positions:
             if [chain.end for chain in self._chains()] != request.positions:
                 return ChangeReady(ready=False)
@@ -166,7 +203,7 @@ class ReplicaMove(ReplicaChange):
         self._check_clock(request.clock_ms + shift_ms)
         if copies_of(self._document) == 1:  # what has expired on the source stays expired
             store.committed.advance_clock(request.clock_ms + shift_ms)
-        self.progress.phase = "commit"
+        self.progress.phase, self.progress.lag = "commit", 0
         failpoint("target.commit")
         return ChangeReady(ready=True, clock_ms=store.time_ms() - shift_ms)
 
@@ -193,7 +230,7 @@ class ReplicaSplitMerge(ReplicaChange, SplitMergeTask):
         if self._context.store.tablets.labelled(self.step.stagings[0]):
             raise ShardUnavailable("It restarted during the change.")  # the staging stays, in case the commit wins
         while self._name not in self._members():
-            await asyncio.sleep(ASK_INTERVAL_S)
+            await self._wait_for_view()
         await self._stage()
         await self._write_checkpoints()
         self._staged = True

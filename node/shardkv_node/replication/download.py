@@ -12,10 +12,10 @@ from functools import partial
 from typing import Any
 
 from shardkv.data_directory import open_private
-from shardkv.errors import ShardUnavailable
 from shardkv.system import sync_file
 from shardkv.transport.channel import Channel
 from shardkv.wire.messages import Op, decode_any
+from shardkv_node.changes.clock_shift import measure_shift
 from shardkv_node.changes.failpoints import failpoint
 from shardkv_node.changes.node_context import NodeContext
 from shardkv_node.changes.pacing import Pacing
@@ -30,8 +30,6 @@ from shardkv_node.replication.snapshots import SnapshotBegin, SnapshotBegun, Sna
 
 CALL_TIMEOUT_S = 10.0
 PIECES_IN_FLIGHT = 6
-CLOCK_SKEW_MS_MIN = 500
-"""Smallest clock difference for which expiry times are adjusted; smaller ones cannot be measured reliably."""
 _PART = ".part"
 
 
@@ -48,14 +46,12 @@ class Download:
         return await self._channel.call(op, message, timeout_s=CALL_TIMEOUT_S)
 
     async def clock_shift_ms(self) -> int:
-        """Return how far this node's expiry clock is ahead of the source's. A delay must not pass for a difference, or
-        it would bring expired keys back."""
+        """Return how far this node's expiry clock is ahead of the source's."""
         await self._channel.wait_connected(CALL_TIMEOUT_S)
-        before = self._context.store.time_ms()
-        ahead_ms: int = before - decode_any(await self._call(Op.SNAPSHOT_CLOCK, None))
-        if self._context.store.time_ms() - before >= CLOCK_SKEW_MS_MIN:
-            raise ShardUnavailable(f"{self._channel.label} answered too slowly to compare the clocks.")
-        return ahead_ms if abs(ahead_ms) >= CLOCK_SKEW_MS_MIN else 0
+        return await measure_shift(self._source_time_ms, self._context.store.time_ms)
+
+    async def _source_time_ms(self) -> int:
+        return int(decode_any(await self._call(Op.SNAPSHOT_CLOCK, None)))
 
     async def run(self, request: SnapshotBegin, shift_ms: int) -> tuple[StagingImport, Position]:
         """Return the verified files, which the caller must install or abandon, and their position."""
@@ -85,9 +81,9 @@ class Download:
     async def _fetch_files(self, found: StagingImport) -> None:
         """Copy the table files that are absent, several pieces at a time."""
         absent, progress = found.absent(), self._pacing.progress
+        progress.bytes_total = progress.bytes_done + sum(meta.size for meta in absent)
         if not absent:
             return
-        progress.bytes_total = progress.bytes_done + sum(meta.size for meta in absent)
         for directory in (os.path.dirname(self._directory), self._directory):
             await self._context.in_thread(partial(OsVfs().make_dirs, directory))
         absent.sort(key=lambda meta: -meta.size)  # so that the last pieces are of several files and arrive in parallel

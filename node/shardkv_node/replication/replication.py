@@ -24,6 +24,7 @@ from shardkv.transport.server import Handler
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call
 from shardkv.wire.messages import Op
+from shardkv_node.changes.failpoints import failpoint
 from shardkv_node.changes.node_context import NodeContext, called_back
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.log.syncer import ThreadSyncer
@@ -44,6 +45,8 @@ log = logging.getLogger(__name__)
 LEAVE_TIMEOUT_S = 3.0
 POLL_INTERVAL_S = 0.002
 RETENTION_INTERVAL_S = 1.0
+_SWITCH = "log"
+"""In place of a change: a shard starts or stops using the log. Its requests wait until the view is carried out."""
 MOVE_ASIDE_HINT = (
     "Move the node's directory aside, and start the node on an empty one: it fetches its shards from the other "
     "replicas. Keep the old directory until then; it may hold the last copy."
@@ -157,9 +160,12 @@ class Replication:
         if not self._identity.has_replication_log and any(self._node.name in each.holders for each in replicated):
             self.storage.create_log()
             self._identity.note_replication_log()
+        ownership = self._context.ownership
         for document in replicated:
             if document.id not in self._node.leaders:
-                self._context.ownership.stop(document.id)
+                if document.node == self._node.name and ownership.epoch_of(document.id) is not None:
+                    ownership.expect([document.id], _SWITCH)
+                ownership.stop(document.id)
         term_min = max((each.term_min for each in documents if each.node == self._node.name), default=0)
         if term_min:
             self._context.store.committed.next_version(make_version(term_min, 0))
@@ -181,6 +187,7 @@ class Replication:
             await self._start_chains(unlogged)
         if new:
             self.core.attach({replica: chains[tablet] for replica, tablet in new.items() if tablet in chains})
+        self._snapshots.on_view()
 
     async def _start_chains(self, tablets: Mapping[LocalReplica, int]) -> None:
         """Give positions to tablets that are new, or were written directly so far."""
@@ -198,18 +205,23 @@ class Replication:
             else:
                 log.error("replica_without_position shard=%d", document.id)
                 self.core.lose(replica)
+        failpoint("source.log")
         self.storage.begin(starts)
 
     async def bypass_log(self, tablets: Sequence[int]) -> None:
         """Prepare tablets for direct writes: this node has their only replica now, so all its batches commit."""
         storage = self.storage
         chains = [storage.chains[tablet] for tablet in tablets]
+        self._context.ownership.expect([chain.shard for chain in chains], _SWITCH)
+        failpoint("target.committed")
         await self.apply_through({chain: chain.end for chain in chains})
         storage.engine.next_version(max(chain.end.version for chain in chains))
         await self._context.synced()
+        failpoint("target.applied")
         for tablet in tablets:
             storage.end(tablet)
         await called_back(storage.when_durable)
+        failpoint("target.serve")
 
     async def apply_through(self, positions: Mapping[Chain, Position]) -> None:
         """Wait until chains are applied up to these positions, which must be in them, and committed."""

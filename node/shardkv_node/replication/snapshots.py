@@ -4,7 +4,7 @@
     SNAPSHOT_DUMP, SNAPSHOT_FILE     return them, piece by piece
     SNAPSHOT_CLOCK   return the expiry clock
 
-Invariants: a connection has at most one pin, which ends with it. Only a replica that the shard lists gets one.
+Invariants: a connection has at most one pin, which ends with it. Only a replica that the shard lists has one.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from typing import Annotated, Any
 
@@ -30,12 +30,15 @@ from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.transfer.outgoing import TabletPin
 from shardkv_node.replication.core.state import NodeState
 from shardkv_node.replication.links import Piece, peer_name
+from shardkv_node.replication.log.chain import Chain
 from shardkv_node.replication.log.records import Position
 
 log = logging.getLogger(__name__)
 
 LOG_HOLD_S = 60.0
 """Time after a transfer for which the log since its snapshot is still kept, for the learner to catch up."""
+VIEW_WAIT_S = 0.5
+"""Time for which a request waits for the view that lists its replica: the learner may have seen that first."""
 
 
 class SnapshotBegin(Message):
@@ -70,8 +73,9 @@ class SnapshotSource:
     def __init__(self, context: NodeContext, node: NodeState) -> None:
         self._context = context
         self._node = node
-        self._pins: dict[ServerConnection, tuple[TabletPin, int]] = {}
-        """Each with the log segment in which it was taken."""
+        self._pins: dict[ServerConnection, tuple[TabletPin, int, SnapshotBegin]] = {}
+        """Each with the log segment in which it was taken, and its request."""
+        self._new_view = asyncio.Event()
         self._answering = Tasks()
         self.handlers: dict[Op, Handler] = {
             Op.SNAPSHOT_BEGIN: partial(self._on_request, self._begin),
@@ -90,10 +94,25 @@ class SnapshotSource:
         peer_name(connection)
         self._answering.start(reply_with(connection, call.id, answer(connection, call)))
 
+    def on_view(self) -> None:
+        """Follow the view that the node has just carried out. A learner that hangs would never end its pin."""
+        for connection, (_, _, request) in list(self._pins.items()):
+            if self._chain_for(connection, request) is None:
+                self.release(connection)
+        self._new_view.set()
+        self._new_view = asyncio.Event()
+
+    def _chain_for(self, connection: ServerConnection, request: SnapshotBegin) -> Chain | None:
+        replica = self._node.replicas.get(request.shard)
+        if replica is None or replica.lost:
+            return None
+        entry = replica.document.replica_on(peer_name(connection))
+        return replica.chain if entry is not None and entry.since == request.since else None
+
     def release(self, connection: ServerConnection) -> None:
         """End the pin of a connection, if it has one."""
         if connection in self._pins:
-            pin, segment = self._pins.pop(connection)
+            pin, segment, _ = self._pins.pop(connection)
             pin.close()
             asyncio.get_running_loop().call_later(LOG_HOLD_S, self._release_log, segment)
 
@@ -105,26 +124,31 @@ class SnapshotSource:
         await self._answering.wait()
 
     async def _begin(self, connection: ServerConnection, call: Call) -> SnapshotBegun:
-        pin = partial(self._pin, connection, SnapshotBegin.decode(call.payload))
+        request = SnapshotBegin.decode(call.payload)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(VIEW_WAIT_S):
+                while self._chain_for(connection, request) is None:
+                    await self._new_view.wait()
+        pin = partial(self._pin, connection, request)
         begun = await self._context.between_groups(pin, unless=lambda: connection.closed)
         failpoint("source.begin")
         return begun
 
     def _pin(self, connection: ServerConnection, request: SnapshotBegin) -> SnapshotBegun:
         self.release(connection)
-        learner, replica = peer_name(connection), self._node.replicas.get(request.shard)
-        entry = None if replica is None or replica.lost else replica.document.replica_on(learner)
-        if replica is None or replica.chain is None or entry is None or entry.since != request.since:
+        learner, chain = peer_name(connection), self._chain_for(connection, request)
+        if chain is None:
             raise ShardUnavailable(f"Node {self._node.name} has no snapshot of shard {request.shard} for {learner}.")
-        pin = self._context.store.outgoing.pin_tablet(replica.chain.tablet, tail_bytes_max=0)
-        segments, change, files = self._node.storage.segments, replica.document.change, len(pin.manifest.files)
-        self._pins[connection] = pin, segments.number
+        pin = self._context.store.outgoing.pin_tablet(chain.tablet, tail_bytes_max=0)
+        segments, files = self._node.storage.segments, len(pin.manifest.files)
+        change = self._node.replicas[request.shard].document.change
+        self._pins[connection] = pin, segments.number, request
         segments.holds.append(segments.number)
         if change is not None and change.target == learner:
             log.info("move_round_started change=%s shard=%d files=%d", change.id, request.shard, files)
         else:
             log.info("snapshot_started shard=%d node=%s files=%d", request.shard, learner, files)
-        return SnapshotBegun(encode(pin.manifest), replica.chain.applied)
+        return SnapshotBegun(encode(pin.manifest), chain.applied)
 
     def _pinned(self, connection: ServerConnection) -> TabletPin:
         if connection not in self._pins:

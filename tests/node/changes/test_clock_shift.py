@@ -2,8 +2,7 @@
 
 import pytest
 
-from shardkv.wire.messages import MoveBegun
-from shardkv_node.changes.clock_shift import begin_with_shift
+from shardkv_node.changes.clock_shift import measure_shift
 
 
 @pytest.mark.parametrize(
@@ -17,13 +16,13 @@ from shardkv_node.changes.clock_shift import begin_with_shift
     ],
 )
 async def test_only_a_certain_difference_shifts_expiries(ahead_ms, delays_ms, expected_ms):
-    now_ms, delays = 10**6, enumerate(delays_ms, 1)
+    now_ms, delays = 10**6, list(delays_ms)
 
-    async def begin():
+    async def source_time_ms():
         nonlocal now_ms
-        number, (there_ms, back_ms) = next(delays)
+        there_ms, back_ms = delays.pop(0)
         now_ms += there_ms + back_ms
-        return MoveBegun(number, b"", 0, now_ms - back_ms - ahead_ms)
+        return now_ms - back_ms - ahead_ms
 
-    begun, shift_ms = await begin_with_shift(begin, lambda: now_ms)
-    assert (begun.round, shift_ms) == (len(delays_ms), expected_ms)
+    assert await measure_shift(source_time_ms, lambda: now_ms) == expected_ms
+    assert not delays

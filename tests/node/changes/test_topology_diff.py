@@ -21,6 +21,7 @@ from shardkv.control.node_steps import (
     Serve,
     Step,
     Unfence,
+    label_on,
     required_steps,
 )
 from shardkv.shared_map import SharedMap
@@ -35,6 +36,7 @@ from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaTxn
 from shardkv_node.changes.tablet_index import TabletIndex
 from shardkv_node.changes.topology_diff import diff_topology, full_diff
+from tests.shardkv.control.world import commit
 
 ME, OTHERS = "node-1", ["node-2", "node-3"]
 SHARDS, STEPS = 12, 60
@@ -68,7 +70,7 @@ class World:
         shard = rng.choice(list(topology.shards.values()))
         draft = TransactionBuilder(topology)
         if shard.change is not None:
-            end = changes.commit if rng.random() < 0.6 else _aborted
+            end = commit if rng.random() < 0.6 else _aborted
             txn = end(topology, shard.id, shard.change.id)
             assert txn is not None
             if shard.node == ME and rng.random() < 0.7:
@@ -112,6 +114,8 @@ class World:
                     self.labels.discard(label)
                 case Unfence(fence):
                     self.fences.discard(fence)
+                case JoinChange(role="target", shards=(shard,)):
+                    self.labels.add(label_on(ME, self.topology.shards[shard]))
                 case JoinChange(stagings=stagings):
                     self.labels |= {label for label in stagings if self.rng.random() < 0.8}
                 case ReportOrphan(label, _):

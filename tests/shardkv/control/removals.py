@@ -14,6 +14,7 @@ import msgspec
 
 from shardkv.control import changes, node_steps
 from shardkv.control.changes import TransactionBuilder
+from shardkv.control.replicas import next_epoch
 from shardkv.topology.documents import ShardDocument
 from shardkv.wire.messages import MetaTxn
 from tests.shardkv.control.sim import Tilt
@@ -67,11 +68,7 @@ def _abort_of_one(draft: TransactionBuilder, carrying: list[ShardDocument], prob
 
 def _abort_at_the_same_epoch(draft: TransactionBuilder, carrying: list[ShardDocument], problem: str) -> None:
     for shard in carrying:
-        draft.put_shard(msgspec.structs.replace(shard, change=None, problem=problem))
-
-
-def _never(*arguments: Any) -> bool:
-    return False
+        draft.put_shard(msgspec.structs.replace(next_epoch(shard, problem), epoch=shard.epoch))
 
 
 def _without_earlier_lives(shard: ShardDocument, node: str, incarnation: int) -> bool:
@@ -79,7 +76,7 @@ def _without_earlier_lives(shard: ShardDocument, node: str, incarnation: int) ->
 
 
 _NO_ABORT_AFTER_RESTART = ((node_steps, "began_before_restart", _without_earlier_lives),)
-_AFTER_THE_FENCE = Tilt(ambush=("fence told", "kill source, pause the others"), fury=0.2)
+_AFTER_THE_FENCE = Tilt(ambush=("before commit", "restart before it arrives"), fury=0.2)
 _ABORTED_LATE = Tilt(ambush=("before commit", "abort"), fury=0.2)
 
 REMOVALS: dict[str, Removal] = {
@@ -93,21 +90,19 @@ REMOVALS: dict[str, Removal] = {
         tilt=Tilt(ambush=("after fence", "abort"), fury=0.2),
     ),
     "resolved-by-txn": _named("resolved-by-txn", tilt=Tilt(ambush=("before commit", "late"), fury=0.2)),
-    "read-first": _named("read-first", tilt=Tilt(ambush=("fence told", "kill source"), fury=0.2)),
+    "read-first": _named("read-first", tilt=_AFTER_THE_FENCE),
     "forward": _named("forward", tilt=LATE),
-    "fence-reads": _named("fence-reads", tilt=Tilt(ambush=("fence told", "source and clients hear nothing"), fury=0.2)),
+    "fence-reads": _named(
+        "fence-reads", tilt=Tilt(ambush=("commit sent", "source and clients hear nothing"), fury=0.2)
+    ),
     "fence-stays": _named("fence-stays", tilt=LATE),
     "fence-durable with abort-after-restart": Removal(
         frozenset(("fence-durable",)), _NO_ABORT_AFTER_RESTART, _AFTER_THE_FENCE
     ),
     "fence-drains": _named("fence-drains", tilt=Tilt(slow_disk_s=0.3, fury=0.2)),
-    "change-named": _named("change-named", tilt=Tilt(slow=0.3, late_s=1.0, ambush=("fetched", "abort"), fury=0.2)),
-    "fresh-round": _named("fresh-round", tilt=Tilt(ambush=("fetched", "pause"), fury=0.2)),
     "whole-data": _named("whole-data", tilt=Tilt(often="ack cut", fury=0.5)),
-    "totals-match": _named("totals-match", tilt=Tilt(damage=0.2, fury=0.2)),
     "synced-first": _named("synced-first"),
     "commit-confirmed": _named("commit-confirmed", tilt=_ABORTED_LATE),
-    "superseded": Removal(patches=((node_steps, "is_superseded", _never),)),
     "no-old-directory": _named("no-old-directory", tilt=Tilt(often="old disk")),
 }
 
@@ -128,13 +123,9 @@ NOTICED_AT: dict[str, tuple[int, ...]] = {
     "fence-stays": (1, 0),
     "fence-durable with abort-after-restart": (0, 4),
     "fence-drains": (2, 1),
-    "change-named": (3, 5),
-    "fresh-round": (4, 8),
     "whole-data": (16, 24),
-    "totals-match": (2, 5),
     "synced-first": (2, 3),
     "commit-confirmed": (1, 0),
-    "superseded": (1, 2),
     "no-old-directory": (5, 7),
 }
 """Seeds at which each was noticed when this was written: they make the default run short."""

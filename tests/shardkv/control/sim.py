@@ -57,7 +57,8 @@ SETTINGS = ControllerSettings(
 )
 DELICATE = {
     "after fence",
-    "fence told",
+    "held",
+    "after snapshot",
     "synced",
     "before commit",
     "commit sent",
@@ -204,7 +205,6 @@ class Tilt:
     slow: float = 0.0
     late_s: float = 3.0
     duplicates: float = 0.0
-    damage: float = 0.0
     loss: float = 0.0
     slow_disk_s: float = 0.0
     often: str = ""
@@ -241,7 +241,7 @@ class Storm:
     def _tilt(self) -> None:
         world, tilt = self.world, self.tilt
         world.late_s = tilt.late_s
-        world.slow, world.damage = max(world.slow, tilt.slow), max(world.damage, tilt.damage)
+        world.slow = max(world.slow, tilt.slow)
         world.duplicates = max(world.duplicates, tilt.duplicates)
         world.loss = max(world.loss, tilt.loss)
         world.slow_disk_s = max(world.slow_disk_s, tilt.slow_disk_s)
@@ -251,16 +251,14 @@ class Storm:
     def _ambush(self, node: Node, what: str) -> None:
         """Something bad at the worst moment, to a node that works on a change, and to who works with it."""
         world, rng = self.world, self.rng
-        sources = [world.processes[work.source] for work in node.works.values() if work.source != node.name]
         match what:
-            case "kill source":
-                self._restart_quickly(sources)
-            case "kill source, pause the others":
-                self._restart_quickly(sources)
-                for each in [node, *self.cluster.controllers]:
+            case "restart before it arrives":
+                self._ambush(node, "late")
+                world.at(0.002, self._restart_quickly, [node])
+                for each in self.cluster.controllers:
                     each.pause(rng.uniform(0.4, 0.8))
             case "source and clients hear nothing":
-                for name in [*(source.name for source in sources), "k1", "k2"]:
+                for name in [node.name, "k1", "k2"]:
                     world.cut.add(("M", name))
                     world.at(rng.uniform(0.5, 1.0), world.cut.discard, ("M", name))
             case "abort":
@@ -268,8 +266,6 @@ class Storm:
             case "late":
                 world.slow, world.late_s = 1.0, 0.6
                 world.at(0.001, self._calm_down)
-            case "pause":
-                node.pause(rng.uniform(0.5, 1.5))
 
     def _restart_quickly(self, nodes: list[Any]) -> None:
         for node in nodes:
@@ -331,7 +327,6 @@ class Storm:
                 "old disk",
                 "clock",
                 "slow disk",
-                "damage",
             ]
         )
         if self.tilt.often and self.rng.random() < 0.5:
@@ -397,9 +392,6 @@ class Storm:
 
     def _slow_disk(self) -> None:
         self.world.slow_disk_s = self.rng.choice([0.0, 0.05, 0.4])
-
-    def _damage(self) -> None:
-        self.world.damage = self.rng.choice([0.0, 0.1, 0.3])
 
     def _old_disk(self) -> None:
         """A copy of a directory is kept; later, when the node has started anew, the copy is put in its place."""

@@ -3,16 +3,18 @@
 Its data is small, but has what makes moving hard: versions, tombstones that are collected at some time, deduplication
 records, writes that are logged but not yet applied, a tail with an end, syncs that take time, and a crash that keeps
 what was synced and perhaps some of the rest.
+
+A move here takes the real steps through the documents, but its target catches up in one message, while the shard is
+held. tests/node/replication simulates the protocol that does this while the shard is served.
 """
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from shardkv.control import changes, node_steps
+from shardkv.control import changes, node_steps, replicas
 from shardkv.control.node_report import ChangeReport, NodeReport, ShardReport
 from shardkv.control.node_steps import (
     Abort,
@@ -21,10 +23,12 @@ from shardkv.control.node_steps import (
     Drop,
     Fence,
     JoinChange,
+    Replicate,
     ReportMissing,
     Serve,
     Unfence,
     is_newest_directory,
+    label_on,
     owned_label,
     parse_label,
 )
@@ -34,7 +38,6 @@ from shardkv.wire.messages import MetaCompare, MetaPut, MetaTxn, MetaTxnReply
 from tests.shardkv.control.sim_world import Broken, Process, World
 
 TAIL_MAX = 6
-CHUNK_KEYS = 2
 FENCE_ABORT_S = 2.0
 Token = tuple[str, int]
 
@@ -49,9 +52,6 @@ class Entry:
     token: Token
     result: Any
 
-    def digest(self) -> int:
-        return zlib.crc32(repr((self.seq, self.key, self.value, self.token)).encode())
-
 
 @dataclass
 class Tablet:
@@ -61,8 +61,6 @@ class Tablet:
     tokens: dict[Token, Any] = field(default_factory=dict)
     seq: int = 0
     tail: list[Entry] = field(default_factory=list)
-    digest: int = 0
-    """Order-independent, of every entry applied in this life."""
     pending: list[tuple[bytes, str | None, Token, str, int]] = field(default_factory=list)
     """Logged, not synced yet: (key, value, token, client, request)."""
     saved: tuple[dict[bytes, tuple[int, str | None]], dict[Token, Any], int] = field(
@@ -73,7 +71,6 @@ class Tablet:
         self.cells[entry.key] = (entry.seq, entry.value)
         self.tokens[entry.token] = entry.result
         self.seq = max(self.seq, entry.seq)
-        self.digest += entry.digest()
         self.tail.append(entry)
         del self.tail[:-TAIL_MAX]
 
@@ -121,18 +118,6 @@ class Disk:
     seen: int = 0
 
 
-@dataclass
-class Session:
-    """What the source of a move keeps for one round of it, in memory."""
-
-    number: int
-    chunks: list[list[tuple[bytes, tuple[int, str | None]]]]
-    tokens: dict[Token, Any]
-    seq: int
-    digest: int
-    """The tablet's, at `seq`."""
-
-
 class Node(Process):
     """`boot` registers and follows the topology; `request` and `scan` are what clients send."""
 
@@ -152,7 +137,6 @@ class Node(Process):
         """Fences of this life, from the moment they are asked for."""
         self.works: dict[str, JoinChange] = {}
         self.workers: dict[str, Worker] = {}
-        self.sessions: dict[str, Session] = {}
         self._served_once: dict[int, bytes] = {}
         self._aborting: list[Abort] = []
 
@@ -262,11 +246,13 @@ class Node(Process):
         if steps is None:
             return
         serving = {step.shard: step for step in steps if isinstance(step, Serve)}
+        for step in steps:
+            if isinstance(step, Replicate) and self._may_lead(shard := self.view.shards[step.shard]):
+                serving[shard.id] = Serve(shard.id, shard.epoch, step.label)
         self.serving = {shard: step for shard, step in self.serving.items() if serving.get(shard) == step}
         self.works = {step.change.id: step for step in steps if isinstance(step, JoinChange)}
         for change in [change for change in self.workers if change not in self.works]:
             del self.workers[change]
-        self.sessions = {change: session for change, session in self.sessions.items() if change in self.works}
         self._aborting = [step for step in steps if isinstance(step, Abort)]
         self.missing = [step for step in steps if isinstance(step, ReportMissing)]
         for step in steps:
@@ -275,8 +261,12 @@ class Node(Process):
         self._served_once |= {shard: step.label for shard, step in serving.items()}
         self._owners_changed()
         for work in self.works.values():
-            if work.role != "source" and work.change.id not in self.workers:
-                self.workers[work.change.id] = (Fetcher if work.role == "target" else Maker)(self, work)
+            if work.role != "target" and work.change.id not in self.workers:
+                self.workers[work.change.id] = (Mover if work.role == "source" else Maker)(self, work)
+
+    def _may_lead(self, shard) -> bool:
+        is_held = any((fence.shard, fence.epoch) == (shard.id, shard.epoch) for fence in self.fencing)
+        return (shard.node, shard.incarnation) == (self.name, self.incarnation) and not is_held
 
     def _carry_out_one(self, step: node_steps.Step) -> None:
         disk, kind = self.disk, type(step).__name__.lower()
@@ -349,24 +339,7 @@ class Node(Process):
             rows = {key: value for key, (_, value) in tablet.cells.items() if value is not None}
             self.world.send(self.name, client.name, client.answered, number, rows)
 
-    # As the source of a move
-
-    def _work(self, change: str, role: str) -> JoinChange | None:
-        work = self.works.get(change)
-        return work if work is not None and work.role == role else None
-
-    def message(self, sender: Node, incarnation: int, kind: str, change: str, shard: int, *rest: Any) -> None:
-        """From the target of a move."""
-        work = self._work(change, "source")
-        named = "change-named" not in self.world.removed
-        if named and (
-            work is None or work.change.target != sender.name or work.change.target_incarnation != incarnation
-        ):
-            return
-        tablet = self.own_tablet(shard)
-        if tablet is not None:
-            answer: Callable[..., None] = getattr(self, f"_on_{kind}")
-            answer(sender, change, shard, tablet, *rest)
+    # Changes
 
     def own_tablet(self, shard: int) -> Tablet | None:
         """Of a shard that the view gives to this node, served or fenced."""
@@ -375,41 +348,6 @@ class Node(Process):
             return None
         return self.disk.tablets.get(owned_label(shard, document.owned_since))
 
-    def _reply(self, sender: Node, change: str, shard: int, kind: str, *rest: Any) -> None:
-        self.world.send(self.name, sender.name, sender.on_reply, self.incarnation, change, shard, kind, *rest)
-
-    def _on_begin(self, sender: Node, change: str, shard: int, tablet: Tablet, number: int) -> None:
-        session = self.sessions.get(change)
-        if session is None or session.number < number:
-            session = self.sessions[change] = self._pinned(tablet, number)
-        if session.number == number:
-            self._reply(sender, change, shard, "begun", number, len(session.chunks), session.seq, session.tokens)
-
-    def _pinned(self, tablet: Tablet, number: int) -> Session:
-        cells, tokens = sorted(tablet.cells.items()), dict(tablet.tokens)
-        if "whole-data" in self.world.removed:
-            cells, tokens = [cell for cell in cells if cell[1][1] is not None], {}
-        chunks = [cells[at : at + CHUNK_KEYS] for at in range(0, len(cells), CHUNK_KEYS)]
-        return Session(number, chunks, tokens, tablet.seq, tablet.digest)
-
-    def _on_fetch(self, sender: Node, change: str, shard: int, tablet: Tablet, number: int, at: int) -> None:
-        session = self.sessions.get(change)
-        if session is not None and session.number == number and at < len(session.chunks):
-            self._reply(sender, change, shard, "chunk", number, at, session.chunks[at])
-
-    def _on_tail(self, sender: Node, change: str, shard: int, tablet: Tablet, number: int, since: int) -> None:
-        session = self.sessions.get(change)
-        if session is not None and session.number == number:
-            self._reply(sender, change, shard, "entries", number, since, tablet.since(since))
-
-    def _on_fence(self, sender: Node, change: str, shard: int, tablet: Tablet, number: int) -> None:
-        session = self.sessions.get(change)
-        if session is None or session.number != number:
-            return
-        fence = self.fence(shard, change)
-        if fence is not None and fence in self.disk_fences() and self._has_drained(tablet):
-            self._reply(sender, change, shard, "fenced", number, tablet.seq, tablet.digest - session.digest)
-
     def disk_fences(self) -> set[Fence]:
         return set(self.fencing) if "fence-durable" in self.world.removed else self.disk.fences
 
@@ -417,19 +355,16 @@ class Node(Process):
         return not tablet.pending or "fence-drains" in self.world.removed
 
     def fence(self, shard: int, change: str) -> Fence | None:
-        """Refuse the shard from now on; on disk a while later. None: the change is not under way."""
+        """Refuse the shard from now on; on disk a while later, except in a move. None: the change is not under way."""
         document = self.view.shards.get(shard)
-        if (
-            document is None
-            or document.node != self.name
-            or ("change-named" not in self.world.removed and (document.change is None or document.change.id != change))
-        ):
+        if document is None or document.node != self.name or document.change is None or document.change.id != change:
             return None
         fence = Fence(shard, document.epoch, change)
         if fence not in self.fencing:
             self.fencing[fence] = self.world.now
             self.serving.pop(shard, None)
-            self.later(self.world.disk_s(), self._fence_synced, fence)
+            if not document.replicated:
+                self.later(self.world.disk_s(), self._fence_synced, fence)
         return fence
 
     def _fence_synced(self, fence: Fence) -> None:
@@ -438,11 +373,19 @@ class Node(Process):
             self.disk.fences.add(fence)
             self.world.step("after fence", self)
 
-    def on_reply(self, incarnation: int, change: str, shard: int, kind: str, *rest: Any) -> None:
-        """From the source of a move, to its target."""
-        for worker in list(self.workers.values()):
-            if isinstance(worker, Fetcher) and worker.takes(incarnation, change, shard):
-                worker.on_reply(kind, *rest)
+    def install(self, mover: Mover, cells, tokens, seq) -> None:
+        """As the target of a move: store the shard, and confirm it."""
+        work = self.works.get(mover.change.id)
+        if work is None:
+            return
+        label = label_on(self.name, self.view.shards[work.shards[0]])
+        if label not in self.disk.tablets:
+            self.world.step("before snapshot", self)
+            self.disk.tablets[label] = tablet = Tablet(dict(cells), dict(tokens), seq)
+            if "synced-first" not in self.world.removed:
+                tablet.sync()
+            self.world.step("after snapshot", self)
+        self.world.send(self.name, work.source, mover.on_installed)
 
     # Reports
 
@@ -551,114 +494,29 @@ class Worker:
         self.node._owners_changed()
 
 
-class Fetcher(Worker):
-    """The target of a move."""
-
-    def __init__(self, node: Node, work: JoinChange) -> None:
-        super().__init__(node, work)
-        self.session = 1
-        """The number of this round."""
-        self.chunks = 0
-        self.at = 0
-        self.seq = 0
-        self.digest = 0
-        self.final: tuple[int, int] | None = None
-
-    def takes(self, incarnation: int, change: str, shard: int) -> bool:
-        if "change-named" in self.world.removed:
-            return shard == self.work.shards[0]
-        return change == self.change.id and incarnation == self.change.source_incarnation
+class Mover(Worker):
+    """The source of a move."""
 
     def advance(self) -> None:
-        if self.phase == "commit":
-            self.commit()
-        elif self.phase == "differs":
-            self.node._abort(self.work.shards[0], self.change.id, "The copy is not what the source had.")
-        elif self.phase != "sync" and not (self.paused and self.phase in ("begin", "fetch")):
-            self._ask()
-
-    def _ask(self) -> None:
-        arguments = {
-            "begin": ("begin", self.session),
-            "fetch": ("fetch", self.session, self.at),
-            "tail": ("tail", self.session, self.seq),
-            "fence": ("fence", self.session),
-        }[self.phase]
-        node, kind = self.node, arguments[0]
-        source = self.world.processes[self.work.source]
-        assert isinstance(source, Node)
-        shard = self.work.shards[0]
-        self.world.send(
-            node.name, source.name, source.message, node, node.incarnation, kind, self.change.id, shard, *arguments[1:]
-        )
-
-    def on_reply(self, kind: str, number: int, *rest: Any) -> None:
-        answer: Callable[..., None] = getattr(self, f"_on_{kind}")
-        if number == self.session or "change-named" in self.world.removed:
-            answer(*rest)
-        self.progress += 1
-
-    def _on_begun(self, chunks: int, seq: int, tokens: dict[Token, Any]) -> None:
-        """A round begins: with an empty staging, whatever an earlier one brought."""
-        if self.phase != "begin":
+        node, shard = self.node, self.node.view.shards[self.work.shards[0]]
+        tablet, target = node.own_tablet(shard.id), self.world.processes[self.change.target]
+        if tablet is None or shard.incarnation != node.incarnation:
             return
-        self.chunks, self.at, self.seq, self.digest = chunks, 0, seq, 0
-        self.world.step("before staging", self.node)
-        label = self.work.stagings[0]
-        if "fresh-round" not in self.world.removed or label not in self.node.disk.tablets:
-            self.node.disk.tablets[label] = Tablet()
-        staging = self.node.disk.tablets[label]
-        staging.tokens.update(tokens)
-        staging.seq = max(staging.seq, seq)
-        self.world.step("after staging", self.node)
-        self.phase = "fetch" if chunks else "tail"
-
-    def _on_chunk(self, at: int, cells: list[tuple[bytes, tuple[int, str | None]]]) -> None:
-        staging = self.staging()
-        if staging is None or (at != self.at and "change-named" not in self.world.removed) or self.phase != "fetch":
-            return
-        for key, cell in cells:
-            if key not in staging.cells or staging.cells[key][0] < cell[0]:
-                staging.cells[key] = cell
-        self.at += 1
-        if self.at >= self.chunks:
-            self.world.step("fetched", self.node)
-            self.phase = "tail"
-
-    def _on_entries(self, since: int, entries: list[Entry] | None) -> None:
-        staging = self.staging()
-        if staging is None or since != self.seq or self.phase != "tail":
-            return
-        if entries is None:
-            self.phase, self.final = "begin", None
-            self.session += 1
-            return
-        for entry in entries:
-            if not (self.world.damage and self.world.rng.random() < self.world.damage):
-                staging.apply(entry)
-                self.digest += entry.digest()
-            self.seq = max(self.seq, entry.seq)
-            staging.seq = self.seq
-        if self.final is not None and self.seq >= self.final[0]:
-            self._compare()
-        elif self.final is None and len(entries) <= 2 and not self.paused:
+        if self.phase == "begin" and not self.paused and node.fence(shard.id, self.change.id):
             self.phase = "fence"
+            self.world.step("held", node)
+        elif self.phase == "fence" and node._has_drained(tablet):
+            tokens = {} if "whole-data" in self.world.removed else dict(tablet.tokens)
+            self.world.send(node.name, target.name, target.install, self, dict(tablet.cells), tokens, tablet.seq)
+        elif self.phase == "commit" and target.name in shard.isr:
+            self.commit()
+        elif self.phase == "commit":
+            builder = changes.TransactionBuilder(node.view)
+            builder.put_shard(replicas.with_isr(shard, shard.holders))
+            node.transact(builder.txn())
 
-    def _on_fenced(self, seq: int, digest: int) -> None:
-        if self.phase == "fence":
-            self.world.step("fence told", self.node)
-            self.final = (seq, digest)
-            self.phase = "tail"
-            if self.seq >= seq:
-                self._compare()
-
-    def _compare(self) -> None:
-        assert self.final is not None
-        same = self.final == (self.seq, self.digest)
-        if same or "totals-match" in self.world.removed:
-            self.sync_then_commit()
-        else:
-            self.phase = "differs"
+    def on_installed(self) -> None:
+        self.phase = "commit"
 
 
 class Maker(Worker):

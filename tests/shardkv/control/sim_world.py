@@ -42,8 +42,6 @@ class World:
         """Share of messages that take up to `late_s`."""
         self.late_s = 3.0
         self.slow_disk_s = 0.0
-        self.damage = 0.0
-        """Share of tail entries that get lost between a node's memory and its staging."""
         self.hook: Hook = lambda step, process: None
         self.steps: list[tuple[str, str]] = []
         """(step, process) in the order they were made durable."""
@@ -70,7 +68,7 @@ class World:
     def calm(self) -> None:
         """All links are good, and nothing gets lost or late."""
         self.cut.clear()
-        self.loss = self.duplicates = self.slow = self.slow_disk_s = self.damage = 0.0
+        self.loss = self.duplicates = self.slow = self.slow_disk_s = 0.0
 
     def send(self, source: str, target: str, deliver: Callable[..., None], *arguments: Any) -> None:
         """Call `deliver` after a while, unless the message is lost on its way. `target`: a process, "M" or a client."""

@@ -24,7 +24,7 @@ from shardkv.topology.documents import (
 )
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaTxn
-from tests.shardkv.control.world import Book
+from tests.shardkv.control.world import Book, commit
 
 Carry = Callable[[Topology, int], MetaTxn | None]
 
@@ -44,7 +44,7 @@ class Play:
         self.ops_s = 0.0
         """Of every shard."""
         self.most_busy = 0
-        self.carry: Carry = lambda topology, shard: changes.commit(topology, shard, _change(topology, shard))
+        self.carry: Carry = lambda topology, shard: commit(topology, shard, _change(topology, shard))
 
     def tick(self, times: int = 1, *, step_ms: int = 1000) -> None:
         for _ in range(times):
@@ -135,7 +135,7 @@ def test_a_node_that_is_away_with_the_only_copy_is_waited_for_unless_the_loss_is
     play.tick(3)
     assert play.counts() == {"n2": 4}
     lost = next(shard for shard in play.book.topology.shards.values() if shard.source == "n1")
-    assert (lost.owned_since, lost.epoch, lost.last_change) == (3, 3, "")
+    assert (lost.owned_since, lost.epoch, lost.last_change) == (4, 4, "")
     play.tick(3)
     assert {play.job(1).state, play.job(2).state} == {"done"}
 
@@ -169,7 +169,7 @@ def test_a_cancelled_job_aborts_what_is_under_way_and_begins_nothing() -> None:
     assert play.book.shard(1).change is not None
     play.ask(jobs.cancel(play.book.topology, 1))
     play.tick(2)
-    assert (play.job().state, play.book.shard(1).change, play.book.shard(1).epoch) == ("cancelled", None, 2)
+    assert (play.job().state, play.book.shard(1).change, play.book.shard(1).epoch) == ("cancelled", None, 3)
     for txn in play.controller.tick(stale, play.now_ms, play.now_ms):
         assert not play.book.apply(txn), "what another controller planned before is too late"
 
@@ -188,7 +188,7 @@ def test_a_paused_job_says_so_to_its_changes_and_goes_on_when_resumed() -> None:
     play.tick()
     change = play.book.shard(1).change
     assert change is not None and (change.paused, change.rate_bytes_s) == (False, 5_000_000)
-    play.carry = lambda topology, shard: changes.commit(topology, shard, _change(topology, shard))
+    play.carry = lambda topology, shard: commit(topology, shard, _change(topology, shard))
     play.tick(2)
     assert (play.job().state, play.book.shard(1).node) == ("done", "n2")
 

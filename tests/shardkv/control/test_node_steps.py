@@ -15,6 +15,7 @@ from shardkv.control.node_steps import (
     Fence,
     JoinChange,
     Label,
+    Replicate,
     ReportMissing,
     ReportOrphan,
     Serve,
@@ -26,8 +27,8 @@ from shardkv.control.node_steps import (
     required_steps,
     staging_label,
 )
-from shardkv.topology.documents import NodeDocument
-from tests.shardkv.control.world import Book
+from shardkv.topology.documents import Change, NodeDocument
+from tests.shardkv.control.world import Book, commit
 
 CHANGE = "00c0ffee00c0ffee"
 
@@ -66,58 +67,67 @@ def test_a_placed_shard_is_made_and_served() -> None:
 def test_a_move_from_begin_to_clean_up() -> None:
     book = moving(Book("n1", "n2", shards=1))
     source, target = steps(book, "n1", [b"1"]), steps(book, "n2", [])
-    assert source[0] == Serve(1, 1, b"1")
+    assert source[0] == Replicate(1, b"1")
     assert isinstance(source[1], JoinChange) and source[1].role == "source"
     assert isinstance(target[0], JoinChange) and target[0].role == "target"
-    staging = target[0].stagings[0]
-    assert staging == staging_label(1, CHANGE, book.topology.revision)
-    fence = Fence(1, 1, CHANGE)
-    assert [type(step) for step in steps(book, "n1", [b"1"], fence)] == [JoinChange]
-    assert book.apply(changes.commit(book.topology, 1, CHANGE))
-    assert steps(book, "n2", [staging]) == [Adopt(staging, b"1@2"), Serve(1, 2, b"1@2")]
-    assert [type(step) for step in steps(book, "n1", [b"1"], fence)] == [Drop, Unfence]
-    assert changes.commit(book.topology, 1, CHANGE) is None
+    assert changes.commit(book.topology, 1, CHANGE) is None, "the target is not in sync"
+    assert book.apply(commit(book.topology, 1, CHANGE))
+    assert steps(book, "n2", [b"1@2"]) == [Serve(1, 3, b"1@2")]
+    assert [type(step) for step in steps(book, "n1", [b"1"])] == [Drop]
+    assert commit(book.topology, 1, CHANGE) is None
     assert changes.abort(book.topology, 1, CHANGE, "") is None
 
 
 def test_of_commit_and_abort_one_is_applied() -> None:
     for first, second in ((0, 1), (1, 0)):
         book = moving(Book("n1", "n2", shards=1))
-        both = [changes.commit(book.topology, 1, CHANGE), changes.abort(book.topology, 1, CHANGE, "Because.")]
+        both = [commit(book.topology, 1, CHANGE), changes.abort(book.topology, 1, CHANGE, "Because.")]
         assert book.apply(both[first]) and not book.apply(both[second])
-        assert book.shard(1).epoch == 2
+        assert book.shard(1).epoch == 3
 
 
-def test_an_abort_ends_the_fence_and_the_staging_and_the_tablet_keeps_its_name() -> None:
+def test_an_abort_drops_the_replica_of_the_target() -> None:
     book = moving(Book("n1", "n2", shards=1))
+    assert book.apply(changes.abort(book.topology, 1, CHANGE, "Because."))
+    assert steps(book, "n1", [b"1"]) == [Serve(1, 3, b"1")]
+    assert [type(step) for step in steps(book, "n2", [b"1@2"])] == [Drop]
+
+
+def test_a_move_that_an_earlier_version_committed_is_adopted() -> None:
+    book, staging = Book("n1", "n2", shards=1), staging_label(1, CHANGE, 2)
+    moved = msgspec.structs.replace(book.shard(1), node="n2", epoch=2, owned_since=2, last_change=CHANGE, source="n1")
+    book.put(**{"shards/1": moved})
+    assert steps(book, "n2", [staging]) == [Adopt(staging, b"1@2"), Serve(1, 2, b"1@2")]
+    assert [type(step) for step in steps(book, "n1", [b"1"], Fence(1, 1, CHANGE))] == [Drop, Unfence]
+
+
+def test_any_other_move_of_an_earlier_version_is_aborted_with_its_fence_and_staging() -> None:
+    book = Book("n1", "n2", shards=1)
+    book.put(**{"shards/1": msgspec.structs.replace(book.shard(1), change=Change(CHANGE, "move", 1, 1, "n2", 1))})
     staging, fence = staging_label(1, CHANGE, 2), Fence(1, 1, CHANGE)
+    assert [type(step) for step in steps(book, "n1", [b"1"], fence) + steps(book, "n2", [staging])] == [Abort] * 2
     assert book.apply(changes.abort(book.topology, 1, CHANGE, "Because."))
     assert steps(book, "n1", [b"1"], fence) == [Unfence(fence), Serve(1, 2, b"1")]
     assert steps(book, "n2", [staging]) == [Drop(staging, f"Change {CHANGE} is over.")]
     assert book.shard(1).problem == "Because."
 
 
-@pytest.mark.parametrize(("node", "labels"), [("n1", [b"1"]), ("n2", [staging_label(1, CHANGE, 2)])])
-def test_a_node_that_was_started_again_aborts_and_does_nothing_else(node: str, labels: list[bytes]) -> None:
+@pytest.mark.parametrize(("node", "labels"), [("n1", [b"1"]), ("n2", [b"1@2"])])
+def test_a_node_that_was_started_again_aborts_instead_of_joining(node: str, labels: list[bytes]) -> None:
     book = moving(Book("n1", "n2", shards=1))
     found = steps(book, node, labels, incarnation=2)
-    assert [type(step) for step in found] == [Abort]
+    assert [type(step) for step in found] == [Abort, Replicate]
 
 
 def test_a_shard_that_came_back_is_never_served_from_what_was_left_of_its_first_life() -> None:
     book = moving(Book("n1", "n2", shards=1))
-    book.apply(changes.commit(book.topology, 1, CHANGE))
+    book.apply(commit(book.topology, 1, CHANGE))
     draft = TransactionBuilder(book.topology)
     changes.begin_move(draft, book.shard(1), "n1", job=1, change="beef")
     book.apply(draft.txn())
-    book.apply(changes.commit(book.topology, 1, "beef"))
-    staging = staging_label(1, "beef", 9)
-    found = steps(book, "n1", [b"1", staging])
-    assert found == [
-        Adopt(staging, b"1@3"),
-        Drop(b"1", "Node n1 has owned the shard since epoch 3."),
-        Serve(1, 3, b"1@3"),
-    ]
+    book.apply(commit(book.topology, 1, "beef"))
+    found = steps(book, "n1", [b"1", b"1@4"])
+    assert found == [Drop(b"1", "Epoch 5 no longer lists this replica."), Serve(1, 5, b"1@4")]
     assert isinstance(steps(book, "n1", [b"1"])[0], ReportMissing)
 
 
@@ -128,7 +138,7 @@ def test_a_split_leaves_the_parent_until_both_halves_have_a_tablet() -> None:
     assert book.apply(draft.txn())
     work = steps(book, "n1", [b"1"])[1]
     assert isinstance(work, JoinChange)
-    assert book.apply(changes.commit(book.topology, 1, CHANGE))
+    assert book.apply(commit(book.topology, 1, CHANGE))
     book.topology.keyspace("default").check()
     lower, upper = work.stagings
     assert [type(step) for step in steps(book, "n1", [b"1", lower, upper])] == [Adopt, Adopt, Drop, Serve, Serve]
@@ -147,11 +157,11 @@ def merging() -> Book:
 
 def test_a_merge_is_carried_by_both_and_ends_for_both() -> None:
     topology = merging().topology
-    for end in (changes.commit(topology, 1, CHANGE), changes.abort(topology, 1, CHANGE, "Because.")):
+    for end in (commit(topology, 1, CHANGE), changes.abort(topology, 1, CHANGE, "Because.")):
         assert end is not None
         assert {compare.key for compare in end.compares} >= {"shards/1", "shards/2"}
     book = merging()
-    assert book.apply(changes.commit(book.topology, 2, CHANGE))
+    assert book.apply(commit(book.topology, 2, CHANGE))
     (merged,) = book.topology.keyspace("default").shards
     assert (merged.id, merged.parents, merged.epoch) == (3, [1, 2], 2)
     staging = staging_label(3, CHANGE, 1)
@@ -160,9 +170,9 @@ def test_a_merge_is_carried_by_both_and_ends_for_both() -> None:
 
 def test_an_old_copy_of_the_store_deletes_nothing() -> None:
     old = moving(Book("n1", "n2", shards=1))
-    old.apply(changes.commit(old.topology, 1, CHANGE))
+    old.apply(commit(old.topology, 1, CHANGE))
     assert [type(step) for step in steps(old, "n1", [b"1"])] == [Drop]
-    since_then = [b"1@3", b"77", b"77@2", staging_label(1, "beef", 900)]
+    since_then = [b"1@4", b"77", b"77@2", staging_label(1, "beef", 900)]
     found = steps(old, "n1", since_then)
     assert [type(step) for step in found] == [ReportOrphan] * 4
     assert required_steps("n1", 1, old.topology, since_then, [], revision_seen=900) is None

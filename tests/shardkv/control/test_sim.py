@@ -13,7 +13,7 @@ from tests.shardkv.control.removals import BACKED_UP, NOTICED_AT, REMOVALS, Remo
 from tests.shardkv.control.sim import run
 
 SEEDS_FOR_A_REMOVAL = 60
-COSTLY = {"superseded", "no-old-directory"}
+COSTLY = {"no-old-directory"}
 """Removals that take longest to notice; only the long battery has them."""
 
 

@@ -4,11 +4,10 @@ import msgspec
 import pytest
 
 from shardkv.control import job_steps, jobs, keyspaces
-from shardkv.control.changes import commit
 from shardkv.control.controller import Controller
 from shardkv.metadata.admin_handlers import EXPIRED_DELETES_MAX
 from shardkv.topology.documents import FEATURES, NodeDocument
-from tests.shardkv.control.world import Book
+from tests.shardkv.control.world import Book, commit
 
 
 def apply_within_limits(book, txn):

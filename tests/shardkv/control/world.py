@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from shardkv.control import changes, replicas
 from shardkv.control.keyspaces import create_keyspace, place_piece
 from shardkv.control.node_report import NodeReport, ShardReport
 from shardkv.topology.documents import FEATURES, NodeDocument, Partition, ShardDocument, encode_document
@@ -48,6 +49,15 @@ class Book:
 
     def join(self, name: str, host: str = "") -> None:
         self.put(**{f"nodes/{name}": NodeDocument(name, f"s-{name}", 1, f"{name}:1", 1, host, features=FEATURES)})
+
+
+def commit(topology: Topology, number: int, change: str) -> MetaTxn | None:
+    """The commit of a change, as if the target of a move had joined the ISR."""
+    shard, key = topology.shards.get(number), f"shards/{number}"
+    if shard is not None and shard.change is not None and shard.change.leaving:
+        joined = encode_document(replicas.with_isr(shard, [*shard.isr, shard.change.target]))
+        topology = topology.with_entries(topology.revision, [(key, joined, topology.revision_of(key))])
+    return changes.commit(topology, number, change)
 
 
 def replicated_book(hosts, *, shards: int = 12, replicas: int = 3) -> Book:

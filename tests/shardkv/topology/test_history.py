@@ -10,7 +10,7 @@ from shardkv.control import changes, keyspaces
 from shardkv.control.controller import Controller
 from shardkv.topology.documents import CounterDocument
 from shardkv.topology.history import REBUILD_COUNTER, lost_change
-from tests.shardkv.control.world import Book
+from tests.shardkv.control.world import Book, commit
 
 
 def begin_move(book, shard, change):
@@ -23,7 +23,7 @@ def next_step(book, chance, name):
     topology, kind = book.topology, chance.random()
     shard = chance.choice(topology.keyspace("default").shards)
     if shard.change and kind < 0.7:
-        return changes.commit(topology, shard.id, shard.change.id)
+        return commit(topology, shard.id, shard.change.id)
     if shard.change:
         return changes.abort(topology, shard.id, shard.change.id, "test")
     if kind < 0.4:
@@ -53,7 +53,7 @@ def test_only_a_rebuild_makes_a_backup_current():
     book = Book("a", "b")
     backup = book.topology
     book.apply(begin_move(book, book.shard(1), "lost"))
-    book.apply(changes.commit(book.topology, 1, "lost"))
+    book.apply(commit(book.topology, 1, "lost"))
     known, book.topology = book.topology, msgspec.structs.replace(backup, revision=1000)
     for change in "xyz":
         book.apply(begin_move(book, book.shard(1), change))

@@ -45,7 +45,7 @@ class Membership:
         self._primary = primary
         self.counts = Counter(takeovers=0, handovers=0, isr_shrinks=0, isr_expands=0)
         """Applied decisions by kind."""
-        primary.on_drained = lambda leaders: self.decide([leader.replica for leader in leaders])
+        primary.on_due = lambda leaders: self.decide([leader.replica for leader in leaders])
 
     def decide(self, replicas: Iterable[LocalReplica]) -> None:
         """Send the transactions that are due for these shards."""

@@ -41,9 +41,10 @@ class Primary:
     def __init__(self, node: NodeState, clocks: Clocks) -> None:
         self._node = node
         self._storage = node.storage
-        self.shipping = Shipping(node, clocks, self.promise, self.advance)
-        self.on_drained: Callable[[list[Leader]], None] = lambda leaders: None
-        """Called with held shards whose last batch was applied."""
+        self.shipping = Shipping(node, clocks, self.promise, self._on_answers)
+        self.on_due: Callable[[list[Leader]], None] = lambda leaders: None
+        """Called with shards that should not wait for a tick: held ones whose last batch was applied, and moving ones
+        whose target may have caught up."""
         self._proposal: _Proposal | None = None
         self._rounds: list[_Round] = []
         node.storage.on_applied = self._on_applied
@@ -170,6 +171,11 @@ class Primary:
         if self._rounds:
             self._release_rounds()
 
+    def _on_answers(self, leaders: list[Leader]) -> None:
+        self.advance(leaders)
+        if moving := [leader for leader in leaders if leader.replica.document.change and _awaits_target(leader)]:
+            self.on_due(moving)
+
     def _is_replicated(self, leader: Leader) -> bool:
         chain = leader.chain
         for progress in leader.required:
@@ -188,7 +194,7 @@ class Primary:
                 drained += [leader] if leader.holds else []
         self._resolve(complete, applied=True)
         if drained:
-            self.on_drained(drained)
+            self.on_due(drained)
 
     def _resolve(self, chains: Iterable[Chain], *, applied: bool) -> None:
         """Stop waiting for these shards of the group, and report it after the last one."""
@@ -241,3 +247,12 @@ class Primary:
         if proposal is not None and self._node.now - proposal.started >= WAIT_S:
             self._resolve(proposal.waiting, applied=False)
         self._release_rounds()
+
+
+def _awaits_target(leader: Leader) -> bool:
+    """Whether the target of a move gets the new batches, but no transaction adds it to the ISR yet."""
+    document = leader.replica.document
+    if document.change is None or document.change.target in document.isr:
+        return False
+    targets = (each for each in leader.followers if each.peer.name == document.change.target)
+    return any(each.sent == leader.chain.end and each.match >= 0 and not each.joining for each in targets)

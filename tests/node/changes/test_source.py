@@ -1,0 +1,146 @@
+"""What the owner of a moving shard sends, and to whom: only to the replica that the shard lists."""
+
+import asyncio
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import pytest
+from msgspec.structs import replace
+
+from shardkv.control import replicas
+from shardkv.errors import ShardUnavailable, UnknownOperation
+from shardkv.topology.documents import Change, JobDocument, NodeDocument, encode_document
+from shardkv.transport.channel import Channel
+from shardkv.wire.hello import Identity
+from shardkv.wire.messages import MetaPut, Op
+from shardkv_node.changes.change_task import Fencer
+from shardkv_node.engine.transfer.memtable_dump import decode_slice
+from shardkv_node.replication import snapshots
+from shardkv_node.replication.links import Piece
+from shardkv_node.replication.snapshots import SnapshotBegin, SnapshotDump, SnapshotFile
+from tests.node.test_process import error_of, node_world, put, read
+from tests.shardkv.metadata.world import meta_client
+from tests.worlds.ports import kept_port
+
+SHARD = 1
+TARGET = Identity("node", "node-2", "c1", 5)
+CHANGE = Change("c0ffee", "move", 1, 1, target="node-2", target_incarnation=5)
+BEGIN = SnapshotBegin(SHARD, since=2)
+
+
+async def until(holds):
+    async with asyncio.timeout(20):
+        while not holds():
+            await asyncio.sleep(0.005)
+
+
+class Source:
+    """A node that serves a shard with one row. The test plays node-2."""
+
+    def __init__(self, world, stack):
+        self.world, self.stack = world, stack
+        self.context = world.node._reconciler._context
+        self.pins = world.node._replication._snapshots._pins
+        self.target = NodeDocument("node-2", "s", 5, f"127.0.0.1:{kept_port()}", 1)
+
+    @property
+    def shard(self):
+        return self.context.views.newest.shards[SHARD]
+
+    async def serve(self, document):
+        await self.world.put_document(document)
+        await until(lambda: self.context.ownership.epoch_of(SHARD) == document.epoch)
+
+    async def begin_move(self):
+        owner = self.context.views.newest.nodes[self.shard.node]
+        listed = replicas.with_learners(self.shard, owner, [self.target])
+        await self.serve(replace(listed, change=replace(CHANGE, leaving=owner.name)))
+
+    async def connect(self, who=TARGET):
+        port = self.world.node._server._listeners[0].sockets[0].getsockname()[1]
+        peer = Channel([f"127.0.0.1:{port}"], me=lambda: who)
+        peer.start()
+        self.stack.push_async_callback(peer.close)
+        await peer.wait_connected(20)
+        return peer
+
+    async def put(self, key):
+        assert error_of(await self.world.ask(put(key, shard=SHARD, epoch=self.shard.epoch))) is None
+
+    async def has(self, key):
+        return (await self.world.ask(read(key, shard=SHARD, epoch=self.shard.epoch))).values == [b"v"]
+
+
+@asynccontextmanager
+async def running(directory):
+    async with node_world(directory) as world, AsyncExitStack() as stack:
+        await world.serving()
+        source = Source(world, stack)
+        await source.put(b"before")
+        await world.put_document(source.target)
+        async with meta_client(world.meta.address) as client:  # the controller aborts a change without a job
+            await client.txn([], [MetaPut("jobs/1", encode_document(JobDocument(1, "add", args={"node": "nobody"})))])
+        yield source
+
+
+async def call(peer, op, message):
+    return await peer.call(op, message, timeout_s=20)
+
+
+async def test_a_request_that_is_ahead_of_the_view_gets_its_snapshot(tmp_path, monkeypatch):
+    monkeypatch.setattr(snapshots, "VIEW_WAIT_S", 20)
+    async with running(tmp_path) as source:
+        peer = await source.connect()
+        await asyncio.gather(call(peer, Op.SNAPSHOT_BEGIN, BEGIN), source.begin_move())
+        await source.put(b"after")
+        first, last = [Piece.decode(await call(peer, Op.SNAPSHOT_DUMP, SnapshotDump(n))).verified() for n in (0, 1)]
+        assert (decode_slice(first).rows.keys, last) == ([b"before"], b"")
+
+
+async def test_only_the_listed_replica_gets_data(tmp_path, monkeypatch):
+    monkeypatch.setattr(snapshots, "VIEW_WAIT_S", 0)
+    async with running(tmp_path) as source:
+        await source.begin_move()
+        for who, request, error in [
+            (Identity("client", "node-2"), BEGIN, UnknownOperation),
+            (Identity("router", "node-2", "c1", 5), BEGIN, UnknownOperation),
+            (Identity("node", "node-3", "c1", 5), BEGIN, ShardUnavailable),
+            (TARGET, SnapshotBegin(SHARD, since=1), ShardUnavailable),
+            (TARGET, SnapshotBegin(SHARD + 1, since=2), ShardUnavailable),
+        ]:
+            with pytest.raises(error):
+                await call(await source.connect(who), Op.SNAPSHOT_BEGIN, request)
+        assert not source.pins
+
+
+async def test_a_pin_ends_with_the_next_one_with_its_connection_and_with_the_move(tmp_path):
+    async with running(tmp_path) as source:
+        await source.begin_move()
+        pins, peers = [], [await source.connect(), await source.connect()]
+        for peer in (peers[0], *peers):
+            await call(peer, Op.SNAPSHOT_BEGIN, BEGIN)
+            pins.append([*source.pins.values()][-1][0])
+        assert [pin.closed for pin in pins] == [True, False, False]
+        with pytest.raises(ShardUnavailable, match="not part of this snapshot"):
+            await call(peers[0], Op.SNAPSHOT_FILE, SnapshotFile("x.sst", 0, 1))
+        await peers[0].close()
+        await until(lambda: pins[1].closed)
+        await source.put(b"during")
+        await source.serve(replicas.next_epoch(source.shard, "Aborted."))
+        assert pins[2].closed and await source.has(b"during")
+        assert not source.world.node._replication.storage.chains
+
+
+async def test_a_move_that_an_earlier_version_starts_is_aborted(tmp_path):
+    async with running(tmp_path) as source:
+        await source.world.put_document(replace(source.shard, change=CHANGE))
+        await until(lambda: source.context.ownership.epoch_of(SHARD) == 2)
+        assert "upgraded" in source.shard.problem and not source.shard.replicas
+        assert await source.has(b"before")
+
+
+async def test_a_fence_that_comes_after_the_end_of_its_change_refuses_nothing(tmp_path):
+    async with running(tmp_path) as source:
+        await source.serve(replace(source.shard, epoch=2))
+        with pytest.raises(ShardUnavailable):
+            await Fencer(source.context, CHANGE.id).fence([SHARD], [1])
+        assert await source.has(b"before") and not source.context.fences.all
