@@ -25,7 +25,6 @@ from shardkv_node.engine.freezer import Freezer
 from shardkv_node.engine.rows.columns import SEQNO_MAX
 from shardkv_node.engine.split_merge.splitter import Splitter
 from shardkv_node.engine.store_core import StoreCore, StorePart
-from shardkv_node.engine.transfer.outgoing import Outgoing
 from shardkv_node.engine.write_admission import WriteAdmission
 from shardkv_node.engine.writes.apply import apply_rows
 from shardkv_node.engine.writes.dedupe import RETENTION_MS
@@ -42,14 +41,11 @@ SEQNO_SOFT_MAX = SEQNO_MAX - (1 << 24)
 class GroupWriter(StorePart):
     """Writes groups to one store."""
 
-    def __init__(
-        self, core: StoreCore, admission: WriteAdmission, freezer: Freezer, splitter: Splitter, outgoing: Outgoing
-    ) -> None:
+    def __init__(self, core: StoreCore, admission: WriteAdmission, freezer: Freezer, splitter: Splitter) -> None:
         super().__init__(core)
         self._admission = admission
         self._freezer = freezer
         self._splitter = splitter
-        self._outgoing = outgoing
 
     def log_group(self, writes: Sequence[WriteRequest | PlainWrites], *, is_ready: bool = False) -> WriteGroup:
         """Sequence the writes and log them as one group: see `sequence_group` and `log`."""
@@ -134,8 +130,6 @@ class GroupWriter(StorePart):
         for rows in group.rows:
             groups.active_bytes += apply_rows(rows, self._catalog.tablets)
         groups.applied += group.made
-        if self._outgoing.pins:
-            self._outgoing.feed_tails(group.rows)
         group.report()
         if self._splitter.running:
             self._splitter.advance()

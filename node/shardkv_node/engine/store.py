@@ -215,9 +215,9 @@ class Store(ReadableStore):
         self.maintenance.on_job_end = self.splitter.advance
         self.freezer.on_synced = self.splitter.advance  # a split may be waiting for this freeze
         self.outgoing = Outgoing(core)
-        self.incoming = Incoming(core, self.admission, self.freezer)
+        self.incoming = Incoming(core, self.admission)
         self.committed = CommittedRows(core, self.admission, self.freezer)
-        self.writer = GroupWriter(core, self.admission, self.freezer, self.splitter, self.outgoing)
+        self.writer = GroupWriter(core, self.admission, self.freezer, self.splitter)
         self.log.on_failed_sync = self.writer.fail
         self._monotonic = monotonic
         self._log_end, self._idle_since = (0, 0), monotonic()

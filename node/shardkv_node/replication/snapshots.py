@@ -139,7 +139,7 @@ class SnapshotSource:
         learner, chain = peer_name(connection), self._chain_for(connection, request)
         if chain is None:
             raise ShardUnavailable(f"Node {self._node.name} has no snapshot of shard {request.shard} for {learner}.")
-        pin = self._context.store.outgoing.pin_tablet(chain.tablet, tail_bytes_max=0)
+        pin = self._context.store.outgoing.pin_tablet(chain.tablet)
         segments, files = self._node.storage.segments, len(pin.manifest.files)
         change = self._node.replicas[request.shard].document.change
         self._pins[connection] = pin, segments.number, request

@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 from msgspec.msgpack import encode
+from msgspec.structs import replace
 
 from shardkv_node.engine.files.vfs import Vfs
+from shardkv_node.engine.log.entries import RowsEntry, select_rows
+from shardkv_node.engine.rows.columns import shifted
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.transfer.memtable_dump import decode_slice
 from shardkv_node.engine.transfer.outgoing import TabletPin
-from shardkv_node.engine.transfer.staging import Staging
-from shardkv_node.engine.transfer.tail import decode_tail
 
 STAGED, ADOPTED = b"7/ab12", b"7"
 """Labels."""
 
 
 class Move:
-    """`begin_round` once or more, then `step` until there is nothing more, then `fence`, `settle` and `adopt`."""
+    """`begin_round` once or more, then `step` until there is nothing more, then `settle` and `adopt`."""
 
     def __init__(self, vfs: Vfs, source: Store, tablet: int, target: Store, directory: str) -> None:
         self.vfs = vfs
@@ -25,25 +26,25 @@ class Move:
         self.target = target
         self.directory = directory
         self.pin: TabletPin | None = None
-        self.staging: Staging | None = None
+        self.number = 0
+        """Of the tablet in the target."""
+        self.shift_ms = target.time_ms() - source.time_ms()
+        self.log: list[tuple[list[RowsEntry], int]] = []
+        """In place of the replication log: the rows and last version of each group that the target lacks."""
         self.shipped: list[str] = []
         """Every file that was shipped, in order."""
 
-    def begin_round(self, *, tail_bytes_max: int = 1 << 20) -> None:
+    def _apply_and_log(self, group) -> None:
+        self.log.append((group.rows, self.source.groups.last_version))
+        type(self.source.writer).apply_group(self.source.writer, group)
+
+    def begin_round(self) -> None:
         """Pin, ship what is missing, install."""
         if self.pin is not None:
             self.pin.close()
-        self.pin = self.source.outgoing.pin_tablet(self.tablet, tail_bytes_max=tail_bytes_max)
-        self.install()
-
-    def install(self) -> None:
-        assert self.pin is not None
-        found = self.target.incoming.begin_staging(
-            self.directory,
-            self.pin.manifest,
-            before=self.staging,
-            shift_ms=self.target.time_ms() - self.source.time_ms(),
-        )
+        self.pin, self.log = self.source.outgoing.pin_tablet(self.tablet), []
+        self.source.writer.apply_group = self._apply_and_log
+        found = self.target.incoming.begin_staging(self.directory, self.pin.manifest, shift_ms=self.shift_ms)
         index = 0
         while (one := self.pin.dump_slice(index)) is not None:
             for _ in range(2):  # it is told twice
@@ -59,40 +60,44 @@ class Move:
             self.shipped.append(meta.file_name)
         assert not found.absent()
         found.fetch()
-        self.staging = self.target.incoming.install_staging(found, STAGED, before=self.staging)
+        number = self.target.tablets.reserve_numbers(2)
+        self.target.incoming.install_snapshot(found, number, STAGED, replaced=self.number)
+        self.number = number
 
-    def step(self, bytes_max: int = 500) -> int:
-        """One batch of the tail, which arrives twice; returns how many writes it had."""
-        assert self.pin is not None and self.staging is not None
-        batch = decode_tail(encode(self.pin.tail.batch(self.staging.applied, bytes_max=bytes_max)))
-        for _ in range(2):
-            self.target.incoming.stage(self.staging, batch)
-        return len(batch.writes)
+    def step(self, groups: int = 2) -> int:
+        """Apply some groups from the log, all or none; returns how many."""
+        taken, self.log = self.log[:groups], self.log[groups:]
+        numbers = {self.tablet: self.number}
+        if records := self.source.committed.dedupe_tablets([self.tablet], create=False)[0]:
+            numbers[records] = self.target.committed.dedupe_tablets([self.number], create=True)[0]
+        if rows := [entry for entries, _ in taken for entry in select_rows(entries, numbers)]:
+            rows = [replace(entry, expiries=shifted(entry.expiries, self.shift_ms)) for entry in rows]
+            self.target.committed.apply(rows, taken[-1][1])
+        return len(taken)
 
     def settle(self) -> None:
-        """Fence, bring over the rest, sync, and compare."""
-        self.source.tablets.fence(self.tablet)
+        """Bring over the rest, and sync."""
         while self.step():
             pass
         told: list[object] = []
-        self.target.log.sync_soon(told.append)
+        self.target.committed.sync(told.append)
         assert told == [None]
-        assert self.pin is not None and self.staging is not None
-        assert self.pin.tail.added == self.pin.tail.given == self.staging.applied
-        assert self.pin.digest.value == self.staging.digest.value and self.pin.versions == self.staging.versions
+
+    def finish(self, label: bytes) -> int:
+        """Let the target write to the tablet. Returns its number."""
+        del self.source.writer.apply_group
+        self.pin.close()
+        self.target.committed.next_version(self.target.committed.last_version(self.number))
+        self.target.incoming.adopt_staging(self.number, label)
+        return self.number
 
     def adopt(self) -> int:
         """The target's own from now on; the source drops it. Returns its number."""
-        assert self.pin is not None and self.staging is not None
-        self.target.incoming.adopt_staging(self.staging.number, ADOPTED)
-        self.pin.close()
+        self.finish(ADOPTED)
         self.source.tablets.drop(self.tablet)
-        return self.staging.number
+        return self.number
 
     def copy(self, label: bytes) -> int:
         """Bring the tablet over in one round, and keep it at its source too. Returns the number of the copy."""
         self.begin_round()
-        assert self.pin is not None and self.staging is not None
-        self.pin.close()
-        self.target.incoming.adopt_staging(self.staging.number, label)
-        return self.staging.number
+        return self.finish(label)

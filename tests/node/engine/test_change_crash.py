@@ -52,10 +52,7 @@ class ChangeDriver(TabletDriver):
 
     def adopt(self) -> None:
         after = {label: rows for label, rows in self.states[-1].items() if label != STAGED}
-        number = self.number(STAGED)
-        self.change(
-            {**after, ADOPTED: self.states[-1][STAGED]}, lambda: self.store.incoming.adopt_staging(number, ADOPTED)
-        )
+        self.change({**after, ADOPTED: self.states[-1][STAGED]}, lambda: self.move.finish(ADOPTED))
 
     def token(self, label: bytes, key: bytes, number: int) -> None:
         rows = {**self.states[-1][label], key: b"t"}

@@ -23,7 +23,6 @@ from shardkv_node.engine.memtable.memtable import Memtable, MemtableReleaser
 from shardkv_node.engine.memtable.view import MemtableView
 from shardkv_node.engine.rows.columns import Columns
 from shardkv_node.engine.tablets.tablet import Tablet
-from shardkv_node.engine.transfer.tail import item_hash
 
 SLICE_ROWS = 2048
 SLICE_BYTES = 256 * 1024
@@ -37,12 +36,6 @@ class DumpSlice(msgspec.Struct, array_like=True, frozen=True):
     records: bool
     """Whether these are dedupe records."""
     rows: Columns
-
-    @property
-    def hash(self) -> int:
-        """The hash of this slice for the digest."""
-        rows = self.rows
-        return item_hash(rows.versions, rows.keys, rows.kinds, rows.expiries, rows.values, records=self.records)
 
 
 _decode = msgspec.msgpack.Decoder(DumpSlice).decode
@@ -73,8 +66,6 @@ class MemtableDump:
         self._last: DumpSlice | None = None
         self._next_index = 0
         self._closed = False
-        self.rows = sum(map(len, self._pinned))
-        """Approximate number of rows."""
 
     def slice(self, index: int) -> DumpSlice | None:
         """Return slice `index`, which must be the next one or the previous one again. None: there are no more.

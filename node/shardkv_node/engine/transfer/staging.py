@@ -1,22 +1,13 @@
-"""Moves a tablet into this store while the source store still writes to it: *staging*.
+"""Brings the snapshot of a tablet from another store into this one.
 
     1. `Incoming.begin_staging(directory, manifest)` returns a `StagingImport`. Put the files of the manifest into the
        directory, with the names they have there (`absent` returns the missing ones), and pass the slices of the dump to
        `add_slice`;
     2. `fetch`, in any thread, verifies the files, links or copies them into the tables directory, and writes the dump
        to tables beside them, all synced. No manifest refers to them yet;
-    3. `Incoming.install_staging` creates the staging tablet with one manifest edit, which also drops that of an earlier
-       round;
-    4. `Incoming.stage` logs and applies batches of the tail, with their versions from the source store;
-       `StoreLog.sync_soon` makes them durable;
-    5. `Incoming.adopt_staging` gives the tablet its label with one manifest edit. From then on it accepts writes.
+    3. `Incoming.install_snapshot` creates the tablet with one manifest edit, which also drops the one that it replaces.
 
-Invariants:
-  - rows keep their versions. Before a row is logged, the term of this store is above that of the row, so later writes
-    here get higher versions;
-  - staged writes are logged, then applied, and are as durable as any write;
-  - a staging tablet is fenced: only `stage` writes to it. Neither the fence nor the position in the tail is durable. So
-    a staging tablet found when a store is opened is adopted if all of it was synced, and dropped otherwise.
+Invariant: rows keep their versions.
 
 The dump is written to tables, not to the log, because its rows are not in the order of their versions, as the log
 requires.
@@ -43,24 +34,15 @@ from shardkv_node.engine.tables.output import TableOutput
 from shardkv_node.engine.tables.reader import Table, verify_file
 from shardkv_node.engine.transfer.memtable_dump import DumpSlice
 from shardkv_node.engine.transfer.outgoing import PinManifest
-from shardkv_node.engine.transfer.tail import TailBatch, TailDigest, TailWrite
-
-Verified = set[tuple[str, int]]
-"""Name and checksum of the files in a directory that are already verified, and need not be read again."""
 
 
 class StagingImport:
     """An import in progress. Create it with `Incoming.begin_staging`, call `fetch`, then pass it to
-    `Incoming.install_staging` or `abandon` it."""
+    `Incoming.install_snapshot` or `abandon` it."""
 
-    def __init__(
-        self, core: StoreCore, directory: str, manifest: PinManifest, verified: Verified, shift_ms: int
-    ) -> None:
+    def __init__(self, core: StoreCore, directory: str, manifest: PinManifest, shift_ms: int) -> None:
         """`shift_ms`: added to every expiry, because the clocks of the stores differ."""
         self.manifest = manifest
-        self.digest = TailDigest()
-        """Digest of the dump, continued with the tail."""
-        self.verified = verified
         self.shift_ms = shift_ms
         self.levels: list[list[TableMeta]] = []
         """The fetched tables by level, with their names in this store."""
@@ -110,7 +92,6 @@ class StagingImport:
             self._next_slice += 1
             rows, expiries = found.rows, shifted(found.rows.expiries, self.shift_ms)
             self._unwritten[found.records].apply(rows.keys, rows.kinds, rows.versions, rows.values, expiries)
-            self.digest.add(found.hash)
 
     @property
     def dump_bytes(self) -> int:
@@ -158,9 +139,7 @@ class StagingImport:
     def _fetch_file(self, meta: TableMeta, name: str) -> TableMeta:
         """Bring one file into this store, under this name unless it must be rewritten. Returns its metadata here."""
         source = os.path.join(self._directory, meta.file_name)
-        if (meta.file_name, meta.crc32c) not in self.verified:
-            check_table(self._vfs, source, meta)
-            self.verified.add((meta.file_name, meta.crc32c))
+        check_table(self._vfs, source, meta)
         if self.shift_ms and meta.expiring:
             return self._copy_shifted(source, meta)
         target = os.path.join(self._table_directory, name)
@@ -209,46 +188,3 @@ def check_table(vfs: Vfs, path: str, meta: TableMeta) -> None:
     with OpenFiles(vfs, 1) as files:
         verify_file(files, path, meta)
         Table.open(vfs, path, meta, None, files)
-
-
-class Staging:
-    """A staging tablet, and its position in the tail. `Incoming` creates it and applies the tail.
-
-    Invariant: each write of the tail is applied once, in order.
-    """
-
-    def __init__(self, number: int, found: StagingImport) -> None:
-        self.number = number
-        """Number of the tablet in this store. Its dedupe tablet has another one."""
-        self.applied = 0
-        """Number of tail writes applied. Request the writes after this one."""
-        self.versions = {False: found.manifest.last_version, True: found.manifest.records_version}
-        """Versions of the newest write to the tablet (False) and to its dedupe records (True)."""
-        self.digest = found.digest
-        """Digest to compare with that of the pin, once the tablet is fenced there and its whole tail has been
-        applied."""
-        self.shift_ms = found.shift_ms
-        self.verified = found.verified
-        """Verified files, for `begin_staging` of the next round."""
-
-    def news_of(self, batch: TailBatch) -> list[TailWrite]:
-        """Return the writes of the batch that are not applied yet. Raises `InvalidArgument` if writes are missing
-        before it."""
-        if batch.after > self.applied:
-            raise InvalidArgument(
-                f"Got the tail after write {batch.after}, but only {self.applied} writes are applied."
-            )
-        writes = batch.writes[self.applied - batch.after :]
-        versions = dict(self.versions)
-        for write in writes:
-            if write.version <= versions[write.records]:
-                raise InvalidArgument(f"Version {write.version} of a tail is not above {versions[write.records]}.")
-            versions[write.records] = write.version
-        return writes
-
-    def note(self, writes: Iterable[TailWrite]) -> None:
-        """Record that these writes were applied."""
-        for write in writes:
-            self.applied += 1
-            self.versions[write.records] = write.version
-            self.digest.add(write.hash)

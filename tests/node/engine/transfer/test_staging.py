@@ -9,19 +9,14 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from shardkv.errors import ConditionFailed, Corruption, InvalidArgument, ShardUnavailable, StorageError
-from shardkv_node.engine.files.vfs import Vfs
+from shardkv.errors import ConditionFailed, Corruption, InvalidArgument, StorageError
 from shardkv_node.engine.log.syncer import InlineSyncer
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING, Columns, pack_u64
 from shardkv_node.engine.store import Store
-from shardkv_node.engine.tables.meta import TableMeta
 from shardkv_node.engine.tools.verify import verify_store
-from shardkv_node.engine.transfer import staging
 from shardkv_node.engine.transfer.memtable_dump import DumpSlice
 from shardkv_node.engine.transfer.outgoing import decode_manifest
-from shardkv_node.engine.transfer.staging import check_table
-from shardkv_node.engine.transfer.tail import TailBatch
 from shardkv_node.engine.writes.write_request import WriteRequest
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything, keep_nothing
 from tests.node.engine.moving import ADOPTED, STAGED, Move
@@ -190,7 +185,7 @@ def check_tokens(writer: Writer, target: Store, number: int) -> None:
 
 
 def moved(options: Options = TINY, rows: int = 60) -> tuple[CrashVfs, Store, int, Store, Move]:
-    """A move under way, its tail not taken yet."""
+    """A move under way, with its snapshot installed."""
     vfs = CrashVfs()
     source, target = open_store(vfs, options), open_at(vfs, OTHER, options)
     tablet = source.tablets.create(b"7")
@@ -205,41 +200,22 @@ def test_a_second_round_ships_new_files_only_and_replaces_what_was_staged_at_onc
     _, source, tablet, target, move = moved()
     first = set(move.shipped)
     assert len(first) >= 3
-    old = move.staging
-    assert old is not None
+    old = move.number
     commit(source, tablet, [(b"k00", None), (b"k99", b"between")])
     move.step()
     move.begin_round()
     assert set(move.shipped[len(first) :]).isdisjoint(first)
-    new = move.staging
-    assert new is not None and target.tablets.labelled(STAGED) == [new.number] and new.number != old.number
-    with pytest.raises(InvalidArgument):
-        target.incoming.stage(old, TailBatch(0, []))
+    assert target.tablets.labelled(STAGED) == [move.number] and move.number != old
     move.settle()
     assert (
         scan(target, move.adopt())
         == {b"k99": b"between"} | {b"k%02d" % (n % 50): b"%d" % n * 9 for n in range(60) if n % 50}
-        and scan(target, new.number)[b"k99"] == b"between"
+        and scan(target, move.number)[b"k99"] == b"between"
     )
 
 
-def test_files_verified_in_an_earlier_round_are_not_read_again_and_a_damaged_one_is_named(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_damaged_file_is_named_and_leaves_nothing() -> None:
     vfs, source, tablet, target, move = moved()
-    checked: list[str] = []
-
-    def check(vfs: Vfs, path: str, meta: TableMeta) -> None:
-        if path.startswith(FAR):  # else it is the copy in the store
-            checked.append(meta.file_name)
-        check_table(vfs, path, meta)
-
-    monkeypatch.setattr(staging, "check_table", check)
-    commit(source, tablet, [(b"k00", b"v" * 2000)])
-    source.freezer.flush()
-    before = len(move.shipped)
-    move.begin_round()
-    assert len(move.shipped) > before and checked == move.shipped[before:]
     assert move.pin is not None
     name = move.pin.manifest.tables[-1][1].file_name
     damaged = bytearray(vfs.files[f"{FAR}/{name}"].data)
@@ -256,53 +232,12 @@ def test_files_verified_in_an_earlier_round_are_not_read_again_and_a_damaged_one
     assert fresh.shipped == [name]
 
 
-def test_a_staging_tablet_takes_no_writes_but_those_of_its_tail_until_it_is_adopted() -> None:
-    _, _, _, target, move = moved()
-    assert move.staging is not None
-    number = move.staging.number
-    write = commit_write(target, WriteRequest(number, [b"k"], PUT, [b"v"]))
-    assert isinstance(write.error, ShardUnavailable)
-    write = commit_write(target, WriteRequest(number, [b"k"], PUT, [b"v"], token=(b"L" * 16, 1)))
-    assert isinstance(write.error, ShardUnavailable)
-    move.settle()
-    move.adopt()
-    assert commit_write(target, WriteRequest(number, [b"k"], PUT, [b"v"], token=(b"L" * 16, 1))).applied
-
-
-def test_batches_that_do_not_follow_are_refused_and_change_nothing() -> None:
-    _, source, tablet, target, move = moved()
-    assert move.pin is not None and move.staging is not None
-    for n in range(6):
-        commit(source, tablet, [(b"k%02d" % n, b"tail")])
-    whole = move.pin.tail.batch(0)
-    number = move.staging.number
-    before = scan(target, number)
-    for wrong in (TailBatch(1, whole.writes[1:]), TailBatch(0, whole.writes[::-1])):
-        with pytest.raises(InvalidArgument):
-            target.incoming.stage(move.staging, wrong)
-        assert scan(target, number) == before and move.staging.applied == 0
-    target.incoming.stage(move.staging, TailBatch(0, whole.writes[:4]))
-    target.incoming.stage(move.staging, TailBatch(2, whole.writes[2:]))  # overlaps
-    target.incoming.stage(move.staging, whole)
-    assert move.staging.applied == 6 and scan(target, number)[b"k05"] == b"tail"
-    move.settle()
-
-
-def test_a_write_that_is_missing_from_a_batch_shows_in_the_digest() -> None:
-    _, source, tablet, target, move = moved()
-    assert move.pin is not None and move.staging is not None
-    for n in range(3):
-        commit(source, tablet, [(b"k%02d" % n, b"tail")])
-    target.incoming.stage(move.staging, TailBatch(0, move.pin.tail.batch(0).writes[1:]))
-    assert move.staging.versions == move.pin.versions and move.staging.digest.value != move.pin.digest.value
-
-
 def test_a_term_that_rises_at_the_source_during_the_move_is_passed_on() -> None:
     vfs, source, tablet, target, move = moved()
     source.catalog.raise_term(source.catalog.state.term + 5)
     newest = commit(source, tablet, [(b"k00", b"high")]).version
     move.settle()
-    assert target.catalog.state.term > source.catalog.state.term
+    assert target.catalog.state.term == source.catalog.state.term
     survivor = open_at(vfs.crash(keep_nothing), OTHER)
     assert survivor.get_versioned(survivor.tablets.labelled(STAGED)[0], b"k00") == (b"high", newest)
     assert commit(target, move.adopt(), [(b"k00", b"higher")]).version > newest
@@ -326,8 +261,8 @@ def test_what_was_staged_is_on_disk_after_a_sync_of_the_log_in_any_mode(durabili
 
 def test_an_abandoned_or_dropped_staging_leaves_nothing() -> None:
     vfs, source, tablet, target, move = moved()
-    assert move.pin is not None and move.staging is not None
-    target.tablets.drop(move.staging.number)
+    assert move.pin is not None
+    target.tablets.drop(move.number)
     assert not [path for path in vfs.files if path.startswith(f"{OTHER}/tables/")]
     found = target.incoming.begin_staging(FAR, move.pin.manifest)
     commit(source, tablet, [(b"k", b"v")])
