@@ -257,6 +257,9 @@ class Node(Process):
         self.missing = [step for step in steps if isinstance(step, ReportMissing)]
         for step in steps:
             self._carry_out_one(step)
+        for fence in self.fencing:
+            if fence.shard in self.view.shards and self.view.shards[fence.shard].change is None:
+                raise Broken(f"{self.name} keeps {fence} after the end of its change")
         self.serving = serving
         self._served_once |= {shard: step.label for shard, step in serving.items()}
         self._owners_changed()

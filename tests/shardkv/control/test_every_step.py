@@ -158,7 +158,7 @@ def test_a_change_goes_through_the_steps_of_the_specification(kind: str) -> None
     assert [job.state for job in story.cluster.topology.jobs.values()] == ["done"]
     seen = [step.partition(" at ")[0] for step in steps_of(kind)]
     wanted = {
-        "move": ["held", "after snapshot", "commit sent", "after drop"],
+        "move": ["held", "after snapshot", "commit sent", "commit answered"],
         "split": [
             "after staging",
             "after fence",
