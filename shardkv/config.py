@@ -2,6 +2,8 @@
 
     [cluster]   what `shardkv cluster up` and `shardkv meta run` create
     [metadata]  the metadata store of `shardkv meta run`
+    [tls]       encryption of all TCP connections
+    [auth]      whether clients must log in
     [engine]    a node's storage engine
     [node]      the node program
     [router]    the router program
@@ -60,6 +62,7 @@ class ClusterSection(msgspec.Struct, frozen=True, kw_only=True):
     port: Port = 7400
     advertise: str = ""
     insecure: bool = False
+    secure: bool = False
     secret_file: str = ""
     web: bool = False
     web_port: Port = 7480
@@ -70,6 +73,28 @@ class MetadataSection(msgspec.Struct, frozen=True, kw_only=True):
 
     store: Annotated[str, msgspec.Meta(min_length=1)] = "embedded"
     lease_ms: Annotated[int, msgspec.Meta(ge=2_000, le=600_000)] = 5_000
+    ca_file: str = ""
+    cert_file: str = ""
+    key_file: str = ""
+    """For an `etcds://` store: the CA of etcd, and the client certificate and key to present to it."""
+
+
+class TlsSection(msgspec.Struct, frozen=True, kw_only=True):
+    """TLS on the ports of a process, and to other processes. It is off without a `cert_file`."""
+
+    cert_file: str = ""
+    key_file: str = ""
+    ca_file: str = ""
+    name: Annotated[str, msgspec.Meta(min_length=1)] = "shardkv"
+    """A host name in every certificate of the cluster. Processes check it instead of the address that they dialed."""
+    mode: Literal["accept", "prefer", "require"] = "require"
+    """accept: listen for TLS and plain text. prefer: also connect with TLS. require: also refuse plain text."""
+
+
+class AuthSection(msgspec.Struct, frozen=True, kw_only=True):
+    """Users. This is configuration, so that a metadata store that has lost its users never means open access."""
+
+    required: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -186,6 +211,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 
     cluster: ClusterSection = ClusterSection()
     metadata: MetadataSection = MetadataSection()
+    tls: TlsSection = TlsSection()
+    auth: AuthSection = AuthSection()
     engine: EngineSection = EngineSection()
     node: NodeSection = NodeSection()
     router: RouterSection = RouterSection()
@@ -218,7 +245,7 @@ def load_config(path: str | Path | None = None, options: Mapping[str, object] | 
     given = frozenset(f"{name}.{key}" for name, table in tables.items() for key in table)
     config = Config(**sections, given=given, standard_input=text if path == STANDARD_INPUT else b"")
     if not problems:
-        problems += _inconsistencies(config)
+        problems += _inconsistencies(config) + _security_problems(config)
     if problems:
         raise ConfigError(problems, where=where)
     if config.cluster.replicas > config.cluster.nodes:
@@ -368,6 +395,23 @@ def _inconsistencies(config: Config) -> list[str]:
             launcher.restart_first_ms > launcher.restart_most_ms,
             f"[launcher] restart_first_ms = {launcher.restart_first_ms} is above restart_most_ms = "
             f"{launcher.restart_most_ms}.",
+        ),
+    ]
+    return [sentence for broken, sentence in rules if broken]
+
+
+def _security_problems(config: Config) -> list[str]:
+    tls, metadata = config.tls, config.metadata
+    files = (tls.cert_file, tls.key_file, tls.ca_file)
+    rules = [
+        (any(files) and not all(files), "[tls] needs all of cert_file, key_file and ca_file."),
+        (
+            bool(metadata.cert_file) != bool(metadata.key_file),
+            "[metadata] needs both cert_file and key_file, or neither.",
+        ),
+        (
+            (metadata.ca_file or metadata.cert_file) and metadata.store.startswith("etcd://"),
+            "[metadata] has certificates, but etcd:// means plain text. Write etcds:// in the store.",
         ),
     ]
     return [sentence for broken, sentence in rules if broken]
