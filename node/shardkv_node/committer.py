@@ -65,6 +65,7 @@ class Committer:
         self._queue = WriteQueue(limits, store.value_bytes)
         self._busy = False
         """Whether a group is between log and apply."""
+        self._holds = 0
         self._must_sync = store.options.durability == "always"
         self._form_scheduled = False
         store.maintenance.on_progress = self._schedule
@@ -96,6 +97,7 @@ class Committer:
         """
         if (
             not self._busy
+            and not self._holds
             and not self._queue.items
             and self._store.admission.ready()
             and not (self.replicated and self.replicas.throttled)
@@ -117,8 +119,20 @@ class Committer:
         self._queue.withdraw(tablet)
 
     def after_group(self, call: Callable[[], None]) -> None:
-        """Run `call` when the group in progress has ended. Requires: it has `read_limits`."""
+        """Run `call` when the group in progress has ended. Requires: there is one."""
         self._after_group.append(call)
+
+    def hold(self, reached: Callable[[], None]) -> None:
+        """Start no group until `release`; writes queue. `reached` runs when the group in progress has ended."""
+        self._holds += 1
+        if self._busy:
+            self.after_group(reached)
+        else:
+            reached()
+
+    def release(self) -> None:
+        self._holds -= 1
+        self._schedule()
 
     def _submit(self, write: WriteRequest | PlainWrites, count: int) -> None:
         refusal = self._store.admission.refusal(deletes_only=True)  # puts are checked when their group is formed
@@ -137,7 +151,7 @@ class Committer:
     def _form_group(self, *, paused: bool = False) -> None:
         """Form a group from the queue and commit it."""
         self._form_scheduled = False
-        if self._busy or not self._queue.items or self._store.admission.stalled:
+        if self._busy or self._holds or not self._queue.items or self._store.admission.stalled:
             return
         delay_s = self._store.admission.delay_s()
         if self.replicated and not paused and self.replicas.throttled:
@@ -224,7 +238,7 @@ class Committer:
 
     def _end_group(self) -> None:
         self._busy = False
-        if self.read_limits:
+        if self.read_limits or self._after_group:
             self.read_limits = {}
             while self._after_group:
                 self._tick.defer(self._after_group.pop())
