@@ -32,7 +32,7 @@ from shardkv.errors import (
 )
 from shardkv.forks import call_on_fork, notice_fork
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.transport.address import Address, format_address
+from shardkv.transport.address import Address, format_address, parse_address
 from shardkv.wire.frames import Call, payload_of
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op
@@ -120,6 +120,13 @@ class AdminConnection:
                 )
             time.sleep(pause)
             attempt += 1
+
+    def open_node(self, name: str, address: str, deadline: float) -> BlockingConnection:
+        """Open a connection to a node with the same identity, for the caller to close. Raises OSError."""
+        where, node = parse_address(address), Identity("node", name)
+        return BlockingConnection.open(
+            where, me=self._me, keyspace=KEYSPACE, limits=DEFAULT_LIMITS, deadline=deadline, expected=node
+        )
 
     def close(self) -> None:
         notice_fork()

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.placement import upgrade_problem
 from shardkv.control.replica_status import listed, replica_advice
+from shardkv.control.restore import stagings
 from shardkv.topology.history import OUTDATED_HINT
 from shardkv.units import counted
 
@@ -26,7 +27,16 @@ def advise(
         *_placement_advice(cluster),
         *_clock_advice(cluster),
         *replica_advice(cluster),
+        *_restore_advice(cluster),
         *_advice(nodes, jobs),
+    ]
+
+
+def _restore_advice(cluster: ClusterState) -> list[str]:
+    return [
+        f"Keyspace {restoring.target} is being restored. If that was interrupted, run the restore again, or discard it "
+        f"with `shardkv keyspace drop {staging.name}`."
+        for staging, restoring in stagings(cluster.topology)
     ]
 
 

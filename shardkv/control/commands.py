@@ -12,7 +12,7 @@ from typing import Any, Literal, TypeVar, get_type_hints
 
 import msgspec
 
-from shardkv.control import jobs, keyspaces, recovery, replica_count
+from shardkv.control import jobs, keyspaces, recovery, replica_count, restore
 from shardkv.control.changes import TransactionBuilder
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.colocation import plan_colocation
@@ -278,11 +278,27 @@ ADMIN_COMMANDS: dict[str, AdminCommand] = {
     "set_replicas": _new_job(replica_count.submit_replicas),
     "recover": _change_of("lost", recovery.recover),
     "accept_clock": _change_of("node", recovery.accept_clock),
+    "restore_begin": _change_of("staging", restore.begin),
+    "restore_place": _change_of("staging", restore.place),
+    "restore_loaded": _change_of("staging", restore.loaded),
+    "restore_swap": _change_of("staging", restore.swap),
+    "restore_end": _change_of("names", restore.end),
     "pause_job": _change_of("job", jobs.pause),
     "resume_job": _change_of("job", jobs.resume),
     "cancel_job": _change_of("job", jobs.cancel),
     "set_rate": _change_of("job", jobs.set_rate),
     "change_settings": _change_of("changed", change_settings),
 }
-NEED_REPORTS = frozenset(ADMIN_COMMANDS[name] for name in ("set_replicas", "recover", "accept_clock"))
+NEED_REPORTS = frozenset(
+    ADMIN_COMMANDS[name]
+    for name in (
+        "set_replicas",
+        "recover",
+        "accept_clock",
+        "restore_begin",
+        "restore_place",
+        "restore_swap",
+        "restore_end",
+    )
+)
 """Commands that decide by what the nodes report."""

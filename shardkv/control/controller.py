@@ -16,7 +16,7 @@ from operator import attrgetter
 
 import msgspec
 
-from shardkv.control import keyspaces
+from shardkv.control import keyspaces, restore
 from shardkv.control.changes import TransactionBuilder, add_abort, adjust, carriers
 from shardkv.control.cluster_state import ClusterState, LastReport, next_report
 from shardkv.control.healing import Healer
@@ -202,6 +202,7 @@ class Controller:
             keyspaces.place_default(topology),
             keyspaces.place_piece(topology),
             keyspaces.drop_piece(topology, is_held=cluster.is_held, unreported=cluster.unreported),
+            restore.next_txn(cluster),
             _remove_parents(cluster),
             *self._check_changes(cluster),
             *(JobRun(cluster, job, wall_ms, self.new_change_id).txn() for job in jobs),

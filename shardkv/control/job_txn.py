@@ -62,6 +62,9 @@ class JobTxn:
             return False
         if shard.id in self._cluster.reserved or shard.dropped or shard.successor:
             return False
+        if shard.restoring:
+            self._set(problem=f"Waiting for the restore that fills keyspace {shard.keyspace}.")
+            return False
         attempt = self._job.attempts.get(shard.id)
         if attempt is None:
             return True

@@ -124,6 +124,8 @@ def drop_keyspace(topology: Topology, name: str) -> MetaTxn:
     keyspace = topology.keyspace_documents.get(name)
     if keyspace is None or keyspace.dropped:
         raise InvalidArgument(f"There is no keyspace {name!r}.")
+    if keyspace.restoring is not None and keyspace.restoring.phase != "loading":
+        raise InvalidArgument(f"A restore is swapping the shards of keyspace {name!r}.", hint="Retry in a moment.")
     builder = TransactionBuilder(topology)
     builder.put(f"{KEYSPACES}{name}", msgspec.structs.replace(keyspace, dropped=True, placing=None))
     _mark_dropped(builder, topology.shards.by_keyspace.get(name, {}).values())

@@ -348,7 +348,7 @@ def describe_keyspaces(cluster: ClusterState, only: str | None = None) -> list[K
     names = sorted(documents) if only is None else [only] if only in documents else []
     for name in names:
         document, shards = documents[name], cluster.topology.shards.by_keyspace.get(name, {})
-        state: KeyspaceState = "serving" if document.placing is None else "being made"
+        state: KeyspaceState = "being made" if document.placing or document.restoring else "serving"
         reports = [cluster.report_of(shard) for shard in shards.values()]
         size = None if None in reports else sum(report.bytes for report in reports if report)
         complete = sum(is_fully_replicated(cluster, shard, document.replicas) for shard in shards.values())

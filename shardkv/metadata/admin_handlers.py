@@ -33,6 +33,7 @@ from shardkv.control.status import (
     describe_status,
 )
 from shardkv.errors import InvalidArgument, MetadataUnavailable, ShardKVError, UnknownOperation
+from shardkv.metadata.backups import backup_done, backup_view, restore_document
 from shardkv.metadata.meta_addresses import registered_metas, registered_version
 from shardkv.metadata.monitoring import last_backup, slow_requests
 from shardkv.metadata.report_poller import NodeReports
@@ -83,6 +84,9 @@ class AdminHandlers:
             "compact": self._compact,
             **{name: partial(self._apply_once, command) for name, command in ADMIN_COMMANDS.items()},
             "forget": partial(self._apply_once, self._forget),
+            "backup_view": self._backup_view,
+            "backup_done": partial(self._apply_once, partial(backup_done, self._view)),
+            "restore_document": partial(self._apply_once, partial(restore_document, self._view)),
         }
 
     async def handle(self, request: dict[str, Any]) -> dict[str, Any]:
@@ -174,6 +178,10 @@ class AdminHandlers:
             document = msgspec.msgpack.decode(entry.value or b"\x80")
             documents.setdefault(prefix if slash else "single", {})[name or prefix] = document
         return documents
+
+    async def _backup_view(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        await self._service.catch_up()
+        return backup_view(self._view)
 
     async def _jobs(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """Return all jobs, oldest first, or only the job `id`. Raises InvalidArgument if it does not exist."""

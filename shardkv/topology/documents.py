@@ -29,6 +29,8 @@ NodeWish = Literal["active", "draining", "removed"]
 HASH_TOKENS = 2**64
 FIRST_EPOCH = 1
 REPLICA_COUNTS = (1, 3, 5)
+RESTORED = "restore"
+"""The `last_change` of a shard whose data came from a backup."""
 
 REPLICATION = 1
 FEATURES = REPLICATION
@@ -42,6 +44,7 @@ ROUTERS = "routers/"
 METAS = "metas/"
 WANTED = "wanted/"
 JOBS = "jobs/"
+USERS = "users/"
 COUNTERS = "counters/"
 SHARD_ID_COUNTER = "counters/shard_id"
 JOB_ID_COUNTER = "counters/job_id"
@@ -74,6 +77,17 @@ class PendingPlacement(msgspec.Struct, frozen=True, omit_defaults=True):
     nodes: list[str]
 
 
+class Restoring(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The state of a restore; see shardkv/control/restore.py."""
+
+    target: str
+    source: str
+    """Identifies the backup and its keyspace."""
+    phase: Literal["loading", "clearing", "renaming", "waiting"]
+    term: int = 0
+    """The `term_min` of the restored shards."""
+
+
 class KeyspaceDocument(msgspec.Struct, frozen=True, omit_defaults=True):
     name: str
     partition: Partition
@@ -85,6 +99,10 @@ class KeyspaceDocument(msgspec.Struct, frozen=True, omit_defaults=True):
     """Set until all shards are created; the keyspace is not usable before that."""
     replicas: int = 1
     """Copies of each shard."""
+    restoring: Restoring | None = None
+    """Set while a restore fills or replaces it; it is not usable then."""
+    restored_from: str = ""
+    """The `source` of a restore that has put it in place, until the command has seen that."""
 
 
 class Change(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -159,6 +177,13 @@ class ShardDocument(msgspec.Struct, frozen=True, omit_defaults=True):
     """Lowest store term of new versions. Set after a loss of data, so that lost versions are not issued again."""
     successor: str = ""
     """The follower that the primary should hand the shard over to."""
+    restoring: bool = False
+    """Whether it belongs to an unfinished restore. It cannot move then."""
+
+    @property
+    def awaits_upload(self) -> bool:
+        """Whether a restore has yet to bring its tablet."""
+        return self.restoring and self.last_change != RESTORED
 
     @property
     def replicated(self) -> bool:

@@ -59,7 +59,8 @@ def _is_planned(topology: Topology, shard: int) -> bool:
 
 def _shard_follows(known: Topology, offered: Topology, number: int) -> bool:
     was, now, key = known.shards[number], offered.shards[number], f"{SHARDS}{number}"
-    if (was.keyspace, was.start, was.stop) != (now.keyspace, now.start, now.stop):
+    is_swapped = (was.restoring or now.dropped) and now.epoch > was.epoch  # a restore changes the keyspace
+    if (was.start, was.stop) != (now.start, now.stop) or (was.keyspace != now.keyspace and not is_swapped):
         return False
     if now.epoch != was.epoch:  # aborts raise the epochs of a restored backup too, but do not repeat a lost move
         return now.epoch > was.epoch and (now.owned_since >= was.owned_since or now.last_change == was.last_change)

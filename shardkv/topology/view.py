@@ -124,7 +124,7 @@ class Topology(msgspec.Struct, frozen=True):
     metas: SharedMap[str, MetaDocument] = msgspec.field(default_factory=SharedMap)
     keyspace_documents: SharedMap[str, KeyspaceDocument] = msgspec.field(default_factory=SharedMap)
     unfinished_keyspaces: dict[str, KeyspaceDocument] = {}
-    """Keyspaces that are being created or dropped."""
+    """Keyspaces that are being created, restored or dropped."""
     wanted: SharedMap[str, DesiredNodeDocument] = msgspec.field(default_factory=SharedMap)
     jobs: SharedMap[int, JobDocument] = msgspec.field(default_factory=SharedMap)
     counters: SharedMap[str, CounterDocument] = msgspec.field(default_factory=SharedMap)
@@ -203,7 +203,7 @@ class Topology(msgspec.Struct, frozen=True):
             keyspaces.pop(name, None)
             unfinished.pop(name, None)
             document, shards = self.keyspace_documents.get(name), self.shards.by_keyspace.get(name, {})
-            if document is not None and (document.dropped or document.placing is not None):
+            if document is not None and (document.dropped or document.placing or document.restoring):
                 unfinished[name] = document
             elif document is not None and (present := [shard for shard in shards.values() if not shard.dropped]):
                 keyspaces[name] = KeyspaceView(name, document.partition, present)

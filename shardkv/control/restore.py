@@ -1,0 +1,212 @@
+"""The transactions of a restore. It fills a *staging* keyspace, which accepts no requests, and swaps it in last.
+
+    loading     the command places the shards and uploads them; the controller adds their replicas
+    clearing    the shards of the target are dropped, and get the staging's name
+    renaming    the restored shards get the target's name
+
+Invariants: nothing of the target changes while the staging is `loading`. That ends only when all its shards are served,
+with all replicas in sync; the controller then finishes the swap without the command. A swap that does not fit into one
+transaction makes the target `waiting`, so no request ever sees a mix of old and new shards.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+from msgspec.structs import replace
+
+from shardkv.control.changes import TransactionBuilder, carriers, next_shard_id
+from shardkv.control.cluster_state import ClusterState
+from shardkv.control.placement import UPGRADE_HINT, check_replicas, upgrade_problem
+from shardkv.control.recovery import TERM_MAX, safe_term
+from shardkv.control.replica_count import adjust_replicas, is_complete
+from shardkv.control.replicas import next_epoch
+from shardkv.errors import InvalidArgument, ShardUnavailable
+from shardkv.names import check_name
+from shardkv.topology.documents import (
+    FIRST_EPOCH,
+    KEYSPACES,
+    RESTORED,
+    SHARD_ID_COUNTER,
+    WANTED,
+    CounterDocument,
+    KeyspaceDocument,
+    Partition,
+    Restoring,
+    ShardDocument,
+    TopologyBound,
+)
+from shardkv.topology.view import KeyspaceView, Topology
+from shardkv.wire.messages import MetaTxn
+
+AT_ONCE_MAX = 50
+"""Shards or keyspaces in one request."""
+
+
+def stagings(topology: Topology) -> Iterator[tuple[KeyspaceDocument, Restoring]]:
+    """Yield the keyspaces that restores are filling, or swapping in."""
+    for keyspace in topology.unfinished_keyspaces.values():
+        if keyspace.restoring is not None and keyspace.restoring.phase != "waiting" and not keyspace.dropped:
+            yield keyspace, keyspace.restoring
+
+
+def shards_of(topology: Topology, keyspace: str) -> list[ShardDocument]:
+    return [*topology.shards.by_keyspace.get(keyspace, {}).values()]
+
+
+def loading(topology: Topology, name: str) -> tuple[KeyspaceDocument, Restoring]:
+    """Return a staging that is still being filled. Raises InvalidArgument."""
+    found = topology.keyspace_documents.get(name)
+    if found is None or found.dropped or found.restoring is None or found.restoring.phase != "loading":
+        raise InvalidArgument(f"Keyspace {name!r}, which this restore was filling, was dropped or used by another one.")
+    return found, found.restoring
+
+
+# Commands
+
+
+def begin(
+    cluster: ClusterState, *, staging: str, target: str, source: str, partition: Partition, shards: int, replicas: int
+) -> MetaTxn:
+    """Create a staging without shards, and drop an earlier one for the same target."""
+    topology = cluster.topology
+    check_name(target, "keyspace")
+    if check_name(staging, "keyspace") in topology.keyspace_documents or staging == target:
+        raise InvalidArgument(f"Keyspace {staging!r} already exists.")
+    if problem := upgrade_problem(topology):
+        raise InvalidArgument(problem, hint=UPGRADE_HINT)
+    check_replicas(topology, replicas, len(cluster.available_nodes()))
+    builder = TransactionBuilder(topology)
+    for earlier, restoring in stagings(topology):
+        if restoring.target == target and restoring.phase == "loading":
+            builder.put(f"{KEYSPACES}{earlier.name}", replace(earlier, dropped=True))
+    keyspace = KeyspaceDocument(staging, partition, shards=shards, replicas=replicas)
+    builder.put(f"{KEYSPACES}{staging}", replace(keyspace, restoring=Restoring(target, source, "loading")))
+    return builder.txn()
+
+
+def place(cluster: ClusterState, *, staging: str, bounds: list[tuple[TopologyBound, TopologyBound | None]]) -> MetaTxn:
+    """Add the shards with these bounds, unless they exist."""
+    topology, nodes = cluster.topology, cluster.available_nodes()
+    keyspace, _ = loading(topology, staging)
+    kind = int if keyspace.partition == "hash" else bytes
+    if not all(isinstance(start, kind) and (stop is None or isinstance(stop, kind)) for start, stop in bounds):
+        raise InvalidArgument(f"These are not the bounds of shards in a {keyspace.partition} keyspace.")
+    if not nodes:
+        raise ShardUnavailable("No running node can take shards.")
+    builder, number, existing = TransactionBuilder(topology), next_shard_id(topology), shards_of(topology, staging)
+    held, starts = Counter(shard.node for shard in existing), {shard.start for shard in existing}
+    for start, stop in dict(bounds).items():
+        if start not in starts:
+            node = min(nodes, key=lambda name: (held[name], topology.shards.per_node[name]))
+            held[node] += 1
+            builder.require_unchanged(f"{KEYSPACES}{staging}", f"{WANTED}{node}")
+            builder.put_shard(ShardDocument(number, staging, start, stop, FIRST_EPOCH, node, restoring=True))
+            number += 1
+    builder.put(SHARD_ID_COUNTER, CounterDocument(number))
+    return builder.txn()
+
+
+def loaded(topology: Topology, *, staging: str, shards: list[tuple[int, str]]) -> MetaTxn:
+    """Record that each of these shards is installed on the node named with it."""
+    loading(topology, staging)
+    builder = TransactionBuilder(topology)
+    builder.require_unchanged(f"{KEYSPACES}{staging}")
+    for number, node in shards:
+        shard = topology.shards.get(number)
+        if shard is not None and (shard.keyspace, shard.node) == (staging, node):
+            builder.put_shard(replace(shard, last_change=RESTORED))
+    return builder.txn()
+
+
+def swap(cluster: ClusterState, *, staging: str, term_min: int, term: int = 0) -> tuple[MetaTxn, dict[str, Any]]:
+    """Put a complete staging in the place of its target. Pass the reply's `term` to further swaps of the restore."""
+    topology = cluster.topology
+    keyspace, restoring = loading(topology, staging)
+    shards, target = shards_of(topology, staging), topology.keyspace_documents.get(restoring.target)
+    KeyspaceView(staging, keyspace.partition, shards).check()
+    for shard in shards:
+        is_served = cluster.is_up(shard.node) and cluster.report_of(shard) is not None
+        if shard.awaits_upload or not is_served or not is_complete(shard, keyspace.replicas):
+            raise ShardUnavailable(
+                f"The restored shard {shard.id} is not ready on {', '.join(shard.holders)}.",
+                hint=f"Run the restore again. To start it over, first drop keyspace {staging}.",
+            )
+    if target is not None and target.restoring is not None:
+        raise ShardUnavailable(f"Another restore is using keyspace {target.name!r}.")
+    reported = [last.report.replication.term for last in cluster.last_reports.values() if last.report is not None]
+    term = max(term_min, term or safe_term(cluster), 1 + max(reported))
+    if term >= TERM_MAX:
+        raise InvalidArgument("There are no versions left above those of this backup and this cluster.")
+    builder = TransactionBuilder(topology)
+    _swap_some(builder, keyspace, replace(restoring, phase="clearing", term=term))
+    return builder.txn(), {"term": term}
+
+
+def end(cluster: ClusterState, *, names: list[str]) -> MetaTxn:
+    """Record that the command saw these keyspaces swapped in, and that no running node serves their old shards."""
+    topology = cluster.topology
+    builder = TransactionBuilder(topology)
+    for keyspace in filter(None, map(topology.keyspace_documents.get, names)):
+        key = f"{KEYSPACES}{keyspace.name}"
+        if keyspace.restoring is not None or any(map(cluster.is_up, cluster.unreported(topology.revision_of(key)))):
+            raise ShardUnavailable(f"Not all nodes have switched to the restored keyspace {keyspace.name!r} yet.")
+        builder.put(key, replace(keyspace, restored_from=""))
+    return builder.txn()
+
+
+# The controller's part
+
+
+def next_txn(cluster: ClusterState) -> MetaTxn | None:
+    """Return the transaction that continues a swap, or adds replicas to uploaded shards."""
+    for keyspace, restoring in stagings(cluster.topology):
+        builder = TransactionBuilder(cluster.topology)
+        if restoring.phase == "loading":
+            uploaded = [shard for shard in shards_of(cluster.topology, keyspace.name) if not shard.awaits_upload]
+            if incomplete := [shard for shard in uploaded if not is_complete(shard, keyspace.replicas)]:
+                adjust_replicas(cluster, builder, incomplete, keyspace.replicas)
+        else:
+            _swap_some(builder, keyspace, restoring)
+        if builder:
+            return builder.txn()
+    return None
+
+
+def _swap_some(builder: TransactionBuilder, staging: KeyspaceDocument, restoring: Restoring) -> None:
+    if restoring.phase == "clearing" and _clear(builder, staging.name, restoring.target):
+        restoring = replace(restoring, phase="renaming")
+    target = replace(staging, name=restoring.target, restoring=None, restored_from=restoring.source)
+    if restoring.phase == "renaming" and _rename(builder, staging.name, restoring):
+        staging = replace(staging, restoring=None, dropped=True)
+    else:
+        staging = replace(staging, restoring=restoring)
+        target = replace(target, restoring=replace(restoring, phase="waiting"))
+    for keyspace in (staging, target):
+        builder.put(f"{KEYSPACES}{keyspace.name}", keyspace)
+
+
+def _clear(builder: TransactionBuilder, staging: str, target: str) -> bool:
+    """Drop shards of the target; both of a merge together. Return whether none remains."""
+    for shard in shards_of(builder.topology, target):
+        if builder.is_full:
+            return False
+        for each in carriers(builder.topology, shard.id, shard.change.id) if shard.change else [shard]:
+            builder.put_shard(replace(each, keyspace=staging, dropped=True, change=None, epoch=each.epoch + 1))
+    return True
+
+
+def _rename(builder: TransactionBuilder, staging: str, restoring: Restoring) -> bool:
+    """Give restored shards to the target. Return whether none remains.
+
+    Because of the new epoch, a node accepts no write before it has raised its term.
+    """
+    for shard in shards_of(builder.topology, staging):
+        if not shard.dropped:
+            if builder.is_full:
+                return False
+            renamed = replace(shard, keyspace=restoring.target, restoring=False, term_min=restoring.term)
+            builder.put_shard(next_epoch(renamed, ""))
+    return True
