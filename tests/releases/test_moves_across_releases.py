@@ -1,0 +1,117 @@
+"""Moves and replicas in a cluster that the last release has created."""
+
+import os
+import shutil
+import subprocess
+from contextlib import closing
+
+import psutil
+import pytest
+
+from shardkv import Admin
+from shardkv_node.changes.failpoints import VARIABLE
+from tests.cluster.test_replica_operations import ROWS, finish, in_sync, working
+from tests.worlds.changes import SMALL, Meta
+from tests.worlds.cluster import until
+from tests.worlds.releases import SECOND, release
+from tests.worlds.storm import left_over
+from tests.worlds.wired_cluster import WiredCluster
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+
+CONFIG = SMALL + "[router]\npark_ms = 30000\n"
+EVERYTHING = ("meta", "router-1", "node-1", "node-2", "node-3")
+BALLAST = {b"ballast:%d" % number: b"%05d" % number * 200 for number in range(1500)}
+"""Enough for table files in the old format."""
+
+
+class MixedCluster(WiredCluster):
+    """Each process runs the last release until it is upgraded."""
+
+    upgraded = frozenset()
+
+    def restart(self, name, **environment):
+        if name in self.upgraded:
+            super().restart(name, **environment)
+            return
+        command = [release(SECOND).python, "-I", "-m", *self._commands[name], "--config", str(self._config)]
+        with (self.directory / f"{name}.out").open("ab") as output:
+            self._processes[name] = subprocess.Popen(
+                command, cwd=self.directory, env=os.environ | environment, stdout=output, stderr=output
+            )
+
+    def upgrade(self, *names):
+        self.upgraded |= {*names}
+        for step in (self.kill, self.restart):
+            for name in names:
+                step(name)
+        self.wait_serving()
+
+    def shard(self):
+        return Meta(self.proxies["meta"].address).shard(1)
+
+
+@pytest.fixture
+def world(tmp_path):
+    with closing(MixedCluster(tmp_path, partition="hash", nodes=3, routers=1, config=CONFIG)) as world:
+        world.start()
+        with world.client(timeout=30) as db:
+            db.put_many(BALLAST)
+            db.put_many(ROWS)
+        assert world.shard().node == "node-1"
+        yield world
+        until(lambda: not left_over(world), what="nothing is left over")
+        with world.client(timeout=30) as db:
+            assert db.get_many([*ROWS, *BALLAST]) == ROWS | BALLAST
+
+
+@pytest.fixture
+def admin(world):
+    with Admin(world.addresses, timeout=60) as admin:
+        yield admin
+
+
+@pytest.mark.parametrize("step", ["target.staged", "target.commit", "target.committed"])
+def test_an_interrupted_move_is_completed_after_the_upgrade(world, admin, step):
+    world.kill("node-2")
+    world.restart("node-2", **{VARIABLE: f"{step}:STOP"})
+    world.wait_serving()
+    job = admin.move_shard(1, "node-2")
+    until(lambda: psutil.Process(world.pid("node-2")).status() == psutil.STATUS_STOPPED)
+    world.upgrade(*EVERYTHING)
+    finish(admin, job)
+    was_adopted = not world.shard().replicas
+    assert (world.shard().node, was_adopted) == ("node-2", step == "target.committed")
+
+
+@pytest.mark.parametrize("first", ["node-1", "node-2"])
+def test_a_move_waits_for_the_end_of_a_rolling_upgrade(world, admin, first):
+    with working(world):
+        world.upgrade(first)
+        job = admin.move_shard(1, "node-2")
+        until(lambda: world.shard().problem, what="either node aborts the old controller's move")
+        world.upgrade("meta")
+        until(lambda: "once they are upgraded" in admin.job(job.id).problem, what="the new controller waits")
+        assert (world.shard().node, world.shard().replicas) == ("node-1", [])
+        for name in sorted({*EVERYTHING} - world.upgraded):
+            world.upgrade(name)
+        finish(admin, job)
+    assert world.shard().node == "node-2"
+
+
+def test_one_copy_becomes_three_survives_a_wiped_node_and_goes_back(world, admin):
+    finish(admin, admin.move_shard(1, "node-2"))
+    finish(admin, admin.split_shard(2))
+    world.upgrade(*EVERYTHING)
+    with working(world):
+        finish(admin, admin.set_replicas("default", 3))
+        world.kill("node-2")
+        shutil.rmtree(world.directory / "node-2")
+        world.restart("node-2")
+        admin.wait_ready()
+        assert in_sync(admin) == dict.fromkeys(world.nodes, 7)
+        for shard in admin.shards():  # the copies that remain are those that were refilled
+            if shard.node != "node-2":
+                finish(admin, admin.move_shard(shard.id, "node-2"))
+        finish(admin, admin.set_replicas("default", 1))
+    assert len(world.shard().holders) == 1
