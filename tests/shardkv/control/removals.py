@@ -102,7 +102,7 @@ REMOVALS: dict[str, Removal] = {
     "fence-drains": _named("fence-drains", tilt=Tilt(slow_disk_s=0.3, fury=0.2)),
     "whole-data": _named("whole-data", tilt=Tilt(often="ack cut", fury=0.5)),
     "synced-first": _named("synced-first"),
-    "commit-confirmed": _named("commit-confirmed", tilt=_ABORTED_LATE),
+    "commit-confirmed": _named("commit-confirmed", tilt=Tilt(ambush=("after snapshot", "abort"), fury=0.2)),
     "no-old-directory": _named("no-old-directory", tilt=Tilt(often="old disk")),
 }
 
@@ -114,18 +114,18 @@ BACKED_UP: dict[str, Removal] = {
 
 NOTICED_AT: dict[str, tuple[int, ...]] = {
     "compared": (0, 3),
-    "both-carriers": (45, 27),
+    "both-carriers": (0, 1),
     "epoch-raised": (3, 23),
     "resolved-by-txn": (5, 4),
     "read-first": (0, 2),
-    "forward": (2, 9),
+    "forward": (9,),
     "fence-reads": (6, 10),
     "fence-stays": (1, 0),
-    "fence-durable with abort-after-restart": (0, 4),
+    "fence-durable with abort-after-restart": (3,),
     "fence-drains": (2, 1),
-    "whole-data": (16, 24),
+    "whole-data": (7,),
     "synced-first": (2, 3),
     "commit-confirmed": (1, 0),
-    "no-old-directory": (5, 7),
+    "no-old-directory": (7,),
 }
 """Seeds at which each was noticed when this was written: they make the default run short."""

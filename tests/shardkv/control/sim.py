@@ -109,6 +109,12 @@ class Cluster:
     def _note_shards(self, topology: Topology) -> None:
         for shard in topology.shards.values():
             self.world.note_shard(shard)
+            if (
+                shard.change
+                and shard.change.partner
+                and not changes.carriers(topology, shard.change.partner, shard.change.id)
+            ):
+                raise Broken(f"shard {shard.id} is in a merge that its partner has left")
 
     @property
     def topology(self) -> Topology:

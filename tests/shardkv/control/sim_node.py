@@ -388,6 +388,9 @@ class Node(Process):
             if "synced-first" not in self.world.removed:
                 tablet.sync()
             self.world.step("after snapshot", self)
+        if "commit-confirmed" in self.world.removed:
+            self.serving[work.shards[0]] = Serve(work.shards[0], work.epochs[0] + 1, label)
+            self._owners_changed()
         self.world.send(self.name, work.source, mover.on_installed)
 
     # Reports
@@ -479,22 +482,12 @@ class Worker:
         self.node.transact(self._txn, self._answered)
         if first:
             self.world.step("commit sent", self.node)
-        if "commit-confirmed" in self.world.removed:
-            self._believe()
 
     def _answered(self, reply: MetaTxnReply) -> None:
         if not reply.applied:
             self._refused_at = max(reply.revision, 1)
         else:
             self.world.step("commit answered", self.node)
-
-    def _believe(self) -> None:
-        """What a holder does that does not wait for the answer."""
-        carrying = changes.carriers(self.node.view, self.work.shards[0], self.change.id)
-        for shard, label in zip(changes.outcome(carrying) if carrying else [], self.work.stagings, strict=False):
-            self.world.note_shard(shard)
-            self.node.serving[shard.id] = Serve(shard.id, shard.epoch, label)
-        self.node._owners_changed()
 
 
 class Mover(Worker):
