@@ -69,6 +69,8 @@ def world(tmp_path_factory):
     with closing(WiredCluster(directory, partition="hash", nodes=4, routers=1, config=CONFIG)) as found:
         found.run_instead("shardkv_node", "tests.worlds.stopping_node", str(directory))
         found.start()
+        with Admin(found.addresses, timeout=TIMEOUT_S) as admin:
+            admin.change_settings(auto_spread=False)  # the tests choose the primaries
         yield found
 
 
