@@ -131,6 +131,17 @@ class Network:
         self._rule("delete", "from", self.addresses[one], "to", self.addresses[other])
         self._rule("delete", "from", self.addresses[other], "to", self.addresses[one])
 
+    @contextmanager
+    def blocked(self, source: str, target: str, port: int | None = None) -> Iterator[None]:
+        """Drop the packets in one direction: all, or those to a TCP port."""
+        which = ["from", self.addresses[source], "to", self.addresses[target]]
+        which += ["ipproto", "tcp", "dport", str(port)] if port else []
+        self._rule("add", *which)
+        try:
+            yield
+        finally:
+            self._rule("delete", *which)
+
     def unplug(self, host: str) -> None:
         """As a cable that is pulled: the hub tells whoever sends to the host that there is no way."""
         _ip("-n", self._prefix + HUB, "link", "set", _link(self._number(host)), "down")
