@@ -15,27 +15,37 @@ from __future__ import annotations
 import asyncio
 import os
 from collections import defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from contextlib import ExitStack, aclosing
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
 
 import msgspec
 
 from shardkv.control.node_steps import Fence, Label, parse_label
+from shardkv.control.rebuilt_replicas import Survey, rebuilt
 from shardkv.control.replicas import copies_of
 from shardkv.data_directory import DirectoryLock, make_directory, sync_directory
 from shardkv.errors import InvalidArgument, StorageError
 from shardkv.metadata.sqlite_store import SqliteStore
 from shardkv.metadata.store import EMBEDDED, LOCK_FILE, StoreSpec, parse_store
-from shardkv.topology.documents import NODES, CounterDocument, Replica, ShardDocument, decode_document, encode_document
+from shardkv.topology.documents import (
+    NODES,
+    CounterDocument,
+    NodeDocument,
+    ShardDocument,
+    decode_document,
+    encode_document,
+)
 from shardkv.topology.history import REBUILD_COUNTER, lost_change, rebuilds
 from shardkv.wire.messages import MetaPut
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.manifest.identity import read_identity
 from shardkv_node.engine.manifest.manifest import read_current, read_manifest
 from shardkv_node.engine.tools.store_paths import NODE_FILE, NODE_STORE, offline
+from shardkv_node.replication.log.records import ORIGIN
+from shardkv_node.replication.offline import is_repaired, log_ends
 from shardkv_node.state_files import TOPOLOGY_FILE, FenceFile, NodeIdentity, SavedTopology, read_topology
 
 META = "meta"
@@ -91,6 +101,20 @@ class _Node:
     labels: list[Label]
     fences: set[Fence]
     revision: int
+    disk: str = ""
+    term: int = 0
+    ends: dict[int, dict[Label, tuple[int, int]]] = field(default_factory=dict)
+    """By shard and tablet: the end of its replication log."""
+
+    def end_of(self, shard: ShardDocument) -> tuple[int, int] | None:
+        """Return the last position of the node's replica, also if that is still a staging. None: it has no tablet."""
+        entry = shard.replica_on(self.name)
+        for label, end in self.ends.get(shard.id, {}).items():
+            if entry and (
+                label.change == shard.last_change and entry.in_sync if label.change else label.since == entry.since
+            ):
+                return end
+        return None
 
     def since(self, shard: int) -> int:
         """Return the epoch since which the node owns the shard, according to its tablets; 0: it has none."""
@@ -112,15 +136,18 @@ def rebuild(directory: str, accepted: Collection[str] = (), *, store: str = EMBE
         present = {node.name for node in nodes}
         absent_nodes = {key.removeprefix(NODES) for key, _, _ in newest.entries if key.startswith(NODES)} - present
         puts = [MetaPut(REBUILD_COUNTER, encode_document(CounterDocument(rebuilds(newest.view()) + 1)))]
-        replaced = {REBUILD_COUNTER, *(f"{NODES}{name}" for name in present.union(accepted))}
+        followers = {name for shard in newest.view().shards.values() if copies_of(shard) > 1 for name in shard.holders}
+        replaced = {REBUILD_COUNTER, *(f"{NODES}{name}" for name in present | ({*accepted} - followers))}
         for key, value, _ in newest.entries:
             document = decode_document(key, value)
             if isinstance(document, ShardDocument):
-                choose = _with_only_replica if document.replicas and copies_of(document) == 1 else _with_owner
-                document = choose(document, nodes, absent_nodes, set(accepted), report)
+                if document.replicas:
+                    document = _with_primary(document, nodes, set(accepted), report)
+                else:
+                    document = _with_owner(document, nodes, absent_nodes, set(accepted), report)
                 report.shards += 1
                 value = msgspec.msgpack.encode(document)
-            # Nodes that are present register again; lost ones are removed.
+            # Nodes that are present register again; lost ones are removed, unless they stay listed as learners.
             if key not in replaced:
                 puts.append(MetaPut(key, value))
         seen = [newest.revision, *(node.revision for node in nodes)]
@@ -138,16 +165,24 @@ def _read_node(directory: Path, locks: ExitStack) -> _Node:
     known = NodeIdentity(str(directory), directory.name).file
     locks.enter_context(offline(vfs, store))
     store_id = read_identity(vfs, store)
-    labels: Iterable[Label | None] = ()
-    if store_id is not None:
-        state, _ = read_manifest(vfs, store, read_current(vfs, store), store_id)
-        labels = [parse_label(tablet.label) for tablet in state.tablets.values() if not tablet.records_of]
     try:
         saved = read_topology(directory)
     except msgspec.MsgspecError as error:
         raise StorageError(f"{directory / TOPOLOGY_FILE} cannot be read: {error}.") from error
     fences = FenceFile(str(directory))
-    return _Node(known.name, known.cluster_id or "", saved, [one for one in labels if one], fences.all, fences.revision)
+    node = _Node(known.name, known.cluster_id or "", saved, [], fences.all, fences.revision)
+    if store_id is not None:
+        state, _ = read_manifest(vfs, store, read_current(vfs, store), store_id)
+        node.disk = NodeDocument(
+            node.name, store_id.hex(), 0, "", 0, repairs=known.repairs + is_repaired(vfs, store)
+        ).disk
+        node.term, ends = state.term, log_ends(vfs, store)
+        for number, tablet in state.tablets.items():
+            if not tablet.records_of and (label := parse_label(tablet.label)) is not None:
+                end = ends.get(number, ORIGIN)
+                node.labels.append(label)
+                node.ends.setdefault(label.shard, {})[label] = end.epoch, end.version
+    return node
 
 
 def _newest(root: Path, nodes: list[_Node]) -> SavedTopology:
@@ -176,28 +211,15 @@ def _newest(root: Path, nodes: list[_Node]) -> SavedTopology:
     return newest
 
 
-def _with_only_replica(
-    shard: ShardDocument, nodes: list[_Node], absent_nodes: set[str], accepted: set[str], report: Report
-) -> ShardDocument:
-    """As `_with_owner`, for an only copy that is listed as a replica, because it is moving or has moved.
-
-    A target saves the topology before it serves. So if the target is present, the move has not taken effect.
-    """
-    target = shard.replica_on(shard.change.target) if shard.change is not None else None
-    if target is not None:
-        shard = msgspec.structs.replace(shard, epoch=shard.epoch + 2, change=None)  # above that of the commit
-        if target.node in absent_nodes - accepted:  # both copies are kept; with no disk in the ISR, neither is served
-            report.missing.setdefault(target.node, []).append(shard.id)
-            source = msgspec.structs.replace(shard.replicas[0], in_sync=False)
-            unknown = Replica(target.node, "", target.since, in_sync=True)
-            return msgspec.structs.replace(shard, node=target.node, replicas=[source, unknown])
-        if shard.node not in accepted:
-            unfinished = Label(shard.id, "", target.since)
-            nodes = [replace(node, labels=[*{*node.labels} - {unfinished}]) for node in nodes]
-    after = _with_owner(shard, nodes, absent_nodes, accepted, report)
-    entry = shard.replica_on(after.node)
-    owner = Replica(after.node, "" if entry is None else entry.disk, after.owned_since, in_sync=True)
-    return msgspec.structs.replace(after, replicas=[] if after.owned_since == after.epoch else [owner])
+def _with_primary(shard: ShardDocument, nodes: list[_Node], accepted: set[str], report: Report) -> ShardDocument:
+    """Return the document of a shard that lists replicas: see `shardkv.control.rebuilt_replicas`."""
+    ends = {node.name: end for node in nodes if (end := node.end_of(shard)) is not None}
+    survey = Survey({node.name: node.disk for node in nodes}, ends, max(node.term for node in nodes))
+    shard, absent = rebuilt(shard, survey, accepted)
+    unaccepted = [name for name in absent if name not in accepted]
+    for name in unaccepted or absent:
+        (report.missing if unaccepted else report.given).setdefault(name, []).append(shard.id)
+    return shard
 
 
 def _with_owner(

@@ -57,6 +57,12 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
     """How often `store repair` has changed the store. Each time, the node's replicas count as lost."""
 
 
+def needs_replication_log(directory: str) -> bool:
+    """Return whether a directory is that of a node with a replication log."""
+    file = _read(OsVfs(), os.path.join(directory, IDENTITY_FILE), NodeFile, FORMAT_WITH_LOG)
+    return file is not None and file.format >= FORMAT_WITH_LOG
+
+
 class NodeIdentity:
     """The identity of a node across restarts, stored in `directory`.
 
@@ -101,6 +107,9 @@ class NodeIdentity:
     def note_replication_log(self) -> None:
         """Record that the node has a replication log, and must not start without it."""
         self._store(msgspec.structs.replace(self.file, format=FORMAT_WITH_LOG))
+
+    def note_repair(self) -> None:
+        self._store(msgspec.structs.replace(self.file, repairs=self.file.repairs + 1))
 
     def join(self, cluster_id: str, incarnation: int) -> None:
         """Record the cluster and the incarnation. Raises StoreMismatch if the directory belongs to another cluster."""

@@ -63,12 +63,13 @@ def verify(path: str, as_json: bool) -> int:
     from shardkv_node.engine.files.vfs import OsVfs
     from shardkv_node.engine.tools.store_paths import StoreKind, find_target, offline
     from shardkv_node.engine.tools.verify import verify_file, verify_store
+    from shardkv_node.replication.offline import verify_log
 
     vfs = OsVfs()
     kind, found = find_target(path, vfs)
     if kind is StoreKind.STORE:
         with offline(vfs, found), _bytes_bar(_bytes_below(found), "Verifying") as progress:
-            report = verify_store(vfs, found, progress)
+            report = verify_log(vfs, found, verify_store(vfs, found, progress))
     else:
         report = verify_file(vfs, kind, found)
     if as_json:
@@ -104,17 +105,23 @@ def repair(path: str, to: str | None, replace: bool, labels: tuple[str, ...], as
     from shardkv_node.engine.tools.repair import put_in_place, repair_store
     from shardkv_node.engine.tools.store_paths import find_store, offline
     from shardkv_node.engine.tools.verify import verify_store
+    from shardkv_node.replication.offline import mark_repaired, verify_log
 
     if replace and to:
         raise click.UsageError("--replace writes the repaired store to the original path; omit --to.")
     vfs = OsVfs()
     found = find_store(path).rstrip("/")
     with offline(vfs, found):
-        if not verify_store(vfs, found).problems:
+        if not verify_log(vfs, found, verify_store(vfs, found)).problems:
             click.echo(_json({"store": found, "damaged": False}) if as_json else f"No problems found in {found}.")
             return 0
         with _bytes_bar(_bytes_below(found), "Saving") as progress:
             report = repair_store(vfs, found, to or f"{found}.repaired", labels=_labels(labels), progress=progress)
+        if mark_repaired(vfs, found, report.target):
+            report.warnings.append(
+                "The node will fetch its replicas from other nodes. Where it has the last in-sync one, the latest "
+                "writes may be missing, and the shard waits for `shardkv cluster recover --accept-data-loss`."
+            )
         kept = put_in_place(vfs, found, report.target) if replace else None
     facts = {
         "store": found,

@@ -52,7 +52,12 @@ def make_node(
     directory = root / name
     directory.mkdir()
     NodeIdentity(str(directory), name).join(cluster, 1)
-    store = Store.open(str(directory / "store"), Options(workers=0, disk_reserve_bytes=0), post=lambda call: call())
+    store = Store.open(
+        str(directory / "store"),
+        Options(workers=0, disk_reserve_bytes=0),
+        post=lambda call: call(),
+        random_bytes=lambda size: name[-1].encode() * size,
+    )
     store.tablets.create_many(list(labels))
     store.close()
     asyncio.run(FenceFile(str(directory)).add(fences))
@@ -132,7 +137,7 @@ def test_a_shard_that_was_just_moving_is_given_back_only_if_its_target_is_here(
 )
 def test_the_replica_of_an_unfinished_move_is_not_taken_for_the_shard(tmp_path, here, accepted, owners):
     labels = {"node-1": [b"1"], "node-2": [b"1@2"]}
-    replicas = [Replica("node-1", "s1", 1, in_sync=True), Replica("node-2", "s2", 2)]
+    replicas = [Replica("node-1", "31" * 16, 1, in_sync=True), Replica("node-2", "32" * 16, 2)]
     change = Change("d", "move", 1, 1, "node-2", 1, leaving="node-1")
     for name in here:
         make_node(

@@ -19,6 +19,8 @@ from shardkv_node.replication.log.records import MAGIC, RECORD_DECODER, Checkpoi
 
 DIRECTORY = "replication"
 """The place of the log in a node's directory."""
+REPAIR_MARK = "REPAIRED"
+"""A file in a repaired store. The positions in the log do not apply to it."""
 
 
 def segment_path(directory: str, number: int) -> str:
