@@ -247,6 +247,7 @@ class Committer:
 
     def _fail_writes(self, writes: Sequence[WriteRequest | PlainWrites], error: ShardKVError) -> None:
         """Fail the writes of a group that was not logged or not synced."""
+        self._store.scrub.report(error)
         for write in writes:
             complete(write, error)
         if self._store.health.poisoned and isinstance(error, StorageError):

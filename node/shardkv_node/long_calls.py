@@ -47,7 +47,8 @@ SHARE_TIME_S = 0.1
 class Steps:
     """The long calls of a node. `row_requests`: returns the number of requests for rows so far."""
 
-    def __init__(self, row_requests: Callable[[], int]) -> None:
+    def __init__(self, row_requests: Callable[[], int], on_error: Callable[[ShardKVError], None]) -> None:
+        self._on_error = on_error
         self._count_row_requests = row_requests
         self._last_row_requests = 0
         self._share_time_until = 0.0
@@ -63,7 +64,7 @@ class Steps:
         loop = asyncio.get_running_loop()
         started_at = loop.time()
         connection, request_id, call = self._calls[0]
-        has_more = not connection.closed and _run_step(connection, request_id, call)
+        has_more = not connection.closed and _run_step(connection, request_id, call, self._on_error)
         self._calls.popleft()
         if has_more:
             self._calls.append((connection, request_id, call))
@@ -78,7 +79,9 @@ class Steps:
             loop.call_soon(self._step)
 
 
-def _run_step(connection: ServerConnection, request_id: int, call: Iterator[None]) -> bool:
+def _run_step(
+    connection: ServerConnection, request_id: int, call: Iterator[None], on_error: Callable[[ShardKVError], None]
+) -> bool:
     """Run one step of a call. Returns False if the call has ended."""
     try:
         next(call)
@@ -86,6 +89,7 @@ def _run_step(connection: ServerConnection, request_id: int, call: Iterator[None
     except StopIteration:
         return False
     except ShardKVError as error:
+        on_error(error)
         connection.fail(request_id, error)
     except Exception as error:
         log.exception("step_failed")

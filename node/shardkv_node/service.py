@@ -94,7 +94,7 @@ class NodeService:
         self._committer = committer
         self._limits = limits
         self._values_bytes_max = limits.values_bytes_max
-        self._steps = Steps(lambda: self.counts["read"] + self.counts["write"])
+        self._steps = Steps(lambda: self.counts["read"] + self.counts["write"], store.scrub.report)
         self._gate = ReadGate(committer, store.time_ms, limits, self.handle)
         ranges = RangeSteps(store, ownership, committer, limits, self._steps, self._gate)
         self._writing = Writing(store, ownership, committer)
@@ -141,6 +141,7 @@ class NodeService:
                 if may_hold and isinstance(error, ShardPending):
                     self._held_requests.hold((connection, request, deadline))
                 else:
+                    self._store.scrub.report(error)
                     connection.fail(request.id, error)
             except Exception as error:
                 log.exception("request_failed kind=%s", type(request).__name__)

@@ -1,6 +1,7 @@
 """The administration API: `from shardkv import Admin`. Any router forwards its requests to a metadata process."""
 
 from shardkv.admin.admin import Added, Admin
+from shardkv.control.comparison import Comparison, ReplicaDigest
 from shardkv.control.node_report import ChangeReport
 from shardkv.control.planner import Plan
 from shardkv.control.recovery import Recovered
@@ -15,6 +16,7 @@ __all__ = [
     "Behind",
     "ChangeReport",
     "Compaction",
+    "Comparison",
     "Job",
     "Keyspace",
     "Latency",
@@ -23,6 +25,7 @@ __all__ = [
     "PlannedMove",
     "Process",
     "Recovered",
+    "ReplicaDigest",
     "ReplicaStatus",
     "Settings",
     "Shard",

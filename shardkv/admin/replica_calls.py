@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator
 
@@ -9,12 +10,15 @@ import msgspec
 
 from shardkv.admin.admin_connection import AdminConnection
 from shardkv.client.arguments import to_timeout_s
+from shardkv.control.comparison import Comparison
 from shardkv.control.planner import Plan
 from shardkv.control.recovery import Recovered
-from shardkv.control.status import Job, Status
+from shardkv.control.status import Job, Shard, Status
 from shardkv.errors import DeadlineExceeded, UnavailableError
 
 READY_POLL_S = 0.1
+COMPARE_ATTEMPTS = 3
+"""A comparison can meet a handover or a move."""
 STATUS_TIMEOUT_S = 5.0
 """Enough for a status that waits for a silent store and for silent nodes."""
 
@@ -68,6 +72,32 @@ class ReplicaCalls:
                 )
             if on_wait is not None:
                 on_wait(reason)
+            time.sleep(READY_POLL_S)
+
+    def verify(
+        self, keyspace: str | None = None, *, on_progress: Callable[[int, int], object] | None = None
+    ) -> list[Comparison]:
+        """Compare the live rows of the replicas of each replicated shard, at one position and time, while it serves.
+
+        `on_progress` is called with the number of compared shards, and that of all.
+        """
+        shards = self._connection.query("shards", list[Shard], keyspace=keyspace)
+        replicated, results = [shard.id for shard in shards if len(shard.replicas) > 1], list[Comparison]()
+        for shard in replicated:
+            if on_progress is not None:
+                on_progress(len(results), len(replicated))
+            results.append(self._compare(shard))
+        return results
+
+    def _compare(self, shard: int) -> Comparison:
+        run, attempts = secrets.token_hex(8), 1
+        while True:
+            result = self._connection.query("compare", Comparison, run=run, shard=shard)
+            if result.state == "running":
+                continue
+            if result.replicas or attempts == COMPARE_ATTEMPTS:
+                return result
+            run, attempts = secrets.token_hex(8), attempts + 1
             time.sleep(READY_POLL_S)
 
     def recover(self, accept_data_loss: Iterable[str], *, dry_run: bool = False) -> list[Recovered]:

@@ -21,6 +21,7 @@ import msgspec
 
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.commands import ADMIN_COMMANDS, NEED_REPORTS, AdminCommand, CommandResult, parse_arguments, plan
+from shardkv.control.comparison import Compare, Comparison
 from shardkv.control.recovery import plan_recovery
 from shardkv.control.status import (
     Compaction,
@@ -82,6 +83,7 @@ class AdminHandlers:
             "settings": self._settings,
             "slow": self._slow,
             "compact": self._compact,
+            "compare": self._compare,
             **{name: partial(self._apply_once, command) for name, command in ADMIN_COMMANDS.items()},
             "forget": partial(self._apply_once, self._forget),
             "backup_view": self._backup_view,
@@ -163,6 +165,19 @@ class AdminHandlers:
             if name not in members:
                 raise InvalidArgument(f"There is no node {name}. Valid: {', '.join(sorted(members))}.")
         return {"nodes": await asyncio.gather(*(_compact_node(members[name], args.run, self._me) for name in names))}
+
+    async def _compare(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Start to compare the replicas of a shard, unless that has happened, and return the progress."""
+        request = Compare.decode(msgspec.msgpack.encode([arguments.get("run"), arguments.get("shard")]))
+        topology = (await self._cluster_state(reports=False)).topology
+        try:
+            shard = topology.shards.get(request.shard)
+            if shard is None or shard.node not in topology.nodes:
+                raise InvalidArgument("It was split, merged or dropped, or its node has not started.")
+            address = topology.nodes[shard.node].address
+            return {"compare": await _call(Identity("node", shard.node), address, Op.COMPARE, request, self._me)}
+        except ShardKVError as error:
+            return {"compare": Comparison(request.shard, "incomplete", problem=error.message)}
 
     # Queries
 

@@ -62,6 +62,8 @@ class Op(IntEnum):
     SNAPSHOT_FILE = 53
     SNAPSHOT_CLOCK = 54
     CHANGE_STEP = 55
+    COMPARE = 56
+    COMPARE_STEP = 57
 
 
 class Kind(IntEnum):

@@ -74,6 +74,18 @@ class Scrub:
         if self._thread is not None and self._thread is not threading.current_thread():
             self._thread.join(_JOIN_S)
 
+    def report(self, error: Exception | None) -> None:
+        """Add a finding if this error, from a read or a job, is damage in a table."""
+        if isinstance(error, Corruption):
+            name = os.path.basename(error.detail.get("path", ""))
+            if name not in self.findings and any(meta.file_name == name for meta in self._tables()):
+                self.findings[name] = error
+
+    def forget_replaced(self) -> None:
+        """Drop the findings of tables that are no longer in use."""
+        for name in set(self.findings) - {meta.file_name for meta in self._tables()}:
+            self.findings.pop(name, None)
+
     def stats(self) -> dict[str, int]:
         """Return what was read since the store was opened, and the number of damaged tables."""
         return {
@@ -107,9 +119,7 @@ class Scrub:
             except StorageError as error:
                 self._add_finding(meta, error)
             self._tables_read += 1
-        in_force = {meta.file_name for meta in self._tables()}
-        for name in self.findings.keys() - in_force:
-            del self.findings[name]
+        self.forget_replaced()
         return True
 
     def _read(self, meta: TableMeta) -> bool:

@@ -375,6 +375,19 @@ class Store(ReadableStore):
         self.compactor.request_full(numbers)
         self.maintenance.schedule()
 
+    def damaged_tablets(self) -> set[int]:
+        """Return the tablets in whose tables, or dedupe tables, the scrub, a read or a job has found damage."""
+        for error in list(self.health.failing.values()):
+            self.scrub.report(error)
+        if not self.scrub.findings:
+            return set()
+        self.scrub.forget_replaced()
+        names = set(self.scrub.findings)
+        tablets = self._tablets.values()
+        return {
+            each.records_of or each.number for each in tablets if any(t.meta.file_name in names for t in each.tables())
+        }
+
     @property
     def file_bytes(self) -> int:
         """Size of all tables and log segments."""

@@ -29,12 +29,13 @@ from shardkv_node.changes.node_context import NodeContext, called_back
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.log.syncer import ThreadSyncer
 from shardkv_node.engine.rows.columns import make_version
+from shardkv_node.replication.comparing import Comparer
 from shardkv_node.replication.core.state import TICK_S, LocalReplica
 from shardkv_node.replication.host import NodeHost
 from shardkv_node.replication.links import Assembler, peer_name
 from shardkv_node.replication.log.chain import Chain
-from shardkv_node.replication.log.records import ORIGIN, Position
-from shardkv_node.replication.log.recovery import DIRECTORY
+from shardkv_node.replication.log.records import ORIGIN, Checkpoint, Position
+from shardkv_node.replication.log.recovery import DIRECTORY, REPAIR_MARK
 from shardkv_node.replication.log.segments import Segments
 from shardkv_node.replication.log.storage import Storage
 from shardkv_node.replication.snapshots import SnapshotSource
@@ -72,7 +73,12 @@ class Replication:
         self._snapshots = SnapshotSource(context, self._node)
         self._assembler = Assembler()
         self._has_replicas = asyncio.Event()
-        self.handlers: dict[Op, Handler] = {Op.REPLICATE: self._on_replicate, **self._snapshots.handlers}
+        self._comparer = Comparer(context.store, self.host, self.apply_through)
+        self.handlers: dict[Op, Handler] = {
+            Op.REPLICATE: self._on_replicate,
+            **self._snapshots.handlers,
+            **self._comparer.handlers,
+        }
 
     def _open_log(self) -> Storage:
         loop, store = asyncio.get_running_loop(), self._context.store
@@ -81,7 +87,14 @@ class Replication:
             loop.call_soon_threadsafe(work)
 
         directory = os.path.join(os.path.dirname(self._context.incoming), DIRECTORY)
-        segments = Segments(OsVfs(), directory, store.store_id, ThreadSyncer(post))
+        segments = Segments(OsVfs(), directory, store.store_id, ThreadSyncer(post, store.log.sync_times))
+        mark = os.path.join(store.directory, REPAIR_MARK)
+        if segments.vfs.exists(mark):
+            self._identity.note_repair()
+            segments.vfs.make_dirs(directory)
+            segments.start([Checkpoint([])])
+            segments.vfs.remove(mark)
+            segments.vfs.sync_dir(store.directory)
         try:
             if self._identity.has_replication_log and not segments.number:
                 raise Corruption("Missing replication log", path=directory, offset=0, expected="a file", got="no file")
@@ -94,7 +107,7 @@ class Replication:
         """Let time pass for the protocol, and delete old segments, until cancelled."""
         trimmed_at = monotonic()
         while True:
-            if not (self._node.replicas or self.storage.segments.closed or self.host.links):
+            if not (self._node.replicas or self.storage.segments.closed or self.host.links) and self._comparer.is_idle:
                 self._has_replicas.clear()
                 await self._has_replicas.wait()
             await asyncio.sleep(TICK_S)
@@ -103,7 +116,17 @@ class Replication:
             if monotonic() - trimmed_at >= RETENTION_INTERVAL_S:
                 self._trim_log(monotonic() - trimmed_at)
                 self.host.close_unused_links()
+                self._comparer.drop_abandoned()
+                self._note_damage()
                 trimmed_at = monotonic()
+
+    def _note_damage(self) -> None:
+        for tablet in self._context.store.damaged_tablets() & self.storage.chains.keys():
+            chain = self.storage.chains[tablet]
+            replica = self._node.replicas.get(chain.shard)
+            if replica is not None and replica.chain is chain and not replica.damaged:
+                log.error("replica_damaged shard=%d", chain.shard)
+                replica.damaged = True
 
     def _trim_log(self, elapsed_s: float) -> None:
         """Delete segments beyond the limits. They give way before the disk reaches its reserve."""

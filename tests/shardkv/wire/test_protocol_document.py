@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import shardkv.wire
+from shardkv.control.comparison import Compare
 from shardkv.errors import Overloaded, ShardUnavailable
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.wire import frames, messages
@@ -41,6 +42,7 @@ from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Count, Kind, Op, raw
 from shardkv_node.changes.replica_changes import ChangeReady, ChangeStep
 from shardkv_node.replication import snapshots
+from shardkv_node.replication.comparing import CompareProgress, CompareStep
 from shardkv_node.replication.core.messages import Replicated
 from shardkv_node.replication.links import Piece
 from tests.worlds.cluster import ClusterWorld
@@ -114,6 +116,8 @@ PAYLOADS: dict[str, tuple[type[Message] | None, type[Message] | None]] = {
     "COMPACT": (messages.Compact, messages.CompactReply),
     "METRICS": (None, None),
     "CURSOR": (messages.CursorRequest, None),
+    "COMPARE": (Compare, None),
+    "COMPARE_STEP": (CompareStep, CompareProgress),
     "META_READ": (messages.MetaRead, messages.MetaEntries),
     "META_TXN": (messages.MetaTxn, messages.MetaTxnReply),
     "META_WATCH": (messages.MetaWatch, messages.MetaEntries),

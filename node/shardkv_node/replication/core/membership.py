@@ -86,6 +86,8 @@ class Membership:
             return self._disown(document)
         if replica.leader is not None:
             return self._hand_over(replica.leader) or self._change_isr(replica.leader)
+        if replica.damaged and len(self.healthy_members(document)) >= document.min_isr > 1:
+            return self._disown(document)
         if replica.chain is None or node.leaving:
             return None
         if document.node != node.name:
@@ -122,7 +124,7 @@ class Membership:
     def _hand_over(self, leader: Leader) -> _Decision | None:
         """Hold the requests, finish the last batch, then appoint a follower."""
         node, document = self._node, leader.replica.document
-        successor = self.successor_of(leader) if node.leaving or document.successor else None
+        successor = self.successor_of(leader) if node.leaving or document.successor or leader.replica.damaged else None
         if successor is None or node.now - leader.handover_at > HANDOVER_HOLD_S:
             if leader.holds:
                 self._primary.hold(leader, "handover", held=False)
@@ -140,7 +142,7 @@ class Membership:
         """Return the follower to hand a shard over to. None: no follower could serve it."""
         document = leader.replica.document
         healthy = self.healthy_members(document)
-        if self._node.leaving:
+        if self._node.leaving or leader.replica.damaged:
             return healthy[0] if len(healthy) >= document.min_isr > 1 else None
         return document.successor if document.successor in healthy and document.change is None else None
 

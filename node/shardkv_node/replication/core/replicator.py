@@ -90,7 +90,7 @@ class Replicator:
         """Give replicas their tablets: recovered, new or adopted ones, or snapshots."""
         node, following = self.node, dict[str, list[int]]()
         for replica, chain in chains.items():
-            replica.chain, replica.heard = chain, node.now
+            replica.chain, replica.heard, replica.damaged = chain, node.now, False
             if replica.document.node != node.name:
                 following.setdefault(replica.document.node, []).append(chain.shard)
         self._act_on(list(chains))
@@ -98,7 +98,7 @@ class Replicator:
             node.host.send(primary, Replicate(0, [], leaving=node.leaving, following=shards), lambda answer: None)
 
     def lose(self, replica: LocalReplica) -> None:
-        """Give up a replica whose data is missing or damaged. The node replaces its entry with a learner (P10)."""
+        """Give up a replica whose data is missing. The node replaces its entry with a learner (P10)."""
         replica.lost = True
         self.primary.stop(replica, stays=False)
 

@@ -73,7 +73,9 @@ class LocalReplica:
     chain: Chain | None = None
     """None: it has no tablet."""
     lost: bool = False
-    """Whether the entry stands for data that this node has lost, or that is damaged (P10)."""
+    """Whether the entry stands for data that this node has lost (P10)."""
+    damaged: bool = False
+    """Whether a table is damaged. The node gives the replica up once enough healthy ones remain."""
     promised: int = 0
     """The highest epoch in any view or message (P4)."""
     leader: Leader | None = None

@@ -1,0 +1,49 @@
+"""`shardkv cluster verify`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from shardkv.cli.admin_options import plain, with_admin
+from shardkv.cli.options import json_option, keyspaces, show
+from shardkv.cli.progress import ProgressBar
+from shardkv.units import counted
+
+if TYPE_CHECKING:
+    from shardkv.admin import Admin
+
+DIFFERENT, INCOMPLETE = 1, 3
+
+
+@click.command(short_help="Compare the replicas of each shard.")
+@click.option("--keyspace", shell_complete=keyspaces, help="Compare only this keyspace.  [default: all]")
+@json_option()
+@with_admin
+def verify(admin: Admin, keyspace: str | None) -> int:
+    """Compare the keys, values and expiry times of each shard's replicas. The cluster stays available.
+
+    Exits with 1 if replicas differ, and with 3 if some could not be compared.
+
+    \b
+    Example:
+      shardkv cluster verify
+    """
+    with ProgressBar("Comparing", None) as bar:
+        results = admin.verify(
+            keyspace, on_progress=lambda done, total: bar.update(done, f"{done} of {total} shards", total=total)
+        )
+    lines = []
+    for each in results:
+        if each.different:
+            rows = ", ".join(f"{one.node} has {counted(one.rows, 'row')}" for one in each.replicas if not one.problem)
+            lines.append(f"Shard {each.shard} differs on {', '.join(each.different)}: {rows}.")
+        if each.problem:
+            lines.append(f"Shard {each.shard} was not fully compared. {each.problem}")
+    states = [each.state for each in results]
+    lines.append(f"The replicas of {states.count('equal')} of {counted(len(states), 'replicated shard')} are equal.")
+    if "different" in states:
+        lines.append("To replace the copies of a node, stop it, move its directory aside, and start it again.")
+    show(plain({"shards": results}), "\n".join(lines))
+    return DIFFERENT if "different" in states else INCOMPLETE if "incomplete" in states else 0

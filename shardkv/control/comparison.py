@@ -1,0 +1,51 @@
+"""What `cluster verify` asks the primary of a shard, and what it learns."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Literal
+
+import msgspec
+
+from shardkv.wire.frames import Message
+from shardkv.wire.messages import Name
+
+
+class Compare(Message):
+    """Starts to compare the replicas of a shard. Repeated with the same `run`, it returns the progress."""
+
+    run: Name
+    shard: int
+
+
+class ReplicaDigest(msgspec.Struct, frozen=True):
+    """The live rows of one replica."""
+
+    node: str
+    rows: int = 0
+    digest: str = ""
+    """A hash of their keys, values and expiry times."""
+    problem: str = ""
+    """Why it could not be read."""
+
+
+class Comparison(msgspec.Struct, frozen=True):
+    """The result of comparing the replicas of one shard."""
+
+    shard: int
+    state: Literal["running", "equal", "different", "incomplete"]
+    """incomplete: no difference was found, but some replicas could not be compared."""
+    replicas: list[ReplicaDigest] = []
+    different: list[str] = []
+    """The nodes whose replica differs from the majority; all of them if there is no majority."""
+    problem: str = ""
+
+
+def compared(shard: int, replicas: list[ReplicaDigest]) -> Comparison:
+    """Return the verdict on these digests."""
+    votes = Counter(each.digest for each in replicas if not each.problem)
+    different = [each.node for each in replicas if not each.problem and 2 * votes[each.digest] <= votes.total()]
+    problem = " ".join(f"{each.node}: {each.problem}" for each in replicas if each.problem)
+    return Comparison(
+        shard, "different" if different else "incomplete" if problem else "equal", replicas, different, problem
+    )
