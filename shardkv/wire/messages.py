@@ -64,6 +64,14 @@ class Op(IntEnum):
     CHANGE_STEP = 55
     COMPARE = 56
     COMPARE_STEP = 57
+    BACKUP_PREPARE = 60
+    BACKUP_PIN = 61
+    BACKUP_RESUME = 62
+    BACKUP_SHARD = 63
+    BACKUP_READ = 64
+    RESTORE_BEGIN = 65
+    RESTORE_WRITE = 66
+    RESTORE_INSTALL = 67
 
 
 class Kind(IntEnum):

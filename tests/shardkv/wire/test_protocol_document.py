@@ -15,7 +15,7 @@ import shardkv.wire
 from shardkv.control.comparison import Compare
 from shardkv.errors import Overloaded, ShardUnavailable
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.wire import frames, messages
+from shardkv.wire import backup, frames, messages
 from shardkv.wire.checks import check_read, check_write
 from shardkv.wire.frames import (
     KEEP_TTL,
@@ -134,6 +134,14 @@ PAYLOADS: dict[str, tuple[type[Message] | None, type[Message] | None]] = {
     "SNAPSHOT_FILE": (snapshots.SnapshotFile, Piece),
     "SNAPSHOT_CLOCK": (None, None),
     "CHANGE_STEP": (ChangeStep, ChangeReady),
+    "BACKUP_PREPARE": (None, None),
+    "BACKUP_PIN": (backup.BackupPin, backup.BackupPinned),
+    "BACKUP_RESUME": (None, None),
+    "BACKUP_SHARD": (backup.BackupShard, backup.PinnedShard),
+    "BACKUP_READ": (backup.BackupRead, backup.BackupPiece),
+    "RESTORE_BEGIN": (backup.RestoreBegin, None),
+    "RESTORE_WRITE": (backup.RestoreWrite, None),
+    "RESTORE_INSTALL": (None, None),
 }
 
 

@@ -1,0 +1,62 @@
+"""The payloads of the calls with which `shardkv backup` reads shards from nodes, and writes them back."""
+
+from __future__ import annotations
+
+from shardkv.wire.frames import Message
+from shardkv.wire.messages import IntColumn, Name, Natural
+
+DUMP = "dump"
+"""In place of the name of a table: the rows of a shard that were only in memory."""
+
+
+class BackupPin(Message):
+    routes: IntColumn
+
+
+class BackupPinned(Message):
+    store_id: str
+    term: int
+    """The node's store term."""
+
+
+class BackupShard(Message):
+    shard: Natural
+
+
+class PinnedShard(Message):
+    layout: bytes
+    """A `PinManifest` of the engine."""
+    tables: dict[str, int]
+    """The size of each file."""
+
+
+class BackupRead(Message):
+    """Requests a `BackupPiece`. A dump can be read only once, in order."""
+
+    shard: Natural
+    name: Name
+    offset: Natural
+
+
+class BackupPiece(Message):
+    data: bytes
+    crc32c: int | None
+    """Of the whole file, in its last piece. None: more pieces follow."""
+
+
+class RestoreBegin(Message):
+    """Answered with the size of the pieces to send, or with 0 if the node has the shard already."""
+
+    shard: Natural
+    revision: Natural
+    """Of a topology that has the shard."""
+    layout: bytes
+    size: Natural
+    """Of all its files."""
+
+
+class RestoreWrite(Message):
+    """Appends to a file. Only one file is incomplete at a time."""
+
+    name: Name
+    piece: BackupPiece
