@@ -5,6 +5,7 @@ is the node that gets a replica. Afterward the job is done, every counter has ea
 increment once, each replica holds the same rows, and no tablet is left over. No ISR is ever below `min_isr`.
 """
 
+import itertools
 import signal
 import threading
 import time
@@ -206,9 +207,21 @@ def test_an_operation_loses_nothing_whoever_fails_at_any_step(world, operation, 
             with repeating(*load, case.check_isr):
                 case.interrupt(step, fault, victim)
             case.check_replicas(routed)
+            assert not [file for file in world.directory.glob("*.out") if "Traceback" in file.read_text()]
         except BaseException as error:
             error.add_note(world.logs())
             raise
         finally:
             resume(world)
             admin.drop_keyspace(keyspace)
+
+
+def test_other_transactions_do_not_abort_a_split(world):
+    with Admin(world.addresses, timeout=TIMEOUT_S) as admin, world.client(keyspace="busy", timeout=TIMEOUT_S) as db:
+        admin.create_keyspace("busy", shards=1, replicas=3)
+        db.put_many(ROWS)
+        case, numbers = Case(world, admin, "busy", "split"), itertools.count(100)
+        with Admin(world.addresses) as other, repeating(lambda: other.change_settings(jobs_kept=next(numbers))):
+            case.finish(case.begin())
+        assert [shard.epoch for shard in case.shards()] == [case.shard.epoch + 1] * 2
+        admin.drop_keyspace("busy")

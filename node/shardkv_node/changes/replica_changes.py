@@ -227,7 +227,7 @@ class ReplicaSplitMerge(ReplicaChange, SplitMergeTask):
         return [node for node in self._document.isr if node in self._replicas[-1].document.isr]
 
     async def _carry_out(self) -> None:
-        if self._context.store.tablets.labelled(self.step.stagings[0]):
+        if self._context.store.tablets.labelled(self._labels[0]):
             raise ShardUnavailable("It restarted during the change.")  # the staging stays, in case the commit wins
         while self._name not in self._members():
             await self._wait_for_view()
@@ -273,7 +273,7 @@ class ReplicaSplitMerge(ReplicaChange, SplitMergeTask):
         """Start the children at the highest final version, so that their versions continue those of the parents."""
         storage, tablets = self._replication.storage, self._context.store.tablets
         start = Position(max(self.step.epochs), max(position.version for position in self._final.result()))
-        children = zip(self.step.change.children, self.step.stagings, strict=True)
+        children = zip(self.step.change.children, self._labels, strict=True)
         storage.begin([(child, tablets.labelled(label)[-1], start) for child, label in children])
         await called_back(storage.when_durable)
 
