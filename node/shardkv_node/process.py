@@ -30,6 +30,7 @@ from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, Op
+from shardkv_node.backup.service import BackupService
 from shardkv_node.changes.node_context import NodeContext
 from shardkv_node.changes.reconciler import Reconciler
 from shardkv_node.changes.resolver import ChangeResolver, TopologyWatch
@@ -93,6 +94,7 @@ class NodeProcess:
         self._guard = MetadataGuard(context, Path(settings.data_dir))
         self._replication = Replication(context, self._identity, settings.node, self._end)
         self._reconciler = Reconciler(context, self._replication)
+        self._backups = BackupService(context, self._reconciler.wait_carried_out)
         self._compacting = CompactService(self._store)
         self._reporter = ShardReporter(context, self._reconciler, self._replication.status)
         self._service = NodeService(
@@ -102,18 +104,23 @@ class NodeProcess:
             settings.limits,
             more={
                 **self._replication.handlers,
+                **self._backups.handlers,
                 Op.CHANGE_STEP: self._reconciler.on_change_step,
                 Op.COMPACT: self._compacting.handle,
                 Op.STATUS: self._answer_status,
                 Op.METRICS: self._answer_metrics,
             },
             report=self._reporter.status,
-            on_gone=self._replication.on_gone,
+            on_gone=self._on_gone,
         )
         self._server = Server(self._service, me=self.me, limits=settings.limits)
         meter = self._server.meter
         meter.slow_log.explain = lambda request: explain(request, settings.name, self._store, self._views.newest)
         self._reporter.latency = meter.latency
+
+    def _on_gone(self, connection: ServerConnection) -> None:
+        self._replication.on_gone(connection)
+        self._backups.on_gone(connection)
 
     def _answer_status(self, connection: ServerConnection, request: Call, deadline: float | None) -> None:
         if bytes(request.payload) == bytes(NOTHING):
@@ -156,6 +163,7 @@ class NodeProcess:
             log.info("node_drained name=%s", self._settings.name)
             return EXIT_OK
         finally:
+            await self._backups.close()
             await self._compacting.close()
             await self._replication.close()
             await self._reconciler.close()

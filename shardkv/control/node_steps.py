@@ -192,7 +192,7 @@ class _StepBuilder:
         self._node = node
         self._incarnation = incarnation
         self._topology = topology
-        self._owned = [shard for shard in topology.shards.values() if node in shard.holders]
+        self._owned = [shard for shard in topology.shards.values() if node in shard.holders and not shard.awaits_upload]
         self._changing = [shard for shard in topology.shards.values() if shard.change and takes_part(shard, node)]
         parsed = {name: parse_label(name) for name in labels}
         self._tablets = {name: label for name, label in parsed.items() if label is not None and not label.is_staging}

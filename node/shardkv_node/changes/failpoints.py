@@ -28,6 +28,9 @@ A split or merge. With replicas, every member passes `owner.staged`, and the ste
     owner.serve         adopted, not served
     owner.drop          before a parent's tablet is dropped
     owner.unfence       before the fence is removed
+
+A backup passes `backup.pinned`, `backup.resumed`, `backup.dump` and `backup.table`. A restore passes `restore.write`,
+`restore.fetched` and `restore.installed`.
 """
 
 from __future__ import annotations

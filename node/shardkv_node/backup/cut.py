@@ -1,0 +1,161 @@
+"""`Cut`: this node's shards at the moment of a backup.
+
+The command pins all nodes, and resumes them only when all have answered. No node commits a write between its pin and
+its resume, so together the pins are the cluster at the moment of the last one.
+
+Invariants: writes are held for at most HOLD_S. Nothing can be read from a cut whose hold ended early, or whose shards
+another node may have served in the meantime.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from functools import partial
+from time import monotonic
+
+from msgspec.structs import replace
+
+from shardkv.errors import DiskFull, InvalidArgument, ShardUnavailable
+from shardkv.wire.backup import DUMP, BackupPiece, BackupPinned, BackupRead, PinnedShard
+from shardkv.wire.frames import encode, shard_of
+from shardkv_node.backup.dump_file import DumpFile
+from shardkv_node.changes.failpoints import failpoint
+from shardkv_node.changes.node_context import NodeContext, called_back
+from shardkv_node.engine.files.vfs import OsVfs
+from shardkv_node.engine.store import Store
+from shardkv_node.engine.tables.meta import TableMeta
+from shardkv_node.engine.transfer.outgoing import TabletPin
+
+HOLD_S = 0.5
+FLUSH_BYTES_MIN = 1024 * 1024
+FLUSH_SHARE = 0.05
+FLUSH_WAIT_S = 3.0
+POLL_INTERVAL_S = 0.01
+DISK_CHECK_INTERVAL_S = 1.0
+
+
+async def flush_large_memtables(store: Store) -> None:
+    """Flush if the memtables are a noticeable share of the data: a dump is copied every time, a table only once."""
+    if store.groups.active_bytes < FLUSH_BYTES_MIN:
+        return
+    stored = sum(table.meta.size for tablet in store.catalog.tablets.values() for table in tablet.tables())
+    if store.groups.active_bytes < FLUSH_SHARE * stored:
+        return
+    end, segment = monotonic() + FLUSH_WAIT_S, store.log.segment.number
+
+    def flush() -> None:
+        if store.log.segment.number == segment and store.admission.refusal() is None:
+            store.freezer.flush_soon()
+
+    while monotonic() < end and not (store.log.segment.number != segment and store.maintenance.idle):
+        store.groups.between_groups(flush)
+        await asyncio.sleep(POLL_INTERVAL_S)
+
+
+class Cut:
+    """The pins of one connection. Call `pin`, `resume`, any others, and `close`."""
+
+    def __init__(self, context: NodeContext, routes: list[int]) -> None:
+        self._context = context
+        self._routes = routes
+        self._node = context.me().name
+        self._loop = asyncio.get_running_loop()
+        self._pins: dict[int, TabletPin] = {}
+        self._dumps: dict[int, DumpFile] = {}
+        self._hold: asyncio.TimerHandle | None = None
+        self._confirmed = False
+        self._ended = ""
+
+    async def pin(self) -> BackupPinned:
+        """Hold writes, and pin the shards. A served shard has no pending batch once the current group has ended."""
+        context = self._context
+        self._tablets()
+        self._hold = self._loop.call_later(HOLD_S, self.close, f"not all nodes were pinned within {HOLD_S:g} s")
+        await called_back(context.committer.hold)
+        await context.between_groups(self._pin_tablets)
+        if not self._is_disk_full():  # otherwise, a backup would be impossible when it is needed most
+            self._watch_disk()
+        failpoint("backup.pinned")
+        return BackupPinned(context.store.store_id.hex(), context.store.catalog.state.term)
+
+    def _pin_tablets(self) -> None:
+        for shard, tablet in self._tablets().items():
+            self._pins[shard] = pin = self._context.store.outgoing.pin_tablet(tablet)
+            self._dumps[shard] = DumpFile(pin)
+
+    def _tablets(self) -> dict[int, int]:
+        """Return the tablet of each shard. Raises the error that a request for one of them would get."""
+        self._check_open()
+        ownership = self._context.ownership
+        for error in ownership.refusals(self._routes).values():
+            raise error
+        return {shard_of(route): ownership.tablets[route] for route in self._routes}
+
+    async def resume(self) -> None:
+        """End the hold, and confirm, as for a read, that this node was the primary throughout."""
+        committer = self._context.committer
+        replicated = committer.replicated.intersection(self._tablets().values())
+        self._end_hold()
+        failpoint("backup.resumed")
+        if replicated:
+            confirmed: asyncio.Future[bool] = self._loop.create_future()
+            committer.replicas.confirm(replicated, confirmed.set_result)
+            if not await asyncio.shield(confirmed):
+                raise ShardUnavailable(f"The followers of node {self._node} did not confirm that it is the primary.")
+        self._confirmed = True
+
+    def describe(self, shard: int) -> PinnedShard:
+        manifest = replace(self._pinned(shard).manifest, records_version=0, records=[])
+        return PinnedShard(encode(manifest), {name: meta.size for name, meta in manifest.files.items()})
+
+    async def read(self, request: BackupRead, size: int) -> BackupPiece:
+        pin = self._pinned(request.shard)
+        try:
+            if request.name == DUMP:
+                failpoint("backup.dump")
+                return await self._dumps[request.shard].read(request.offset, size)
+            meta = pin.manifest.files.get(request.name)
+            if meta is None:
+                raise InvalidArgument(f"File {request.name!r} is not part of shard {request.shard}.")
+            failpoint("backup.table")
+            return await self._context.in_thread(partial(_read, pin.path(request.name), meta, request.offset, size))
+        finally:
+            self._check_open()  # the dump of a closed pin ends early
+
+    def _pinned(self, shard: int) -> TabletPin:
+        self._check_open()
+        if not self._confirmed or shard not in self._pins:
+            raise InvalidArgument(f"Shard {shard} was not pinned and resumed on this connection.")
+        return self._pins[shard]
+
+    def _check_open(self) -> None:
+        if self._ended:
+            raise ShardUnavailable(f"Node {self._node} has ended its part of the backup: {self._ended}.")
+
+    def _is_disk_full(self) -> bool:
+        return isinstance(self._context.store.admission.refusal(), DiskFull)
+
+    def _watch_disk(self) -> None:
+        if not self._ended:
+            if self._is_disk_full():
+                self.close("its disk is full")
+            self._loop.call_later(DISK_CHECK_INTERVAL_S, self._watch_disk)
+
+    def _end_hold(self) -> None:
+        if self._hold is not None:
+            self._hold.cancel()
+            self._hold = None
+            self._context.committer.release()
+
+    def close(self, reason: str = "a call failed") -> None:
+        self._ended = self._ended or reason
+        self._end_hold()
+        for pin in self._pins.values():
+            pin.close()
+
+
+def _read(path: str, meta: TableMeta, offset: int, size: int) -> BackupPiece:
+    with closing(OsVfs().open_read(path)) as file:
+        data = file.pread(offset, size)
+    return BackupPiece(data, meta.crc32c if offset + size >= meta.size or len(data) < size else None)

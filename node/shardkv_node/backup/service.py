@@ -1,0 +1,117 @@
+"""`BackupService`: answers the BACKUP and RESTORE calls of PROTOCOL.md.
+
+Invariants: a connection has at most one cut or upload, which ends with it, or with the first call that fails. Its calls
+run one at a time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, TypeVar
+
+from shardkv.errors import InvalidArgument
+from shardkv.limits import MIB
+from shardkv.transport.loop import Tasks
+from shardkv.transport.server import Handler, reply_with
+from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.server_handshake import check_trusted
+from shardkv.wire import backup as wire
+from shardkv.wire.frames import Call
+from shardkv.wire.messages import Op
+from shardkv_node.backup.cut import Cut, flush_large_memtables
+from shardkv_node.backup.upload import Upload
+from shardkv_node.changes.node_context import NodeContext
+
+_Answer = Callable[[ServerConnection, Call], Awaitable[Any]]
+T = TypeVar("T", Cut, Upload)
+
+
+class BackupService:
+    """`handlers` are for the node's server. `carried_out` waits until the node has acted on a revision."""
+
+    def __init__(self, context: NodeContext, carried_out: Callable[[int], Awaitable[None]]) -> None:
+        self._context = context
+        self._carried_out = carried_out
+        self._piece_bytes = min(MIB, context.limits.frame_bytes_max // 2)
+        self._sessions: dict[ServerConnection, Cut | Upload] = {}
+        self._running: dict[ServerConnection, asyncio.Task[Any] | None] = {}
+        self._tasks = Tasks()
+        answers: dict[Op, _Answer] = {
+            Op.BACKUP_PREPARE: lambda connection, call: flush_large_memtables(context.store),
+            Op.BACKUP_PIN: self._pin,
+            Op.BACKUP_RESUME: lambda connection, call: self._session(connection, Cut).resume(),
+            Op.BACKUP_SHARD: self._describe,
+            Op.BACKUP_READ: self._read,
+            Op.RESTORE_BEGIN: self._begin,
+            Op.RESTORE_WRITE: self._write,
+            Op.RESTORE_INSTALL: self._install,
+        }
+        self.handlers: dict[Op, Handler] = {op: partial(self._on_request, answer) for op, answer in answers.items()}
+
+    def _on_request(self, answer: _Answer, connection: ServerConnection, call: Call, deadline: float | None) -> None:
+        check_trusted(connection)
+        self._tasks.start(reply_with(connection, call.id, self._run(answer, connection, call)))
+
+    async def _run(self, answer: _Answer, connection: ServerConnection, call: Call) -> Any:
+        if connection in self._running:
+            raise InvalidArgument("The previous call of this backup or restore is not answered yet.")
+        self._running[connection] = asyncio.current_task()
+        try:
+            return None if connection.closed else await answer(connection, call)
+        except BaseException:
+            self._end_session(connection)
+            raise
+        finally:
+            del self._running[connection]
+
+    def on_gone(self, connection: ServerConnection) -> None:
+        if (task := self._running.get(connection)) is not None:
+            task.cancel()
+        self._end_session(connection)
+
+    async def close(self) -> None:
+        for connection in list(self._sessions):
+            self.on_gone(connection)
+        self._tasks.cancel()
+        await self._tasks.wait()
+
+    def _session(self, connection: ServerConnection, kind: type[T]) -> T:
+        session = self._sessions.get(connection)
+        if not isinstance(session, kind):
+            raise InvalidArgument("This call must follow a BACKUP_PIN or RESTORE_BEGIN on the same connection.")
+        return session
+
+    def _end_session(self, connection: ServerConnection) -> None:
+        session = self._sessions.pop(connection, None)
+        if isinstance(session, Cut):
+            session.close()
+        elif session is not None:
+            self._tasks.start(session.remove_files())
+
+    async def _pin(self, connection: ServerConnection, call: Call) -> wire.BackupPinned:
+        self._end_session(connection)
+        connection.has_priority = True  # the writes that it holds must not delay its BACKUP_RESUME
+        self._sessions[connection] = cut = Cut(self._context, wire.BackupPin.decode(call.payload).routes)
+        return await cut.pin()
+
+    async def _describe(self, connection: ServerConnection, call: Call) -> wire.PinnedShard:
+        return self._session(connection, Cut).describe(wire.BackupShard.decode(call.payload).shard)
+
+    async def _read(self, connection: ServerConnection, call: Call) -> wire.BackupPiece:
+        return await self._session(connection, Cut).read(wire.BackupRead.decode(call.payload), self._piece_bytes)
+
+    async def _begin(self, connection: ServerConnection, call: Call) -> int:
+        self._end_session(connection)
+        request = wire.RestoreBegin.decode(call.payload)
+        await self._carried_out(request.revision)
+        self._sessions[connection] = upload = Upload(self._context, request)
+        return self._piece_bytes if await upload.begin() else 0
+
+    async def _write(self, connection: ServerConnection, call: Call) -> None:
+        await self._session(connection, Upload).write(wire.RestoreWrite.decode(call.payload))
+
+    async def _install(self, connection: ServerConnection, call: Call) -> None:
+        await self._session(connection, Upload).install()
+        self._end_session(connection)
