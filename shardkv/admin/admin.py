@@ -22,6 +22,7 @@ from typing import Any, Literal, Self, overload
 import msgspec
 
 from shardkv.admin.admin_connection import AdminConnection
+from shardkv.admin.backup_calls import BackupCalls
 from shardkv.admin.replica_calls import ReplicaCalls
 from shardkv.client.arguments import default_router, to_addresses, to_column, to_timeout_s
 from shardkv.client.sync import Client
@@ -51,7 +52,7 @@ class Added(msgspec.Struct, frozen=True):
     """The job that moves its share of the data to it; 0 with `rebalance=False`."""
 
 
-class Admin(ReplicaCalls):
+class Admin(BackupCalls, ReplicaCalls):
     """Administration client for a cluster.
 
     `addresses`: router address "HOST:PORT"; comma-separated or a list for several. `timeout`: seconds per call,
@@ -94,6 +95,9 @@ class Admin(ReplicaCalls):
     def close(self) -> None:
         """Close the connection. Later calls raise ClientClosed."""
         self._connection.close()
+
+    def _client(self, keyspace: str) -> Client[bytes]:
+        return Client(self._addresses, keyspace=keyspace, timeout=self._timeout_s)
 
     # Nodes
 
@@ -265,7 +269,7 @@ class Admin(ReplicaCalls):
         if shard is None or not isinstance(shard.start, bytes) or (shard.bytes or 0) >= LISTED_BYTES_MAX:
             return None
         stop = shard.stop if isinstance(shard.stop, bytes) else None
-        with Client(self._addresses, keyspace=shard.keyspace, timeout=self._timeout_s) as db:
+        with self._client(shard.keyspace) as db:
             count = int(db.count(shard.start, stop))
             if count < 2:
                 raise InvalidArgument(

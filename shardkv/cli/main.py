@@ -41,6 +41,7 @@ COMMANDS = {
     "ping": ("shardkv.cli.key_commands:ping", "Measure the round trip to the router."),
     "import": ("shardkv.cli.importing.command:import_command", "Import a JSON, CSV or TSV file."),
     "export": ("shardkv.cli.export:export", "Export a keyspace to a JSONL file."),
+    "backup": ("shardkv.cli.backup:backup", "Create, verify and restore backups."),
     "shell": ("shardkv.cli.shell:shell", "Start an interactive shell with history and completion."),
     "bench": ("shardkv.cli.bench:bench", "Measure throughput and latency of a workload."),
     "shard": ("shardkv.cli.admin_commands:shard", "List, split, merge and move shards."),

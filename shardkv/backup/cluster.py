@@ -1,0 +1,133 @@
+"""How a backup or restore reaches the cluster: admin commands through a router, and data directly to the nodes."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Protocol, TypeVar
+
+import msgspec
+
+from shardkv.backup.results import OnProgress
+from shardkv.client.blocking_connection import BlockingConnection, reason_of
+from shardkv.client.outcome import ConnectionLost
+from shardkv.errors import (
+    DeadlineExceeded,
+    InvalidArgument,
+    OutcomeUnknown,
+    RoutingError,
+    ShardKVError,
+    ShardUnavailable,
+    UnavailableError,
+    UnknownOperation,
+)
+from shardkv.topology.documents import CONTROLLER_SETTINGS, USERS
+from shardkv.topology.view import Topology
+from shardkv.wire.frames import Call, payload_of
+from shardkv.wire.messages import Op, raw
+
+RETRIED = (UnavailableError, RoutingError, DeadlineExceeded, OutcomeUnknown)
+CONNECT_TIMEOUT_S = 3.0
+PAUSE_MIN_S, PAUSE_MAX_S = 0.02, 1.0
+UPGRADE_HINT = "Upgrade all processes of the cluster."
+
+T = TypeVar("T")
+
+
+class Connection(Protocol):
+    """The connection of an `Admin`."""
+
+    def query(self, command: str, kind: type[T], /) -> T: ...
+
+    def change(self, command: str, args: dict[str, Any], token: str | None, kind: type[T]) -> T: ...
+
+    def open_node(self, name: str, address: str, deadline: float) -> BlockingConnection: ...
+
+
+class NodeLink:
+    """A connection to a node, for one thread at a time. At most one call is unanswered."""
+
+    def __init__(self, name: str, connection: BlockingConnection, timeout_s: float) -> None:
+        self.name = name
+        self._connection = connection
+        self._timeout_s = timeout_s
+
+    def send(self, op: Op, message: Any = None, *, timeout_s: float = 0) -> None:
+        self._allowed_s = timeout_s or self._timeout_s
+        self._connection.send([Call(0, 0, 0, None, op, raw(message))], time.monotonic() + self._allowed_s)
+
+    def receive(self) -> msgspec.Raw:
+        """Return the answer, which must be decoded before the next one. Raises the node's error."""
+        [outcome] = self._connection.receive(time.monotonic() + self._allowed_s)
+        if isinstance(outcome, ConnectionLost):
+            raise ShardUnavailable(outcome.reason)
+        try:
+            return payload_of(outcome)
+        except UnknownOperation:
+            raise UnknownOperation(f"Node {self.name} runs a version without backups.", hint=UPGRADE_HINT) from None
+
+    def call(self, op: Op, message: Any = None, *, timeout_s: float = 0) -> msgspec.Raw:
+        self.send(op, message, timeout_s=timeout_s)
+        return self.receive()
+
+    def close(self) -> None:
+        self._connection.close()
+
+
+@dataclass(frozen=True)
+class Cluster:
+    """A cluster, and how one command uses it."""
+
+    connection: Connection
+    timeout_s: float
+    """For one call, and for waiting until the cluster has overcome a failure."""
+    rate_bytes_s: int
+    on_progress: OnProgress
+
+    def __post_init__(self) -> None:
+        if self.rate_bytes_s < 0:
+            raise InvalidArgument(f"The rate must not be negative, got {self.rate_bytes_s}.")
+
+    def view(self) -> tuple[Topology, dict[str, bytes]]:
+        """Return the current topology, and the documents of users and settings."""
+        try:
+            revision, entries = self.connection.query("backup_view", tuple[int, list[tuple[str, bytes, int]]])
+        except UnknownOperation:
+            raise UnknownOperation("The cluster runs a version without backups.", hint=UPGRADE_HINT) from None
+        documents = {key: value for key, value, _ in entries if key.startswith((USERS, CONTROLLER_SETTINGS))}
+        return Topology().with_entries(revision, entries), documents
+
+    def topology(self) -> Topology:
+        return self.view()[0]
+
+    def change(self, command: str, **args: Any) -> dict[str, Any]:
+        return self.connection.change(command, args, None, dict[str, Any])
+
+    def link(self, topology: Topology, name: str) -> NodeLink:
+        """Connect to a node. Raises ShardUnavailable."""
+        node = topology.nodes.get(name)
+        if node is None:
+            raise ShardUnavailable(f"Node {name} has not registered.")
+        try:
+            connection = self.connection.open_node(name, node.address, time.monotonic() + CONNECT_TIMEOUT_S)
+        except OSError as error:
+            raise ShardUnavailable(
+                f"Node {name} at {node.address} was not reached: {reason_of(error)}.",
+                hint="Start it, or run this command on a machine that reaches the nodes.",
+            ) from error
+        return NodeLink(name, connection, self.timeout_s)
+
+    def retrying(self, attempt: Callable[[], T], on_failure: Callable[[ShardKVError], object]) -> T:
+        """Repeat `attempt` while the cluster is unavailable, for up to `timeout_s` after the first failure."""
+        pause_s, end = PAUSE_MIN_S, 0.0
+        while True:
+            try:
+                return attempt()
+            except RETRIED as error:
+                end = end or time.monotonic() + self.timeout_s
+                if time.monotonic() + pause_s > end:
+                    raise
+                on_failure(error)
+            time.sleep(pause_s)
+            pause_s = min(2 * pause_s, PAUSE_MAX_S)

@@ -1,0 +1,132 @@
+"""The format of backups, number 1. A location has these objects:
+
+    lock                                taken by `create` and `prune`
+    tables/<store id>/<file name>       a table of the engine, unchanged; shared between backups
+    backups/<id>/started                empty; written first
+    backups/<id>/<shard>.dump           the rows of a shard that were only in memory, if any
+    backups/<id>/manifest               written last: only then does the backup exist
+
+    id       = number "-" time          000012-20270131T020000Z. The number orders backups, whatever clocks do
+    manifest = "shardkv-backup " format " " sha256 "\\n" body
+    body     = `Manifest` as JSON, with bytes in base64; sha256 is its hash, in hex
+    dump     = { length frame }         length: of the frame, 4 bytes, big-endian
+    frame    = a `DumpSlice` (engine/transfer/memtable_dump.py), compressed with Zstandard
+
+Later slices are newer than earlier ones, and all are newer than the tables. tests/shardkv/backup/golden has an example.
+
+A table is identified by its store and name, never by size and CRC: each block ends in its own CRC, which cancels the
+block out of the file's. Readers ignore unknown fields; any other change needs a new format number.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from typing import Annotated
+
+import msgspec
+
+from shardkv.errors import StorageError, UnsupportedFormat
+from shardkv.topology.documents import Partition, TopologyBound
+
+FORMAT = 1
+LOCK = "lock"
+TABLES, BACKUPS = "tables", "backups"
+STARTED, MANIFEST = "started", "manifest"
+PART = ".part"
+"""Suffix of a file that is being written to a directory."""
+
+_TABLE = r"tables/[0-9a-f]+/[0-9]+-[0-9a-f]+\.sst"
+_OF_BACKUP = r"backups/(?P<id>[0-9]{6,18}-[0-9]{8}T[0-9]{6}Z)/(?:started|manifest|[0-9]+\.dump)"
+OWN_NAME = re.compile(rf"(?:{_TABLE}|{_OF_BACKUP})(?:\.part)?")
+"""Objects with other names are never read or deleted."""
+_HEADER = re.compile(rb"shardkv-backup ([1-9][0-9]{0,5}) ([0-9a-f]{64})\n")
+
+
+class SavedFile(msgspec.Struct, frozen=True):
+    name: Annotated[str, msgspec.Meta(pattern=rf"\A{OWN_NAME.pattern}\Z")]
+    size: Annotated[int, msgspec.Meta(ge=0)]
+    sha256: str
+
+
+class SavedShard(msgspec.Struct, frozen=True):
+    start: TopologyBound
+    stop: TopologyBound | None
+    layout: bytes
+    """The level and key range of each table: a `PinManifest` (engine/transfer/outgoing.py)."""
+    tables: list[SavedFile]
+    dump: SavedFile | None
+
+    @property
+    def files(self) -> list[SavedFile]:
+        return self.tables if self.dump is None else [self.dump, *self.tables]
+
+    @property
+    def size(self) -> int:
+        return sum(file.size for file in self.files)
+
+
+class SavedKeyspace(msgspec.Struct, frozen=True):
+    name: str
+    partition: Partition
+    initial_shards: int
+    replicas: int
+    shards: list[SavedShard]
+    """In token order."""
+
+    def __post_init__(self) -> None:
+        starts = [0 if self.partition == "hash" else b"", *(shard.stop for shard in self.shards)]
+        if starts != [*(shard.start for shard in self.shards), None]:
+            raise ValueError(f"The shards of keyspace {self.name!r} do not cover it exactly once")
+
+
+class Manifest(msgspec.Struct, frozen=True):
+    id: str
+    cluster_id: str
+    taken_ms: int
+    term: int
+    """The highest store term of the nodes: the upper 24 bits of their versions."""
+    keyspaces: list[SavedKeyspace]
+    documents: dict[str, bytes]
+    """Users and settings, by their keys in the metadata store."""
+    copied_bytes: int
+    pause_ms: float
+
+    @property
+    def files(self) -> dict[str, SavedFile]:
+        return {file.name: file for keyspace in self.keyspaces for shard in keyspace.shards for file in shard.files}
+
+
+class Damage(StorageError):
+    """An object of a backup is missing, or differs from what was written."""
+
+
+def name_in(backup: str, name: str) -> str:
+    return f"{BACKUPS}/{backup}/{name}"
+
+
+def number_of(backup: str) -> int:
+    return int(backup.partition("-")[0])
+
+
+def encode_manifest(manifest: Manifest) -> bytes:
+    body = msgspec.json.encode(manifest) + b"\n"
+    return f"shardkv-backup {FORMAT} {hashlib.sha256(body).hexdigest()}\n".encode() + body
+
+
+def decode_manifest(data: bytes, where: str) -> Manifest:
+    """Decode the manifest that was read from `where`. Raises Damage, UnsupportedFormat."""
+    header = _HEADER.match(data)
+    if header is None:
+        raise Damage(f"{where} is damaged: its first line is not that of a manifest.")
+    if int(header[1]) > FORMAT:
+        raise UnsupportedFormat(
+            f"{where} has format {int(header[1])}, but this version reads only up to {FORMAT}.", hint="Upgrade shardkv."
+        )
+    body = data[header.end() :]
+    if hashlib.sha256(body).hexdigest().encode() != header[2]:
+        raise Damage(f"{where} is damaged: it does not match its checksum.")
+    try:
+        return msgspec.json.decode(body, type=Manifest)
+    except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
+        raise Damage(f"{where} is invalid: {error}.") from None

@@ -1,0 +1,226 @@
+"""Restores a backup into a running cluster. shardkv/control/restore.py has the transactions.
+
+Invariants: no keyspace is replaced before all are uploaded and replicated. Each step follows
+from the topology, so a second run continues the first.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import TypeVar
+
+from shardkv.backup.cluster import PAUSE_MAX_S, PAUSE_MIN_S, RETRIED, Cluster
+from shardkv.backup.format import Damage, Manifest, SavedKeyspace
+from shardkv.backup.repository import Location, Repository, open_objects
+from shardkv.backup.results import Progress, Restored, RestoredKeyspace
+from shardkv.backup.upload import Uploader
+from shardkv.control.keyspaces import active_nodes
+from shardkv.control.recovery import TERM_GAP
+from shardkv.control.replica_count import is_complete
+from shardkv.control.restore import AT_ONCE_MAX, loading, shards_of, stagings
+from shardkv.errors import DeadlineExceeded, InvalidArgument, ShardKVError
+from shardkv.names import check_name
+from shardkv.topology.documents import CONTROLLER_SETTINGS, REPLICA_COUNTS, USERS
+from shardkv.topology.view import Topology
+from shardkv.wire.frames import encode
+from shardkv.wire.messages import ADMIN_BYTES_MAX
+
+FOREIGN_TERM_GAP = 65_536
+"""Store terms to skip in another cluster, which cannot know how many the original used after the backup."""
+REFILL_BYTES_S_MIN = 4_000_000
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Request:
+    """The arguments of `Admin.restore_backup`."""
+
+    id: str | None
+    keyspace: str | None
+    as_name: str | None
+    replace: bool
+    replicas: int | None
+    users: bool
+    settings: bool
+
+
+@dataclass
+class _Target:
+    name: str
+    saved: SavedKeyspace
+    source: str
+    """Identifies the backup and its keyspace."""
+    replicas: int
+    staging: str = ""
+
+    @property
+    def size(self) -> int:
+        return sum(shard.size for shard in self.saved.shards)
+
+
+def restore(cluster: Cluster, location: Location, request: Request, is_empty: Callable[[str], bool]) -> Restored:
+    repository = Repository(open_objects(location))
+    try:
+        manifest = repository.manifest(repository.find(request.id))
+        return _Run(cluster, repository, manifest, request, is_empty).run()
+    except Damage as error:
+        error.hint = "No keyspace was replaced. Find an intact backup with `shardkv backup verify`, and pass its --id."
+        raise
+
+
+@dataclass
+class _Run:
+    cluster: Cluster
+    repository: Repository
+    manifest: Manifest
+    request: Request
+    is_empty: Callable[[str], bool]
+
+    def run(self) -> Restored:
+        topology = self.cluster.topology()
+        targets = [self._target(topology, saved) for saved in self._selected()]
+        due = [target for target in targets if self.request.replace or not _is_swapped(topology, target)]
+        self._check_replaceable(topology, due)
+        for target in due:
+            self._stage(topology, target)
+        self.cluster.retrying(lambda: self._upload(due), self._report)
+        self._swap(self._wait_replicated(due), due)
+        users = self._restore_documents()
+        for names in _batches([target.name for target in targets]):
+            self.cluster.change("restore_end", names=names)
+        keyspaces = [RestoredKeyspace(each.name, len(each.saved.shards), each.replicas, each.size) for each in targets]
+        return Restored(self.manifest.id, self.manifest.taken_ms, keyspaces, users)
+
+    def _report(self, error: ShardKVError) -> None:
+        self.cluster.on_progress(Progress("copying", problem=error.message))
+
+    def _selected(self) -> list[SavedKeyspace]:
+        request, manifest = self.request, self.manifest
+        selected = [each for each in manifest.keyspaces if request.keyspace in (None, each.name)]
+        names = ", ".join(each.name for each in manifest.keyspaces) or "none"
+        if request.keyspace is not None and not selected:
+            raise InvalidArgument(f"Backup {manifest.id} has no keyspace {request.keyspace!r}. It has: {names}.")
+        if request.as_name is not None and len(selected) != 1:
+            raise InvalidArgument("Only one keyspace can get a new name.", hint=f"Choose it with --keyspace: {names}.")
+        files = (file for keyspace in selected for shard in keyspace.shards for file in shard.files)
+        for problem in filter(None, map(self.repository.problem_of, files)):
+            raise Damage(problem)
+        return selected
+
+    def _target(self, topology: Topology, saved: SavedKeyspace) -> _Target:
+        name = check_name(saved.name if self.request.as_name is None else self.request.as_name, "keyspace")
+        if self.request.replicas is not None:
+            replicas = self.request.replicas
+        elif name in topology.keyspaces:
+            replicas = topology.keyspace_documents[name].replicas
+        else:
+            wanted = max(saved.replicas, topology.cluster.replicas if topology.cluster is not None else 1)
+            limit = min(wanted, len(active_nodes(topology)))
+            replicas = max((count for count in REPLICA_COUNTS if count <= limit), default=1)
+        return _Target(name, saved, f"{self.manifest.cluster_id}/{self.manifest.taken_ms}/{saved.name}", replicas)
+
+    def _check_replaceable(self, topology: Topology, targets: list[_Target]) -> None:
+        hint = "Pass --replace to delete its data, or restore under another name with --keyspace and --as."
+        for name in [each.name for each in targets if each.name in topology.keyspaces and not self.request.replace]:
+            try:
+                if not self.is_empty(name):
+                    raise InvalidArgument(f"Keyspace {name!r} has data.", hint=hint)
+            except RETRIED as error:
+                raise InvalidArgument(f"Keyspace {name!r} may have data. {error.message}", hint=hint) from error
+
+    def _stage(self, topology: Topology, target: _Target) -> None:
+        """Find or create the staging keyspace, and place its shards, the largest first."""
+        saved = target.saved
+        for keyspace, restoring in stagings(topology):
+            is_same = (restoring.target, restoring.source) == (target.name, target.source)
+            if is_same and restoring.phase == "loading" and keyspace.replicas == target.replicas:
+                target.staging = keyspace.name
+        if not target.staging:
+            target.staging = f"restore-{os.urandom(4).hex()}"
+            self.cluster.change(
+                "restore_begin",
+                staging=target.staging,
+                target=target.name,
+                source=target.source,
+                partition=saved.partition,
+                shards=saved.initial_shards,
+                replicas=target.replicas,
+            )
+        bounds = [(shard.start, shard.stop) for shard in sorted(saved.shards, key=lambda each: -each.size)]
+        for batch in _batches(bounds):
+            self.cluster.change("restore_place", staging=target.staging, bounds=batch)
+
+    def _topology(self, targets: list[_Target]) -> Topology:
+        """Return the current topology. Raises InvalidArgument if it lacks a staging."""
+        topology = self.cluster.topology()
+        for target in targets:
+            loading(topology, target.staging)
+        return topology
+
+    def _upload(self, targets: list[_Target]) -> None:
+        topology = self._topology(targets)
+        saved = {(target.staging, shard.start): shard for target in targets for shard in target.saved.shards}
+        due = {t.staging: [shard for shard in shards_of(topology, t.staging) if shard.awaits_upload] for t in targets}
+        uploads = {shard.id: saved[staging, shard.start] for staging, shards in due.items() for shard in shards}
+        Uploader(self.cluster, self.repository, topology).run(uploads)
+        for staging, shards in due.items():
+            for batch in _batches([(shard.id, shard.node) for shard in shards]):
+                self.cluster.change("restore_loaded", staging=staging, shards=batch)
+
+    def _wait_replicated(self, targets: list[_Target]) -> Topology:
+        """Wait until all replicas are in sync, for as long as their number grows."""
+        largest = max((shard.size for target in targets for shard in target.saved.shards), default=0)
+        started, most, end = time.monotonic(), -1, 0.0
+        while True:
+            topology = self._topology(targets)
+            shards = [(shard, each.replicas) for each in targets for shard in shards_of(topology, each.staging)]
+            behind = [shard for shard, replicas in shards if not is_complete(shard, replicas)]
+            if not behind:
+                return topology
+            self.cluster.on_progress(Progress("replicating", len(shards) - len(behind), len(shards)))
+            if (copies := sum(len(shard.isr) for shard, _ in shards)) > most:
+                rate = min(topology.settings.refill_bytes_s / 4 or REFILL_BYTES_S_MIN, REFILL_BYTES_S_MIN)
+                most, end = copies, time.monotonic() + self.cluster.timeout_s + largest / rate
+            elif time.monotonic() > end:
+                raise DeadlineExceeded(
+                    f"{len(behind)} of {len(shards)} restored shards do not get their replicas. Nothing was replaced.",
+                    hint="See `shardkv cluster status`, then run the restore again.",
+                )
+            time.sleep(min(PAUSE_MAX_S, PAUSE_MIN_S + (time.monotonic() - started) / 20))
+
+    def _swap(self, topology: Topology, targets: list[_Target]) -> None:
+        is_original = topology.cluster is not None and topology.cluster.cluster_id == self.manifest.cluster_id
+        term, term_min = 0, self.manifest.term + (TERM_GAP if is_original else FOREIGN_TERM_GAP)
+        self._check_replaceable(topology, targets[1:])
+        for target in targets:
+            self._check_replaceable(topology, [target])
+            term = self.cluster.change("restore_swap", staging=target.staging, term_min=term_min, term=term)["term"]
+
+    def _restore_documents(self) -> list[str]:
+        written = [
+            key
+            for key, value in self.manifest.documents.items()
+            if (self.request.settings if key == CONTROLLER_SETTINGS else self.request.users and key.startswith(USERS))
+            and self.cluster.change("restore_document", key=key, value=value)["written"]
+        ]
+        return sorted(key.removeprefix(USERS) for key in written if key.startswith(USERS))
+
+
+def _is_swapped(topology: Topology, target: _Target) -> bool:
+    """Whether an interrupted run has already put this keyspace in place."""
+    document = topology.keyspace_documents.get(target.name)
+    return document is not None and not document.dropped and document.restored_from == target.source
+
+
+def _batches(items: Sequence[T]) -> Iterator[Sequence[T]]:
+    """Split the items into lists that fit into an admin request."""
+    while items:
+        count = AT_ONCE_MAX
+        while count > 1 and len(encode(items[:count])) > ADMIN_BYTES_MAX // 2:
+            count //= 2
+        yield items[:count]
+        items = items[count:]

@@ -1,0 +1,66 @@
+"""What the backup functions return, and the commands print with --json."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Literal
+
+import msgspec
+
+
+class Backup(msgspec.Struct, frozen=True):
+    """A backup in a location."""
+
+    id: str
+    state: Literal["complete", "incomplete", "damaged"]
+    """incomplete: it has no manifest, because it is running or was interrupted."""
+    taken_ms: int = 0
+    """The moment whose data it has, in milliseconds since 1970."""
+    cluster_id: str = ""
+    keyspaces: list[str] = []
+    bytes: int = 0
+    """Size of its files, including those that it shares with other backups."""
+    copied_bytes: int = 0
+    pause_ms: float = 0.0
+    """An upper bound of the time for which its cut held writes."""
+    problems: list[str] = []
+
+
+class Verified(msgspec.Struct, frozen=True):
+    ok: bool
+    """Whether there is a complete backup, and no damaged one."""
+    backups: list[Backup]
+
+
+class Pruned(msgspec.Struct, frozen=True):
+    removed: list[str]
+    kept: list[str]
+    freed_bytes: int
+
+
+class RestoredKeyspace(msgspec.Struct, frozen=True):
+    name: str
+    shards: int
+    replicas: int
+    bytes: int
+
+
+class Restored(msgspec.Struct, frozen=True):
+    id: str
+    taken_ms: int
+    keyspaces: list[RestoredKeyspace]
+    users: list[str]
+    """The users that were added."""
+
+
+class Progress(msgspec.Struct, frozen=True):
+    """`done` and `total` count bytes, or shards while `replicating`. They start over after a retry."""
+
+    phase: Literal["pinning", "copying", "replicating", "verifying"]
+    done: int = 0
+    total: int = 0
+    problem: str = ""
+    """Why the last attempt failed, if it is being retried."""
+
+
+OnProgress = Callable[[Progress], object]

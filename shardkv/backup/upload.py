@@ -1,0 +1,75 @@
+"""Sends the shards of a backup to the nodes that await them."""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Iterator
+from contextlib import closing
+from functools import partial
+
+import google_crc32c
+
+from shardkv.backup.cluster import Cluster, NodeLink
+from shardkv.backup.format import SavedFile, SavedShard
+from shardkv.backup.repository import Repository
+from shardkv.backup.transfer import Transfer
+from shardkv.topology.documents import SHARDS
+from shardkv.topology.view import Topology
+from shardkv.wire.backup import DUMP, BackupPiece, RestoreBegin, RestoreWrite
+from shardkv.wire.messages import Op, decode_any
+
+LINKS_PER_NODE = 2
+"""One can send while the node syncs for the other."""
+INSTALL_BYTES_S_MIN = 1_000_000
+
+
+class Uploader:
+    """One attempt. A shard that an earlier one installed is not sent again."""
+
+    def __init__(self, cluster: Cluster, repository: Repository, topology: Topology) -> None:
+        self._cluster = cluster
+        self._repository = repository
+        self._topology = topology
+        self._transfer = Transfer("copying", cluster.on_progress, cluster.rate_bytes_s)
+
+    def run(self, shards: dict[int, SavedShard]) -> None:
+        """Install these shards, by their new ids."""
+        queues: dict[str, deque[tuple[int, SavedShard]]] = defaultdict(deque)
+        for number, saved in shards.items():
+            queues[self._topology.shards[number].node].append((number, saved))
+            self._transfer.expect(saved.size)
+        self._transfer.run([partial(self._work, node, queue) for node, queue in queues.items()] * LINKS_PER_NODE)
+
+    def _work(self, node: str, queue: deque[tuple[int, SavedShard]]) -> None:
+        with closing(self._cluster.link(self._topology, node)) as link:
+            while True:
+                try:
+                    number, saved = queue.popleft()
+                except IndexError:
+                    return
+                self._upload(link, number, saved)
+
+    def _upload(self, link: NodeLink, number: int, saved: SavedShard) -> None:
+        request = RestoreBegin(number, self._topology.revision_of(f"{SHARDS}{number}"), saved.layout, saved.size)
+        piece_bytes = decode_any(link.call(Op.RESTORE_BEGIN, request))
+        if not piece_bytes:
+            self._transfer.expect(-saved.size)
+            return
+        files = {DUMP: saved.dump, **{file.name.rpartition("/")[2]: file for file in saved.tables}}
+        writes = (RestoreWrite(name, each) for name, file in files.items() for each in self._pieces(file, piece_bytes))
+        link.send(Op.RESTORE_WRITE, next(writes))
+        for write in writes:  # the next piece is read while the node writes the last one
+            link.receive()
+            link.send(Op.RESTORE_WRITE, write)
+        link.receive()
+        link.call(Op.RESTORE_INSTALL, timeout_s=self._cluster.timeout_s + saved.size / INSTALL_BYTES_S_MIN)
+
+    def _pieces(self, file: SavedFile | None, size: int) -> Iterator[BackupPiece]:
+        """The last piece, without which the node does not use the file, follows the check of its SHA-256."""
+        crc32c = 0
+        for chunk in self._repository.read(file) if file is not None else ():
+            self._transfer.count(len(chunk))
+            crc32c = google_crc32c.extend(crc32c, chunk)
+            for start in range(0, len(chunk), size):
+                yield BackupPiece(chunk[start : start + size], None)
+        yield BackupPiece(b"", crc32c)

@@ -1,0 +1,207 @@
+"""`shardkv backup`."""
+
+from __future__ import annotations
+
+import sys
+import time
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from shardkv.cli.admin_options import parse_rate, plain, selected_address, size_text, with_admin
+from shardkv.cli.main import NOT_FOUND
+from shardkv.cli.options import json_option, show
+from shardkv.cli.progress import ProgressBar, cancel_slow_message, message_when_slow
+from shardkv.cli.terminal import escaped
+from shardkv.units import counted, table
+
+if TYPE_CHECKING:
+    from shardkv.admin import Admin
+    from shardkv.backup import Backup, Progress
+
+FIRST_LINE_S, LINE_INTERVAL_S = 2.0, 10.0
+PROBLEMS_SHOWN = 20
+
+location_argument = click.argument("location", type=click.Path(readable=False))
+rate_option = click.option(
+    "--rate",
+    "rate_bytes_s",
+    type=parse_rate,
+    default=0,
+    show_default=False,
+    metavar="MB/s",
+    help="Maximum rate for all nodes together, such as 50 or 500K. Default: no limit.",
+)
+
+
+class BackupProgress(ProgressBar):
+    """A bar on a terminal, and otherwise a line now and then. Retries are printed in both cases."""
+
+    def __init__(self) -> None:
+        super().__init__("Starting", None)
+        self._line_at = time.monotonic() + FIRST_LINE_S
+
+    def __call__(self, progress: Progress) -> None:
+        cancel_slow_message()
+        phase, done, total = progress.phase.capitalize(), progress.done, progress.total
+        text = f"{done} of {total} shards" if phase == "Replicating" else f"{size_text(done)} of {size_text(total)}"
+        self.update(done, text if total else "", description=phase, total=total or None)
+        if time.monotonic() >= self._line_at and (progress.problem or (total and not sys.stderr.isatty())):
+            self._line_at = time.monotonic() + LINE_INTERVAL_S
+            self.print(f"Retrying: {escaped(progress.problem)}" if progress.problem else f"{phase}: {text}")
+
+
+@click.group()
+def backup() -> None:
+    """Create, verify and restore backups. LOCATION is a directory or s3://BUCKET/PREFIX.
+
+    S3 needs `pip install 'shardkv[s3]'`, and reads AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and
+    AWS_ENDPOINT_URL.
+
+    \b
+    Example:
+      shardkv backup create /mnt/backups
+      shardkv backup restore /mnt/backups
+    """
+
+
+@backup.command(short_help="Save all keyspaces as of one moment.")
+@location_argument
+@click.option("--full", is_flag=True, help="Also copy the files that LOCATION already has.")
+@rate_option
+@json_option()
+@with_admin
+def create(admin: Admin, /, location: str, **options: Any) -> None:
+    """Save all keyspaces as of one moment, while the cluster serves. Only new files are copied.
+
+    \b
+    Example:
+      shardkv backup create /mnt/backups --rate 50
+    """
+    with BackupProgress() as progress:
+        made = admin.create_backup(location, on_progress=progress, **options)
+    sizes = f"{size_text(made.bytes)}, {size_text(made.copied_bytes)} of it new"
+    show(plain(made), f"Created backup {made.id}: {counted(len(made.keyspaces), 'keyspace')}, {sizes}.")
+
+
+@backup.command("list")
+@location_argument
+@json_option()
+def list_command(location: str) -> None:
+    """List the backups, oldest first.
+
+    \b
+    Example:
+      shardkv backup list /mnt/backups
+    """
+    from shardkv.backup import list_backups
+
+    with message_when_slow("Reading the manifests ..."):
+        backups = list_backups(location)
+    show({"backups": plain(backups)}, _listing(backups, location))
+
+
+@backup.command(short_help="Check that backups are intact.")
+@location_argument
+@click.option("--id", help="Check only the backup with this id or number.")
+@click.option("--quick", is_flag=True, help="Compare only the sizes of the files.")
+@json_option()
+def verify(location: str, **options: Any) -> int:
+    """Read every file and compare its checksum. Exits with 1 if a backup is damaged, or none is complete.
+
+    \b
+    Example:
+      shardkv backup verify /mnt/backups
+    """
+    from shardkv.backup import verify_backups
+
+    with BackupProgress() as progress:
+        result = verify_backups(location, on_progress=progress, **options)
+    intact = sum(each.state == "complete" for each in result.backups)
+    show(plain(result), f"{_listing(result.backups, location)}\nIntact: {intact} of {len(result.backups)}.")
+    return 0 if result.ok else NOT_FOUND
+
+
+@backup.command(short_help="Delete old backups and unused files.")
+@location_argument
+@click.option("--keep", type=int, metavar="N", help="Keep the newest N backups of each cluster. Default: all.")
+@click.option("--id", "ids", multiple=True, help="Delete the backup with this id or number. Can be repeated.")
+@click.option("--dry-run", is_flag=True, help="Only show what would be deleted.")
+@json_option()
+def prune(location: str, **options: Any) -> None:
+    """Delete old and incomplete backups, and the files that no remaining one uses.
+
+    \b
+    Example:
+      shardkv backup prune /mnt/backups --keep 7
+    """
+    from shardkv.backup import prune_backups
+
+    with message_when_slow("Pruning ..."):
+        result = prune_backups(location, **options)
+    verb = "Would delete" if options["dry_run"] else "Deleted"
+    summary = f"{verb} {size_text(result.freed_bytes)}, leaving {counted(len(result.kept), 'backup')}."
+    show(plain(result), "\n".join([*(f"{verb} backup {id}." for id in result.removed), summary]))
+
+
+@backup.command(short_help="Restore a backup into a running cluster.")
+@location_argument
+@click.option("--id", help="The id or number of the backup. Default: the newest.")
+@click.option("--keyspace", metavar="NAME", help="Restore only this keyspace.")
+@click.option("--as", "as_name", metavar="NAME", help="Restore it under this name.")
+@click.option("--replace", is_flag=True, help="Replace keyspaces that have data. That data is deleted.")
+@click.option("--replicas", type=int, help="Copies of each shard. Default: as in the replaced or saved keyspace.")
+@click.option("--users", is_flag=True, help="Also add the saved users that do not exist.")
+@click.option("--settings", is_flag=True, help="Also apply the saved `cluster settings`.")
+@rate_option
+@json_option()
+@with_admin
+def restore(admin: Admin, /, location: str, keyspace: str | None, **options: Any) -> None:
+    """Restore a backup into a running cluster of any size. If it is interrupted, run it again.
+
+    \b
+    Example:
+      shardkv backup restore /mnt/backups
+      shardkv backup restore /mnt/backups --id 12 --keyspace shop --as shop-monday
+    """
+    if keyspace is None:
+        keyspace = (click.get_current_context().find_root().obj or {}).get("keyspace")
+    with BackupProgress() as progress:
+        result = admin.restore_backup(location, keyspace=keyspace, on_progress=progress, **options)
+    rows = [(each.name, str(each.shards), str(each.replicas), size_text(each.bytes)) for each in result.keyspaces]
+    lines = [
+        f"Restored backup {result.id} into the cluster at {selected_address()}.",
+        table(("keyspace", "shards", "replicas", "size"), rows),
+        *([f"Added users: {', '.join(result.users)}."] if result.users else []),
+    ]
+    show(plain(result), "\n".join(lines))
+
+
+@backup.command(short_help="Remove the lock of a command that was killed.")
+@location_argument
+@json_option()
+def unlock(location: str) -> None:
+    """Remove the lock that a killed `create` or `prune` left on S3. First make sure that it no longer runs.
+
+    \b
+    Example:
+      shardkv backup unlock s3://backups/shardkv
+    """
+    from shardkv.backup import unlock_backups
+
+    removed = unlock_backups(location)
+    show({"unlocked": removed}, "Removed the lock." if removed else "There is no lock.")
+
+
+def _listing(backups: list[Backup], location: str) -> str:
+    if not backups:
+        return f"There are no backups in {location}."
+    problems = [*dict.fromkeys(problem for each in backups for problem in each.problems)]
+    more = [f"... and {len(problems) - PROBLEMS_SHOWN} more."] if len(problems) > PROBLEMS_SHOWN else []
+    header = ("backup", "state", "cluster", "keyspaces", "size", "new")
+    return "\n".join([table(header, [*map(_row, backups)]), *problems[:PROBLEMS_SHOWN], *more])
+
+
+def _row(each: Backup) -> tuple[str, ...]:
+    known = (each.cluster_id[:8], str(len(each.keyspaces)), size_text(each.bytes), size_text(each.copied_bytes))
+    return (each.id, each.state, *(known if each.taken_ms else "----"))

@@ -1,0 +1,88 @@
+"""Data to back up, and ways to compare it."""
+
+import contextlib
+import itertools
+import random
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from shardkv import Admin
+from shardkv.backup import list_backups
+from tests.worlds.cluster import SMALL_ENGINE, until
+from tests.worlds.wired_cluster import wired_cluster
+
+GOLDEN = Path(__file__).parent / "golden" / "format-1"
+
+
+@contextlib.contextmanager
+def cluster(directory, nodes, config=SMALL_ENGINE):
+    directory.mkdir(exist_ok=True)
+    with (
+        wired_cluster(directory, partition="hash", nodes=nodes, routers=1, config=config) as world,
+        Admin(world.addresses, timeout=60) as world.admin,
+    ):
+        yield world
+
+
+def fill(world, keyspace, rows=300, size=100):
+    """Write rows to tables, then leave overwrites, deletes and dedupe records in memory."""
+    rng = random.Random(1)
+    with world.client(keyspace=keyspace, timeout=60) as db:
+        db.put_many({f"key-{number:05}": rng.randbytes(size) for number in range(rows)})
+        world.admin.compact()
+        db.put("key-00001", "overwritten")
+        db.delete("key-00002")
+        db.incr("counter", 7)
+        db.put(b"\xff\0", b"")
+
+
+def contents(world, keyspace):
+    """Return every key with its value and version."""
+    with world.client(keyspace=keyspace, timeout=60) as db:
+        return db.get_many(list(db.scan(keys_only=True)), with_version=True)
+
+
+def states(location):
+    return [backup.state for backup in list_backups(location)]
+
+
+def wait_only(world, *keyspaces):
+    until(lambda: {each.name for each in world.admin.keyspaces()} == {*keyspaces}, what="the removal of stagings")
+
+
+class Interrupted(Exception):
+    pass
+
+
+@contextlib.contextmanager
+def sequence(world, keyspaces):
+    """Write the keys 0, 1, 2 ... one at a time, to these keyspaces in turn. Yields the acknowledged ones."""
+    written, stop = [], threading.Event()
+
+    def write():
+        with contextlib.ExitStack() as stack:
+            clients = [stack.enter_context(world.client(keyspace=name, timeout=60)) for name in keyspaces]
+            for number, db in enumerate(itertools.cycle(clients)):
+                db.put(str(number), "x" * 200)
+                written.append(number)
+                if stop.wait(0.003):
+                    return
+
+    with ThreadPoolExecutor(1) as thread:
+        writing = thread.submit(write)
+        try:
+            until(lambda: len(written) > 5)
+            yield written
+        finally:
+            stop.set()
+            writing.result()
+
+
+def check_sequence(world, location, cuts, keyspaces):
+    """`cuts`: for each backup, how many writes were acknowledged before it started, and its id."""
+    for before, id in cuts:
+        world.admin.restore_backup(location, id, replace=True)
+        found = sorted(int(key) for name in keyspaces for key in contents(world, name))
+        assert found == list(range(len(found))), id
+        assert len(found) >= before
