@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from shardkv.control.changes import TransactionBuilder, carriers, next_shard_id
 from shardkv.control.cluster_state import ClusterState
+from shardkv.control.keyspaces import active_nodes
 from shardkv.control.placement import UPGRADE_HINT, check_replicas, upgrade_problem
 from shardkv.control.recovery import TERM_MAX, safe_term
 from shardkv.control.replica_count import adjust_replicas, is_complete
@@ -77,7 +78,12 @@ def begin(
         raise InvalidArgument(f"Keyspace {staging!r} already exists.")
     if problem := upgrade_problem(topology):
         raise InvalidArgument(problem, hint=UPGRADE_HINT)
-    check_replicas(topology, replicas, len(cluster.available_nodes()))
+    check_replicas(topology, replicas, len(active_nodes(topology)))
+    if (running := len(cluster.available_nodes())) < replicas:
+        raise ShardUnavailable(
+            f"Keyspace {target!r} needs {replicas} running nodes, but the cluster has {running}.",
+            hint="Start the others, or restore with fewer --replicas.",
+        )
     builder = TransactionBuilder(topology)
     for earlier, restoring in stagings(topology):
         if restoring.target == target and restoring.phase == "loading":
