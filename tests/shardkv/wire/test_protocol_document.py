@@ -122,12 +122,6 @@ PAYLOADS: dict[str, tuple[type[Message] | None, type[Message] | None]] = {
     "META_TXN": (messages.MetaTxn, messages.MetaTxnReply),
     "META_WATCH": (messages.MetaWatch, messages.MetaEntries),
     "META_ADMIN": (None, None),
-    "MOVE_BEGIN": (messages.MoveBegin, messages.MoveBegun),
-    "MOVE_FILE": (messages.MoveFile, messages.MovePiece),
-    "MOVE_DUMP": (messages.MoveDump, messages.MoveSlice),
-    "MOVE_TAIL": (messages.MoveTail, messages.MoveTailReply),
-    "MOVE_FENCE": (messages.MoveFence, messages.MoveFenced),
-    "MOVE_END": (messages.MoveEnd, None),
     "REPLICATE": (Piece, Replicated),
     "SNAPSHOT_BEGIN": (snapshots.SnapshotBegin, snapshots.SnapshotBegun),
     "SNAPSHOT_DUMP": (snapshots.SnapshotDump, Piece),
@@ -148,10 +142,10 @@ PAYLOADS: dict[str, tuple[type[Message] | None, type[Message] | None]] = {
 def test_the_calls_have_the_numbers_and_payloads_of_the_code() -> None:
     told = re.findall(r"^\| (\d+) ([A-Z_]+) \| (.+?) \| (.+?) \|", DOCUMENT, re.M)
     assert {name: int(number) for number, name, _, _ in told} == {op.name: op.value for op in Op}
-    shared = messages.MoveBegin.__struct_fields__
+    assert not {*Op} & {*range(40, 46)}, "these numbers are reserved"
     for _, name, *payloads in told:
         for payload, kind in zip(payloads, PAYLOADS[name], strict=True):
-            fields = re.findall(r"\w+", payload.replace("...", " ".join(shared))) if payload.startswith("`[") else []
+            fields = re.findall(r"\w+", payload) if payload.startswith("`[") else []
             assert fields == list(kind.__struct_fields__ if kind else ()), name
 
 
