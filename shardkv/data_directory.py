@@ -292,17 +292,20 @@ _SECRET = re.compile(rf"[0-9a-fA-F]{{{2 * SECRET_BYTES}}}\s*", re.ASCII)
 
 
 def read_secret(path: str | Path) -> bytes:
-    """Read the secret from a file. Raises AuthError, also if other users can read it."""
+    """Read the secret from a file. Raises AuthError, also if other users can read it.
+
+    Root may let a group read its file, as Kubernetes does with `fsGroup`.
+    """
     try:
         with open(path, "rb") as file:
-            mode = os.fstat(file.fileno()).st_mode
+            status = os.fstat(file.fileno())
             text = file.read(1024).decode(errors="replace")
     except FileNotFoundError:
         hint = "Copy it, with mode 0600, from a machine of the cluster that has it."
         raise AuthError(f"There is no secret {path}.", hint=hint) from None
     except OSError as error:
         raise AuthError(f"The secret {path} cannot be read: {error.strerror}.") from error
-    if system.is_open_to_others(mode):
+    if system.is_open_to_others(status.st_mode & ~0o040 if status.st_uid == 0 else status.st_mode):
         raise AuthError(f"Other users can read the secret {path}.", hint=f"Run `chmod 600 {path}`.")
     if not _SECRET.fullmatch(text):
         raise AuthError(
