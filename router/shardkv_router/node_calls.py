@@ -54,6 +54,7 @@ class NodeLinks:
         self._on_usable = on_usable
         self.peers: dict[str, Channel] = {}
         """Channels by node name. If one is `writable`, the node is connected and accepts requests."""
+        self._incarnations: dict[str, int] = {}
         self._closing = Tasks()
 
     def update(self, topology: Topology) -> None:
@@ -62,6 +63,9 @@ class NodeLinks:
         for name, peer in list(self.peers.items()):
             if name not in addresses or peer.addresses != [parse_address(addresses[name])]:
                 self._drop(name)
+            elif self._missed_restart(peer, name, topology.nodes[name].incarnation):
+                self._drop(name)  # its host name may now stand for another IP address, while the old one is silent
+        self._incarnations = {name: topology.nodes[name].incarnation for name in addresses}
         for name, address in addresses.items():
             if name not in self.peers:
                 self.peers[name] = peer = Channel(
@@ -73,6 +77,12 @@ class NodeLinks:
                     on_room=self._on_usable,
                 )
                 peer.start()
+
+    def _missed_restart(self, peer: Channel, name: str, incarnation: int) -> bool:
+        """Whether a node has just registered a new start, and its channel is not connected to that start."""
+        if incarnation <= self._incarnations.get(name, incarnation):
+            return False
+        return not peer.connected or peer.remote is None or peer.remote.incarnation != incarnation
 
     def _up(self, name: str) -> None:
         log.info("node_reached node=%s", name)

@@ -64,7 +64,8 @@ class ReportPoller:
     def __init__(self, *, me: Callable[[], Identity], on_report: Callable[[NodeReport], None]) -> None:
         self._me = me
         self._on_report = on_report
-        self._polled: dict[str, tuple[str, asyncio.Task[None]]] = {}
+        self._polled: dict[str, tuple[tuple[str, int], asyncio.Task[None]]] = {}
+        """By node: its address and incarnation, and the task that polls it."""
         """By node: its address, and the task that polls it."""
         self._interval_s = 1.0
         self._shortened_at = 0.0
@@ -87,15 +88,15 @@ class ReportPoller:
             self._awaited = awaited
             self._changed.set()
             self._changed = asyncio.Event()
-        for name, (address, task) in list(self._polled.items()):
-            if name not in nodes or nodes[name].address != address:
+        for name, (start, task) in list(self._polled.items()):
+            if name not in nodes or (nodes[name].address, nodes[name].incarnation) != start:
                 del self._polled[name]
                 task.cancel()
         for name, node in nodes.items():
             if name not in self._polled:
                 peer = Channel([node.address], me=self._me, expected=Identity("node", name))
                 task = asyncio.get_running_loop().create_task(self._poll_node(name, peer))
-                self._polled[name] = node.address, task
+                self._polled[name] = (node.address, node.incarnation), task
 
     async def close(self) -> None:
         """Stop polling and wait for the tasks to end."""
