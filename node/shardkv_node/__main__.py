@@ -30,6 +30,7 @@ def node() -> None:
 @click.option("--data-dir", required=True, metavar="DIR", help="Directory for the node's data.")
 @click.option("--port", default=0, show_default=True, type=click.IntRange(0, 65535), help="Port; 0 picks a free one.")
 @click.option("--memtable-bytes", metavar="SIZE", help="Memory for unflushed writes, such as 64M.  [default: 64M]")
+@click.option("--host", metavar="NAME", help="Its machine; replicas go to different ones.  [default: the host name]")
 @durability_option
 @server_options
 def run(meta: str, data_dir: str, memtable_bytes: str | None, durability: str | None, **given: Any) -> None:
@@ -43,6 +44,7 @@ def run(meta: str, data_dir: str, memtable_bytes: str | None, durability: str | 
     def create(config: Config, settings: dict[str, Any]) -> Main:
         from dataclasses import asdict
 
+        from shardkv.names import check_name
         from shardkv.startup import share_open_files
         from shardkv_node.engine.options import Options
         from shardkv_node.process import NodeProcess, NodeSettings
@@ -57,6 +59,7 @@ def run(meta: str, data_dir: str, memtable_bytes: str | None, durability: str | 
             engine=engine,
             limits=limits,
             node=config.node,
+            host=check_name(given["host"], "host") if given["host"] else "",
         )
         return lambda stop: NodeProcess(node_settings).run(stop)
 

@@ -27,6 +27,7 @@ from shardkv.topology.documents import CLUSTER_KEY, FEATURES, ClusterDocument, N
 from shardkv.transport.loop import run_until, until_first
 from shardkv.transport.server import Server
 from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.systemd import report_start
 from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, Op
@@ -41,6 +42,7 @@ from shardkv_node.engine.store import Store
 from shardkv_node.long_calls import CompactService
 from shardkv_node.metadata_guard import MetadataGuard
 from shardkv_node.ownership import Ownership
+from shardkv_node.readiness import why_unready
 from shardkv_node.replication.replication import Replication
 from shardkv_node.service import NodeService
 from shardkv_node.slow_requests import explain
@@ -60,6 +62,8 @@ class NodeSettings(ServerSettings, frozen=True, kw_only=True):
     data_dir: str
     engine: Options
     node: NodeSection = NodeSection()
+    host: str = ""
+    """Name of its machine. Default: the host name."""
 
 
 class NodeProcess:
@@ -114,6 +118,7 @@ class NodeProcess:
             on_gone=self._on_gone,
         )
         self._server = Server(self._service, me=self.me, limits=settings.limits)
+        self._server.service_unready = lambda: why_unready(settings.name, self._views.newest, self._ownership)
         meter = self._server.meter
         meter.slow_log.explain = lambda request: explain(request, settings.name, self._store, self._views.newest)
         self._reporter.latency = meter.latency
@@ -158,6 +163,7 @@ class NodeProcess:
                 self._wait_fatal(),
                 self._check_store_periodically(),
                 self._ballast.keep(),
+                report_start(self._server.unready),
             )
             await self._server.drain(grace_s=DRAIN_GRACE_S)
             log.info("node_drained name=%s", self._settings.name)
@@ -213,7 +219,7 @@ class NodeProcess:
                 incarnation=self._identity.file.incarnation,
                 address=address,
                 pid=os.getpid(),
-                host=socket.gethostname(),
+                host=settings.host or socket.gethostname(),
                 start_id=self._identity.file.start_ids[-1],
                 features=FEATURES,
                 repairs=self._identity.file.repairs,

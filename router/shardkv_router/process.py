@@ -23,6 +23,7 @@ from shardkv.transport.address import format_address
 from shardkv.transport.loop import run_until
 from shardkv.transport.server import Server
 from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.systemd import report_start
 from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, Op, decode_any
@@ -74,6 +75,7 @@ class RouterProcess:
             more={Op.METRICS: self._answer_metrics, Op.CURSOR: self._protocols.cursors.answer},
         )
         self._server = Server(self._service, me=self.me, limits=settings.limits)
+        self._server.service_unready = lambda: "" if self._placed.is_set() else "Waiting for metadata and nodes."
         self._server.new_connection = partial(Recognizer, self._protocols)
         self._server.meter.slow_log.explain = lambda request: explain(request, self._forwarder.awaited, self._topology)
 
@@ -87,7 +89,7 @@ class RouterProcess:
         """Serve until `stop` is set. Raises ShardKVError if the start fails."""
         self._meta.start()
         try:
-            await run_until(stop, self._meta.follow(self._follow), self._serve())
+            await run_until(stop, self._meta.follow(self._follow), self._serve(), report_start(self._server.unready))
             self._forwarder.drain()
             await self._server.drain(grace_s=DRAIN_GRACE_S)
             await self._sign_off()

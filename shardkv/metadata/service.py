@@ -36,6 +36,7 @@ from shardkv.transport.loop import Backoff, Tasks, run_until, until_first
 from shardkv.transport.server import Server, handle_each, reply_with, unknown_operation
 from shardkv.transport.server_connection import Incoming, ServerConnection
 from shardkv.transport.server_handshake import check_trusted
+from shardkv.transport.systemd import report_start
 from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import (
@@ -56,6 +57,7 @@ log = logging.getLogger(__name__)
 WATCH_WAIT_MS_MAX = 60_000
 STORE_TIMEOUT_S = 2.0
 """How long a request waits for the store."""
+NO_STORE = "Waiting for the metadata store."
 REVISION_MAX = 2**63 - 1
 CHANGES_TIMEOUT_S = 0.05
 """How long to wait for the newest changes from the store before reading all of it."""
@@ -185,6 +187,10 @@ class MetaService:
     def _reply_later(self, connection: ServerConnection, request_id: int, answer: Coroutine[Any, Any, Any]) -> None:
         self._tasks.start(reply_with(connection, request_id, answer))
 
+    def unready(self) -> str:
+        """Return why this service is not ready, or "" if it is."""
+        return "" if self._unreachable is None else NO_STORE
+
     def status(self) -> dict[str, Any]:
         """Return the status of this process, for operators and for the launcher."""
         me, leader = self.me(), self.view.get(LEADER_KEY)
@@ -289,7 +295,7 @@ class MetaSettings(ServerSettings, frozen=True, kw_only=True):
 async def run_meta(options: MetaSettings, stop: asyncio.Event) -> int:
     """Run a metadata process until `stop` is set, and return its exit code. Waits for a store that is unreachable."""
     async with open_store(options.store, options.data_dir) as store:
-        cluster = await until_first(open_cluster(store, options.initial), stop.wait())
+        cluster = await until_first(open_cluster(store, options.initial), stop.wait(), report_start(lambda: NO_STORE))
         if isinstance(cluster, ClusterDocument):
             return await _serve_cluster(store, cluster, options, stop)
     return EXIT_OK
@@ -306,6 +312,7 @@ async def _serve_cluster(store: MetaStore, cluster: ClusterDocument, options: Me
     service = MetaService(store, me=lambda: identity, on_poisoned=on_poisoned)
     server = Server(service, me=lambda: identity, limits=options.limits)
     service.metrics = lambda: server.meter.report(len(server.connections), {"transactions": service.txns})
+    server.service_unready = service.unready
     listing = MetaRegistration(store, options.name)
 
     async def listen() -> None:
@@ -316,7 +323,7 @@ async def _serve_cluster(store: MetaStore, cluster: ClusterDocument, options: Me
         await listing.register(address)
         await lead(store, service, options.lease_s, name=options.name, address=address)
 
-    await run_until(stop, service.follow(), listen())
+    await run_until(stop, service.follow(), listen(), report_start(server.unready))
     if options.socket is not None:  # it has a launcher; others stay listed until forgotten
         await listing.remove()
     service.close()
@@ -365,13 +372,8 @@ async def open_cluster(store: MetaStore, requested: ClusterDocument) -> ClusterD
 
 def _check_shape(existing: ClusterDocument, requested: ClusterDocument) -> None:
     """Raise StoreMismatch if the requested shape differs from the one that the cluster was created with."""
-    if existing.nodes_wanted != requested.nodes_wanted:
-        raise StoreMismatch(
-            f"This cluster was created with {existing.nodes_wanted} nodes, but {requested.nodes_wanted} are requested; "
-            "the initial number of nodes cannot be changed.",
-            hint=f"Request {existing.nodes_wanted} and use `shardkv cluster add-node` or `remove-node`, "
-            "or use another data directory.",
-        )
+    if existing.nodes_wanted != requested.nodes_wanted:  # it matters only until shards are placed
+        log.info(event("nodes_option_ignored", requested=requested.nodes_wanted, created_with=existing.nodes_wanted))
     if requested.replicas not in (1, existing.replicas):
         raise StoreMismatch(
             f"This cluster was created with replicas = {existing.replicas}, but {requested.replicas} are requested.",

@@ -21,6 +21,7 @@ from shardkv.errors import (
 from shardkv.hybrid_clock import COUNTER_BITS
 from shardkv.transport.admission import USUAL_MS, Freshness
 from shardkv.transport.outbox import write_frame
+from shardkv.transport.probe import is_probe
 from shardkv.transport.server_connection import (
     CALL_ROWS,
     DEADLINE_MS_MAX,
@@ -86,7 +87,10 @@ class FrameConnection(ServerConnection):
             try:
                 bodies = decoder.feed(data)
             except ProtocolError as error:
-                self._reject_peer(error)
+                if self.peer is None and is_probe(data):
+                    self._answer_probe()
+                else:
+                    self._reject_peer(error)
                 return
             if not bodies:
                 if not server.load_check_scheduled:

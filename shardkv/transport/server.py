@@ -88,6 +88,8 @@ class Server:
         self.meter = Meter(lambda: me().name)
         self.new_connection: Callable[[Server], ServerConnection] = FrameConnection
         """Creates the object that serves an accepted connection."""
+        self.service_unready: Callable[[], str] = lambda: ""
+        """Returns why the service is not ready, or "". Any peer may read it."""
         self.connections: set[ServerConnection] = set()
         self.draining = False
         self.busy = False
@@ -110,6 +112,12 @@ class Server:
         """Whether it listens on a port that other processes may listen on, too."""
         self._listeners: list[asyncio.Server | SocketFile] = []
         self._sweeper: asyncio.TimerHandle | None = None
+
+    def unready(self) -> str:
+        """Return why this process is not ready, or "" if it is."""
+        if self.draining:
+            return "Stopping."
+        return self.service_unready() or ("" if self._listeners else "Waiting for its address.")
 
     async def listen(self, host: str, port: int, *, reuse_port: bool = False) -> int:
         """Listen on host:port and return the port; port 0 picks a free one. Raises OSError."""

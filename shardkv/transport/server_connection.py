@@ -22,6 +22,7 @@ from shardkv.errors import (
 from shardkv.transport.admission import ConnectionLoad, StallDetector
 from shardkv.transport.open_requests import OpenRequests
 from shardkv.transport.outbox import LINGERING_MAX, LingeringClose, set_socket_options
+from shardkv.transport.probe import probe_response
 from shardkv.transport.server_handshake import ServerHandshake
 from shardkv.wire.frames import (
     Answer,
@@ -220,11 +221,21 @@ class ServerConnection(asyncio.Protocol, ABC):
     def _reject_peer(self, error: ShardKVError) -> None:
         """Send an error to a peer that violates the protocol or a limit, and close the connection."""
         log.warning("peer_refused code=%s reason=%r", error.code, error.message)
-        transport, lingering = self._transport, self._server.lingering
+        transport = self._transport
         if transport is None or transport.is_closing():
             return
         self._flush()
         self._send_last_error(error)
+        self._close_after_reply(transport)
+
+    def _answer_probe(self) -> None:
+        transport = self._transport
+        if transport is not None and not transport.is_closing():
+            transport.write(probe_response(self._server.unready()))
+            self._close_after_reply(transport)
+
+    def _close_after_reply(self, transport: asyncio.Transport) -> None:
+        lingering = self._server.lingering
         if len(lingering) >= LINGERING_MAX or transport.is_closing():
             transport.close()
             return

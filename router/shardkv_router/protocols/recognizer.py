@@ -4,7 +4,7 @@
     00, or other binary data    the wire protocol
     16                          TLS: closed
     {                           JSON lines
-    a line ending in HTTP/1.1   HTTP: refused, and nothing after that line is used
+    a line ending in HTTP/1.1   HTTP: refused except for `GET /ready`, and nothing after that line is used
     * or a Redis command        Redis
     any other line              a mistake, answered as Redis if it ends in CR LF, else as JSON
 
@@ -20,6 +20,7 @@ from typing import Literal
 from shardkv.errors import RemoteProtocolError, ShardKVError, VersionMismatch
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.transport.frame_connection import FrameConnection
+from shardkv.transport.probe import http_response, is_probe
 from shardkv.transport.server import Server
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import HEADER_BYTES
@@ -86,7 +87,9 @@ class Recognizer(FrameConnection):
             self._connected_at = self._server.loop.time()
         self._start += data
         self._kind = kind = recognize(self._start)
-        if kind == "http":
+        if is_probe(self._start):
+            self._answer_probe()
+        elif kind == "http":
             self._reject_peer(RemoteProtocolError(_NOT_HTTP))
         elif kind == "tls":
             self._reject_peer(RemoteProtocolError("The peer started a TLS handshake, but this port does not use TLS."))
@@ -107,9 +110,7 @@ class Recognizer(FrameConnection):
 
     def _send_last_error(self, error: ShardKVError) -> None:
         if self._kind == "http" and self._transport is not None:
-            body = f"{error.message}\n".encode()
-            head = b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\nContent-Length: %d"
-            self._transport.write(head % len(body) + b"\r\n\r\n" + body)
+            self._transport.write(http_response("400 Bad Request", error.message))
         else:
             super()._send_last_error(error)
 
