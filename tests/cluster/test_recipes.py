@@ -12,8 +12,12 @@ import pytest
 
 from tests.worlds.cluster import ClusterWorld
 
-RECIPES = Path(__file__).parents[2] / "docs" / "recipes.md"
-INTRODUCTION, *SECTIONS = re.split(r"^## ", RECIPES.read_text(encoding="utf-8"), flags=re.M)
+DOCS = Path(__file__).parents[2] / "docs"
+PAGES = {
+    page: re.split(r"^## ", (DOCS / page).read_text(encoding="utf-8"), flags=re.M)
+    for page in ("recipes.md", "data-modeling.md")
+}
+SECTIONS = [(page, section) for page, (_, *sections) in PAGES.items() for section in sections]
 
 
 def blocks(text: str, language: str) -> str:
@@ -26,19 +30,19 @@ def keyspace(shared_cluster: ClusterWorld) -> str:
 
 
 @pytest.fixture
-def names(shared_cluster: ClusterWorld, keyspace: str) -> Iterator[dict[str, Any]]:
+def names(shared_cluster: ClusterWorld, keyspace: str, page: str) -> Iterator[dict[str, Any]]:
     """What the introduction defines."""
     here = f'"{shared_cluster.address}", keyspace="{keyspace}"'
     found: dict[str, Any] = {}
-    exec(blocks(INTRODUCTION, "python").replace('"127.0.0.1:7400"', here), found)
+    exec(blocks(PAGES[page][0], "python").replace('"127.0.0.1:7400"', here), found)
     yield found
     found["db"].close()
 
 
-@pytest.mark.parametrize("section", SECTIONS, ids=lambda section: section.partition("\n")[0])
-def test_a_recipe_does_what_it_shows(names: dict[str, Any], section: str) -> None:
+@pytest.mark.parametrize(("page", "section"), SECTIONS, ids=lambda section: section.partition("\n")[0])
+def test_a_recipe_does_what_it_shows(names: dict[str, Any], page: str, section: str) -> None:
     exec(blocks(section, "python"), names)
-    session = doctest.DocTestParser().get_doctest(blocks(section, "pycon"), names, "recipes.md", str(RECIPES), 0)
+    session = doctest.DocTestParser().get_doctest(blocks(section, "pycon"), names, page, str(DOCS / page), 0)
     assert session.examples or "def test_" in section
     told: list[str] = []
     outcome = doctest.DocTestRunner(verbose=False).run(session, out=told.append, clear_globs=False)
