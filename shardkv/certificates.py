@@ -13,6 +13,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from shardkv.errors import InvalidArgument, LaunchError
+from shardkv.extras import install_command
 
 try:
     from cryptography import x509
@@ -21,7 +22,7 @@ try:
     from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 except ImportError as missing:
     raise LaunchError(
-        "Creating certificates needs the package cryptography.", hint="Run `pip install 'shardkv[tls]'`."
+        "Creating certificates needs the package cryptography.", hint=f"Run `{install_command('tls')}`."
     ) from missing
 
 VALID_DAYS = 3650

@@ -40,7 +40,7 @@ def web(
 ) -> int:
     """Serve a read-only status page at / and Prometheus metrics at /metrics, for the whole cluster, until Ctrl-C.
 
-    Needs `pip install 'shardkv[web]'`. `shardkv cluster up --web` runs this command for you.
+    Needs the extra `web`. `shardkv cluster up --web` runs this command for you.
 
     \b
     Example:

@@ -3,6 +3,7 @@
 from importlib.util import find_spec
 
 from shardkv.errors import InvalidArgument
+from shardkv.extras import install_command
 
 LIBRARIES = ("prometheus_client", "starlette", "uvicorn")
 
@@ -13,5 +14,5 @@ def check_installed() -> None:
     if missing:
         raise InvalidArgument(
             f"The status page needs packages that are not installed: {', '.join(missing)}.",
-            hint="Run `pip install 'shardkv[web]'`.",
+            hint=f"Run `{install_command('web')}`.",
         )

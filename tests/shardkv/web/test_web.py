@@ -72,7 +72,7 @@ def test_a_start_that_cannot_work_says_what_to_do(world, capsys, monkeypatch):
     assert "--insecure" in capsys.readouterr().err
     monkeypatch.setattr("shardkv.web.LIBRARIES", ["not_installed"])
     assert main(command) == 2
-    assert "shardkv[web]" in capsys.readouterr().err
+    assert "[web]'`" in capsys.readouterr().err
 
 
 def test_the_manual_lists_exactly_the_metrics(world):
