@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import time
@@ -67,6 +68,28 @@ def test_a_move_to_a_full_disk_is_given_up_and_the_shard_goes_on_where_it_was(tm
             until(lambda: not left_over(world), timeout_s=30, what="nothing left over")
             assert sum(writer.check(db) for writer in writers)
             assert dict(db.scan(prefix=b"row-")) == ROWS
+
+
+@pytest.mark.long
+def test_a_source_without_a_free_byte_keeps_serving_reads_and_moves_once_it_has_some(tmp_path: Path) -> None:
+    rows, filler = dict.fromkeys(list(ROWS)[:100], b"v"), tmp_path / "node-1" / "filler"
+    with (
+        small_disk(filler.parent, SMALL_DISK),
+        wired_cluster(
+            tmp_path, partition="hash", nodes=2, routers=1, config="[engine]\ndisk_reserve_bytes = 8388608\n"
+        ) as world,
+        Admin(world.addresses) as admin,
+        world.client(timeout=20) as db,
+    ):
+        db.put_many(rows)
+        with pytest.raises(OSError, match="No space"):
+            filler.write_bytes(bytes(32 << 20))
+        job = admin.move_shard(1, "node-2")
+        until(lambda: "No space" in admin.shards()[0].problem, what="the move is aborted")
+        assert db.get_many(list(rows)) == rows
+        os.truncate(filler, filler.stat().st_size - (1 << 20))
+        assert admin.wait_job(job.id, timeout=60).state == "done", world.logs()
+        assert db.get_many(list(rows)) == rows
 
 
 def _cancel(admin: Admin, job: int) -> None:

@@ -236,6 +236,8 @@ def test_the_store_is_away_in_the_fence(story: Interrupted, step: str) -> None:
     time.sleep(3)
     served = {node: status_of(world.proxies[node].address)["shards"] for node in world.nodes}
     assert sum(story.shard.id in shards for shards in served.values()) <= 1
+    if not any(story.shard.id in shards for shards in served.values()):
+        assert status_of(world.proxies[story.source].address)["report"]["fenced"] == [story.shard.id]
     world.wires.do(world.proxies["meta"].heal)
     done = story.meta.wait_over(story.shard.id, change)
     assert done is not None

@@ -9,6 +9,7 @@ no-records           the target takes no records of write ids
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from typing import Any
 
@@ -16,6 +17,7 @@ import msgspec
 
 from shardkv.wire.frames import route_of
 from shardkv_node.__main__ import node
+from shardkv_node.changes.reconciler import Reconciler
 from shardkv_node.engine.rows.columns import Columns
 from shardkv_node.engine.transfer.incoming import Incoming
 from shardkv_node.engine.transfer.memtable_dump import DumpSlice
@@ -52,6 +54,15 @@ def reads_while_fenced() -> None:
         finally:
             ownership._served, ownership.tablets = served, tablets
 
+    carry_out = Reconciler._carry_out
+
+    async def slowly(self, topology):
+        """No bug by itself: the source is slow to act on its commit, so the target serves first."""
+        if self.fenced:
+            await asyncio.sleep(0.5)
+        await carry_out(self, topology)
+
+    Reconciler._carry_out = slowly
     Ownership.fence = remembering  # type: ignore[method-assign]
     NodeService._read = as_if_served  # type: ignore[method-assign]
 

@@ -13,6 +13,7 @@ import logging
 import os
 import shutil
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from time import monotonic
 
@@ -31,6 +32,7 @@ from shardkv.control.node_steps import (
     Unfence,
     parse_label,
     required_steps,
+    takes_part,
 )
 from shardkv.errors import DiskFull, StorageError
 from shardkv.topology.documents import ShardDocument
@@ -99,12 +101,26 @@ class Reconciler:
                             await self._carry_out(topology)
                     except DiskFull as error:
                         log.warning("steps_postponed reason=%r", error.message)
-                        await asyncio.sleep(DISK_FULL_RETRY_S)
+                        self._abort_new_moves(topology, error)
+                        with suppress(TimeoutError):
+                            await asyncio.wait_for(self._context.views.wait_newer(), DISK_FULL_RETRY_S)
                         continue
                 if topology is self._context.views.newest:
                     await self._context.views.wait_newer()
         finally:
             saving.cancel()
+
+    def _abort_new_moves(self, topology: Topology, error: DiskFull) -> None:
+        """A move starts an epoch that this node cannot serve without writing. It can serve the one after the abort."""
+        for shard in topology.shards.changing.values():
+            if (
+                shard.change
+                and shard.change.leaving
+                and shard.change.id not in self._tasks
+                and takes_part(shard, self._node)
+            ):
+                problem = f"Node {self._node} could not start to move shard {shard.id}: {error.message}"
+                self._context.resolver.abort(shard.id, shard.change.id, problem)
 
     async def wait_carried_out(self, revision: int) -> None:
         """Wait until this node has carried out a view of `revision` or later."""
@@ -243,7 +259,7 @@ class Reconciler:
 
     def _has_new_replicas(self, diff: TopologyDiff) -> bool:
         """Whether the list of replicas of one of its shards differs from the saved one. A rebuild relies on those."""
-        saved = (self._file.saved or Topology()).shards
+        saved = (self._file.saved or self._carried_out or Topology()).shards  # a failed save leaves the earlier lists
         return any(
             shard.id not in saved or _replica_ids(saved[shard.id]) != _replica_ids(shard)
             for shard in diff.topology.shards.values()
@@ -334,7 +350,10 @@ class Reconciler:
     @property
     def fenced(self) -> list[int]:
         """Fenced shards: this node rejects requests for them until their epoch rises."""
-        return sorted({fence.shard for fence in self._context.fences.all})
+        leaders = self._replication.core.node.leaders
+        changing = (shard for task in self._tasks.values() for shard in task.step.shards)
+        held = {shard for shard in changing if shard in leaders and leaders[shard].holds}
+        return sorted(held | {fence.shard for fence in self._context.fences.all})
 
     def change_reports(self) -> list[ChangeReport]:
         """Return the progress of the changes that this node carries out."""
@@ -342,4 +361,4 @@ class Reconciler:
 
 
 def _replica_ids(shard: ShardDocument) -> list[tuple[str, int]]:
-    return [(replica.node, replica.since) for replica in shard.replicas]
+    return [(replica.node, replica.since) for replica in shard.replicas] or [(shard.node, shard.owned_since)]
