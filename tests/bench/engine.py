@@ -4,7 +4,7 @@
 
 Every contender runs every group of works in a process of its own, in alternation, round after round, so that a busy
 machine hurts all alike. Ratios are to the better of LevelDB and RocksDB, medians over the rounds, with their bars.
-The peers come with `pip install 'shardkv[bench]'`; one that is not there is left out, and the table says so.
+The peers come with `pip install '.[bench]'`; one that is not there is left out, and the table says so.
 """
 
 from __future__ import annotations
@@ -273,7 +273,7 @@ def main() -> None:
         f"codec {options.codec}; reads on {'compacted' if options.compacted or options.flushes else 'settled'} data"
         + (f" and {options.flushes} flushes" if options.flushes else ""),
     ]
-    settings += [f"{name} is not installed and left out: pip install 'shardkv[bench]'" for name in absent]
+    settings += [f"{name} is not installed and left out: pip install '.[bench]'" for name in absent]
     with tempfile.TemporaryDirectory(prefix="shardkv-bench-", dir=options.directory) as name:
         root = Path(name)
         os.makedirs(root, exist_ok=True)
