@@ -57,7 +57,7 @@ def export(target: ClientOptions, file: str, *, prefix: bytes | None) -> None:
 
     \b
     Example:
-      shardkv export backup.jsonl
+      shardkv export rows.jsonl
       shardkv export --keyspace shop shop.jsonl.gz
       shardkv export --prefix city:IS: - | head
     """
