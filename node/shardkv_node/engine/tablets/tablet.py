@@ -10,6 +10,7 @@ Any thread may call `get` and `get_many`. Everything else is for the owner of th
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from itertools import repeat
 
 from shardkv.errors import ShardKVError
 from shardkv_node.engine.memtable.cells import CELL_HEADER_BYTES, cell_expiry, cell_value, cell_version
@@ -58,7 +59,7 @@ class Tablet:
         clock: Callable[[], int],
         records_of: int = 0,
     ) -> None:
-        """`clock`: returns milliseconds since 1970 and never goes back. Called only for rows with an expiry."""
+        """`clock`: returns milliseconds since 1970 and never goes back."""
         self._clock = clock
         self.number = number
         self.label = label
@@ -92,7 +93,7 @@ class Tablet:
         functions, because every read runs it."""
         while True:  # usually once: until the view is still current after the lookup
             view = self.view
-            cell = view.active.get(key)
+            cell = newest = view.active.get(key)
             if cell is None and view.frozen:
                 cell = view.frozen_cell(key)
             if cell is None:
@@ -109,9 +110,12 @@ class Tablet:
                     continue
                 if found is None:
                     return None
-                return self._stored_value(key, found, view)
-            if view is self.view:
-                return cell_value(cell, self._clock)
+                value = self._stored_value(key, found, view, self._clock)
+            else:
+                value = cell_value(cell, self._clock)
+            # A row that has expired by now may have been replaced in time, since it was read.
+            if (value is not None or view.active.get(key) == newest) and view is self.view:
+                return value
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return a value or None for each key, in the order of `keys`. Any thread may call it.
@@ -119,12 +123,13 @@ class Tablet:
         All values are from the same moment: that at which the active memtable was read. The other parts do not change.
         """
         while True:
+            clock = repeat(self._clock()).__next__  # read first: a row may be replaced before it expires
             view = self.view
             cells = view.active.get_many(keys)
             if view.frozen:
                 cells = [cell or view.frozen_cell(key) for key, cell in zip(keys, cells, strict=True)]
             values = [
-                value if cell is None else cell[CELL_HEADER_BYTES:] if cell[0] == PUT else cell_value(cell, self._clock)
+                value if cell is None else cell[CELL_HEADER_BYTES:] if cell[0] == PUT else cell_value(cell, clock)
                 for cell, value in zip(cells, map(view.cached, keys), strict=True)
             ]
             try:
@@ -132,19 +137,21 @@ class Tablet:
                     for place, key in enumerate(keys):
                         if values[place] is None and cells[place] is None:
                             found = view.tables.get(key)
-                            values[place] = None if found is None else self._stored_value(key, found, view)
+                            values[place] = None if found is None else self._stored_value(key, found, view, clock)
             except ShardKVError:
                 if view is self.view:
                     raise
             if view is self.view:
                 return values
 
-    def _stored_value(self, key: bytes, found: bytes | tuple[Columns, int], view: ReadView) -> bytes | None:
+    def _stored_value(
+        self, key: bytes, found: bytes | tuple[Columns, int], view: ReadView, clock: Callable[[], int]
+    ) -> bytes | None:
         """Return the value of a row that `view.tables` returned, and cache it."""
         if not isinstance(found, bytes):
             columns, row = found
             if columns.kind(row) != PUT:
-                live = columns.kind(row) == PUT_EXPIRING and columns.expiry(row) > self._clock()
+                live = columns.kind(row) == PUT_EXPIRING and columns.expiry(row) > clock()
                 return columns.values[row] if live else None
             found = columns.values[row]
         if self.rows is not None:

@@ -4,6 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from shardkv_node.engine import Engine
 from tests.node.engine.embedded.test_group_commit import gated_engine
 from tests.worlds.cluster import until
 
@@ -45,3 +46,20 @@ def test_reads_wait_for_an_extension_once_the_key_has_expired(extension):
             vfs.open.set()
         assert extending.result()
         assert [bool(one.result()) for one in reading] == [True] * len(READS)
+
+
+@pytest.mark.parametrize("flushed", [False, True])
+@pytest.mark.parametrize("read", [READS[0], READS[1], READS[4]])
+def test_a_read_that_pauses_across_a_put_and_the_old_expiry_finds_the_key(tmp_path, read, flushed):
+    with Engine.open(tmp_path, workers=0) as engine:
+        engine.put("k", "old", ttl=1000)
+        if flushed:
+            engine.flush()
+        tablet = engine._store.tablets.find(engine._tablet)
+
+        def after_a_pause():
+            engine.put("k", "new")
+            return engine._store.time_ms() + 2_000_000
+
+        tablet._clock = after_a_pause
+        assert read(engine)
