@@ -9,6 +9,7 @@ number of changes per node.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 
@@ -59,6 +60,8 @@ class ClusterState:
     topology: Topology
     last_reports: dict[str, LastReport]
     now_ms: int
+    last_measured: Mapping[int, ShardReport] = field(default_factory=dict)
+    """By shard: its last report by any node. After a move or a failover, the new primary takes a while to report."""
     reserved: set[int] = field(init=False)
     """Shards in a change, including those that start in this tick."""
     changes_by_node: Counter[str] = field(init=False)
@@ -69,6 +72,7 @@ class ClusterState:
     """Whether the moves to a new node were planned in this tick. The plan for another one must know them."""
     hosts: dict[str, str] = field(init=False)
     """The host of each node."""
+    _held: set[int] | None = field(init=False, default=None)
 
     def __post_init__(self) -> None:
         self.hosts = {name: node.host for name, node in self.topology.nodes.items()}
@@ -110,11 +114,12 @@ class ClusterState:
 
     def is_held(self, shard: int) -> bool:
         """Return whether any node, except removed ones, reports a tablet of a shard."""
-        return any(
-            shard in last.shards or (last.report is not None and shard in last.report.kept)
-            for name, last in self.last_reports.items()
-            if desired_state(self.topology, name) != "removed"
-        )
+        if self._held is None:
+            self._held = set()
+            for name, last in self.last_reports.items():
+                if last.report is not None and desired_state(self.topology, name) != "removed":
+                    self._held.update(last.shards, last.report.kept)
+        return shard in self._held
 
     def unreported(self, revision: int) -> set[str]:
         """Return the nodes that may have unreported tablets.
@@ -151,7 +156,8 @@ class ClusterState:
 
     def load_of(self, shard: ShardDocument) -> ShardLoad:
         """Return the size and load of a shard; a moving copy counts for its target."""
-        report, change = self.report_of(shard) or ShardReport(shard.id, 0), shard.change
+        report = self.report_of(shard) or self.last_measured.get(shard.id) or ShardReport(shard.id, 0)
+        change = shard.change
         target = change.target if change is not None else ""
         followers = tuple([each.node for each in shard.replicas if each.node not in (shard.node, target)])
         load = ShardLoad(shard.id, shard.node, report.bytes, report.ops_s, followers)

@@ -17,7 +17,7 @@ from shardkv.control.changes import TransactionBuilder
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.colocation import plan_colocation
 from shardkv.control.jobs import next_node_name
-from shardkv.control.planner import Plan, ShardLoad, plan_drain, plan_rebalance, preview
+from shardkv.control.planner import Plan, after_moves, plan_drain, plan_rebalance, preview
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import CONTROLLER_SETTINGS, ControllerSettings, PlannedMove
 from shardkv.topology.view import Topology
@@ -167,7 +167,7 @@ def _moves_of_add(cluster: ClusterState, count: int) -> list[PlannedMove]:
             slack=cluster.settings.balance_slack,
         )
         moves += planned
-        loads = _after(loads, planned)
+        loads = after_moves(loads, planned)
     return moves
 
 
@@ -180,22 +180,15 @@ def _moves_of_resize(cluster: ClusterState, added: int, removed: list[str]) -> l
     for _ in range(added):
         nodes.append(next_node_name(cluster.topology, nodes))
         moves += plan_rebalance(
-            _after(loads, moves), nodes, only_to=nodes[-1], slack=slack, hosts=_hosts(cluster, nodes)
+            after_moves(loads, moves), nodes, only_to=nodes[-1], slack=slack, hosts=_hosts(cluster, nodes)
         )
     for name in removed:
         jobs.check_removable(cluster.topology, name)
         nodes = [other for other in nodes if other != name]
         if not nodes:
             raise InvalidArgument(f"No available node could take the shards of {name}.", hint="Remove fewer nodes.")
-        moves += plan_drain(_after(loads, moves), name, nodes, hosts=_hosts(cluster, nodes))
-    return moves + plan_rebalance(_after(loads, moves), nodes, slack=slack, hosts=_hosts(cluster, nodes))
-
-
-def _after(loads: list[ShardLoad], moves: list[PlannedMove]) -> list[ShardLoad]:
-    by_id = {each.shard: each for each in loads}
-    for move in moves:
-        by_id[move.shard] = by_id[move.shard].moved(move.source, move.target)
-    return [*by_id.values()]
+        moves += plan_drain(after_moves(loads, moves), name, nodes, hosts=_hosts(cluster, nodes))
+    return moves + plan_rebalance(after_moves(loads, moves), nodes, slack=slack, hosts=_hosts(cluster, nodes))
 
 
 def _hosts(cluster: ClusterState, nodes: list[str]) -> dict[str, str]:

@@ -23,6 +23,7 @@ from shardkv.control.healing import Healer
 from shardkv.control.job_steps import JobRun
 from shardkv.control.jobs import ACTIVE, ENDED, submit_job
 from shardkv.control.node_report import NodeReport, ShardReport
+from shardkv.control.replica_backlog import ReplicaBacklog
 from shardkv.control.replica_count import is_complete
 from shardkv.topology.documents import HASH_TOKENS, JOBS, SHARDS, Change, JobDocument, ShardDocument
 from shardkv.topology.view import KeyspaceView, Topology
@@ -181,6 +182,9 @@ class Controller:
     """By change: the last reported progress, and since when it has not changed."""
     _auto_split_merge: AutoSplitMerge = field(default_factory=AutoSplitMerge)
     _healer: Healer = field(default_factory=Healer)
+    _last_measured: dict[int, ShardReport] = field(default_factory=dict)
+    _backlogs: dict[int, ReplicaBacklog] = field(default_factory=dict)
+    """By job."""
 
     def on_report(self, report: NodeReport, now_ms: int) -> None:
         """Store the report of a node, unless it is from an earlier incarnation. `now_ms`: monotonic time."""
@@ -189,6 +193,7 @@ class Controller:
         before = self._last_reports.get(report.name)
         if before is None or before.report is None or before.report.incarnation <= report.incarnation:
             self._last_reports[report.name] = next_report(before, report, now_ms)
+            self._last_measured |= {each.shard: each for each in report.shards}
 
     def tick(self, topology: Topology, now_ms: int, wall_ms: int) -> list[MetaTxn]:
         """Return the transactions to apply now. `now_ms`: monotonic time; `wall_ms`: wall-clock time, for documents."""
@@ -198,6 +203,8 @@ class Controller:
         ):
             return []  # any decision would rest on owners that may be wrong
         jobs = sorted(topology.jobs.values(), key=lambda each: each.id)
+        active = {job.id for job in jobs if job.state in ACTIVE}
+        self._backlogs = {number: backlog for number, backlog in self._backlogs.items() if number in active}
         txns = [
             keyspaces.place_default(topology),
             keyspaces.place_piece(topology),
@@ -205,7 +212,7 @@ class Controller:
             restore.next_txn(cluster),
             _remove_parents(cluster),
             *self._check_changes(cluster),
-            *(JobRun(cluster, job, wall_ms, self.new_change_id).txn() for job in jobs),
+            *(JobRun(cluster, job, wall_ms, self.new_change_id).txn(self._backlogs) for job in jobs),
             *self._healer.txns(cluster, wall_ms),
             self._auto_split_merge.txn(cluster, wall_ms),
             _delete_old_jobs(topology),
@@ -217,7 +224,9 @@ class Controller:
             self._last_reports.setdefault(name, LastReport(None, now_ms))
         for name in self._last_reports.keys() - topology.nodes.keys():
             del self._last_reports[name]
-        return ClusterState(topology, dict(self._last_reports), now_ms)
+        if len(self._last_measured) > 2 * len(topology.shards):
+            self._last_measured = {n: each for n, each in self._last_measured.items() if n in topology.shards}
+        return ClusterState(topology, dict(self._last_reports), now_ms, self._last_measured)
 
     # Changes in progress
 

@@ -55,9 +55,9 @@ class Healer:
         absent = _absent_nodes(cluster, wall_ms)
         if not absent or (self._repair_at_ms is not None and cluster.now_ms < self._repair_at_ms):
             return None
-        holders = {node for shard in cluster.topology.shards.values() if shard.replicated for node in shard.holders}
-        for node in sorted(absent & holders):
-            if moves := plan_repair(cluster, node)[:REPAIR_MOVES_MAX]:
+        for node in sorted(absent):
+            has_replicas = any(shard.replicated for shard in cluster.topology.shards.held_by(node))
+            if has_replicas and (moves := plan_repair(cluster, node)[:REPAIR_MOVES_MAX]):
                 return submit_job(cluster.topology, "rebalance", {"repair": node}, wall_ms, moves=moves)
         self._repair_at_ms = cluster.now_ms + REPAIR_INTERVAL_MS
         return None
@@ -119,7 +119,7 @@ def needs_repair(cluster: ClusterState, shard: ShardDocument, node: str) -> bool
 
 def plan_repair(cluster: ClusterState, node: str) -> list[PlannedMove]:
     """Plan the moves that replace the replicas on a node, as far as the other nodes have room."""
-    held = (shard for shard in cluster.topology.shards.values() if node in shard.holders)
+    held = cluster.topology.shards.held_by(node)
     leave_out = cluster.reserved | {shard.id for shard in held if not needs_repair(cluster, shard, node)}
     reports = (last.report for last in cluster.last_reports.values() if last.report is not None)
     room = {report.name: report.free_bytes // 2 for report in reports if report.free_bytes is not None}  # to compact

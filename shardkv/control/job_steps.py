@@ -1,7 +1,7 @@
 """The next step of a job: record finished moves, skip those overtaken by other jobs, and start those that are due.
 
 Invariant: each step is one transaction that compares the job's document. Steps of two controllers therefore never mix,
-and a cancelled job starts nothing. Results are derived from the shards; none are kept in memory.
+and a cancelled job starts nothing. Results are derived from the shards; memory only holds caches.
 """
 
 from __future__ import annotations
@@ -22,9 +22,10 @@ from shardkv.control.healing import needs_repair
 from shardkv.control.job_txn import STARTS_MAX, JobTxn
 from shardkv.control.jobs import ENDED
 from shardkv.control.keyspaces import desired_state
-from shardkv.control.planner import plan_drain
+from shardkv.control.planner import after_moves, plan_drain
 from shardkv.control.recovery import add_recoveries, choose_survivor, safe_term
-from shardkv.control.replica_count import adjust_replicas, is_complete
+from shardkv.control.replica_backlog import ReplicaBacklog
+from shardkv.control.replica_count import adjust_replicas
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import (
     HASH_TOKENS,
@@ -40,6 +41,8 @@ from shardkv.wire.messages import MetaTxn
 
 LIST_MAX = 1_000
 """Moves and shards in each list of a job. Older ones are removed from the list."""
+PROGRESS_UPDATES = 100
+"""How often a change of replicas stores its list of finished shards, which can be long."""
 PLAN_BYTES_MAX = 256 * 1024
 """Size of the moves in a job's document, which must fit into a transaction that is otherwise full."""
 
@@ -53,28 +56,30 @@ def first_stage(moves: list[PlannedMove]) -> list[PlannedMove]:
 class JobRun(JobTxn):
     """One job during one tick of the controller."""
 
-    def txn(self) -> MetaTxn | None:
-        """Return the transaction of the job's next step; None if there is nothing to do."""
+    def txn(self, backlogs: dict[int, ReplicaBacklog]) -> MetaTxn | None:
+        """Return the transaction of the job's next step; None if there is nothing to do. `backlogs`: by job."""
         if self._job.state in ENDED or self._job.state == "paused":
             return None
         if self._job.state == "cancelling":
             changing = self._topology.shards.changing.values()
             if not any(shard.change and shard.change.job == self._job.id for shard in changing):
                 self._end("cancelled", self._job.problem)  # the controller has aborted all of its changes
+        elif "replicas" in self._job.args:
+            self._set_replicas(backlogs)
         else:
             steps = {
                 "add": self._add,
                 "remove": self._remove,
-                "rebalance": self._set_replicas if "replicas" in self._job.args else self._rebalance,
+                "rebalance": self._rebalance,
                 "move": self._move,
                 "split": self._split,
                 "merge": self._merge,
             }
             steps[self._job.kind]()
-        if self._job == self._original and not self._builder:
-            return None
-        self._builder.put(f"{JOBS}{self._job.id}", self._job)
-        return self._builder.txn()
+        self._builder.require_unchanged(f"{JOBS}{self._job.id}")
+        if self._job != self._original:
+            self._builder.put(f"{JOBS}{self._job.id}", self._job)
+        return self._builder.txn() if self._builder else None
 
     def _start_stage(self, moves: list[PlannedMove]) -> None:
         """Start a plan. Of one that is too large to store, start a part; the rest is planned again after it."""
@@ -105,19 +110,23 @@ class JobRun(JobTxn):
                 self._start_stage(self._cluster.plan_rebalance(moves_max=self._moves_max()))
         self._run_moves()
 
-    def _set_replicas(self) -> None:
+    def _set_replicas(self, backlogs: dict[int, ReplicaBacklog]) -> None:
         name, replicas = self._job.args["keyspace"], self._job.args["replicas"]
         if name not in self._topology.keyspaces or self._topology.keyspace_documents[name].replicas != replicas:
             self._end("failed", f"Keyspace {name!r} was dropped.")
             return
         if self._job.state == "planned":
             self._start([])
-        shards = self._topology.keyspaces[name].shards
-        self._set(done=[shard.id for shard in shards if is_complete(shard, replicas)])
-        if incomplete := [shard for shard in shards if not is_complete(shard, replicas)]:
-            self._set(problem=adjust_replicas(self._cluster, self._builder, incomplete, replicas))
-        else:
-            self._end("done")
+        cluster, backlog = self._cluster, backlogs.setdefault(self._job.id, ReplicaBacklog(name, replicas))
+        backlog.update(self._topology.shards)
+        shards = backlog.next_shards(cluster)
+        if not shards:
+            self._end("done", done=sorted(backlog.complete))
+            return
+        unrecorded = abs(len(backlog.complete) - len(self._job.done))
+        if unrecorded * PROGRESS_UPDATES >= len(self._topology.keyspaces[name].shards):
+            self._set(done=sorted(backlog.complete))
+        self._set(problem=adjust_replicas(cluster, self._builder, shards, replicas, backlog.layout(cluster)))
 
     def _moves_max(self) -> int | None:
         limit: int | None = self._job.args.get("moves_left", self._job.args.get("moves_max"))
@@ -147,7 +156,7 @@ class JobRun(JobTxn):
         if self._job.state == "planned":
             self._start([])
         unreachable = self._cluster.is_unreachable(node) or node not in self._topology.nodes
-        held = (shard for shard in self._topology.shards.values() if node in shard.holders)
+        held = self._topology.shards.held_by(node)
         owned = [shard for shard in held if not (shard.dropped and unreachable)]  # the drop waits for this removal
         changing = self._topology.shards.changing.values()
         incoming = [shard for shard in changing if shard.change and shard.change.target == node]
@@ -169,9 +178,8 @@ class JobRun(JobTxn):
     def _record_moves(self, owned: list[ShardDocument]) -> None:
         """Record shards that have left the node as done."""
         remaining = {shard.id for shard in owned}
-        arrived = [
-            move.shard for move in self._job.moves if move.shard not in remaining and move.shard not in self._job.done
-        ]
+        known = remaining.union(self._job.done)
+        arrived = [move.shard for move in self._job.moves if move.shard not in known]
         if arrived:
             attempts = {shard: each for shard, each in self._job.attempts.items() if shard in remaining}
             self._set(done=[*self._job.done, *arrived][-LIST_MAX:], attempts=attempts)
@@ -186,11 +194,15 @@ class JobRun(JobTxn):
         def usable(move: PlannedMove) -> bool:
             return move.shard in owned and move.target in available and move.target not in owned[move.shard].holders
 
-        covered = {move.shard for move in self._job.moves if usable(move)} | self._cluster.reserved
-        if unplanned := {number for number, shard in owned.items() if not shard.dropped} - covered:
-            moves = plan_drain(self._cluster.loads(), node, available, leave_out=covered, hosts=self._cluster.hosts)
-            kept = [move for move in self._job.moves if move.shard not in unplanned]
-            self._set(moves=[*kept, *moves][-LIST_MAX:])
+        pending = [move for move in self._job.moves if usable(move) and not owned[move.shard].dropped]
+        covered = {move.shard for move in pending} | self._cluster.reserved
+        unplanned = {number for number, shard in owned.items() if not shard.dropped} - covered
+        if unplanned and len(pending) <= LIST_MAX // 2:  # else the list has too little room
+            loads = after_moves(self._cluster.loads(), pending)
+            moves = plan_drain(loads, node, available, leave_out=covered, hosts=self._cluster.hosts)
+            finished = [move for move in self._job.moves if move.shard not in owned]
+            kept = [move for move in self._job.moves if move.shard in owned and move.shard not in unplanned]
+            self._set(moves=[*finished, *kept, *moves[: LIST_MAX - len(kept)]][-LIST_MAX:])
             if not moves:
                 self._set(problem=f"Every other running node already has a copy of shard {min(unplanned)}.")
         for move in filter(usable, self._job.moves):

@@ -7,6 +7,7 @@ so one that arrives late, after shards were split, merged or dropped, changes no
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from itertools import islice
 from typing import Literal
 
 import msgspec
@@ -27,7 +28,6 @@ from shardkv.topology.documents import (
     PendingPlacement,
     ShardDocument,
 )
-from shardkv.topology.tokens import place_keyspace
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaTxn
 
@@ -104,8 +104,7 @@ def _first_piece(
 def _place_some(builder: TransactionBuilder, keyspace: KeyspaceDocument, placing: PendingPlacement) -> MetaTxn:
     """Place the next shards, provided that their nodes are not removed in the meantime. The last ones make the
     keyspace usable."""
-    placed = place_keyspace(keyspace.name, keyspace.partition, **msgspec.structs.asdict(placing))
-    missing = missing_shards(builder.topology, placed, placing.nodes, keyspace.replicas)
+    missing = missing_shards(builder.topology, keyspace, placing, PUTS_MAX + 1)
     builder.require_unchanged(f"{KEYSPACES}{keyspace.name}")
     for count, shard in enumerate(missing):
         if count == PUTS_MAX or builder.is_full:
@@ -173,10 +172,12 @@ def drop_piece(
             builder = TransactionBuilder(topology)
             shards = topology.shards.by_keyspace.get(keyspace.name, {}).values()
             _mark_dropped(builder, shards)
-            marked_at = max((topology.revision_of(f"{SHARDS}{shard.id}") for shard in shards), default=0)
-            if not builder and not (shards and unreported(marked_at)):
-                for shard in [shard for shard in shards if not is_held(shard.id)][: PUTS_MAX - 1]:
-                    builder.delete(f"{SHARDS}{shard.id}")
+            if not builder:
+                unheld = (f"{SHARDS}{shard.id}" for shard in shards if not is_held(shard.id))
+                gone = [*islice(unheld, PUTS_MAX - 1)]
+                if gone and not unreported(max(map(topology.revision_of, gone))):
+                    for key in gone:
+                        builder.delete(key)
                 if len(builder) == len(shards):
                     builder.delete(f"{KEYSPACES}{keyspace.name}")
             if builder:
@@ -188,7 +189,8 @@ def awaited_report(topology: Topology) -> tuple[int, list[int]]:
     """Return what `drop_piece` is waiting for: a revision that every node must carry out, and the dropped shards."""
     dropped = [
         number
-        for name in topology.unfinished_keyspaces
+        for name, keyspace in topology.unfinished_keyspaces.items()
+        if keyspace.placing is None
         for number, shard in topology.shards.by_keyspace.get(name, {}).items()
         if shard.dropped
     ]
@@ -198,7 +200,7 @@ def awaited_report(topology: Topology) -> tuple[int, list[int]]:
 def _mark_dropped(builder: TransactionBuilder, shards: Iterable[ShardDocument]) -> None:
     """Mark shards as dropped and end their changes; both shards of a merge are marked together."""
     marked: set[int] = set()
-    for shard in [shard for shard in shards if not shard.dropped]:
+    for shard in (shard for shard in shards if not shard.dropped):
         if len(builder) >= PUTS_MAX - 1 or builder.is_full:
             return
         carrier_shards = carriers(builder.topology, shard.id, shard.change.id) if shard.change else [shard]

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
+from msgspec.structs import asdict
+
 from shardkv.control.replicas import placed
 from shardkv.errors import InvalidArgument
-from shardkv.topology.documents import REPLICA_COUNTS, REPLICATION, ShardDocument
+from shardkv.topology.documents import REPLICA_COUNTS, REPLICATION, KeyspaceDocument, PendingPlacement, ShardDocument
+from shardkv.topology.tokens import place_keyspace
 from shardkv.topology.view import Topology
 from shardkv.units import counted
 
@@ -38,35 +42,38 @@ def check_replicas(topology: Topology, copies: int, nodes: int) -> None:
 
 
 def missing_shards(
-    topology: Topology, shards: Sequence[ShardDocument], nodes: Sequence[str], copies: int
+    topology: Topology, keyspace: KeyspaceDocument, placing: PendingPlacement, limit: int
 ) -> Iterator[ShardDocument]:
-    """Yield those of a new keyspace's shards that do not exist yet, with their followers.
+    """Yield the next `limit` shards of a new keyspace, with their followers. Shards are created in order.
 
     A follower goes to the host with the fewest copies of the shard, and there to the node with the fewest of the
     keyspace. Followers rotate, so that the shards of a failed primary spread over the other nodes.
     """
-    held = Counter(node for shard in shards for node in topology.shards.get(shard.id, shard).holders)
+    nodes, ids = placing.nodes, range(placing.first_id, placing.first_id + placing.shards)
+    existing = bisect_left(ids, x=True, key=lambda number: number not in topology.shards)
+    shards = place_keyspace(keyspace.name, keyspace.partition, **asdict(placing), skip=existing, limit=limit)
+    if keyspace.replicas == 1:
+        yield from shards
+        return
+    held = Counter({node: len(numbers) for node, numbers in topology.shards.copies.get(keyspace.name, {}).items()})
+    for offset, node in enumerate(_rotated(nodes, existing)):
+        held[node] += len(ids[existing + offset :: len(nodes)])  # the primaries that it will get
     hosts = {name: topology.nodes[name].host for name in nodes}
-    for number, shard in enumerate(shards):
-        if shard.id in topology.shards:
-            continue
-        if copies == 1:
-            yield shard
-            continue
-        turn = number // len(nodes) + (shards[0].id - 1) // len(nodes)  # each keyspace continues the rotation
-        others = _rotated(_rotated(nodes, nodes.index(shard.node))[1:], turn)
-        followers = _followers(shard.node, others, copies - 1, hosts, held)
+    for number, shard in enumerate(shards, existing):
+        turn = number // len(nodes) + (placing.first_id - 1) // len(nodes)  # each keyspace continues the rotation
+        others = _rotated(_rotated(nodes, number)[1:], turn)
+        followers = _followers(shard.node, others, keyspace.replicas - 1, hosts, held)
         held.update(followers)
         yield placed(shard, [topology.nodes[name] for name in (shard.node, *sorted(followers, key=others.index))])
 
 
 def _followers(primary: str, others: list[str], count: int, hosts: dict[str, str], held: Counter[str]) -> list[str]:
-    followers: list[str] = []
-    on_host = Counter([hosts[primary]])
+    free, taken = sorted(others, key=held.__getitem__), [hosts[primary]]
+    followers = []
     for _ in range(count):
-        free = (name for name in others if name not in followers)
-        followers.append(min(free, key=lambda name: (on_host.get(hosts[name], 0), held[name])))
-        on_host[hosts[followers[-1]]] += 1
+        sharing = [*map(taken.count, map(hosts.__getitem__, free))]
+        followers.append(free.pop(sharing.index(min(sharing))))
+        taken.append(hosts[followers[-1]])
     return followers
 
 

@@ -82,6 +82,14 @@ def preview(
     return Plan(list(moves), sum(move.bytes for move in moves if move.target), eta_s, before, after)
 
 
+def after_moves(loads: list[ShardLoad], moves: list[PlannedMove]) -> list[ShardLoad]:
+    """Return the shards as they will be after these moves."""
+    by_id = {each.shard: each for each in loads}
+    for move in moves:
+        by_id[move.shard] = by_id[move.shard].moved(move.source, move.target)
+    return [*by_id.values()]
+
+
 def plan_rebalance(
     shards: Sequence[ShardLoad],
     nodes: Sequence[str],

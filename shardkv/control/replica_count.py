@@ -75,7 +75,7 @@ def ttl_cut_ms(cluster: ClusterState, keyspace: str, replicas: int) -> int:
 def plan_replicas(cluster: ClusterState, keyspace: str, replicas: int) -> list[PlannedMove]:
     """Preview the job. A new copy has no source, and a removed one has no target."""
     _check(cluster.topology, keyspace, replicas)
-    layout, moves = _layout(cluster), []
+    layout, moves = layout_of(cluster), []
     for shard in cluster.topology.keyspace(keyspace).shards:
         size = cluster.bytes_of(shard.id)
         moves += [PlannedMove(shard.id, "", node, size) for node in _additions(cluster, layout, shard, replicas)]
@@ -89,23 +89,31 @@ def is_complete(shard: ShardDocument, replicas: int) -> bool:
 
 
 def adjust_replicas(
-    cluster: ClusterState, builder: TransactionBuilder, shards: list[ShardDocument], replicas: int
+    cluster: ClusterState,
+    builder: TransactionBuilder,
+    shards: list[ShardDocument],
+    replicas: int,
+    layout: Layout | None = None,
 ) -> str:
     """Add or remove the copies that are due, of these incomplete shards. Return what the job waits for, if anything."""
     if replicas > 1 and (problem := upgrade_problem(cluster.topology)):
         return problem
-    layout, problem = _layout(cluster), ""
+    layout, problem = layout or layout_of(cluster), ""
     filling = Counter(shard.node for shard in shards if any(map(cluster.is_up, {*shard.holders} - {*shard.isr})))
     for shard in shards:
         if shard.id in cluster.reserved or shard.successor:
             continue
         if len(shard.holders) > replicas:
-            _shrink(cluster, builder, shard, _removals(cluster, layout, shard, replicas))
+            removed = _removals(cluster, layout, shard, replicas)
+            _shrink(cluster, builder, shard, removed)
+            for node in removed if shard.id not in cluster.reserved else ():  # they stay for now
+                layout.count(cluster.load_of(shard), node, 1)
         elif len(shard.holders) < replicas and filling[shard.node] < cluster.settings.changes_per_node:
             if len({*layout.weights, *shard.holders}) < replicas:
                 return f"Waiting for {replicas} nodes that can take shards."
             filling[shard.node] += 1
-            _grow(cluster, builder, shard, _additions(cluster, layout, shard, replicas))
+            if shard.node in cluster.in_sync(shard):
+                _grow(cluster, builder, shard, _additions(cluster, layout, shard, replicas))
         if shard.id in cluster.reserved:
             if builder.is_full:
                 break
@@ -114,7 +122,8 @@ def adjust_replicas(
     return problem
 
 
-def _layout(cluster: ClusterState) -> Layout:
+def layout_of(cluster: ClusterState) -> Layout:
+    """Return the weights of the available nodes. This looks at every shard."""
     return Layout(cluster.loads(), cluster.available_nodes(), (), cluster.hosts)
 
 
@@ -145,11 +154,10 @@ def _removals(cluster: ClusterState, layout: Layout, shard: ShardDocument, repli
 
 def _grow(cluster: ClusterState, builder: TransactionBuilder, shard: ShardDocument, added: list[str]) -> None:
     nodes = cluster.topology.nodes
-    if shard.node in cluster.in_sync(shard):
-        builder.require_unchanged(*(f"{NODES}{name}" for name in (shard.node, *added)))
-        builder.require_unchanged(*(f"{WANTED}{name}" for name in added))
-        builder.put_shard(with_learners(shard, nodes[shard.node], [nodes[name] for name in added]))
-        cluster.reserve([shard])
+    builder.require_unchanged(*(f"{NODES}{name}" for name in (shard.node, *added)))
+    builder.require_unchanged(*(f"{WANTED}{name}" for name in added))
+    builder.put_shard(with_learners(shard, nodes[shard.node], [nodes[name] for name in added]))
+    cluster.reserve([shard])
 
 
 def _shrink(cluster: ClusterState, builder: TransactionBuilder, shard: ShardDocument, removed: list[str]) -> None:

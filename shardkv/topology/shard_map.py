@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 
 from shardkv.shared_map import SharedMap
@@ -12,7 +12,7 @@ from shardkv.topology.documents import ShardDocument
 class ShardMap(SharedMap[int, ShardDocument]):
     """The shards of a cluster by id. Immutable."""
 
-    __slots__ = ("by_keyspace", "changing", "per_node", "with_parents")
+    __slots__ = ("by_keyspace", "changing", "copies", "per_node", "with_parents")
 
     def __init__(self, shards: Iterable[ShardDocument] = ()) -> None:
         super().__init__()
@@ -20,6 +20,8 @@ class ShardMap(SharedMap[int, ShardDocument]):
         """By keyspace: its shards by id, including dropped ones."""
         self.per_node: Counter[str] = Counter()
         """Number of shards that each node owns."""
+        self.copies: dict[str, dict[str, frozenset[int]]] = {}
+        """By keyspace and node: the shards of which it has a copy."""
         self.changing: dict[int, ShardDocument] = {}
         """Shards in a change."""
         self.with_parents: dict[int, ShardDocument] = {}
@@ -31,8 +33,14 @@ class ShardMap(SharedMap[int, ShardDocument]):
         after._blocks = self._blocks
         after.by_keyspace, after.per_node = dict(self.by_keyspace), Counter(self.per_node)
         after.changing, after.with_parents = dict(self.changing), dict(self.with_parents)
+        after.copies = dict(self.copies)
         after._apply(changes)
         return after
+
+    def held_by(self, node: str) -> list[ShardDocument]:
+        """Return the shards of which a node has a copy, by id."""
+        numbers = sorted(number for by_node in self.copies.values() for number in by_node.get(node, ()))
+        return [self[number] for number in numbers]
 
     def _apply(self, changes: Mapping[int, ShardDocument | None]) -> None:
         """Change a map that no one else has yet."""
@@ -53,6 +61,18 @@ class ShardMap(SharedMap[int, ShardDocument]):
                 self.with_parents[shard.id] = shard
         self.per_node += Counter(shard.node for shard in new)
         self.per_node -= Counter(shard.node for shard in obsolete)  # without nodes that own none
+        self.copies |= {name: dict(self.copies.get(name, ())) for name in keyspaces}
+        self._index_copies([*obsolete, *new])
         for name in keyspaces:
             if not self.by_keyspace[name]:
-                del self.by_keyspace[name]
+                del self.by_keyspace[name], self.copies[name]
+
+    def _index_copies(self, old_and_new: list[ShardDocument]) -> None:
+        """A copy that is in only one of a shard's two documents was added or removed."""
+        toggled = defaultdict[tuple[str, str], set[int]](set)
+        for shard in old_and_new:
+            for node in shard.holders:
+                toggled[shard.keyspace, node] ^= {shard.id}
+        for (keyspace, node), numbers in toggled.items():
+            if numbers:
+                self.copies[keyspace][node] = self.copies[keyspace].get(node, frozenset()) ^ numbers

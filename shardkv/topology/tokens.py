@@ -16,6 +16,7 @@ from xxhash import xxh3_64_intdigest
 from shardkv.topology.documents import FIRST_EPOCH, HASH_TOKENS, Partition, ShardDocument, TopologyBound
 
 _LETTERS_AND_DIGITS = b"0123456789abcdefghijklmnopqrstuvwxyz"
+_ALL = slice(None)
 
 
 def hash_token(key: bytes) -> int:
@@ -50,17 +51,17 @@ TOKENS_OF: dict[Partition, Callable[[Sequence[bytes]], Iterable[TopologyBound]]]
 }
 
 
-def initial_starts(partition: Partition, shards: int, split_at: list[bytes]) -> list[TopologyBound]:
+def initial_starts(partition: Partition, shards: int, split_at: list[bytes], part: slice = _ALL) -> list[TopologyBound]:
     """Return the first token of each shard of a new keyspace, in ascending order, from the lowest token.
 
     hash: `shards` equal ranges. range: split at the keys `split_at`, which gives len(split_at) + 1 shards; if it is
-    empty, split evenly over prefixes of digits and lower-case letters.
+    empty, split evenly over prefixes of digits and lower-case letters. `part`: only these shards.
     """
     if partition == "hash":
-        return [HASH_TOKENS * number // shards for number in range(shards)]
+        return [HASH_TOKENS * number // shards for number in range(shards)[part]]
     if split_at:
-        return [b"", *sorted(set(split_at) - {b""})]
-    return [b"", *(_alphanumeric_split_key(number, shards) for number in range(1, shards))]
+        return [*[b"", *filter(None, dict.fromkeys(sorted(split_at)))][part]]
+    return [_alphanumeric_split_key(number, shards) if number else b"" for number in range(shards)[part]]
 
 
 def _alphanumeric_split_key(number: int, shards: int) -> bytes:
@@ -82,12 +83,14 @@ def place_keyspace(
     split_at: list[bytes],
     nodes: Sequence[str],
     first_id: int,
+    skip: int = 0,
+    limit: int | None = None,
 ) -> list[ShardDocument]:
     """Return the shards of a new keyspace, placed round robin on `nodes`, of which there must be at least one.
 
-    Ids start at `first_id`, which must be above every id ever used.
+    Ids start at `first_id`, which must be above every id ever used. `skip` and `limit` select some of the shards.
     """
-    starts = initial_starts(partition, shards, split_at)
+    starts = initial_starts(partition, shards, split_at, slice(skip, None if limit is None else skip + limit + 1))
     stops = [*starts[1:], None]
     return [
         ShardDocument(
@@ -98,5 +101,5 @@ def place_keyspace(
             epoch=FIRST_EPOCH,
             node=nodes[number % len(nodes)],
         )
-        for number, (start, stop) in enumerate(zip(starts, stops, strict=True))
+        for number, (start, stop) in enumerate(zip(starts[:limit], stops, strict=False), skip)
     ]

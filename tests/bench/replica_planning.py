@@ -27,6 +27,19 @@ def planning_s(world, **arguments):
     return min(seconds)
 
 
+def jobs_s(shards):
+    world, seconds = ReplicaWorld(HOSTS, shards=shards, replicas=1), {}
+    for title, verb, arguments in (
+        ("1 to 3 replicas", "set_replicas", {"keyspace": "default", "replicas": 3}),
+        ("remove a node", "remove_node", {"name": "n1"}),
+    ):
+        world.controller_s = 0.0
+        world.ask(verb, **arguments)
+        world.finish(ticks_max=shards)
+        seconds[title] = world.controller_s
+    return seconds
+
+
 def measure(shards):
     world = ReplicaWorld(HOSTS, shards=KEYSPACE_SHARDS)
     while len(world.shards) < shards:
@@ -47,6 +60,7 @@ def measure(shards):
     seconds["plan rebalance to 20 new nodes"] = planning_s(world, kind="rebalance")
     world.ask("rebalance")
     world.tick(2)
+    seconds |= jobs_s(shards)
     cells = {name: f"{each * 1e3:,.0f} ms, {each * 1e6 / shards:.0f} us/shard" for name, each in seconds.items()}
     return cells | {"largest transaction": f"{world.compares_max} compares, {world.bytes_max // 1000} kB"}
 
