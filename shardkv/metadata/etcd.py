@@ -41,8 +41,9 @@ from shardkv.wire.messages import MetaCompare, MetaEntries, MetaEntry, MetaPut, 
 
 log = logging.getLogger(__name__)
 
-PROBE_S = 2.0
-"""Interval at which a follower checks that its endpoint is in contact with the majority."""
+PROBE_S = 0.5
+"""Interval at which a follower checks that its endpoint is in contact with the majority. Routers learn of
+a failover only through a watch, so it must have left a lost machine by then."""
 PAGE_ENTRIES = 5_000
 OPERATIONS_MAX = 128
 """Compares, and operations, of a transaction in etcd. A nested one may have what the outer ones leave of this."""
@@ -132,12 +133,13 @@ class EtcdStore:
     async def follow(self, since: int, on_changes: OnChanges) -> None:
         """Start every watch with all entries: etcd may have been restored or emptied since the last one."""
         while True:
+            await self._probe()
             whole = await self.read("")
             on_changes(Changes(whole.revision, whole.entries, whole=True, deletes_since=whole.revision))
             since, url = whole.revision, self._gateway.first
             try:
                 await until_first(
-                    self._watch(url, since, on_changes), self._probe(url), self._gateway.wait_replaced(url)
+                    self._watch(url, since, on_changes), self._keep_probing(), self._gateway.wait_replaced(url)
                 )
             except _Compacted:
                 log.warning("etcd_history_compacted since=%d", since)
@@ -161,10 +163,13 @@ class EtcdStore:
                     revision = max(event.kv.mod_revision for event in reply.events)
                     on_changes(Changes(revision + self._offset, list(newest.values())))
 
-    async def _probe(self, url: str) -> None:
+    async def _keep_probing(self) -> None:
         while True:
             await asyncio.sleep(PROBE_S)
-            await self._check_majority(url)
+            await self._probe()
+
+    async def _probe(self) -> None:
+        await self._gateway.probe("/v3/kv/range", {"key": _text(self._prefix), "count_only": True})
 
     async def _check_majority(self, url: str) -> None:
         """Send a request that only a member in contact with the majority can answer."""

@@ -12,7 +12,8 @@ import asyncio
 import contextlib
 import logging
 import random
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Iterable, Sequence
+from time import monotonic
 from typing import Any, TypeVar
 
 import msgspec
@@ -46,6 +47,8 @@ ONCE_TIMEOUT_S = 4.0
 """Timeout for requests that must not be applied twice."""
 NEXT_MEMBER_S = 1.0
 """Time after which an unanswered transaction that is safe to repeat is also sent to the next endpoint."""
+PROBE_ALL_S = 0.4
+"""Interval at which an unanswered probe is repeated at all endpoints. etcd drops reads during an election."""
 LATE_REPLY_S = 0.2
 """Once a copy of a transaction is rejected, the wait for the reply to another copy, which may have been applied."""
 NO_SPACE_HINT = "Run `etcdctl compact`, `etcdctl defrag --cluster` and `etcdctl alarm disarm`."
@@ -200,6 +203,27 @@ class EtcdGateway:
             self.move_to_end(url)
         raise problem
 
+    async def probe(self, path: str, body: dict[str, Any]) -> None:
+        """Send a small read. If the first endpoint is silent, the one that answers takes its place.
+
+        Raises what `request` raises if none does.
+        """
+        urls, copies = [self.first], dict[asyncio.Task[Reply], str]()
+        try:
+            for _ in range(round(ATTEMPT_TIMEOUT_S / PROBE_ALL_S)):
+                copies.update({asyncio.create_task(self._post(url, path, body, Reply)): url for url in urls})
+                if (answered := await _first_success(copies, PROBE_ALL_S)) is not None:
+                    while len(urls) > 1 and self.first != copies[answered]:
+                        self.move_to_end(self.first)
+                    return
+                urls = self.urls
+            problem = next((copy.exception() for copy in reversed(copies) if copy.done()), None)
+            silence = f"etcd at {self.first} did not answer within {ATTEMPT_TIMEOUT_S:g} s."
+            raise MetadataUnavailable(problem.message if isinstance(problem, ShardKVError) else silence)
+        finally:
+            for copy in copies:
+                copy.cancel()
+
     async def request_once(self, path: str, body: dict[str, Any], kind: type[Kind]) -> Kind:
         """Send a request that must not be applied twice, and return the reply.
 
@@ -298,6 +322,18 @@ class EtcdGateway:
                 hint="Specify members of one etcd cluster only. Restart this process if etcd was set up again.",
             )
         self._cluster_id = header.cluster_id
+
+
+async def _first_success(tasks: Iterable[asyncio.Task[Reply]], timeout_s: float) -> asyncio.Task[Reply] | None:
+    """Wait for one of the running requests to succeed. None: all have failed, or the time is up."""
+    end = monotonic() + timeout_s
+    while (running := [task for task in tasks if not task.done()]) and monotonic() < end:
+        await asyncio.wait(running, timeout=end - monotonic(), return_when=asyncio.FIRST_COMPLETED)
+        for task in running:
+            if task.done() and not isinstance(task.exception(), MetadataUnavailable | OutcomeUnknown | Overloaded):
+                task.result()
+                return task
+    return None
 
 
 def _precedence(outcome: TxnReply | BaseException) -> int:

@@ -44,6 +44,7 @@ def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdWorld]:
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """The store leaves a silent member sooner than by default."""
     monkeypatch.setattr(etcd, "PROBE_S", 0.3)
+    monkeypatch.setattr(etcd_gateway, "PROBE_ALL_S", 0.1)
     monkeypatch.setattr(etcd_gateway, "ATTEMPT_TIMEOUT_S", 0.5)
     monkeypatch.setattr(etcd_gateway, "ONCE_TIMEOUT_S", 1.0)
 

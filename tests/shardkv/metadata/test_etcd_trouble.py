@@ -122,3 +122,20 @@ async def test_concurrent_transactions_on_many_documents_do_not_conflict(etcd, m
         groups = [[f"{node}/{number}" for number in range(128)] for node in range(4)]
         writes = (store.txn([MetaCompare(k, 0) for k in keys], [MetaPut(k, b"1") for k in keys]) for keys in groups)
         assert all(reply.applied for reply in await asyncio.gather(*writes))
+
+
+async def test_a_watch_leaves_a_silent_member_as_soon_as_another_answers(etcd, monkeypatch):
+    monkeypatch.setattr(etcd_gateway, "ATTEMPT_TIMEOUT_S", 600)
+    async with (
+        asyncio.timeout(30),
+        fault_proxy("127.0.0.1", etcd.clients[0]) as proxy,
+        open_at(f"{proxy.address},{etcd.endpoints}", "left") as store,
+        open_at(etcd.endpoints, "left") as other,
+    ):
+        store._gateway.move_to_end(f"http://{etcd.endpoints}")
+        followed = Followed(store)
+        await followed.until(lambda view: view.revision >= 0)
+        proxy.hold()
+        revision = (await other.txn([], [MetaPut("key", b"value")])).revision
+        await followed.until(lambda view: view.revision >= revision)
+        await followed.stop()
