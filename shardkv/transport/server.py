@@ -245,12 +245,15 @@ class Server:
             connection.sweep(now)
 
 
+_COUNTER_NAMES = {op.value: op.name.lower() for op in Op}
+
+
 def handler_of(op: int, handlers: Mapping[Op, Handler], counts: dict[str, int]) -> Handler:
     """Return the handler of an operation, and count the request. Raises UnknownOperation."""
     handler: Handler | None = handlers.get(op)  # type: ignore[call-overload]
     if handler is None:
         raise unknown_operation(op)
-    counts[Op(op).name.lower()] += 1
+    counts[_COUNTER_NAMES[op]] += 1
     return handler
 
 
