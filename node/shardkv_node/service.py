@@ -275,6 +275,9 @@ class NodeService:
         while True:
             while not self._store.ready_to_scan(tablets := self._ownership.tablets_of(shards)):
                 yield
+            if self._gate.is_full:
+                self._gate.wait_for_room(incoming)
+                return
             step_page = self._store.scan_page(
                 tablets,
                 start,

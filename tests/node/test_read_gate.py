@@ -126,6 +126,17 @@ async def test_held_replies_are_limited_in_size():
             await node.unanswered()
 
 
+async def test_scans_wait_for_room_among_the_held_replies():
+    async with running(replicated=True) as node:
+        await node.unanswered(Read(3, 0, 0, None, [b"key", b"large"], [ONE, OTHER]))
+        await node.unanswered(READS["scan"])
+        for number in (3, 2):
+            assert len(node.rounds) == 1
+            node.rounds.pop()(True)
+            assert (await node.client.reply()).id == number
+            await node.unanswered()
+
+
 @pytest.mark.parametrize(("kind", "expected"), [("get", [b"v"]), ("scan", [b"key"]), ("count", 1)])
 async def test_a_key_does_not_vanish_while_its_extension_is_synced(kind, expected):
     async with running(replicated=False) as node:
