@@ -67,13 +67,17 @@ class EtcdWorld:
             return bool(json.load(answer)["health"] == "true")
         return False
 
+    def leader(self) -> int:
+        statuses = [self._post("/v3/maintenance/status", {}, member) for member in range(len(self.clients))]
+        return [status["header"]["member_id"] for status in statuses].index(statuses[0]["leader"])
+
     def compact(self) -> None:
         """Forget all history but the newest."""
         newest = int(self._post("/v3/kv/range", {"key": "AA=="})["header"]["revision"])
         self._post("/v3/kv/compaction", {"revision": newest, "physical": True})
 
-    def _post(self, path: str, body: dict[str, object]) -> dict[str, dict[str, str]]:
-        with urllib.request.urlopen(self._url(0, path), data=json.dumps(body).encode(), timeout=5) as answer:
+    def _post(self, path: str, body: dict[str, object], member: int = 0) -> dict[str, dict[str, str]]:
+        with urllib.request.urlopen(self._url(member, path), data=json.dumps(body).encode(), timeout=5) as answer:
             told: dict[str, dict[str, str]] = json.load(answer)
             return told
 

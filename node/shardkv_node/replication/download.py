@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 from shardkv.data_directory import open_private
+from shardkv.errors import DiskFull
 from shardkv.system import sync_file
 from shardkv.transport.channel import Channel
 from shardkv.wire.messages import Op, decode_any
@@ -81,6 +82,7 @@ class Download:
     async def _fetch_files(self, found: StagingImport) -> None:
         """Copy the table files that are absent, several pieces at a time."""
         absent, progress = found.absent(), self._pacing.progress
+        self._require_room(sum(meta.size for meta in absent))
         progress.bytes_total = progress.bytes_done + sum(meta.size for meta in absent)
         if not absent:
             return
@@ -96,10 +98,18 @@ class Download:
         except ExceptionGroup as errors:  # the first one is the cause
             raise errors.exceptions[0] from None
 
+    def _require_room(self, size: int) -> None:
+        """Leave the disk's reserve alone: a log that cannot be written ends the node, with all its other shards."""
+        directory = os.path.dirname(self._context.incoming)
+        room = max(0, OsVfs().free_bytes(directory) - self._context.store.options.disk_reserve_bytes)
+        if size > room:
+            raise DiskFull(f"A snapshot needs {size:,} more bytes in {directory}, which has room for {room:,}.")
+
     async def _fetch_pieces(self, pieces: Iterator[tuple[_File, int]]) -> None:
         for file, offset in pieces:
             size = min(PIECE_BYTES, file.meta.size - offset)
             await self._pacing.wait_for(size)
+            self._require_room(size)
             piece = Piece.decode(await self._call(Op.SNAPSHOT_FILE, SnapshotFile(file.meta.file_name, offset, size)))
             await self._context.in_thread(partial(file.put, offset, piece))
             self._pacing.progress.add(size)

@@ -243,6 +243,14 @@ def primary_loses_a_follower_and_the_store(s):
     assert s.b.served
 
 
+def primary_loses_a_joining_learner_and_the_store(s):
+    s.connect("ABC")
+    s.appoint(s.a, "AB", 0.6)
+    s.connect("AB", "BM")
+    s.wait(7)
+    assert s.b.served
+
+
 def primary_disk_hangs(s):
     s.a.slow_disk = 10
     s.write(s.a)

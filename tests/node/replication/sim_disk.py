@@ -81,7 +81,7 @@ class Disk:
     def accepts(self, retry, *, urgent):
         return urgent or self.sim.now >= self.stalled_until
 
-    def apply(self, rows, version):
+    def apply(self, rows, version, own=False):
         self.raise_term(version >> SEQNO_BITS)
         undo = []
         for entry in rows:

@@ -15,7 +15,7 @@ def test_a_directed_schedule(scenario):
     play(scenario)
 
 
-@pytest.mark.parametrize("seeds", [range(24), pytest.param(range(24, 400), marks=pytest.mark.long)], ids=str)
+@pytest.mark.parametrize("seeds", [range(40, 64), pytest.param(range(64, 440), marks=pytest.mark.long)], ids=str)
 def test_random_faults_and_changes_lose_nothing(seeds):
     counts = sum((Storm(seed).run() for seed in seeds), Counter())
     assert counts.keys() >= {"reads", "writes", "wipes", "new primaries", "snapshots", "moves", "splits", "merges"}

@@ -53,14 +53,19 @@ class CommittedRows(StorePart):
             return False
         return self._health.may_change_files and (urgent or not self._admission.stalled)
 
-    def apply(self, rows: Sequence[RowsEntry], version: int) -> None:
+    def apply(self, rows: Sequence[RowsEntry], version: int, *, own: bool = False) -> None:
         """Log the rows as one group, without waiting for a sync, and make them visible. `version`: at least their
-        highest. Raises `StorageError`; the store is then poisoned."""
+        highest. Raises `StorageError`; the store is then poisoned.
+
+        `own`: this store sequenced them. Only then do they delay its writers, which would otherwise starve: rows from
+        other primaries keep coming during the delay.
+        """
         catalog = self._catalog
         if version >> SEQNO_BITS > catalog.state.term:
             catalog.raise_term(version >> SEQNO_BITS)
         size = self._log.append(rows, self._clock.tick())
-        self._admission.backpressure.note_group(size, catalog.most_level0_tables)
+        if own:
+            self._admission.backpressure.note_group(size, catalog.most_level0_tables)
         for entry in rows:
             self._groups.active_bytes += apply_rows(entry, catalog.tablets)
         segment = self._log.segment

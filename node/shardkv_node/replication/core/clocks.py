@@ -20,6 +20,8 @@ class Clocks:
         self._engine = node.storage.engine
         self._readings: dict[str, tuple[int, float]] = {}
         """By peer: its last reading that was too far ahead, and when it came."""
+        self._reached_ms = 0
+        """A time that this clock has passed. Under load, most readings need no look at the clock."""
 
     def ahead_ms(self) -> dict[str, int]:
         """Return the peers that are too far ahead, and by how much."""
@@ -29,7 +31,10 @@ class Clocks:
 
     def follow(self, peer: str, reading_ms: int) -> bool:
         """Advance the clock to a peer's reading. Returns False if its message must be ignored instead."""
-        ahead_ms = reading_ms - self._engine.time_ms()
+        if reading_ms <= self._reached_ms:
+            return True
+        self._reached_ms = self._engine.time_ms()
+        ahead_ms = reading_ms - self._reached_ms
         if ahead_ms > DRIFT_MS_MAX:
             self._readings[peer] = reading_ms, self._node.now
             agreeing = sum(abs(other - ahead_ms) <= DRIFT_MS_MAX for other in self.ahead_ms().values())

@@ -18,7 +18,7 @@ from shardkv.control.changes import TransactionBuilder
 from shardkv.control.keyspaces import PUTS_MAX
 from shardkv.topology.documents import ShardDocument
 from shardkv_node.replication.core.primary import Primary
-from shardkv_node.replication.core.state import RECENT_S, Leader, LocalReplica, NodeState, Progress
+from shardkv_node.replication.core.state import RECENT_S, WAIT_S, Leader, LocalReplica, NodeState, Peer, Phase, Progress
 
 TAKEOVER_S = 1.5
 TAKEOVER_REFUSED_S = 0.25
@@ -46,6 +46,24 @@ class Membership:
         self.counts = Counter(takeovers=0, handovers=0, isr_shrinks=0, isr_expands=0)
         """Applied decisions by kind."""
         primary.on_due = lambda leaders: self.decide([leader.replica for leader in leaders])
+
+    def unsettled(self) -> list[LocalReplica]:
+        """Return the replicas for which time can make something due. With thousands, a tick cannot examine all."""
+        node, doubted, serving = self._node, set[Leader](), Phase.SERVING
+        for peer in node.peers.values():
+            oldest = inf if node.leaving or self._is_down(peer) else node.now - WAIT_S
+            doubted.update([progress.leader for progress in peer.following.values() if progress.heard <= oldest])
+        led = [
+            leader.replica
+            for leader in node.leaders.values()
+            if leader in doubted
+            or leader.chain.pending
+            or leader.replica.damaged
+            or not (leader.complete and leader.phase is serving and leader.shrinking_at == inf)
+        ]
+        oldest = node.now - TAKEOVER_REFUSED_S
+        replicas = node.replicas.values()
+        return led + [each for each in replicas if each.leader is None and (each.heard < oldest or each.damaged)]
 
     def decide(self, replicas: Iterable[LocalReplica]) -> None:
         """Send the transactions that are due for these shards."""
@@ -161,18 +179,21 @@ class Membership:
         if failed & isr and len({*self.healthy_members(document)} - failed) + 1 >= document.min_isr:
             leader.shrinking_at = min(leader.shrinking_at, self._node.now)
             return None if self._node.leaving else ("isr_shrinks", documents.with_isr(document, isr - failed))
-        leader.shrinking_at = inf
         learners = [progress for progress in leader.followers if progress.peer.name not in isr]
         added = {each.peer.name for each in learners if self._joins(each, failed=each.peer.name in failed)}
+        # A learner that fails while it is being added can be removed only after that.
+        leader.shrinking_at = min(leader.shrinking_at, self._node.now) if added & failed else inf
         return ("isr_expands", documents.with_isr(document, isr | added)) if added else None
 
     def _has_failed(self, progress: Progress) -> bool:
         now, peer, leader = self._node.now, progress.peer, progress.leader
         lacks_batch = progress.match < leader.chain.end.version and now - leader.proposed_at >= OVERDUE_S
+        return lacks_batch or now - progress.heard >= OVERDUE_S or self._is_down(peer)
+
+    def _is_down(self, peer: Peer) -> bool:
+        now = self._node.now
         return (
             peer.leaving
-            or lacks_batch
-            or now - progress.heard >= OVERDUE_S
             or now - peer.refused_at <= RECENT_S
             or now - max(peer.heard, peer.known_since) > SILENT_S
             or self._node.host.refuses(peer.name)

@@ -86,6 +86,7 @@ class Primary:
                 progress.joining = None
         leader.required = [each for each in leader.followers if each.peer.name in isr or each.joining is not None]
         leader.quorate = len(isr) >= replica.document.min_isr
+        leader.complete = len(isr) > len(leader.followers) and not replica.document.successor
 
     def promise(self, replica: LocalReplica, epoch: int) -> None:
         """Record that a shard has reached an epoch. That ends any earlier one (P3)."""
@@ -222,10 +223,12 @@ class Primary:
             self._release_rounds()
 
     def _release_rounds(self) -> None:
-        results = [(each, self._result_of(each)) for each in self._rounds]
-        self._rounds = [each for each, result in results if result is None]
-        for each, result in results:
-            if result is not None:
+        rounds, self._rounds = self._rounds, []
+        for each in rounds:
+            result = self._result_of(each)
+            if result is None:
+                self._rounds.append(each)
+            else:
                 each.done(result)
 
     def _result_of(self, waiting: _Round) -> bool | None:
@@ -239,9 +242,9 @@ class Primary:
 
     # Time
 
-    def tick(self) -> None:
-        """Block the shards whose replicas do not answer, and release the requests that wait for them."""
-        for leader in self._node.leaders.values():
+    def tick(self, leaders: Iterable[Leader]) -> None:
+        """Block those of these shards whose replicas do not answer, and release the requests that wait for them."""
+        for leader in leaders:
             self._refresh(leader)
         proposal = self._proposal
         if proposal is not None and self._node.now - proposal.started >= WAIT_S:

@@ -35,8 +35,8 @@ class Replicator:
         self.primary = Primary(node, self.clocks)
         self.follower = Follower(node, self.clocks, self.primary.promise)
         self.membership = Membership(node, self.primary)
-        self._synced = self._synced_at = self._applied_at = 0.0
-        """The progress of the log at the last tick, and when log and engine last made any."""
+        self._synced = self._applied = self._synced_at = self._applied_at = 0.0
+        """The progress of log and engine at the last tick, and when they last made any."""
 
     # Views
 
@@ -130,14 +130,15 @@ class Replicator:
         node = self.node
         node.now += TICK_S
         self._check_disk()
-        self.primary.tick()
+        unsettled = self.membership.unsettled()
+        self.primary.tick([replica.leader for replica in unsettled if replica.leader is not None])
         if node.now % HEARTBEAT_S == 0:
             self._send_heartbeats()
         if node.hung:  # it has refused the heartbeats itself
             for replica in node.replicas.values():
                 replica.heard = node.now
         else:
-            self.membership.decide(node.replicas.values())
+            self.membership.decide(unsettled)
 
     def _send_heartbeats(self) -> None:
         for peer in self.node.peers.values():
@@ -147,8 +148,8 @@ class Replicator:
         node, storage = self.node, self.node.storage
         if not storage.segments.busy or storage.segments.synced != self._synced:
             self._synced, self._synced_at = storage.segments.synced, node.now
-        if not storage.urgent:
-            self._applied_at = node.now
+        if not storage.urgent or storage.applied_groups != self._applied:
+            self._applied, self._applied_at = storage.applied_groups, node.now
         node.hung = node.broken or node.now - min(self._synced_at, self._applied_at) > WAIT_S
         storage.segments.mark()
         storage.apply()

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice
 
-from shardkv.limits import MIB
+from shardkv.limits import KIB, MIB
 from shardkv_node.replication.core.clocks import Clocks
 from shardkv_node.replication.core.messages import (
     HIGHER_EPOCH,
@@ -36,6 +36,8 @@ STALLED_AFTER_S = 3.0
 HEARTBEATS_IN_FLIGHT_MAX = 4
 IN_FLIGHT_BYTES_MAX = 32 * MIB
 """Unanswered data above which a learner gets no new groups, and catches up from the log later."""
+REQUEST_OVERHEAD_BYTES = 16 * KIB
+"""This also limits the number of those requests. With too many, the peer would stop reading, even the heartbeats."""
 READ_BYTES = 2 * MIB
 """Size of a step of catch-up, in addition to twice what was logged since the previous one."""
 THROTTLE_BYTES = 8 * MIB
@@ -116,7 +118,9 @@ class Shipping:
             appends.append(
                 Append(leader.chain.shard, leader.epoch, progress.since, previous, leader.chain.commit, flags)
             )
-        size = sum([len(group.rows) + GROUP_OVERHEAD_BYTES for group in groups])
+        size = REQUEST_OVERHEAD_BYTES if groups else 0
+        for group in groups:
+            size += len(group.rows) + GROUP_OVERHEAD_BYTES
         peer.bytes_in_flight += size
         request = Replicate(node.storage.engine.time_ms() if peer.clock_shards else 0, appends, groups, node.leaving)
         node.host.send(peer.name, request, partial(self._on_answer, peer, starts, node.round, size, on_end))

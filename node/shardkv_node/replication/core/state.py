@@ -102,6 +102,8 @@ class Leader:
     """The followers in the ISR, and the learners that are joining it."""
     quorate: bool = False
     """Whether the ISR has `min_isr` members."""
+    complete: bool = False
+    """Whether all replicas are in the ISR, and no successor is named."""
     batches: int = 1
     """Number of batches in this epoch."""
     holds: set[str] = field(default_factory=set)

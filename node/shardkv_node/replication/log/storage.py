@@ -47,7 +47,7 @@ class Engine(Protocol):
     def last_version(self, number: int) -> int | None: ...
     def dedupe_tablets(self, numbers: Sequence[int], *, create: bool) -> list[int]: ...
     def accepts(self, retry: Callable[[], None], *, urgent: bool) -> bool: ...
-    def apply(self, rows: Sequence[RowsEntry], version: int) -> None: ...
+    def apply(self, rows: Sequence[RowsEntry], version: int, *, own: bool) -> None: ...
     def sync(self, done: Done) -> None: ...
     def next_version(self, above: int) -> int: ...
     def refusal(self) -> StorageError | None: ...
@@ -69,6 +69,7 @@ class Storage:
         self.on_failure: Callable[[StorageError], None] = lambda error: None
         self.urgent = False
         """Whether clients of this node wait for committed batches. These were admitted, so a stall does not count."""
+        self.applied_groups = 0
         self._soon = soon
         self._scheduled = False
         self._committed: dict[int, tuple[LoggedGroup, list[tuple[Chain, Link]]]] = {}
@@ -213,6 +214,7 @@ class Storage:
 
     def _apply_group(self, group: LoggedGroup, batches: list[tuple[Chain, Link]], applied: dict[Chain, None]) -> None:
         record = group.record
+        self.applied_groups += 1
         self._backlog_bytes -= len(record.rows) + GROUP_OVERHEAD_BYTES
         batches = [batch for batch in batches if self.chains.get(batch[0].tablet) is batch[0]]
         rows = group.rows
@@ -222,7 +224,7 @@ class Storage:
             chain.note_applied()
             applied[chain] = None
         if rows:
-            self.engine.apply(rows, record.version)
+            self.engine.apply(rows, record.version, own=group.rows is not None)
 
     def _local_numbers(self, batches: list[tuple[Chain, Link]]) -> dict[int, int]:
         """Maps the primary's tablet numbers to those in this store."""

@@ -1,0 +1,79 @@
+"""Replication at its limits: many shards, long backlogs, many unanswered requests, a slow engine and a full disk."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from shardkv.errors import DiskFull
+from shardkv.limits import DEFAULT_LIMITS, MIB
+from shardkv_node.engine.log.entries import RowsEntry
+from shardkv_node.engine.rows.columns import PUT
+from shardkv_node.replication.download import Download
+from shardkv_node.replication.log import storage
+from tests.node.replication.scenarios import Scenario
+from tests.node.test_committer import new_world
+
+
+def test_a_tick_examines_no_shard_while_all_is_well():
+    world = Scenario(starts=(b"", b"c", b"e"))
+    world.a.core.membership._change_isr = examined = Mock(wraps=world.a.core.membership._change_isr)
+    world.wait(4)
+    assert not examined.called
+    world.connect("ABM")
+    world.wait(1.5)
+    assert examined.called
+
+
+def test_a_follower_that_answers_for_other_shards_only_is_removed():
+    world = Scenario()
+    chain, world.c.state.replicas[1].chain = world.c.state.replicas[1].chain, None
+    world.c.fetch = world.c.attach = Mock()
+    world.wait(4)
+    assert world.shard.isr == ["A", "B"]
+    world.c.state.replicas[1].chain = chain
+    world.heal()
+
+
+def test_a_new_primary_that_works_off_a_backlog_does_not_count_as_hung(monkeypatch):
+    world = Scenario()
+    world.b.disk.stalled_until = world.now + 600
+    for _ in range(60):
+        world.write(world.a)
+    monkeypatch.setattr(storage, "GROUPS_PER_STEP", 1)
+    world.b.disk.accepts = lambda retry, urgent: urgent and world.now > applied_at[-1] + 0.05
+    applied_at, apply = [0], world.b.disk.apply
+    world.b.disk.apply = lambda *arguments, own: (applied_at.append(world.now), apply(*arguments))
+    world.appoint(world.b, wait_s=9)
+    assert (world.shard.node, world.shard.epoch) == ("B", 2)
+    assert world.b.served
+
+
+def test_a_learner_that_withholds_its_answers_still_gets_heartbeats():
+    """Its server would stop reading the connection at the limit on unanswered requests."""
+    world = Scenario()
+    world.connect("AB")
+    world.appoint(world.a, "AB")
+    leader, shipping = world.a.state.leaders[1], world.a.core.primary.shipping
+    learner, leader.followers, world.a.send = leader.followers[1], leader.followers[1:], Mock()
+    group = storage.Group(0, 0, [storage.Link(1, 2, leader.chain.end, 1, 0)], storage.NO_ROWS)
+    learner.sent = leader.chain.end
+    for _ in range(DEFAULT_LIMITS.requests_in_flight_max):
+        shipping.send_group(group, [leader])
+    assert 100 < world.a.send.call_count <= DEFAULT_LIMITS.requests_in_flight_max / 2
+
+
+@pytest.mark.parametrize("own", [False, True])
+async def test_rows_from_other_primaries_do_not_delay_the_writers_of_a_slowed_store(own):
+    world = new_world()
+    store, version = world.store, world.store.committed.next_version(0)
+    store.catalog.most_level0_tables = store.options.l0_slow_tables + 100
+    store.committed.apply([RowsEntry(world.tablet, version, [b"key"], PUT, 0, [bytes(MIB)])], version, own=own)
+    assert bool(store.admission.delay_s()) is own
+    store.close()
+
+
+async def test_a_snapshot_that_does_not_fit_is_not_fetched(tmp_path):
+    context = Mock(incoming=str(tmp_path / "incoming"), **{"store.options.disk_reserve_bytes": 0})
+    download = Download(context, Mock(), context.incoming, Mock())
+    with pytest.raises(DiskFull, match="snapshot"):
+        await download._fetch_files(Mock(absent=lambda: [Mock(size=1 << 60)]))
