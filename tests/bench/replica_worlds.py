@@ -1,0 +1,54 @@
+"""What the benchmarks of replication share: a cluster on this machine, its figures, and a line of results."""
+
+import tempfile
+from contextlib import contextmanager
+from pathlib import Path
+
+from shardkv import Admin
+from shardkv.launcher.readiness import ask
+from shardkv.loadgen.cpu import cpu_s
+from shardkv.wire.messages import Op, ReportRequest, decode_any, raw
+from tests.bench.report import row_line
+from tests.worlds.cluster import cluster_world
+
+TIMEOUT_S = 120
+VALUE = bytes(range(100))
+KEYS = [b"user:%011d" % number for number in range(2000)]
+
+
+@contextmanager
+def scratch():
+    with tempfile.TemporaryDirectory(prefix="shardkv-bench-") as name:
+        yield Path(name)
+
+
+@contextmanager
+def cluster(*, replicas=3, nodes=3, shards=16):
+    """Yield a ready cluster that syncs every write, and an `Admin`."""
+    options = ("--replicas", str(replicas), "--nodes", str(nodes), "--shards", str(shards))
+    with (
+        scratch() as directory,
+        cluster_world(directory, *options, config='[engine]\ndurability = "always"\n') as world,
+        Admin(world.address, timeout=TIMEOUT_S) as admin,
+    ):
+        admin.wait_ready(timeout=TIMEOUT_S)
+        yield world, admin
+
+
+def node_pids(world):
+    return {name: record["pid"] for name, record in world.records().items() if record["role"] == "node"}
+
+
+def nodes_cpu_s(world):
+    return sum(map(cpu_s, node_pids(world).values()))
+
+
+def replication_status(world, node):
+    status = decode_any(ask(world.address_of(node), Op.STATUS, raw(ReportRequest(shards=[])), timeout_s=TIMEOUT_S))
+    return status["replication"]
+
+
+def show(title, kind, target, ours, theirs=None):
+    """Print our figure of each round, as a ratio if there are figures to compare with."""
+    ratios = [one / other for one, other in zip(ours, theirs, strict=True)] if theirs else ours
+    print(row_line(title, kind, target, ratios, [ours, theirs] if theirs else []), flush=True)
