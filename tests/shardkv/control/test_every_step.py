@@ -59,7 +59,7 @@ class Story:
         self.cluster.ask(txn)
 
     def _is_done(self) -> bool:
-        return all(job.state in jobs.ENDED for job in self.cluster.topology.jobs.values())
+        return self.cluster.is_settled()
 
     def _at_step(self, step: str, process: Any) -> None:
         self.steps.append(f"{step} at {process.name}")
@@ -158,7 +158,7 @@ def test_a_change_goes_through_the_steps_of_the_specification(kind: str) -> None
     assert [job.state for job in story.cluster.topology.jobs.values()] == ["done"]
     seen = [step.partition(" at ")[0] for step in steps_of(kind)]
     wanted = {
-        "move": ["held", "after snapshot", "commit sent", "commit answered"],
+        "move": ["held", "after snapshot", "commit sent", "after drop"],
         "split": [
             "after staging",
             "after fence",
