@@ -98,6 +98,12 @@ class ReportPoller:
                 task = asyncio.get_running_loop().create_task(self._poll_node(name, peer))
                 self._polled[name] = (node.address, node.incarnation), task
 
+    def hurry(self) -> None:
+        """End the current pause of every node."""
+        self._shortened_at = asyncio.get_running_loop().time()
+        self._changed.set()
+        self._changed = asyncio.Event()
+
     async def close(self) -> None:
         """Stop polling and wait for the tasks to end."""
         tasks = [task for _, task in self._polled.values()]
@@ -161,6 +167,8 @@ class NodeReports:
             self._idle_timer.cancel()
         self._idle_timer = loop.call_later(REPORTS_IDLE_S, self.stop)
         self._poller.poll(topology, POLL_INTERVAL_S)
+        if fresh:
+            self._poller.hurry()
         started = loop.time()
         while missing := {name for name in topology.members if not self._is_fresh(topology, name, since_ms)}:
             if missing <= {name for name, last in self._last_reports.items() if last.report is None}:
