@@ -16,6 +16,7 @@ from shardkv.errors import (
     DeadlineExceeded,
     InvalidArgument,
     OutcomeUnknown,
+    RouterUnavailable,
     RoutingError,
     ShardKVError,
     ShardUnavailable,
@@ -111,6 +112,8 @@ class Cluster:
             raise ShardUnavailable(f"Node {name} has not registered.")
         try:
             connection = self.connection.open_node(name, node.address, time.monotonic() + CONNECT_TIMEOUT_S)
+        except RouterUnavailable as error:
+            raise ShardUnavailable(error.message) from error
         except OSError as error:
             raise ShardUnavailable(
                 f"Node {name} at {node.address} was not reached: {reason_of(error)}.",

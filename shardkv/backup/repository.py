@@ -12,6 +12,7 @@ from shardkv.backup.format import Damage, Manifest, SavedFile
 from shardkv.backup.objects import Directory, Objects
 from shardkv.backup.results import Backup
 from shardkv.errors import InvalidArgument
+from shardkv.extras import install_command
 
 Location = str | os.PathLike[str]
 
@@ -25,7 +26,7 @@ def open_objects(location: Location) -> Objects:
         try:
             from shardkv.backup.s3 import Bucket
         except ImportError as error:
-            raise InvalidArgument("S3 needs the package obstore.", hint="Run `pip install 'shardkv[s3]'`.") from error
+            raise InvalidArgument("S3 needs the package obstore.", hint=f"Run `{install_command('s3')}`.") from error
         return Bucket(address[1], (address[2] or "").strip("/"))
     if not text or "\0" in text or re.match(r"\w\w+:/", text):
         raise InvalidArgument(f"{text!r} is not a location for backups.", hint="Use a directory or s3://BUCKET/PREFIX.")

@@ -55,8 +55,7 @@ class BackupProgress(ProgressBar):
 def backup() -> None:
     """Create, verify and restore backups. LOCATION is a directory or s3://BUCKET/PREFIX.
 
-    S3 needs `pip install 'shardkv[s3]'`, and reads AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and
-    AWS_ENDPOINT_URL.
+    S3 needs the extra s3, and reads AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL.
 
     \b
     Example:

@@ -189,6 +189,13 @@ def merge(run):
     yield from _change_under_load(run, _merge)
 
 
+@fault()
+def backup(run):
+    with run.callers_kept_busy():
+        yield
+        run.admin.create_backup(run.world.directory / "backups")
+
+
 @fault(direct=True)
 def stale_routes(run):
     run.finish([_move(run, shard) for keyspace in run.keyspaces for shard in run.admin.shards(keyspace)])

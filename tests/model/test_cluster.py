@@ -3,6 +3,7 @@
 import pytest
 
 from shardkv import AsyncClient, Client
+from tests.model.backups import restored_exactly
 from tests.model.caller import Caller
 from tests.model.faults import FAULTS
 from tests.model.operations import operations_of, unused
@@ -21,7 +22,7 @@ OWN_CLIENTS = {"stale_routes", "late_router_requests"}
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory):
-    with model_run(tmp_path_factory.mktemp("model"), Setup(brief=True)) as found:
+    with model_run(tmp_path_factory.mktemp("model"), Setup(brief=True, final_checks=[restored_exactly])) as found:
         yield found
 
 
@@ -52,5 +53,5 @@ def test_every_operation_is_exact(run, fault):
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("seed", [2, 3])
 def test_every_operation_is_exact_for_long(tmp_path, seed):
-    with model_run(tmp_path, Setup(seed)) as run:
+    with model_run(tmp_path, Setup(seed, final_checks=[restored_exactly])) as run:
         run.for_seconds(150)

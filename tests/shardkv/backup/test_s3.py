@@ -1,0 +1,72 @@
+"""Backups on a real S3 server."""
+
+import os
+from unittest import mock
+
+import pytest
+
+from shardkv.backup import list_backups, prune_backups, unlock_backups, verify_backups
+from shardkv.backup.repository import open_objects
+from shardkv.errors import StorageError, StoreLocked
+from tests.shardkv.backup.test_failures import killed_at
+from tests.shardkv.backup.world import Interrupted, contents, fill, states
+from tests.worlds.s3 import BUCKET, s3_server
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def server(tmp_path_factory):
+    others = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
+    with s3_server(tmp_path_factory.mktemp("s3")) as own, mock.patch.dict(os.environ, others | own, clear=True):
+        yield
+
+
+def test_all_commands_work_after_a_killed_one(world):
+    location = f"s3://{BUCKET}/Zürich/prod 1/"
+    fill(world, "default", rows=4, size=9_000_000)
+    assert killed_at(9, world, "create", location)
+    first, second = (world.admin.create_backup(location) for _ in range(2))
+    assert second.copied_bytes < first.copied_bytes / 10
+    assert states(location) == ["incomplete", "complete", "complete"]
+    assert prune_backups(location, keep=1).kept == [second.id]
+    assert verify_backups(location).ok
+    world.admin.restore_backup(location, as_name="copy")
+    assert contents(world, "copy") == contents(world, "default")
+    objects = open_objects(location)
+    objects.delete([min(objects.sizes("tables"))])
+    assert states(location) == ["damaged"]
+
+
+def test_a_lock_that_may_be_held_needs_unlock(world):
+    location = f"s3://{BUCKET}/locks"
+    objects = open_objects(location)
+    with objects.locked(), pytest.raises(StoreLocked, match=str(os.getpid())):
+        world.admin.create_backup(location)
+    for lock in (b'{"host": "other", "pid": 99999999, "pid_space": "other", "token": ""}', b"damaged"):
+        objects.write("lock", [lock])
+        with pytest.raises(StoreLocked, match="backup unlock"):
+            world.admin.create_backup(location)
+        assert unlock_backups(location)
+    with pytest.raises(StoreLocked):
+        world.admin.create_backup(location, on_progress=lambda _: unlock_backups(location))
+    assert states(location) == ["incomplete"]
+
+
+@pytest.mark.parametrize("size", [10, 12_000_000])
+def test_a_failed_write_keeps_the_old_object(size):
+    def chunks():
+        yield bytes(size)
+        raise Interrupted
+
+    objects = open_objects(f"s3://{BUCKET}")
+    objects.write("file", [b"old"])
+    with pytest.raises(Interrupted):
+        objects.write("file", chunks())
+    assert [*objects.read("file")] == [b"old"]
+
+
+def test_a_wrong_key_is_explained(monkeypatch):
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
+    with pytest.raises(StorageError, match=r"signature.*AWS_SECRET_ACCESS_KEY"):
+        list_backups(f"s3://{BUCKET}/any")
