@@ -27,6 +27,7 @@ def _arguments(record: str, extra: str) -> list[str] | None:
     origin = json.loads(record)
     url = origin["url"]
     if vcs := origin.get("vcs_info"):
+        url = url.replace("file:///", "file://localhost/", 1)  # pip 23 rejects a git URL without a host
         url = f"{vcs['vcs']}+{url}@{vcs['commit_id']}"
     if "subdirectory" in origin:
         url += f"#subdirectory={origin['subdirectory']}"

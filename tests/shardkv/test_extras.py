@@ -19,6 +19,7 @@ GIT = {"url": "https://example.org/kv.git", "vcs_info": {"vcs": "git", "commit_i
         (GIT, ["shardkv[web] @ git+https://example.org/kv.git@abc"]),
         ({**GIT, "subdirectory": "kv"}, ["shardkv[web] @ git+https://example.org/kv.git@abc#subdirectory=kv"]),
         ({"url": "file://HERE/deleted.whl", "archive_info": {}}, UNKNOWN),
+        ({**GIT, "url": "file:///kv"}, ["shardkv[web] @ git+file://localhost/kv@abc"]),
         ([], UNKNOWN),
         (None, UNKNOWN),
     ],
