@@ -179,7 +179,7 @@ def _shard_row(shard: Shard) -> tuple[str, ...]:
 @job_options
 @with_admin
 def move(admin: Admin, shard_id: int, node: str, *, source: str | None, rate_bytes_s: int, no_wait: bool) -> int:
-    """Move a shard to another node. It stays available except for a few milliseconds at the end.
+    """Move a shard to another node. It stays available except for brief pauses.
 
     With replicas and without --from, NODE becomes the primary. If it is a follower, no data is copied.
 

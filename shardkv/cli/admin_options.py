@@ -148,7 +148,8 @@ def show_plan(plan: Plan) -> None:
     if not plan.moves:
         click.echo("Plan: nothing to move.")
         return
-    click.echo(f"Plan: {_plan_text(plan)} ({size_text(plan.bytes)}) in {about(plan.eta_s)}.")
+    size = plan.bytes if any(move.target for move in plan.moves) else sum(move.bytes for move in plan.moves)
+    click.echo(f"Plan: {_plan_text(plan)} ({size_text(size)}) in {about(plan.eta_s)}.")
     rows = [
         (str(move.shard), move.source or "(new)", move.target or "(removed)", size_text(move.bytes))
         for move in plan.moves[:MOVES_SHOWN]

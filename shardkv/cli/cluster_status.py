@@ -221,7 +221,7 @@ def _replicas(cluster: dict[str, Any]) -> list[str]:
         (
             each["name"],
             str(each["replicas"]),
-            f"{each['fully_replicated']} of {each['shards']}",
+            f"{each['fully_replicated']} of {each['shards']}" if each["replicas"] > 1 else "no: one copy",
             counted(each["sharing_hosts"], "shard") if each["sharing_hosts"] else "-",
             "; ".join(map(_behind, each["behind"])) or "-",
         )

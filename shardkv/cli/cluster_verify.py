@@ -43,6 +43,8 @@ def verify(admin: Admin, keyspace: str | None) -> int:
             lines.append(f"Shard {each.shard} was not fully compared. {each.problem}")
     states = [each.state for each in results]
     lines.append(f"The replicas of {states.count('equal')} of {counted(len(states), 'replicated shard')} are equal.")
+    if not results:
+        lines = ["Nothing was compared: no shard has replicas. `shardkv store verify` checks a stopped node's files."]
     if "different" in states:
         lines.append("To replace the copies of a node, stop it, move its directory aside, and start it again.")
     show(plain({"shards": results}), "\n".join(lines))

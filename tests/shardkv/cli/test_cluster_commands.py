@@ -130,6 +130,10 @@ def test_keyspaces_are_made_listed_used_and_dropped_only_when_meant(world: Clust
     assert "no keyspace 'people'" in commands("get", "ada", "--keyspace", "people", code=2).err
 
 
+def test_verify_says_that_it_cannot_compare_single_copies(commands: Commands) -> None:
+    assert "Nothing was compared" in commands("cluster", "verify").text
+
+
 def test_jobs_are_steered_and_end_with_their_exit_code(world: ClusterWorld, commands: Commands) -> None:
     out = commands("cluster", "add-node", "--host", "10.1.2.3", "--no-wait")
     name = out.text.partition("Added ")[2].partition(";")[0]
