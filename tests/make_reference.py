@@ -18,6 +18,7 @@ from typing import Literal, get_origin
 import click
 
 import shardkv.admin
+import shardkv.backup
 from shardkv.cli.main import cli
 
 DOCS = Path(__file__).parents[1] / "docs"
@@ -166,7 +167,8 @@ def fields(kind):
 
 def result_types():
     """Return the exported classes by name, and the classes of their fields."""
-    kinds = [getattr(shardkv.admin, name) for name in shardkv.admin.__all__ if name != "Admin"]
+    exported = (getattr(module, name) for module in (shardkv.admin, shardkv.backup) for name in module.__all__)
+    kinds = list({each for each in exported if inspect.isclass(each)} - {shardkv.admin.Admin})
     for kind in kinds:
         for name in re.findall(r"\w+", " ".join(annotation for _, annotation, _ in fields(kind))):
             inner = getattr(inspect.getmodule(kind), name, None)
