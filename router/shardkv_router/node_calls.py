@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from shardkv.config import RouterSection
+from shardkv.control.replicas import intact_members
 from shardkv.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -56,9 +57,13 @@ class NodeLinks:
         """Channels by node name. If one is `writable`, the node is connected and accepts requests."""
         self._incarnations: dict[str, int] = {}
         self._closing = Tasks()
+        self._topology = Topology()
+        self._replaced_starts: dict[str, int] = {}
+        """By node: a registered incarnation that another process has answered in place of."""
 
     def update(self, topology: Topology) -> None:
         """Open and close channels according to a newer topology."""
+        self._topology = topology
         addresses = {node.name: node.address for node in topology.members.values() if node.address}
         for name, peer in list(self.peers.items()):
             if name not in addresses or peer.addresses != [parse_address(addresses[name])]:
@@ -86,7 +91,16 @@ class NodeLinks:
 
     def _up(self, name: str) -> None:
         log.info("node_reached node=%s", name)
+        peer, node = self.peers.get(name), self._topology.nodes.get(name)
+        hello = peer.remote if peer is not None else None
+        if hello and node and (hello.cluster_id is None or hello.incarnation > node.incarnation):
+            self._replaced_starts[name] = node.incarnation
         self._on_usable()
+
+    def _is_registered(self, name: str) -> bool:
+        """Whether the process that answers has registered. One on an empty directory may never be allowed to."""
+        node = self._topology.nodes.get(name)
+        return node is not None and node.incarnation != self._replaced_starts.get(name)
 
     def _drop(self, name: str) -> None:
         self._closing.start(self.peers.pop(name).close())
@@ -101,6 +115,8 @@ class NodeLinks:
         peer = self.peers.get(node)
         if peer is None:
             return f"Node {node} has never registered."
+        if peer.writable and not self._is_registered(node):
+            return f"Node {node} runs, but has not registered: it is starting, or has lost its data."
         if peer.writable:
             return f"Node {node} refuses requests for it."
         return f"Node {node} does not read its requests." if peer.connected else peer.last_problem.message
@@ -118,9 +134,9 @@ class NodeLinks:
         )
 
     def _replicas_unavailable(self, shard: ShardDocument) -> ShardUnavailable:
-        """A node that answers may still have lost its data, so the hint covers that case too."""
         isr = sorted(shard.isr)
-        missing = sorted(node for node in shard.holders if node not in isr or self.usable(node) is None)
+        intact = filter(self._is_registered, intact_members(shard, self._topology.nodes))
+        missing = sorted({*shard.holders} - {node for node in intact if self.usable(node) is not None})
         return ShardUnavailable(
             f"Shard {shard.id} is unavailable: {self.problem(shard.node)} It needs {shard.min_isr} in-sync replicas; "
             f"last in sync: {', '.join(isr)}; missing or behind: {', '.join(missing) or 'none known'}.",

@@ -193,7 +193,7 @@ def test_recover_continues_with_a_replica_that_was_behind(tmp_path):
             until(lambda: not in_sync(admin)["node-3"])
             version = db.put("late", "write")
             wipe(world, "node-1", "node-2")
-        with pytest.raises(ShardUnavailable, match=r"Shard \d .*node-1, node-2.*--accept-data-loss node-1 node-2"):
+        with pytest.raises(ShardUnavailable, match=r"behind: node-1, node-2, node-3.*--accept-data-loss node-1 node-2"):
             db.get("late", timeout=3)
         with pytest.raises(DeadlineExceeded):
             admin.wait_ready(timeout=0.1)
