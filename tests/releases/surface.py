@@ -6,36 +6,48 @@ It never removes a line. This file imports no other tests, so that an earlier re
 """
 
 import contextlib
-import importlib
+import importlib.util
 import inspect
 import json
+import shutil
 import socket
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from unittest.mock import Mock
 
 import click
 import msgspec
 from click.testing import CliRunner
 
-from shardkv import config, errors
+from shardkv import config, errors, pytest_plugin
 from shardkv.cli import main
 from shardkv.wire import frames, messages
 from shardkv_node.engine import Engine
 
 LIST = Path(__file__).with_name("surface.txt")
 PACKAGES = ("shardkv", "shardkv.admin", "shardkv_node.engine")
+CLASSES = ("shardkv.pytest_plugin.ShardkvCluster", "shardkv.compat.KVClient", "shardkv_node.compat.StorageEngine")
 KEY_COMMANDS = (
     "put a 1; get a; exists a; incr a; expire a 100; ttl a; persist a; batch b 2 c 3; scan; count; "
+    "range a z; ping; "
     "export {work}/rows.jsonl; import {work}/rows.jsonl; pop b; delete a; delete-range --prefix c --yes; "
     "bench --workload read --keys 5 --operations 5 --clients 1; shard list"
 )
 OTHER_COMMANDS = (
     "keyspace list; cluster settings; cluster status --data-dir {data}; cluster rebalance --dry-run; "
     "store verify {work}/store; store inspect {work}/store; store inspect {log}; store compact {work}/store; "
+    "store stats {work}/store; store upgrade {work}/store; store repair {work}/store --to {work}/repaired; "
     "keyspace drop surface --yes"
 )
+CHANGING_COMMANDS = (
+    "cluster up --detach --nodes=1 --shards=2 --port={port}; cluster add-node; shard split 1; shard merge 3 4; "
+    "cluster add-node --no-rebalance; shard move 5 node-3; cluster remove-node node-3 --yes; job list; job show 1; "
+    "job watch 1; cluster compact; cluster logs; cluster restart --rolling; "
+    "cluster add-node --host 127.0.0.1 --no-wait; job pause 6; job resume 6; job cancel 6; cluster down"
+)
+"""They need a cluster of their own."""
 USERS_NAMES = ("keyspaces", "before", "after", "asked")
 """JSON objects whose keys depend on the cluster."""
 
@@ -47,7 +59,22 @@ def declared():
     for package in map(importlib.import_module, PACKAGES):
         for name in package.__all__:
             facts.update(_python(f"python {package.__name__}.{name}", getattr(package, name)))
-    return {*facts, *_commands("command shardkv", main.cli), *_configuration(), *_wire()}
+    return {*facts, *_commands("command shardkv", main.cli), *_configuration(), *_wire(), *_plugin(), *_modules()}
+
+
+def _modules():
+    for path in CLASSES:
+        module, _, name = path.rpartition(".")
+        if importlib.util.find_spec(module):
+            yield from _python(f"python {path}", getattr(importlib.import_module(module), name))
+
+
+def _plugin():
+    pytest_plugin.pytest_addoption(parser := Mock())
+    yield from (f"pytest option {call.args[0]}" for call in parser.addini.call_args_list)
+    yield from (f"pytest fixture {name}" for name in vars(pytest_plugin) if name.startswith("shardkv_"))
+    cluster = pytest_plugin.ShardkvCluster("127.0.0.1:1", "default", Path(), contextlib.ExitStack())
+    yield from (f"pytest fixture shardkv_cluster.{name}" for name in vars(cluster) if not name.startswith("_"))
 
 
 def _python(path, thing):
@@ -112,13 +139,44 @@ def printed(address, data, work):
         words = [word.format(**paths) for word in line.split()]
         result = CliRunner().invoke(main.cli, [*words, "--json"], env={"SHARDKV_ROUTER": address})
         assert result.stdout, (line, result.output, result.exception)
-        name = " ".join(words[: 2 if words[0] in ("keyspace", "cluster", "store", "shard") else 1])
-        try:
-            values = [json.loads(result.stdout)]
-        except ValueError:
-            values = [json.loads(each) for each in result.stdout.splitlines()]
-        facts.update(_fields(f"json {name} ", values))
+        facts.update(_output(words, result.stdout))
     return facts
+
+
+def printed_in_changes(work):
+    """Return the same for the commands that change a cluster. `work`: an empty directory."""
+
+    def run(*words):
+        done = subprocess.run([sys.executable, "-m", "shardkv", *words, "--json"], cwd=work, capture_output=True)
+        assert done.returncode == 0, (words, done.stdout, done.stderr)
+        return _output(words, done.stdout)
+
+    facts, data = set(), work / "data"
+    try:
+        for line in CHANGING_COMMANDS.format(port=_free_port()).split("; "):
+            facts.update(run(*line.split(), "--data-dir", data))
+    except BaseException:
+        run("cluster", "down", "--data-dir", data)
+        raise
+    shutil.rmtree(data / "meta")
+    return {*facts, *run("meta", "rebuild", data)}
+
+
+def command_of(words):
+    return " ".join(words[: 2 if words[0] in ("keyspace", "cluster", "store", "shard", "job", "meta") else 1])
+
+
+def _output(words, text):
+    try:
+        values = [json.loads(text)]
+    except ValueError:
+        values = [json.loads(each) for each in text.splitlines()]
+    return _fields(f"json {command_of(words)} ", values)
+
+
+def _free_port():
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return probe.getsockname()[1]
 
 
 def _fields(path, value):
@@ -132,13 +190,14 @@ def _fields(path, value):
 
 
 def refresh():
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    with tempfile.TemporaryDirectory() as work:
+        facts = printed_in_changes(Path(work))
+    port = _free_port()
     with tempfile.TemporaryDirectory() as work, contextlib.chdir(work):
         cluster, data = [sys.executable, "-m", "shardkv", "cluster"], f"{work}/data"
         subprocess.run([*cluster, "up", "--detach", "--nodes=1", f"--port={port}", "--data-dir", data], check=True)
         try:
-            facts = declared() | printed(f"127.0.0.1:{port}", data, Path(work))
+            facts |= declared() | printed(f"127.0.0.1:{port}", data, Path(work))
         finally:
             subprocess.run([*cluster, "down", "--data-dir", data], check=True)
     LIST.write_text("".join(f"{fact}\n" for fact in sorted({*LIST.read_text().splitlines(), *facts})))

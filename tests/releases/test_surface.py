@@ -1,9 +1,13 @@
 """Nothing that a release made public is gone. If this fails, bring it back; see docs/upgrading.md."""
 
+import pytest
+
 from tests.releases import surface
 
 PROMISED = set(surface.LIST.read_text().splitlines())
 JSON_FIELDS = {fact for fact in PROMISED if fact.startswith("json ")}
+CHANGING = {"meta rebuild", *(surface.command_of(line.split()) for line in surface.CHANGING_COMMANDS.split("; "))}
+OF_CHANGES = {fact for fact in JSON_FIELDS if surface.command_of(fact.split()[1:]) in CHANGING}
 
 
 def test_no_name_argument_command_flag_key_or_wire_field_is_gone():
@@ -11,4 +15,11 @@ def test_no_name_argument_command_flag_key_or_wire_field_is_gone():
 
 
 def test_no_json_field_is_gone(shared_cluster, tmp_path):
-    assert sorted(JSON_FIELDS - surface.printed(shared_cluster.address, shared_cluster.data_dir, tmp_path)) == []
+    printed = surface.printed(shared_cluster.address, shared_cluster.data_dir, tmp_path)
+    assert sorted(JSON_FIELDS - OF_CHANGES - printed) == []
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_no_json_field_of_a_command_that_changes_a_cluster_is_gone(tmp_path):
+    assert OF_CHANGES and sorted(OF_CHANGES - surface.printed_in_changes(tmp_path)) == []
