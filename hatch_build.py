@@ -63,6 +63,8 @@ def build(module: Path) -> None:
         subprocess.run([sys.executable, "-m", "cython", SOURCE, "-o", code], check=True)
         flags = ["-shared", "-fPIC", "-O3", "-fwrapv", "-DNDEBUG", f"-I{sysconfig.get_path('include')}"]
         flags += [f"-DSOURCE_CRC32={zlib.crc32(SOURCE.read_bytes())}UL", *shlex.split(os.environ.get("CFLAGS", ""))]
+        if sys.platform == "darwin":  # Python's own symbols are found when the module is loaded
+            flags += ["-undefined", "dynamic_lookup"]
         subprocess.run([*compiler(), *flags, code, "-o", built], check=True)
         built.replace(module)
 
