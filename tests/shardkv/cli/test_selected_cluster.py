@@ -7,7 +7,6 @@ import os
 import re
 import subprocess
 import sys
-from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -69,11 +68,4 @@ def test_a_dry_run_shows_the_moves_of_the_real_run(tmp_path):
             subprocess.check_output(command, env=environment)
             moves = [(str(move.shard), move.source, move.target) for job in admin.jobs()[before:] for move in job.moves]
             planned = re.findall(r"shard (\d+) from (\S+) to (\S+),", plan)
-            assert net_gain(planned) == net_gain(moves) != {}
-
-
-def net_gain(moves):
-    """Shards gained or lost by each node. A job plans again when it starts, and may choose among equals differently."""
-    gain = Counter(target for _, _, target in moves)
-    gain.subtract(source for _, source, _ in moves)
-    return gain
+            assert sorted(planned) == sorted(moves) != []
