@@ -58,8 +58,6 @@ class NodeLinks:
         self._incarnations: dict[str, int] = {}
         self._closing = Tasks()
         self._topology = Topology()
-        self._replaced_starts: dict[str, int] = {}
-        """By node: a registered incarnation that another process has answered in place of."""
 
     def update(self, topology: Topology) -> None:
         """Open and close channels according to a newer topology."""
@@ -91,16 +89,12 @@ class NodeLinks:
 
     def _up(self, name: str) -> None:
         log.info("node_reached node=%s", name)
-        peer, node = self.peers.get(name), self._topology.nodes.get(name)
-        hello = peer.remote if peer is not None else None
-        if hello and node and (hello.cluster_id is None or hello.incarnation > node.incarnation):
-            self._replaced_starts[name] = node.incarnation
         self._on_usable()
 
     def _is_registered(self, name: str) -> bool:
         """Whether the process that answers has registered. One on an empty directory may never be allowed to."""
-        node = self._topology.nodes.get(name)
-        return node is not None and node.incarnation != self._replaced_starts.get(name)
+        hello = self.peers[name].remote
+        return hello is not None and bool(hello.cluster_id) and hello.incarnation == self._incarnations.get(name)
 
     def _drop(self, name: str) -> None:
         self._closing.start(self.peers.pop(name).close())
@@ -135,8 +129,8 @@ class NodeLinks:
 
     def _replicas_unavailable(self, shard: ShardDocument) -> ShardUnavailable:
         isr = sorted(shard.isr)
-        intact = filter(self._is_registered, intact_members(shard, self._topology.nodes))
-        missing = sorted({*shard.holders} - {node for node in intact if self.usable(node) is not None})
+        intact = filter(self.usable, intact_members(shard, self._topology.nodes))
+        missing = sorted({*shard.holders} - {*filter(self._is_registered, intact)})
         return ShardUnavailable(
             f"Shard {shard.id} is unavailable: {self.problem(shard.node)} It needs {shard.min_isr} in-sync replicas; "
             f"last in sync: {', '.join(isr)}; missing or behind: {', '.join(missing) or 'none known'}.",

@@ -23,8 +23,6 @@ async def test_a_node_is_missing_until_it_has_registered_with_its_data(start, st
             addresses=[parse_address(node.address)], connected=True, writable=True, remote=hello
         )
     links.update(book.topology)
-    for name in links.peers:
-        links._up(name)
     assert links.unavailable(book.shard(1)).detail["missing"] == ["n2"]
     links.peers["n2"].remote = Identity("node", "n2", "cluster", 2).hello()
     book.put(**{"nodes/n2": replace(book.topology.nodes["n2"], incarnation=2, store_id=store)})
