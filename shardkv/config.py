@@ -39,6 +39,8 @@ STANDARD_INPUT = "-"
 """In place of the path of a configuration file."""
 FILE_BYTES_MAX = 16 * MIB
 """Enough for the split keys of the largest keyspace."""
+SECURE_FILES = ("tls/ca.pem", "tls/cert.pem", "tls/key.pem")
+"""The CA, certificate and key of `cluster up --secure`, relative to the working directory of its processes."""
 
 Port = Annotated[int, msgspec.Meta(ge=0, le=65535)]
 Tables = Annotated[int, msgspec.Meta(ge=1, le=1 << 20)]
@@ -222,6 +224,15 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     given: frozenset[str] = frozenset()
     standard_input: bytes = b""
 
+    @property
+    def requires_users(self) -> bool:
+        return self.auth.required or self.cluster.secure
+
+    @property
+    def is_secure(self) -> bool:
+        """Whether clients need both TLS and a login."""
+        return self.cluster.secure or (self.auth.required and bool(self.tls.cert_file) and self.tls.mode == "require")
+
 
 SECTIONS: dict[str, type[Any]] = {
     name: kind for name, kind in typing.get_type_hints(Config).items() if name not in ("given", "standard_input")
@@ -404,6 +415,7 @@ def _security_problems(config: Config) -> list[str]:
     tls, metadata = config.tls, config.metadata
     files = (tls.cert_file, tls.key_file, tls.ca_file)
     rules = [
+        (config.cluster.secure and tls.mode != "require", "[cluster] secure needs [tls] mode = 'require'."),
         (any(files) and not all(files), "[tls] needs all of cert_file, key_file and ca_file."),
         (
             bool(metadata.cert_file) != bool(metadata.key_file),

@@ -11,7 +11,7 @@ from typing import Literal
 
 from shardkv.errors import InvalidArgument
 
-Kind = Literal["node", "router", "metadata process", "keyspace", "host"]
+Kind = Literal["node", "router", "metadata process", "keyspace", "host", "user"]
 
 NAME_LENGTH_MAX = 100
 FILE_NAME_BYTES_MAX = 245

@@ -8,11 +8,13 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, TypeVar
 
 import click
 
+from shardkv.errors import ConfigError
 from shardkv.paths import expand_home
 
 if TYPE_CHECKING:
     from shardkv.config import Config
     from shardkv.transport.loop import Main
+    from shardkv.transport.tls import Tls
 
 C = TypeVar("C", bound=Callable[..., Any])
 
@@ -23,6 +25,8 @@ config_option = click.option(
     metavar="FILE",
     help="TOML configuration file, or `-`; options take precedence.",
 )
+secure_option = click.option("--secure", is_flag=True, default=None, hidden=True)
+"""`cluster up --secure` passes this to its processes."""
 durability_option = click.option(
     "--durability",
     type=click.Choice(["always", "interval", "os"]),
@@ -51,8 +55,21 @@ server_options = combined(
     config_option,
     click.option("--log-file", metavar="FILE", help="Log to this file, with rotation, instead of stderr."),
     click.option("--insecure", is_flag=True, default=None, help="Allow an address that other machines can reach."),
+    secure_option,
 )
 """The options of every program. Pass their values, with --name and --port, to `run_server`."""
+
+
+def tls_of(config: Config) -> Tls | None:
+    """Load the certificates of a server; None: TLS is off. Raises ConfigError."""
+    section = config.tls
+    if not section.cert_file and not config.cluster.secure:
+        return None
+    from shardkv.config import SECURE_FILES
+    from shardkv.transport.tls import Tls
+
+    files = (section.ca_file, section.cert_file, section.key_file) if section.cert_file else SECURE_FILES
+    return Tls(*files, name=section.name, mode=section.mode)
 
 
 def run_server(
@@ -78,12 +95,12 @@ def run_server(
     from shardkv.transport.loop import run_program
 
     def prepare_and_start() -> int:
-        options = {f"cluster.{key}": given[key] for key in ("bind", "advertise", "insecure", "secret_file")}
+        options = {f"cluster.{key}": given[key] for key in ("bind", "advertise", "insecure", "secure", "secret_file")}
         config = load_config(given["config_file"], options | more)
         cluster, name, socket, log_file = config.cluster, given["name"], given["socket"], given["log_file"]
         advertise = cluster.advertise or None
         if socket is None or kind == "router":
-            check_bind(cluster.bind, insecure=cluster.insecure)
+            check_bind(cluster.bind, insecure=cluster.insecure or config.is_secure)
         if socket is None:
             advertised(cluster.bind, 0, advertise)  # raises InvalidArgument, before the port is known
         configure_logging(
@@ -92,8 +109,11 @@ def run_server(
         if cluster.secret_file and kind == "metadata process" and config.metadata.store == "embedded":
             make_secret(Path(cluster.secret_file))
         secret = read_secret(cluster.secret_file) if cluster.secret_file else None
+        if config.requires_users and secret is None and socket is None:
+            raise ConfigError(["Users need the cluster's secret, by which processes know each other. Set secret_file."])
         port = cluster.port if given["port"] is None else given["port"]
         settings = {"name": name, "bind": cluster.bind, "port": port, "advertise": advertise, "socket": socket}
-        return run_program(create(config, settings | {"secret": secret}))
+        settings |= {"secret": secret, "tls": tls_of(config), "requires_users": config.requires_users}
+        return run_program(create(config, settings))
 
     sys.exit(guarded(prepare_and_start))

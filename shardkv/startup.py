@@ -35,6 +35,7 @@ from shardkv.transport.address import format_address, is_loopback, is_socket, pa
 
 if TYPE_CHECKING:
     from shardkv.transport.server import Server
+    from shardkv.transport.tls import Tls
 
 EXIT_OK = 0
 EXIT_FAILED = 1
@@ -65,6 +66,8 @@ class ServerSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Listen on this Unix socket for the other processes. Only a router then also opens its port."""
     secret: bytes | None = None
     """Secret of the cluster, for connections between machines."""
+    tls: Tls | None = None
+    requires_users: bool = False
     limits: Limits
 
 
@@ -96,8 +99,8 @@ def check_bind(host: str, *, insecure: bool) -> None:
     """Raise InvalidArgument if other machines could connect and `insecure` is false."""
     if not insecure and not is_loopback(host):
         raise InvalidArgument(
-            f"Binding {host} lets other machines read and write everything: there is no authentication yet.",
-            hint="Bind 127.0.0.1, or pass --insecure if you trust the network.",
+            f"Binding {host} lets other machines read and write everything: TLS and users are not both required.",
+            hint="Use `cluster up --secure` (docs/security.md), or pass --insecure if you trust the network.",
         )
 
 

@@ -22,7 +22,6 @@ from shardkv.errors import InvalidArgument, LocalProtocolError, ShardKVError
 from shardkv.limits import Limits
 from shardkv.transport.loop import Tasks
 from shardkv.transport.server_connection import ServerConnection
-from shardkv.transport.server_handshake import check_trusted
 from shardkv.wire.checks import check_range
 from shardkv.wire.frames import Call
 from shardkv.wire.messages import Compact, CompactReply, Count, CountReply, DeleteRange, DeleteRangeReply
@@ -212,7 +211,6 @@ class CompactService:
         self._tasks = Tasks()
 
     def handle(self, connection: ServerConnection, request: Call, deadline: float | None) -> None:
-        check_trusted(connection)
         message = Compact.decode(request.payload)
         run = self._runs.get(message.run)
         if run is None:

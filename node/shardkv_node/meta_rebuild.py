@@ -23,6 +23,7 @@ from pathlib import Path
 
 import msgspec
 
+from shardkv.config import MetadataSection
 from shardkv.control.node_steps import Fence, Label, parse_label
 from shardkv.control.rebuilt_replicas import Survey, rebuilt
 from shardkv.control.replicas import copies_of
@@ -121,12 +122,14 @@ class _Node:
         return max((label.since for label in self.labels if label.shard == shard and not label.is_staging), default=0)
 
 
-def rebuild(directory: str, accepted: Collection[str] = (), *, store: str = EMBEDDED) -> Report:
+def rebuild(
+    directory: str, accepted: Collection[str] = (), *, store: str = EMBEDDED, metadata: MetadataSection | None = None
+) -> Report:
     """Create the store in `directory`/meta, or in etcd. `accepted`: nodes whose loss is accepted.
 
     Raises InvalidArgument, StorageError, StoreLocked if the cluster is running, and the errors of `EtcdStore.restore`.
     """
-    root, spec = Path(directory), parse_store(store)
+    root, spec = Path(directory), parse_store(store, metadata)
     with ExitStack() as locks:
         if (root / META).exists():
             locks.callback(DirectoryLock(root / META / LOCK_FILE).release)
@@ -269,7 +272,7 @@ def _has_complete_staging(node: _Node, shard: ShardDocument) -> bool:
 async def _restore_etcd(spec: StoreSpec, revision: int, puts: list[MetaPut]) -> None:
     from shardkv.metadata.etcd import EtcdStore
 
-    async with aclosing(EtcdStore(spec.endpoints, spec.name)) as etcd:
+    async with aclosing(EtcdStore(spec.endpoints, spec.name, spec.tls_files)) as etcd:
         await etcd.restore(revision, puts)
 
 

@@ -24,6 +24,7 @@ from shardkv.metadata.client import MetaClient
 from shardkv.metadata.registration import register_node, registered_incarnation
 from shardkv.startup import EXIT_OK, ServerSettings, listen_inside
 from shardkv.topology.documents import CLUSTER_KEY, FEATURES, ClusterDocument, NodeDocument, decode_document
+from shardkv.topology.view import Topology
 from shardkv.transport.loop import run_until, until_first
 from shardkv.transport.server import Server
 from shardkv.transport.server_connection import ServerConnection
@@ -117,7 +118,7 @@ class NodeProcess:
             report=self._reporter.status,
             on_gone=self._on_gone,
         )
-        self._server = Server(self._service, me=self.me, limits=settings.limits)
+        self._server = Server(self._service, me=self.me, limits=settings.limits, requires_users=settings.requires_users)
         self._server.service_unready = lambda: why_unready(settings.name, self._views.newest, self._ownership)
         meter = self._server.meter
         meter.slow_log.explain = lambda request: explain(request, settings.name, self._store, self._views.newest)
@@ -148,7 +149,9 @@ class NodeProcess:
     def me(self) -> Identity:
         """Return the identity of this process. The cluster id is None until it is known."""
         known = self._identity.file
-        return Identity("node", known.name, known.cluster_id, known.incarnation, self._settings.secret)
+        return Identity(
+            "node", known.name, known.cluster_id, known.incarnation, self._settings.secret, self._settings.tls
+        )
 
     async def run(self, stop: asyncio.Event) -> int:
         """Serve until `stop` is set. Raises ShardKVError if the start fails or the store is poisoned."""
@@ -232,7 +235,11 @@ class NodeProcess:
         log.info(
             "node_registered name=%s incarnation=%d address=%s", settings.name, self._identity.file.incarnation, address
         )
-        await until_first(self._meta.follow(self._guard.offer), self._guard.keep_registered(register))
+        await until_first(self._meta.follow(self._follow), self._guard.keep_registered(register))
+
+    def _follow(self, topology: Topology) -> None:
+        self._guard.offer(topology)
+        self._server.guard.update(topology)
 
     async def _check_store_periodically(self) -> None:
         """Periodically let the store retry failed background work, and stop the node if the store is poisoned."""

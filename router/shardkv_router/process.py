@@ -74,7 +74,7 @@ class RouterProcess:
             lambda request, timeout_s: self._meta.admin(request, timeout_s=timeout_s),
             more={Op.METRICS: self._answer_metrics, Op.CURSOR: self._protocols.cursors.answer},
         )
-        self._server = Server(self._service, me=self.me, limits=settings.limits)
+        self._server = Server(self._service, me=self.me, limits=settings.limits, requires_users=settings.requires_users)
         self._server.service_unready = lambda: "" if self._placed.is_set() else "Waiting for metadata and nodes."
         self._server.new_connection = partial(Recognizer, self._protocols)
         self._server.meter.slow_log.explain = lambda request: explain(request, self._forwarder.awaited, self._topology)
@@ -83,7 +83,7 @@ class RouterProcess:
         """Return the identity of this process. The cluster id is None until the first topology."""
         cluster = self._topology.cluster
         cluster_id = cluster.cluster_id if cluster else None
-        return Identity("router", self._settings.name, cluster_id, secret=self._settings.secret)
+        return Identity("router", self._settings.name, cluster_id, secret=self._settings.secret, tls=self._settings.tls)
 
     async def run(self, stop: asyncio.Event) -> int:
         """Serve until `stop` is set. Raises ShardKVError if the start fails."""
@@ -126,6 +126,7 @@ class RouterProcess:
 
     def _follow(self, topology: Topology) -> None:
         self._topology = topology
+        self._server.guard.update(topology)
         self._links.update(topology)
         self._service.update(topology)
         self._protocols.update(topology)

@@ -18,11 +18,9 @@ from shardkv.topology.view import KeyspaceView, Topology
 from shardkv.transport.loop import Tasks
 from shardkv.transport.server import Handler, handler_of, reply_with, unknown_operation
 from shardkv.transport.server_connection import Incoming, ServerConnection
-from shardkv.transport.server_handshake import check_trusted
 from shardkv.wire.checks import check_range, check_read, check_write
 from shardkv.wire.frames import Call, Read, Request, Write
 from shardkv.wire.messages import (
-    READING_VERBS,
     Count,
     DeleteRange,
     DeleteRangeReply,
@@ -30,7 +28,6 @@ from shardkv.wire.messages import (
     RoutesReply,
     RoutesRequest,
     ScanRequest,
-    decode_admin,
     raw,
 )
 from shardkv_router.client_request import ClientRequest, RowSlice
@@ -76,8 +73,8 @@ class RouterService:
         }
         self._tasks = Tasks()
         self.topology = Topology()
-        self._routes_replies: dict[str, msgspec.Raw] = {}
-        """Encoded routes by keyspace, for the current topology."""
+        self._routes_replies: dict[tuple[str, tuple[bytes, ...]], msgspec.Raw] = {}
+        """Encoded routes by keyspace and writable prefixes, for the current topology."""
         self.counts = {"read": 0, "write": 0, **{op.name.lower(): 0 for op in self._handlers}}
         """Number of requests, by operation."""
 
@@ -168,8 +165,6 @@ class RouterService:
     def _admin(self, connection: ServerConnection, request: Call, deadline: float | None) -> None:
         if self._call_meta is None:
             raise unknown_operation(request.op)
-        if decode_admin(request.payload)["verb"] not in READING_VERBS:
-            check_trusted(connection)
         now = asyncio.get_running_loop().time()
         timeout_s = ADMIN_TIMEOUT_S if deadline is None else max(0.0, deadline - now)
         self._reply_with(connection, request.id, self._call_meta(request.payload.copy(), timeout_s))
@@ -182,9 +177,13 @@ class RouterService:
             self.topology.keyspace(keyspace)
             connection.reply(request.id, RoutesReply(cluster.cluster_id, self.topology.revision))
             return
-        reply = self._routes_replies.get(keyspace)
+        rights = connection.handshake.rights
+        prefixes = (b"",) if rights is None else rights.prefixes("write", keyspace)
+        reply = self._routes_replies.get((keyspace, prefixes))
         if reply is None:
-            reply = self._routes_replies[keyspace] = raw(build_routes_reply(self.topology, keyspace))
+            routes = build_routes_reply(self.topology, keyspace)
+            routes.writable = None if b"" in prefixes else [*prefixes]
+            reply = self._routes_replies[keyspace, prefixes] = raw(routes)
         connection.reply(request.id, reply)
 
     def _reply_with(self, connection: ServerConnection, request_id: int, answer: Any) -> None:

@@ -7,8 +7,10 @@ from shardkv.control.planner import Plan
 from shardkv.control.recovery import Recovered
 from shardkv.control.replica_status import Behind, ReplicaStatus
 from shardkv.control.status import Compaction, Job, Keyspace, Node, Process, Settings, Shard, Status
+from shardkv.control.users import User
 from shardkv.metrics import Latency, SlowRequest, SlowRequests
 from shardkv.topology.documents import PlannedMove
+from shardkv.topology.users import Grant
 
 __all__ = [
     "Added",
@@ -17,6 +19,7 @@ __all__ = [
     "ChangeReport",
     "Compaction",
     "Comparison",
+    "Grant",
     "Job",
     "Keyspace",
     "Latency",
@@ -32,4 +35,5 @@ __all__ = [
     "SlowRequest",
     "SlowRequests",
     "Status",
+    "User",
 ]

@@ -24,8 +24,10 @@ import msgspec
 from shardkv.admin.admin_connection import AdminConnection
 from shardkv.admin.backup_calls import BackupCalls
 from shardkv.admin.replica_calls import ReplicaCalls
-from shardkv.client.arguments import default_router, to_addresses, to_column, to_timeout_s
+from shardkv.admin.user_calls import UserCalls
+from shardkv.client.arguments import to_column, to_timeout_s
 from shardkv.client.sync import Client
+from shardkv.client.target import FilePath, to_target
 from shardkv.control.planner import Plan
 from shardkv.control.status import Compaction, Job, Keyspace, Node, Settings, Shard, Status
 from shardkv.data_directory import SECRET_VARIABLE, read_secret
@@ -52,7 +54,7 @@ class Added(msgspec.Struct, frozen=True):
     """The job that moves its share of the data to it; 0 with `rebalance=False`."""
 
 
-class Admin(BackupCalls, ReplicaCalls):
+class Admin(BackupCalls, ReplicaCalls, UserCalls):
     """Administration client for a cluster.
 
     `addresses`: router address "HOST:PORT"; comma-separated or a list for several. `timeout`: seconds per call,
@@ -64,8 +66,9 @@ class Admin(BackupCalls, ReplicaCalls):
 
     `rate_bytes_s` limits the transfer of each moving shard. 0: use the rate in the settings, which may be unlimited.
 
-    Only the owner of the cluster may change it. On another machine, pass the path of a copy of the cluster's secret as
-    `secret_file` or in the variable SHARDKV_SECRET_FILE. Changes raise AuthError without it.
+    The owner of the cluster may change it, and so may users with the right "admin"; others get AuthError. To act as the
+    owner on another machine, pass the path of the cluster's secret as `secret_file` or in SHARDKV_SECRET_FILE. `user`,
+    `password`, `ca_file` and URLs are as in `Client`.
     """
 
     def __init__(
@@ -74,17 +77,15 @@ class Admin(BackupCalls, ReplicaCalls):
         *,
         timeout: float = TIMEOUT_S,
         secret_file: str | None = None,
+        user: str | None = None,
+        password: str | None = None,
+        ca_file: FilePath | None = None,
     ) -> None:
         self._timeout_s = to_timeout_s(timeout, TIMEOUT_S)
-        if addresses is None:
-            addresses = default_router()
-        self._addresses = addresses if isinstance(addresses, str) else list(addresses)
         path = secret_file or os.environ.get(SECRET_VARIABLE)
-        self._connection = AdminConnection(
-            to_addresses(self._addresses),
-            secret=read_secret(expand_home(os.fspath(path))) if path else None,
-            timeout_s=self._timeout_s,
-        )
+        secret = read_secret(expand_home(os.fspath(path))) if path else None
+        self._target = to_target(addresses, user, password, ca_file).with_identity(name="admin", secret=secret)
+        self._connection = AdminConnection(self._target.addresses, me=self._target.me, timeout_s=self._timeout_s)
 
     def __enter__(self) -> Self:
         return self
@@ -97,7 +98,7 @@ class Admin(BackupCalls, ReplicaCalls):
         self._connection.close()
 
     def _client(self, keyspace: str) -> Client[bytes]:
-        return Client(self._addresses, keyspace=keyspace, timeout=self._timeout_s)
+        return Client(self._target, keyspace=keyspace, timeout=self._timeout_s)
 
     # Nodes
 

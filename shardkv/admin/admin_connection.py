@@ -34,7 +34,7 @@ from shardkv.forks import call_on_fork, notice_fork
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.transport.address import Address, format_address, parse_address
 from shardkv.wire.frames import Call, payload_of
-from shardkv.wire.hello import Identity
+from shardkv.wire.hello import Identity, TlsError
 from shardkv.wire.messages import Op
 
 KEYSPACE = "default"
@@ -50,14 +50,16 @@ T = TypeVar("T")
 class AdminConnection:
     """Keeps one connection, to the router that answered last. Thread-safe; requests are sent one at a time."""
 
-    def __init__(self, addresses: Sequence[Address], *, secret: bytes | None, timeout_s: float) -> None:
-        self._me = Identity("client", "admin", secret=secret)
+    def __init__(self, addresses: Sequence[Address], *, me: Identity, timeout_s: float) -> None:
+        self._me = me
         self._timeout_s = timeout_s
         """Time for a request, including all attempts."""
         self._addresses = addresses
         self._next_addresses = itertools.cycle(random.sample(addresses, len(addresses)))
         """Each new connection uses the next one."""
         self._connection: BlockingConnection | None = None
+        self._unverified: set[Address] = set()
+        """Addresses whose TLS handshake failed since the last connection."""
         self._closed = False
         self._ever_connected = False
         """Whether any connection has ever succeeded."""
@@ -161,6 +163,12 @@ class AdminConnection:
                     f"The router at {format_address(*address)} was not reached: {reason_of(error)}.",
                     hint="Check that the cluster is running, and pass the HOST:PORT of a router.",
                 ) from error
+            except TlsError as error:
+                self._unverified.add(address)
+                if self._unverified.issuperset(self._addresses):
+                    raise
+                raise RouterUnavailable(error.message, hint=error.hint) from error
+            self._unverified.clear()
             self._ever_connected = True
         return self._connection
 

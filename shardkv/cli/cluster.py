@@ -87,6 +87,7 @@ def cluster() -> None:
 @_data_dir
 @click.option("--bind", metavar="HOST", help="Address that the routers listen on.  [default: 127.0.0.1]")
 @click.option("--port", type=int, help="Port; 0 picks a free one.  [default: the previous port, initially 7400]")
+@click.option("--secure", is_flag=True, default=None, help="Require TLS and users, also in later starts.")
 @click.option("--insecure", is_flag=True, default=None, help="Allow an address that other machines can reach.")
 @click.option("--web", is_flag=True, default=None, help="Serve a status page and Prometheus metrics on 127.0.0.1.")
 @click.option("--web-port", type=int, help="Port of the status page; implies --web.  [default: 7480]")

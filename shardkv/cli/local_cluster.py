@@ -10,6 +10,7 @@ import socket
 
 import click
 
+from shardkv.cli.options import without_password
 from shardkv.client.arguments import ANY_HOST, DATA_DIR, LOOPBACK, VARIABLE, address_in, listener_in, to_addresses
 from shardkv.errors import InvalidArgument
 
@@ -17,7 +18,7 @@ from shardkv.errors import InvalidArgument
 def check_default_directory(how: str = "--data-dir") -> None:
     """Raise InvalidArgument if --router or the environment selects another cluster. `how`: the argument to suggest."""
     option = (click.get_current_context().find_root().obj or {}).get("router")
-    router = option or os.environ.get(VARIABLE)
+    router = without_password(option or os.environ.get(VARIABLE, ""))
     if not router or is_default_cluster(router):
         return
     local = address_in(DATA_DIR)

@@ -47,6 +47,7 @@ COMMANDS = {
     "shard": ("shardkv.cli.admin_commands:shard", "List, split, merge and move shards."),
     "keyspace": ("shardkv.cli.admin_commands:keyspace", "Create, list and drop keyspaces."),
     "job": ("shardkv.cli.admin_commands:job", "Show and control jobs (moves, splits, merges)."),
+    "user": ("shardkv.cli.users:user", "Add users, and grant or revoke their rights."),
     "web": ("shardkv.cli.monitoring:web", "Serve the status page and Prometheus metrics."),
     "meta": ("shardkv.cli.meta:meta", "Run a metadata process, or rebuild its data."),
     "node": ("shardkv_node.__main__:node", "Run a single storage node."),

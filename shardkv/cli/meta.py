@@ -11,7 +11,7 @@ import click
 from shardkv.cli.options import json_option, shape_options, wants_json
 from shardkv.cli.progress import message_when_slow
 from shardkv.paths import expand_home
-from shardkv.server_command import run_server, server_options
+from shardkv.server_command import config_option, run_server, server_options
 
 if TYPE_CHECKING:
     from shardkv.config import Config
@@ -41,10 +41,11 @@ def meta() -> None:
     "--store",
     default="embedded",
     metavar="STORE",
-    help="`embedded`, or etcd://HOST:PORT,HOST:PORT/NAME, which must be empty.",
+    help="`embedded`, or etcd://HOST:PORT,HOST:PORT/NAME, which must be empty. For etcds://, also pass --config.",
 )
+@config_option
 @json_option("Print the report as a JSON object.")
-def rebuild(directory: str, accepted: tuple[str, ...], store: str) -> int:
+def rebuild(directory: str, accepted: tuple[str, ...], store: str, config_file: str | None) -> int:
     """Rebuild the metadata store of a stopped cluster from the directories of its nodes.
 
     DIR is the cluster's data directory. An existing metadata store is kept beside the new one. Exits with 1 if the
@@ -60,6 +61,7 @@ def rebuild(directory: str, accepted: tuple[str, ...], store: str) -> int:
     """
     from importlib import import_module
 
+    from shardkv.config import load_config
     from shardkv.data_directory import PRIVATE_UMASK
 
     if click.get_current_context().get_parameter_source("directory") is click.core.ParameterSource.DEFAULT:
@@ -69,7 +71,7 @@ def rebuild(directory: str, accepted: tuple[str, ...], store: str) -> int:
     os.umask(PRIVATE_UMASK)
     with message_when_slow(f"Reading the directories of the nodes in {directory} ..."):
         rebuilding = import_module("shardkv_node.meta_rebuild")  # by name: this package must not import the node
-        report = rebuilding.rebuild(directory, accepted, store=store)
+        report = rebuilding.rebuild(directory, accepted, store=store, metadata=load_config(config_file).metadata)
     click.echo(report.as_json() if wants_json() else report.as_text())
     return 1 if report.missing else 0
 
@@ -115,7 +117,7 @@ def run(store: str | None, data_dir: str | None, **given: Any) -> None:
         check_name(settings["name"], "metadata process")
         options = MetaSettings(
             **settings,
-            store=parse_store(config.metadata.store),
+            store=parse_store(config.metadata.store, config.metadata),
             data_dir=Path(expand_home(data_dir)) if data_dir is not None else None,
             initial=initial,
             lease_s=config.metadata.lease_ms / 1000,

@@ -11,7 +11,7 @@ import click
 
 from shardkv.cli.admin_options import plain, with_admin
 from shardkv.cli.options import json_option, router_address, router_options, show
-from shardkv.server_command import config_option
+from shardkv.server_command import config_option, secure_option
 from shardkv.units import table
 
 if TYPE_CHECKING:
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 @click.option("--port", "--web-port", type=int, help="Port to listen on; 0 picks a free one.  [default: 7480]")
 @click.option("--insecure", is_flag=True, help="Allow an address that other machines can reach.")
 @click.option("--secret-file", metavar="FILE", help="File with the secret of a cluster on several machines.")
+@secure_option
 @config_option
 @click.option("--log-file", metavar="FILE", help="Log to this file, with rotation, instead of stderr.")
 @click.pass_context
@@ -34,6 +35,7 @@ def web(
     bind: str,
     port: int | None,
     insecure: bool,
+    secure: bool | None,
     secret_file: str | None,
     config_file: str | None,
     log_file: str | None,
@@ -58,10 +60,12 @@ def web(
     check_installed()
     from shardkv.web.process import WebProcess
 
-    config = load_config(config_file, {"cluster.web_port": port, "cluster.secret_file": secret_file})
+    config = load_config(
+        config_file, {"cluster.web_port": port, "cluster.secret_file": secret_file, "cluster.secure": secure}
+    )
     path = config.cluster.secret_file or os.environ.get(SECRET_VARIABLE)
     address, secret = router_address(ctx, router, data_dir), read_secret(path) if path else None
-    process = WebProcess(address, bind, config.cluster.web_port, secret=secret, insecure=insecure)
+    process = WebProcess(address, bind, config, secret=secret, insecure=insecure)
     configure_logging("web", log_file=Path(log_file) if log_file else None, **msgspec.structs.asdict(config.logs))
     if not log_file:
         click.echo(f"Serving {process.url} and {process.url}/metrics for the cluster at {address}. Ctrl-C stops it.")

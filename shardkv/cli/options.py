@@ -75,7 +75,7 @@ router_options = combined(
     click.option(
         "--router",
         metavar="HOST:PORT",
-        help="Router address; comma-separated for several.  [default: see `shardkv --help`]",
+        help="Router address or URL; comma-separated for several.  [default: see `shardkv --help`]",
     ),
     click.option("--data-dir", metavar="DIR", help="Data directory of a local cluster, instead of --router."),
 )
@@ -95,7 +95,16 @@ def router_address(ctx: click.Context, router: str | None, data_dir: str | None)
         if address is None:
             raise LaunchError(f"There is no cluster in {data_dir}.", hint="Pass the --data-dir it was started with.")
         return address
-    return str(router or (ctx.find_root().obj or {}).get("router") or default_router())
+    return without_password(router or (ctx.find_root().obj or {}).get("router") or default_router())
+
+
+def without_password(address: str) -> str:
+    """Return an address that messages may show. A URL becomes a `Target`, from which clients get its other parts."""
+    if "://" not in address and "@" not in address:
+        return address
+    from shardkv.client.target import to_target
+
+    return to_target(address)
 
 
 def with_target(command: Callable[Concatenate[ClientOptions, P], R]) -> Callable[..., R]:
@@ -112,9 +121,10 @@ def with_target(command: Callable[Concatenate[ClientOptions, P], R]) -> Callable
             options.pop(name) for name in ("router", "data_dir", "keyspace", "timeout")
         )
         no_overrides = router is data_dir is keyspace is timeout_s is None
+        address = router_address(ctx, router, data_dir)
         target = ClientOptions(
-            router_address(ctx, router, data_dir),
-            keyspace or given.get("keyspace") or DEFAULT_KEYSPACE,
+            address,
+            keyspace or given.get("keyspace") or str(getattr(address, "keyspace", DEFAULT_KEYSPACE)),
             timeout_s if timeout_s is not None else given.get("timeout_s", DEFAULT_TIMEOUT_S),
             given.get("client") if no_overrides else None,
         )

@@ -12,11 +12,12 @@ from typing import Any, Generic, Literal, cast, overload
 from typing_extensions import TypeVar
 
 from shardkv.client import requests
-from shardkv.client.arguments import DEFAULT_TIMEOUT_S, Decode, Out, as_given, as_text, to_addresses, to_keyspace
+from shardkv.client.arguments import DEFAULT_TIMEOUT_S, Decode, Out, as_given, as_text, to_keyspace
 from shardkv.client.async_runner import AsyncRunner
 from shardkv.client.async_transport import AsyncTransport
 from shardkv.client.partial import PartialCount, PartialDict, wants_partial
 from shardkv.client.scan import AsyncScan, expiring_of, keys_of, pairs_of, plan_range, plan_scan
+from shardkv.client.target import DEFAULT_KEYSPACE, FilePath, to_target
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.locks import AsyncLock
 from shardkv.units import Ttl, Ttls, seconds_to_ms
@@ -38,7 +39,10 @@ class AsyncClient(AsyncRunner, Generic[Out, Value, In]):
             async for key, value in db.scan(prefix="user:"):
                 ...
 
-    `addresses`: "HOST:PORT" of a router, several separated by commas, or a list.
+    `addresses`: "HOST:PORT" of a router, several separated by commas, or a list. Also a URL:
+    "shardkvs://USER:PASSWORD@HOST:PORT/KEYSPACE", or "shardkv://..." without TLS. Other arguments override its parts.
+    `user`, `password`: log in, with a token or a password. Default: the variables SHARDKV_USER and SHARDKV_PASSWORD.
+    `ca_file`: use TLS, and trust the CAs in this PEM file. Default: the variable SHARDKV_CA_FILE.
     `timeout`: default timeout of a call, in seconds.
     `decode_responses`: return keys and values as str.
     `codec`: "json", "msgpack", or an object with `encode` and `decode`, which converts every value. Keys stay as they
@@ -66,6 +70,9 @@ class AsyncClient(AsyncRunner, Generic[Out, Value, In]):
         limits: Limits = ...,
         retry_writes: bool = ...,
         direct: bool = ...,
+        user: str | None = ...,
+        password: str | None = ...,
+        ca_file: FilePath | None = ...,
         codec: None = ...,
     ) -> None: ...
     @overload
@@ -80,6 +87,9 @@ class AsyncClient(AsyncRunner, Generic[Out, Value, In]):
         limits: Limits = ...,
         retry_writes: bool = ...,
         direct: bool = ...,
+        user: str | None = ...,
+        password: str | None = ...,
+        ca_file: FilePath | None = ...,
         codec: None = ...,
     ) -> None: ...
     @overload
@@ -94,6 +104,9 @@ class AsyncClient(AsyncRunner, Generic[Out, Value, In]):
         limits: Limits = ...,
         retry_writes: bool = ...,
         direct: bool = ...,
+        user: str | None = ...,
+        password: str | None = ...,
+        ca_file: FilePath | None = ...,
         codec: CodecName,
     ) -> None: ...
     @overload
@@ -108,6 +121,9 @@ class AsyncClient(AsyncRunner, Generic[Out, Value, In]):
         limits: Limits = ...,
         retry_writes: bool = ...,
         direct: bool = ...,
+        user: str | None = ...,
+        password: str | None = ...,
+        ca_file: FilePath | None = ...,
         codec: CodecName,
     ) -> None: ...
     @overload
@@ -122,6 +138,9 @@ class AsyncClient(AsyncRunner, Generic[Out, Value, In]):
         limits: Limits = ...,
         retry_writes: bool = ...,
         direct: bool = ...,
+        user: str | None = ...,
+        password: str | None = ...,
+        ca_file: FilePath | None = ...,
         codec: Codec[Item],
     ) -> None: ...
     @overload
@@ -136,25 +155,33 @@ class AsyncClient(AsyncRunner, Generic[Out, Value, In]):
         limits: Limits = ...,
         retry_writes: bool = ...,
         direct: bool = ...,
+        user: str | None = ...,
+        password: str | None = ...,
+        ca_file: FilePath | None = ...,
         codec: Codec[Item],
     ) -> None: ...
     def __init__(
         self,
         addresses: str | Iterable[str] | None = None,
         *,
-        keyspace: str = "default",
+        keyspace: str = DEFAULT_KEYSPACE,
         timeout: float = DEFAULT_TIMEOUT_S,
         decode_responses: bool = False,
         # Client: connections_max: int = 32,
         limits: Limits = DEFAULT_LIMITS,
         retry_writes: bool = True,
         direct: bool = True,
+        user: str | None = None,
+        password: str | None = None,
+        ca_file: FilePath | None = None,
         codec: CodecName | Codec[Any] | None = None,
     ) -> None:
-        keyspace = to_keyspace(keyspace)
+        target = to_target(addresses, user, password, ca_file)
+        keyspace = to_keyspace(target.keyspace if keyspace is DEFAULT_KEYSPACE else keyspace)
         self._codec = to_codec(codec)
         transport = AsyncTransport(
-            to_addresses(addresses),
+            target.addresses,
+            me=target.me,
             keyspace=keyspace,
             # Client: connections_max=connections_max,
             limits=limits,

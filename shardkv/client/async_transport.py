@@ -59,11 +59,19 @@ class AsyncTransport:
     """Sends calls and completes them."""
 
     def __init__(
-        self, addresses: Sequence[Address], *, keyspace: str, limits: Limits, retry_writes: bool, direct: bool
+        self,
+        addresses: Sequence[Address],
+        *,
+        me: Identity,
+        keyspace: str,
+        limits: Limits,
+        retry_writes: bool,
+        direct: bool,
     ) -> None:
         self._addresses = [format_address(*address) for address in addresses]
         self.addresses = ",".join(self._addresses)
         """Addresses of the routers, separated by commas."""
+        self._me = me
         self._keyspace = keyspace
         self._limits = limits
         self._failover_limits = replace(limits, silence_timeout_ms=SILENCE_MS) if retry_writes else limits
@@ -85,7 +93,7 @@ class AsyncTransport:
         self._outgoing = RequestBatcher()
         self._nodes: NodeChannels | None = None
         if self._direct:
-            self._nodes = NodeChannels(keyspace=self._keyspace, limits=self._failover_limits)
+            self._nodes = NodeChannels(me=self._me, keyspace=self._keyspace, limits=self._failover_limits)
 
     async def close(self) -> None:
         """Close all connections."""
@@ -184,9 +192,7 @@ class AsyncTransport:
         if self._peer is None:
             self._loop = _running()
             limits = self._failover_limits if len(self._addresses) > 1 else self._limits
-            self._peer = Channel(
-                self._addresses, me=lambda: Identity("client", "python"), limits=limits, on_up=self._register_keyspace
-            )
+            self._peer = Channel(self._addresses, me=lambda: self._me, limits=limits, on_up=self._register_keyspace)
             self._peer.start()
         return self._peer
 
@@ -239,8 +245,9 @@ ROUTES_TIMEOUT_S = 5.0
 class NodeChannels(NodeDirectory[Channel]):
     """The routes to the nodes, and a channel to each. Belongs to one event loop."""
 
-    def __init__(self, *, keyspace: str, limits: Limits) -> None:
+    def __init__(self, *, me: Identity, keyspace: str, limits: Limits) -> None:
         super().__init__(keyspace)
+        self._me = me
         self._limits = limits
         self.has_routes = False
         """Whether any of the nodes has an address."""
@@ -302,7 +309,7 @@ class NodeChannels(NodeDirectory[Channel]):
         self.has_routes = self._known is not None and bool(self._known[1])
 
     def _create_peer(self, node: str, address: str, cluster_id: str) -> Channel:
-        me, expected = Identity("client", "python", cluster_id), Identity("node", node)
+        me, expected = replace(self._me, cluster_id=cluster_id), Identity("node", node)
         return Channel([address], me=lambda: me, expected=expected, limits=self._limits, retry_max_s=COOLDOWN_MAX_S)
 
     def _close_all(self, channels: Iterable[Channel]) -> None:

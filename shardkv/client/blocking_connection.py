@@ -7,30 +7,27 @@ that the kernel did not take completely was not received.
 
 from __future__ import annotations
 
-import os
 import socket
 import time
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import accumulate
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
 from shardkv import system
+from shardkv.client.blocking_socket import ReceiveBuffer, open_socket
 from shardkv.client.outcome import ConnectionLost, Outcome
 from shardkv.errors import BatchTooLarge, FrameTooLarge, RouterUnavailable, ShardKVError
 from shardkv.hybrid_clock import COUNTER_BITS
-from shardkv.limits import KIB, MIB, Limits
+from shardkv.limits import KIB, Limits
 from shardkv.transport.address import (
     Address,
-    check_not_itself,
-    connected_socket,
     end_of,
     format_address,
-    is_socket,
     is_tcp,
-    resolvable,
+    link_to,
 )
 from shardkv.wire.frames import (
     HEADER_BYTES,
@@ -43,12 +40,14 @@ from shardkv.wire.frames import (
     decode_reply,
     encode,
     encode_frame,
-    frame_too_large,
     malformed,
     payload_of,
 )
-from shardkv.wire.hello import CHALLENGE_BYTES, Identity, check_hello, prove
+from shardkv.wire.hello import Exchange, Identity, Link, authenticate, greet
 from shardkv.wire.messages import NOTHING, Context, Hello, Op, raw
+
+if TYPE_CHECKING:
+    from shardkv.client.tls_socket import TlsSocket
 
 CTX = 1
 """Context id of the client's keyspace on each of its connections."""
@@ -84,7 +83,7 @@ class BlockingConnection:
     address: Address
     """The address passed to `open`."""
 
-    def __init__(self, sock: socket.socket, label: str, limits: Limits) -> None:
+    def __init__(self, sock: socket.socket, label: str, limits: Limits, tls: TlsSocket | None = None) -> None:
         self.label = label
         self.usable = True
         self.counted = True
@@ -98,6 +97,7 @@ class BlockingConnection:
         self._pinged = False
         """Whether nothing was received since the last ping, or since a send was blocked for as long."""
         self._sock = sock
+        self._tls = tls
         sock.settimeout(None)  # the kernel enforces timeouts: any other way takes more system calls
         self._kernel_timeouts = system.has_kernel_timeouts(sock)
         """Whether the kernel times out the calls of the socket. If not, the socket object does."""
@@ -134,12 +134,15 @@ class BlockingConnection:
         """
         who = f"{expected.role} {expected.name}" if expected is not None else "router"
         label = f"{who} at {format_address(*address)}"
-        connection, hello = cls._exchange_hellos(_connected(address, deadline), label, limits, me, expected, deadline)
+        connection, hello = cls._greet(address, label, limits, me, expected, deadline)
         try:
             if hello.socket is not None:
-                connection = connection._via_unix_socket(hello.socket, me, expected, deadline)
-            if me.secret is not None and is_tcp(connection._sock):
-                connection._authenticate(me, deadline)
+                # Without rights over TCP, a slow answer on the socket must be retried, not reported as a denial.
+                with suppress(OSError, OSError if hello.needs else ShardKVError):
+                    over_tcp, socket_deadline = connection, min(deadline, time.monotonic() + SOCKET_TIMEOUT_S)
+                    connection, hello = cls._greet((hello.socket, 0), label, limits, me, expected, socket_deadline)
+                    over_tcp.close()
+            connection._run(authenticate(me, hello, connection.link), deadline)
             connection.call(Op.CONTEXT, Context(CTX, keyspace, None, None), deadline)
         except BaseException:
             connection.close()
@@ -149,41 +152,33 @@ class BlockingConnection:
         return connection
 
     @classmethod
-    def _exchange_hellos(
-        cls, sock: socket.socket, label: str, limits: Limits, me: Identity, expected: Identity | None, deadline: float
+    def _greet(
+        cls, address: Address, label: str, limits: Limits, me: Identity, expected: Identity | None, deadline: float
     ) -> tuple[BlockingConnection, Hello]:
-        """Exchange hellos over `sock`. Returns the connection and the peer's hello. Raises OSError, ShardKVError."""
-        connection = cls(sock, label, limits)
+        """Connect and exchange hellos. Returns the connection and the peer's hello. Raises OSError, ShardKVError."""
+        sock, tls = open_socket(address, me.tls and me.tls.connect(address[0], is_entry=expected is None), deadline)
         try:
-            if is_tcp(sock):
-                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            connection = cls(sock, label, limits, tls)
             connection._next_id = 0
-            hello = Hello.decode(connection.call(Op.HELLO, me.hello(end=end_of(sock.getsockname())), deadline))
-            check_hello(me, hello, expected=expected)
+            return connection, connection._run(greet(me, expected, end_of(sock.getsockname())), deadline)
         except BaseException:
-            connection.close()
+            sock.close()
             raise
-        return connection, hello
 
-    def _authenticate(self, me: Identity, deadline: float) -> None:
-        """Prove that both sides have the secret of the cluster. Raises AuthError."""
-        challenge = os.urandom(CHALLENGE_BYTES)
-        answered = Hello.decode(self.call(Op.HELLO, me.hello(challenge=challenge), deadline))
-        self.call(Op.HELLO, prove(me, answered, challenge), deadline)
-
-    def _via_unix_socket(
-        self, path: str, me: Identity, expected: Identity | None, deadline: float
-    ) -> BlockingConnection:
-        """Return a connection to the same process through its Unix socket, or `self` if that fails."""
-        socket_deadline = min(deadline, time.monotonic() + SOCKET_TIMEOUT_S)
+    def _run(self, exchange: Exchange, deadline: float) -> Hello:
+        """Run a part of the handshake."""
+        answer: Any = None
         try:
-            sock = connected_socket(path)
-            unix_connection, _ = self._exchange_hellos(sock, self.label, self._limits, me, expected, socket_deadline)
-        except (OSError, ShardKVError):
-            return self
-        self.close()
-        return unix_connection
+            while True:
+                answer = self.call(*exchange.send(answer), deadline)
+        except StopIteration as end:
+            return cast(Hello, end.value)
+
+    @property
+    def link(self) -> Link:
+        if not is_tcp(self._sock):
+            return Link()
+        return link_to(self._sock.getpeername(), self._tls.fingerprint if self._tls else None)
 
     def close(self) -> None:
         self.usable = False
@@ -208,7 +203,7 @@ class BlockingConnection:
             size = HEADER_BYTES + len(body)
             start = len(body).to_bytes(HEADER_BYTES, "big") + body[:JOINED_BYTES_MAX]
             try:
-                sent = 0 if self._polls else self._sock.send(start)
+                sent = 0 if self._polls else (self._tls or self._sock).send(start)
             except (BlockingIOError, TimeoutError):  # the kernel took nothing until the timeout
                 sent = 0
             while sent < size:
@@ -255,7 +250,7 @@ class BlockingConnection:
             header = len(last).to_bytes(HEADER_BYTES, "big")
             start = b"".join([*map(encode_frame, bodies), header, last[:JOINED_BYTES_MAX]])
             with suppress(BlockingIOError, TimeoutError):  # as in `request`, which is spared a call
-                self._sent_bytes = 0 if self._polls else self._sock.send(start)
+                self._sent_bytes = 0 if self._polls else (self._tls or self._sock).send(start)
             while self._sent_bytes < size:
                 self._sent_bytes += self._send(_unsent(start, last, size - self._sent_bytes), deadline)
         except (OSError, ShardKVError) as error:
@@ -312,7 +307,7 @@ class BlockingConnection:
         self._set_timeout(self._wait_s(deadline))
         if not self._polls or system.wait_ready([self._sock.fileno()], self._timeout_s, writing=True):
             with suppress(BlockingIOError, TimeoutError):
-                sent = self._sock.send(data)
+                sent = (self._tls or self._sock).send(data)
                 self._pinged = False
                 return sent
         self._on_silence(deadline, sending=True)
@@ -334,7 +329,9 @@ class BlockingConnection:
             self.silent = True
             raise ConnectionResetError("it fell silent")
         if self.replaceable and not sending:  # a ping must not interrupt a half-sent frame
-            self._sock.send(encode_frame(encode(Call(PING_ID, 0, 0, None, Op.PING, NOTHING))))
+            ping = encode_frame(encode(Call(PING_ID, 0, 0, None, Op.PING, NOTHING)))
+            if (self._tls or self._sock).send(ping) < len(ping):
+                raise ConnectionResetError("it fell silent")
         self._pinged = True
         self._set_timeout(self._wait_s(deadline))
 
@@ -353,15 +350,17 @@ class BlockingConnection:
 
         Raises the errors of `_on_silence`, and ConnectionResetError if the peer closed the connection.
         """
-        if self._polls and not system.wait_ready([self._sock.fileno()], self._wait_s(deadline)):
+        tls = self._tls
+        must_poll = self._polls and not (tls and tls.unread)
+        if must_poll and not system.wait_ready([self._sock.fileno()], self._wait_s(deadline)):
             self._on_silence(deadline, sending=False)
             return
         try:
-            count = self._sock.recv_into(self._inbox.room())
+            count = (tls or self._sock).recv_into(self._inbox.room())
         except (BlockingIOError, TimeoutError):
             self._on_silence(deadline, sending=False)
             return
-        if not count:
+        if not count and tls is None:
             raise ConnectionResetError("it was closed")
         for body in self._inbox.add(count):
             try:
@@ -398,103 +397,5 @@ def _unsent(start: bytes, body: bytes, count: int) -> memoryview:
     return memoryview(start)[behind_start - count :] if count > behind_start else memoryview(body)[-count:]
 
 
-def _connected(address: Address, deadline: float) -> socket.socket:
-    """Connect to the first address of the host that answers. Each gets an equal share of the remaining time."""
-    if is_socket(address[0]):
-        return connected_socket(address[0])
-    found = socket.getaddrinfo(resolvable(address[0]), address[1], type=socket.SOCK_STREAM)
-    failure = OSError(f"{address[0]} has no address")
-    for number, (family, kind, protocol, _, where) in enumerate(found):
-        left = deadline - time.monotonic()
-        if left <= 0:
-            raise TimeoutError("timed out")
-        sock = socket.socket(family, kind, protocol)
-        try:
-            sock.settimeout(left / (len(found) - number))
-            sock.connect(where)
-            check_not_itself(sock)
-        except OSError as error:
-            sock.close()
-            failure = error
-        except BaseException:
-            sock.close()
-            raise
-        else:
-            return sock
-    raise failure
-
-
 def reason_of(error: OSError) -> str:
     return (error.strerror or str(error)).lower()
-
-
-BUFFER_BYTES_INITIAL = 64 * KIB
-KEPT_BYTES_MAX = 4 * MIB
-
-
-class ReceiveBuffer:
-    """The receive buffer of one connection. Receive into `room()`, then call `add` for the complete frames.
-
-    A page of a scan is a megabyte. Allocating memory for each piece received, and copying the page to decode it, would
-    cost more than the decoding. Here the kernel writes directly to the memory that the page is decoded from.
-
-    Invariants: a returned body is valid only until the next call of `room`; a frame over the size limit is refused
-    before its body is read; the buffer is at most twice as long as the most it ever held, and is replaced when it is
-    empty and longer than KEPT_BYTES_MAX.
-    """
-
-    __slots__ = ("_body_bytes_max", "_end", "_large_bytes", "_partial_frame_bytes", "_start", "_view")
-
-    def __init__(self, body_bytes_max: int) -> None:
-        self._body_bytes_max = body_bytes_max
-        self._view = memoryview(bytearray(BUFFER_BYTES_INITIAL))
-        self._start = self._end = 0
-        """Bounds of the bytes that are not part of a returned body yet."""
-        self._partial_frame_bytes = 0
-        """Length of the incomplete frame at the end, with its header; 0: there is none, or its length is unknown."""
-        self._large_bytes = 0
-        """Length of the last buffer that was replaced. The next large frame probably needs as much."""
-
-    def room(self) -> memoryview:
-        """Return the memory for the next bytes; never empty."""
-        held = self._end - self._start
-        if not held:
-            self._start = self._end = 0
-            if len(self._view) > KEPT_BYTES_MAX:
-                self._large_bytes = len(self._view)
-                self._view = memoryview(bytearray(BUFFER_BYTES_INITIAL))
-        elif self._end == len(self._view) or (
-            self._start and self._start + self._partial_frame_bytes > len(self._view)
-        ):
-            self._compact(held)
-        return self._view[self._end :] if self._end else self._view
-
-    def _compact(self, held: int) -> None:
-        """Move the held bytes to the front, of a longer buffer if this one is full."""
-        view = self._view
-        if held == len(view):
-            view = memoryview(bytearray(min(max(2 * held, self._large_bytes), self._partial_frame_bytes)))
-        view[:held] = self._view[self._start : self._end]
-        self._view, self._start, self._end = view, 0, held
-
-    def add(self, count: int) -> list[memoryview]:
-        """Add `count` received bytes and return the bodies of all complete frames.
-
-        Raises FrameTooLarge; the stream is unusable afterwards.
-        """
-        view, start = self._view, self._start
-        self._end = end = self._end + count
-        bodies = []
-        self._partial_frame_bytes = 0
-        while end - start >= HEADER_BYTES:
-            length = int.from_bytes(view[start : start + HEADER_BYTES], "big")
-            if length > self._body_bytes_max:
-                raise frame_too_large(length, self._body_bytes_max)
-            stop = start + HEADER_BYTES + length
-            if stop > end:
-                self._partial_frame_bytes = HEADER_BYTES + length
-                break
-            bodies.append(view[start + HEADER_BYTES : stop])
-            start = stop
-        self._start = start
-        return bodies

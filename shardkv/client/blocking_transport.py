@@ -18,6 +18,7 @@ import time
 import weakref
 from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress
+from dataclasses import replace
 
 import msgspec
 
@@ -42,6 +43,7 @@ class BlockingTransport:
         self,
         addresses: Sequence[Address],
         *,
+        me: Identity,
         keyspace: str,
         connections_max: int,
         limits: Limits,
@@ -55,7 +57,7 @@ class BlockingTransport:
         self._routers = Pool(
             addresses,
             size=connections_max,
-            me=Identity("client", "python"),
+            me=me,
             keyspace=keyspace,
             limits=limits,
             patient=not retry_writes,
@@ -356,7 +358,7 @@ class NodePools(NodeDirectory[NodePool]):
         try:
             connection = BlockingConnection.open(
                 pool.address,
-                me=Identity("client", "python", cluster_id),
+                me=replace(self._routers.me, cluster_id=cluster_id),
                 keyspace=self._keyspace,
                 limits=self._routers.limits,
                 deadline=time.monotonic() + CONNECT_TIMEOUT_S,

@@ -29,7 +29,7 @@ from shardkv.errors import ClientClosed, DeadlineExceeded, RouterUnavailable, Sh
 from shardkv.forks import call_on_fork
 from shardkv.limits import Limits
 from shardkv.transport.address import Address, format_address, is_loopback
-from shardkv.wire.hello import Identity
+from shardkv.wire.hello import Identity, TlsError
 
 log = logging.getLogger(__name__)
 
@@ -85,7 +85,7 @@ class Pool:
         self._avoided: dict[Address, float] = {}
         """For each silent router, the time (monotonic) until which it is tried last."""
         self.size = size
-        self._me = me
+        self.me = me
         self.keyspace = keyspace
         self.limits = limits
         self._next_address = itertools.count(random.randrange(len(self._addresses)))
@@ -281,7 +281,7 @@ class Pool:
         reasons: dict[str, str] = {}
         refused_until = time.monotonic() + REFUSED_S
         for attempt in itertools.count():
-            refused = not self._reached
+            refused, unverified = not self._reached, 0
             for address in self._addresses_by_preference():
                 try:
                     connection = self._open(address, attempt, deadline)
@@ -291,7 +291,8 @@ class Pool:
                     reasons[format_address(*address)] = reason_of(error)
                     refused = refused and nothing_runs(address, error)
                 except ShardKVError as error:
-                    if not error.retriable:
+                    unverified += isinstance(error, TlsError)
+                    if unverified == len(self._addresses) or not (error.retriable or isinstance(error, TlsError)):
                         raise
                     reasons[format_address(*address)] = error.message.rstrip(".")
                     refused = False
@@ -314,7 +315,7 @@ class Pool:
         elif is_loopback(address[0]) and deadline - now > 2 * LOCAL_CONNECT_TIMEOUT_S:
             deadline = now + min(LOCAL_CONNECT_TIMEOUT_S * 2 ** min(attempt, 9), (deadline - now) / 2)
         connection = BlockingConnection.open(
-            address, me=self._me, keyspace=self.keyspace, limits=self.limits, deadline=deadline
+            address, me=self.me, keyspace=self.keyspace, limits=self.limits, deadline=deadline
         )
         self._has_several_routers |= connection.shares_port
         connection.replaceable = self._has_several_routers and not self.patient

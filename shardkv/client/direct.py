@@ -13,6 +13,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Iterable, Sequence
+from itertools import repeat
 from typing import Generic, TypeVar, cast
 
 import msgspec
@@ -75,6 +76,9 @@ def goes_direct(call: ClientCall) -> bool:
 
 def scatter_direct(routes: Routes, rows: Rows) -> list[NodeRows]:
     """Split the rows by node. Returns nothing if they must go through a router."""
+    writable = routes.writable
+    if writable is not None and type(rows) is Write and not all(map(bytes.startswith, rows.keys, repeat(writable))):
+        return []  # a router denies the whole write, whereas each node would judge only its part
     try:
         return scatter(routes.view, rows)
     except InvalidArgument:

@@ -17,7 +17,7 @@ import msgspec
 from shardkv.client.blocking_connection import CTX, deadline_to_send_ms
 from shardkv.client.direct import DirectRows
 from shardkv.client.outcome import ConnectionLost, Outcome
-from shardkv.errors import BatchTooLarge, KeyTooLarge, ShardKVError, UnavailableError, ValueTooLarge
+from shardkv.errors import AuthError, BatchTooLarge, KeyTooLarge, ShardKVError, UnavailableError, ValueTooLarge
 from shardkv.topology.scatter import NodeRows
 from shardkv.transport.channel import Channel
 from shardkv.wire.frames import Read, Refused, Reply, Request, Rows, Values, Write, Written, encode
@@ -32,7 +32,7 @@ JOINED_ROWS_MAX = 1000
 """Maximum number of rows in a joined frame: a server handles a frame without interruption."""
 JOINED_VALUE_BYTES_MAX = 64 * 1024
 """Maximum size of a value in a joined frame. Copying a larger one would cost more than it saves."""
-TOO_LARGE = {error.code for error in (BatchTooLarge, KeyTooLarge, ValueTooLarge)}
+RETRIED_APART = {error.code for error in (AuthError, BatchTooLarge, KeyTooLarge, ValueTooLarge)}
 """Codes of refusals that may concern a single row of a joined frame, or only all rows together."""
 NOT_CONNECTED = ConnectionLost("A node is not connected.", sent=False)
 """Outcome of a request that was not sent, because it must go through a router."""
@@ -109,7 +109,7 @@ class SentFrame(msgspec.Struct, eq=False):
             else:
                 open_places = self.open_places = self.open_places or set(range(len(members)))
                 for place, answer in enumerate(answers_to(reply, [1] * len(members))):
-                    if answer.problems and answer.problems[0].code in TOO_LARGE:
+                    if answer.problems and answer.problems[0].code in RETRIED_APART:
                         self._send_row(place)
                     elif answer.places or answer.problems:
                         members[place].deliver(answer)
@@ -124,7 +124,7 @@ class SentFrame(msgspec.Struct, eq=False):
                 self._send_apart(BatchTooLarge(reply.message))  # the peer closed the connection because of this frame
             elif isinstance(reply, ShardKVError):
                 self._deliver(ConnectionLost(reply.message, sent=not isinstance(reply, UnavailableError)))
-            elif isinstance(reply, Refused) and reply.code in TOO_LARGE:
+            elif isinstance(reply, Refused) and reply.code in RETRIED_APART:
                 self._send_apart(reply.error())
             else:
                 self._deliver(reply)
@@ -135,7 +135,7 @@ class SentFrame(msgspec.Struct, eq=False):
             member.deliver(outcome)
 
     def _send_apart(self, error: ShardKVError) -> None:
-        """Send a frame for each member, because the rows do not fit in one, or because one of them is too large."""
+        """Send a frame for each member, because the rows do not fit in one, or because one is too large or denied."""
         if len(self.members) == 1:
             self._deliver(error)
             return

@@ -10,22 +10,14 @@ from typing import Any, Generic, Literal, NoReturn, Self, cast, overload
 from typing_extensions import TypeVar
 
 from shardkv.client import requests
-from shardkv.client.arguments import (
-    DEFAULT_TIMEOUT_S,
-    Decode,
-    Out,
-    as_given,
-    as_text,
-    to_addresses,
-    to_keyspace,
-    to_timeout_s,
-)
+from shardkv.client.arguments import DEFAULT_TIMEOUT_S, Decode, Out, as_given, as_text, to_keyspace, to_timeout_s
 from shardkv.client.blocking_transport import BlockingTransport
 from shardkv.client.calls import ClientCall, State, WriteCall, raise_failure
 from shardkv.client.connection_pool import closed_error
 from shardkv.client.partial import PartialCount, PartialDict, wants_partial
 from shardkv.client.retries import Attempts, SessionPool
 from shardkv.client.scan import Scan, ScanPlan, expiring_of, keys_of, pairs_of, plan_range, plan_scan
+from shardkv.client.target import DEFAULT_KEYSPACE, FilePath, to_target
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.locks import Lock
 from shardkv.units import Ttl, Ttls, seconds_to_ms
@@ -165,7 +157,10 @@ class Client(BlockingRunner, Generic[Out, Value, In]):
             for key, value in db.scan(prefix="user:"):
                 ...
 
-    `addresses`: "HOST:PORT" of a router, several separated by commas, or a list.
+    `addresses`: "HOST:PORT" of a router, several separated by commas, or a list. Also a URL:
+    "shardkvs://USER:PASSWORD@HOST:PORT/KEYSPACE", or "shardkv://..." without TLS. Other arguments override its parts.
+    `user`, `password`: log in, with a token or a password. Default: the variables SHARDKV_USER and SHARDKV_PASSWORD.
+    `ca_file`: use TLS, and trust the CAs in this PEM file. Default: the variable SHARDKV_CA_FILE.
     `timeout`: default timeout of a call, in seconds.
     `decode_responses`: return keys and values as str.
     `codec`: "json", "msgpack", or an object with `encode` and `decode`, which converts every value. Keys stay as they
@@ -193,6 +188,9 @@ class Client(BlockingRunner, Generic[Out, Value, In]):
         limits: Limits = ...,
         retry_writes: bool = ...,
         direct: bool = ...,
+        user: str | None = ...,
+        password: str | None = ...,
+        ca_file: FilePath | None = ...,
         codec: None = ...,
     ) -> None: ...
     @overload
@@ -207,6 +205,9 @@ class Client(BlockingRunner, Generic[Out, Value, In]):
         limits: Limits = ...,
         retry_writes: bool = ...,
         direct: bool = ...,
+        user: str | None = ...,
+        password: str | None = ...,
+        ca_file: FilePath | None = ...,
         codec: None = ...,
     ) -> None: ...
     @overload
@@ -221,6 +222,9 @@ class Client(BlockingRunner, Generic[Out, Value, In]):
         limits: Limits = ...,
         retry_writes: bool = ...,
         direct: bool = ...,
+        user: str | None = ...,
+        password: str | None = ...,
+        ca_file: FilePath | None = ...,
         codec: CodecName,
     ) -> None: ...
     @overload
@@ -235,6 +239,9 @@ class Client(BlockingRunner, Generic[Out, Value, In]):
         limits: Limits = ...,
         retry_writes: bool = ...,
         direct: bool = ...,
+        user: str | None = ...,
+        password: str | None = ...,
+        ca_file: FilePath | None = ...,
         codec: CodecName,
     ) -> None: ...
     @overload
@@ -249,6 +256,9 @@ class Client(BlockingRunner, Generic[Out, Value, In]):
         limits: Limits = ...,
         retry_writes: bool = ...,
         direct: bool = ...,
+        user: str | None = ...,
+        password: str | None = ...,
+        ca_file: FilePath | None = ...,
         codec: Codec[Item],
     ) -> None: ...
     @overload
@@ -263,25 +273,33 @@ class Client(BlockingRunner, Generic[Out, Value, In]):
         limits: Limits = ...,
         retry_writes: bool = ...,
         direct: bool = ...,
+        user: str | None = ...,
+        password: str | None = ...,
+        ca_file: FilePath | None = ...,
         codec: Codec[Item],
     ) -> None: ...
     def __init__(
         self,
         addresses: str | Iterable[str] | None = None,
         *,
-        keyspace: str = "default",
+        keyspace: str = DEFAULT_KEYSPACE,
         timeout: float = DEFAULT_TIMEOUT_S,
         decode_responses: bool = False,
         connections_max: int = 32,
         limits: Limits = DEFAULT_LIMITS,
         retry_writes: bool = True,
         direct: bool = True,
+        user: str | None = None,
+        password: str | None = None,
+        ca_file: FilePath | None = None,
         codec: CodecName | Codec[Any] | None = None,
     ) -> None:
-        keyspace = to_keyspace(keyspace)
+        target = to_target(addresses, user, password, ca_file)
+        keyspace = to_keyspace(target.keyspace if keyspace is DEFAULT_KEYSPACE else keyspace)
         self._codec = to_codec(codec)
         transport = BlockingTransport(
-            to_addresses(addresses),
+            target.addresses,
+            me=target.me,
             keyspace=keyspace,
             connections_max=connections_max,
             limits=limits,

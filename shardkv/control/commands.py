@@ -12,7 +12,7 @@ from typing import Any, Literal, TypeVar, get_type_hints
 
 import msgspec
 
-from shardkv.control import jobs, keyspaces, recovery, replica_count, restore
+from shardkv.control import jobs, keyspaces, recovery, replica_count, restore, users
 from shardkv.control.changes import TransactionBuilder
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.colocation import plan_colocation
@@ -259,6 +259,10 @@ def _check_count(shards: list[int], count: int) -> list[int]:
     return shards
 
 
+USER_COMMANDS = {
+    function.__name__: _change_of("name", function)
+    for function in (users.add_user, users.remove_user, users.rotate_user, users.grant, users.revoke)
+}
 ADMIN_COMMANDS: dict[str, AdminCommand] = {
     "add_node": _command(jobs.submit_add, _reply_added),
     "remove_node": _new_job(remove_node),

@@ -237,6 +237,8 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     last_backup: LastBackupDocument | None = None
     placing: bool = False
     """Whether the cluster is new, and still waits for the nodes of its first keyspace."""
+    certificates: dict[str, int] = {}
+    """For each process with TLS: the Unix time at which its certificate or its CA expires."""
 
 
 Settings = ControllerSettings

@@ -25,7 +25,7 @@ from shardkv.web import check_installed
 META = "meta"
 WEB = "web"
 WEB_HOST = "127.0.0.1"
-"""The page has no login, so it stays on this machine wherever the routers listen."""
+"""The page stays on this machine wherever the routers listen."""
 ANY_PORTS = (20_000, 32_000)
 """Range of the random port at which the search for a free one starts, so that two clusters rarely choose the same."""
 
@@ -95,7 +95,7 @@ def make_plan(
     if port == 0:
         port = known.port if known is not None else free_port(section.bind, near=random.randint(*ANY_PORTS))
     shape = _shape_of(section) if known is None else known
-    file = msgspec.structs.replace(shape, port=port, sockets=str(sockets))
+    file = msgspec.structs.replace(shape, port=port, sockets=str(sockets), secure=section.secure)
     config_file = config_file and str(Path(config_file).absolute())
     removed = tuple(before.removed) if before is not None else ()
     port_kept = known is not None and "cluster.port" not in config.given and port != section.port
@@ -222,7 +222,7 @@ def _router(plan: ClusterPlan, number: int) -> ProcessSpec:
         arguments += ["--secret-file", plan.layout.from_inside(plan.layout.secret)]
     if plan.routers > 1:
         arguments.append("--reuse-port")
-    if not is_loopback(plan.bind):
+    if not is_loopback(plan.bind) and not plan.config.is_secure:
         arguments.append("--insecure")
     return _spec(plan, name, "router", ["shardkv_router", "run"], arguments)
 
@@ -239,6 +239,8 @@ def _python() -> str:
 def _spec(plan: ClusterPlan, name: str, role: str, program: list[str], arguments: list[str]) -> ProcessSpec:
     log = plan.layout.log_of(name)
     common = ["--log-file", plan.layout.from_inside(log)]
+    if plan.file.secure:
+        common.append("--secure")
     if plan.config_file is not None:
         common += ["--config", plan.config_file]
     return ProcessSpec(name, role, (_python(), "-P", "-m", *program, *arguments, *common), log)

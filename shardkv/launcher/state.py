@@ -92,6 +92,8 @@ class ClusterFile(msgspec.Struct, frozen=True, kw_only=True):
     sockets: str = ""
     """Folder of the Unix sockets."""
     replicas: int = 1
+    secure: bool = False
+    """Whether it last ran with --secure. Forgetting that option must not open the cluster."""
 
 
 class ProcessRecord(msgspec.Struct, kw_only=True):

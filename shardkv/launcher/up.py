@@ -28,6 +28,7 @@ from shardkv.interpreter import python_executable
 from shardkv.launcher.lost_data import check_metadata, displaced_error
 from shardkv.launcher.plan import WEB, WEB_HOST, ClusterPlan, make_plan
 from shardkv.launcher.processes import cluster_at
+from shardkv.launcher.secure import check_adopted, ensure_certificates, how_to_connect, with_last_security
 from shardkv.launcher.sockets import check_port, remove_folder, restore_folder, socket_folder
 from shardkv.launcher.state import ClusterFile, Layout, ProcessesFile, read_state, write_private, write_state
 from shardkv.launcher.supervisor import Report, Supervisor
@@ -82,6 +83,7 @@ def summary(started: Started) -> str:
             table(header, rows),
             "",
             *problems,
+            *(how_to_connect(plan, command) if file.secure else ()),
             f"Try this: {command} put hello world && {command} get hello",
         ]
     )
@@ -129,7 +131,8 @@ def run_cluster(
     `report` receives messages for the user. Raises LaunchError, StorageError, InvalidArgument.
     """
     start_time = time.monotonic()
-    check_bind(config.cluster.bind, insecure=config.cluster.insecure)
+    config = with_last_security(config)
+    check_bind(config.cluster.bind, insecure=config.cluster.insecure or config.is_secure)
     open_files_max()
     layout = Layout(config.cluster.data_dir)
     lock = _lock(layout)
@@ -190,6 +193,9 @@ def _read_processes(layout: Layout, report: Report) -> ProcessesFile | None:
 def _start(plan: ClusterPlan, supervisor: Supervisor, before: ProcessesFile | None) -> list[str]:
     """Adopt running processes, and start the others. Return the names of adopted ones."""
     layout = plan.layout
+    check_adopted(plan, before.processes if before is not None else [])
+    if plan.file.secure and not plan.config.tls.cert_file:
+        ensure_certificates(layout.directory, plan.config)
     adopted = supervisor.adopt(before.processes if before is not None else [])
     if not any(supervisor.children[name].spec.role == "router" for name in adopted):
         _check_routers_port(plan)

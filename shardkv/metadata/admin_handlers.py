@@ -13,14 +13,24 @@ import asyncio
 import os
 import re
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from shardkv.control.certificate_expiry import expiry_warnings
 from shardkv.control.cluster_state import ClusterState
-from shardkv.control.commands import ADMIN_COMMANDS, NEED_REPORTS, AdminCommand, CommandResult, parse_arguments, plan
+from shardkv.control.commands import (
+    ADMIN_COMMANDS,
+    NEED_REPORTS,
+    USER_COMMANDS,
+    AdminCommand,
+    CommandResult,
+    parse_arguments,
+    plan,
+)
 from shardkv.control.comparison import Compare, Comparison
 from shardkv.control.recovery import plan_recovery
 from shardkv.control.status import (
@@ -33,13 +43,15 @@ from shardkv.control.status import (
     describe_shards,
     describe_status,
 )
+from shardkv.control.users import describe_users
 from shardkv.errors import InvalidArgument, MetadataUnavailable, ShardKVError, UnknownOperation
+from shardkv.metadata.access_states import AccessStates
 from shardkv.metadata.backups import backup_done, backup_view, restore_document
 from shardkv.metadata.meta_addresses import registered_metas, registered_version
 from shardkv.metadata.monitoring import last_backup, slow_requests
 from shardkv.metadata.report_poller import NodeReports
 from shardkv.metadata.store import steady_ms, wall_ms
-from shardkv.topology.documents import METAS, ROUTERS, NodeDocument
+from shardkv.topology.documents import METAS, ROUTERS, USERS, NodeDocument
 from shardkv.transport.channel import Channel
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, Compact, CompactReply, MetaCompare, MetaPut, MetaTxn, Op
@@ -70,6 +82,7 @@ class AdminHandlers:
         self._view = service.view
         self._me = service.me
         self._reports = NodeReports(me=service.me)
+        self._access = AccessStates(service.view, service.me)
 
         self._commands: dict[str, Handler] = {
             "topology": self._topology,
@@ -85,10 +98,13 @@ class AdminHandlers:
             "compact": self._compact,
             "compare": self._compare,
             **{name: partial(self._apply_once, command) for name, command in ADMIN_COMMANDS.items()},
+            **{name: partial(self._change_users, command) for name, command in USER_COMMANDS.items()},
+            "users": self._users,
+            "user_documents": self._user_documents,
             "forget": partial(self._apply_once, self._forget),
             "backup_view": self._backup_view,
             "backup_done": partial(self._apply_once, partial(backup_done, self._view)),
-            "restore_document": partial(self._apply_once, partial(restore_document, self._view)),
+            "restore_document": partial(self._change_users, partial(restore_document, self._view)),
         }
 
     async def handle(self, request: dict[str, Any]) -> dict[str, Any]:
@@ -127,6 +143,15 @@ class AdminHandlers:
             if result.applied:
                 return reply
         raise MetadataUnavailable("Too many concurrent changes; nothing was changed.", hint="Retry.")
+
+    async def _change_users(self, command: AdminCommand, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Answer only when the change is in force, so that the caller's next request meets it."""
+        reply = await self._apply_once(command, arguments)
+        with suppress(MetadataUnavailable):
+            await self._service.catch_up()
+            await self._service.catch_up()  # the first read may have started before the change
+            await self._access.wait_for_users()
+        return reply
 
     def _with_reply(self, txn: MetaTxn, token: str, reply: dict[str, Any]) -> MetaTxn:
         now_ms = wall_ms()
@@ -182,7 +207,7 @@ class AdminHandlers:
     # Queries
 
     async def _topology(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Return all documents, in a map for each key prefix; those without a prefix under `single`.
+        """Return all documents but users, in a map for each key prefix; those without a prefix under `single`.
 
         They are decoded without a schema, which keeps fields of later versions.
         """
@@ -192,7 +217,15 @@ class AdminHandlers:
             prefix, slash, name = entry.key.partition("/")
             document = msgspec.msgpack.decode(entry.value or b"\x80")
             documents.setdefault(prefix if slash else "single", {})[name or prefix] = document
+        documents.pop(USERS.rstrip("/"), None)
         return documents
+
+    async def _users(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        return {"users": describe_users((await self._cluster_state(reports=False)).topology)}
+
+    async def _user_documents(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Return the users with their hashes, for the login of the web process."""
+        return {"user_documents": [*self._view.topology.users.values()]}
 
     async def _backup_view(self, arguments: dict[str, Any]) -> dict[str, Any]:
         await self._service.catch_up()
@@ -238,8 +271,10 @@ class AdminHandlers:
         except MetadataUnavailable as error:
             store_problem = error.message
         topology, metas, me = self._view.topology, registered_metas(self._view), self._me()
-        last_reports, processes = await asyncio.gather(
-            self._reports.latest(topology, fresh=arguments.get("fresh") is True), self._check_processes()
+        last_reports, processes, certificates = await asyncio.gather(
+            self._reports.latest(topology, fresh=arguments.get("fresh") is True),
+            self._check_processes(),
+            self._access.certificates(),
         )
         status = describe_status(
             ClusterState(topology, last_reports, steady_ms()),
@@ -247,6 +282,8 @@ class AdminHandlers:
             seen_by=f"{me.name} at {metas.get(me.name, 'an unlisted address')}",
             store_problem=store_problem,
         )
+        advice = [*status.advice, *expiry_warnings(certificates, wall_ms() / 1000)]
+        status = msgspec.structs.replace(status, advice=advice, certificates=certificates)
         return {"status": msgspec.structs.replace(status, meta=[*metas.values()], last_backup=last_backup(self._view))}
 
     async def _check_processes(self) -> list[Process]:

@@ -59,10 +59,11 @@ class _Compacted(Exception):
 class EtcdStore:
     """A MetaStore under `shardkv/<name>/` of the etcd cluster at `endpoints`. Use inside a running event loop."""
 
-    def __init__(self, endpoints: Sequence[Address], name: str) -> None:
-        self.label = f"etcd://{','.join(format_address(*endpoint) for endpoint in endpoints)}/{name}"
+    def __init__(self, endpoints: Sequence[Address], name: str, tls_files: tuple[str, str, str] | None = None) -> None:
+        scheme = "etcds" if tls_files else "etcd"
+        self.label = f"{scheme}://{','.join(format_address(*endpoint) for endpoint in endpoints)}/{name}"
         self._prefix = f"shardkv/{name}/".encode()
-        self._gateway = EtcdGateway(endpoints)
+        self._gateway = EtcdGateway(endpoints, tls_files)
         self._offset = 0
         """Added to the revisions of etcd."""
         self._offset_known = False

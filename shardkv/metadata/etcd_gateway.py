@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 import logging
 import random
+import ssl
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from time import monotonic
 from typing import Any, TypeVar
@@ -28,7 +29,9 @@ from shardkv.errors import (
     Overloaded,
     ShardKVError,
 )
+from shardkv.metadata.store import ETCD_USERS_HINT
 from shardkv.transport.address import Address, format_address, problem_of
+from shardkv.transport.tls import Tls, explain
 
 try:
     import aiohttp
@@ -149,8 +152,10 @@ class _NoSpace(OutcomeUnknown):
 class EtcdGateway:
     """Requests to one etcd cluster. Use inside a running event loop."""
 
-    def __init__(self, endpoints: Sequence[Address]) -> None:
-        self._urls = [f"http://{format_address(host, port)}" for host, port in endpoints]
+    def __init__(self, endpoints: Sequence[Address], tls_files: tuple[str, str, str] | None = None) -> None:
+        """`tls_files`: use TLS, with this CA, client certificate and key. Raises ConfigError."""
+        self._tls = Tls(*tls_files) if tls_files else None
+        self._urls = [f"{'https' if tls_files else 'http'}://{format_address(host, port)}" for host, port in endpoints]
         random.shuffle(self._urls)
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S)
         self._http = aiohttp.ClientSession(
@@ -287,7 +292,7 @@ class EtcdGateway:
     async def watch(self, body: dict[str, Any], *, url: str) -> AsyncGenerator[WatchReply, None]:
         """Yield the replies of a watch at this endpoint. Raises MetadataUnavailable, ClusterMismatch."""
         try:
-            async with self._http.post(f"{url}/v3/watch", data=msgspec.json.encode(body)) as response:
+            async with self._http.post(f"{url}/v3/watch", data=msgspec.json.encode(body), ssl=self._ssl) as response:
                 async for line in response.content:
                     line_reply = msgspec.json.decode(line, type=WatchLine, strict=False)
                     if line_reply.result is None:
@@ -301,7 +306,7 @@ class EtcdGateway:
     async def _post(self, url: str, path: str, body: dict[str, Any], kind: type[Kind]) -> Kind:
         """Send a request. Raises MetadataUnavailable (not sent), OutcomeUnknown (sent), or the error from etcd."""
         try:
-            async with self._http.post(url + path, data=msgspec.json.encode(body)) as response:
+            async with self._http.post(url + path, data=msgspec.json.encode(body), ssl=self._ssl) as response:
                 content = await response.read()
                 if response.status != 200:
                     raise _refusal(url, content)
@@ -309,10 +314,24 @@ class EtcdGateway:
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
             raise MetadataUnavailable(f"etcd at {url} cannot be reached: {_reason(error)}.") from error
         except (aiohttp.ClientError, OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise OutcomeUnknown(f"The reply of etcd at {url} was lost: {_reason(error)}.") from error
+            raise OutcomeUnknown(
+                f"The reply of etcd at {url} was lost: {_reason(error)}.{self._likely_cause()}"
+            ) from error
         if isinstance(reply, Reply):
             self._check_cluster(reply.header, url)
         return reply
+
+    @property
+    def _ssl(self) -> ssl.SSLContext | bool:
+        return True if self._tls is None else self._tls.contexts().client
+
+    def _likely_cause(self) -> str:
+        """Return a sentence for a lost reply, if etcd has never answered. It just closes such connections."""
+        if self._cluster_id:
+            return ""
+        if self._tls is None:
+            return " If it uses TLS, write etcds:// in the store."
+        return " If it requires a TLS client certificate, set one from its CA as cert_file and key_file in [metadata]."
 
     def _check_cluster(self, header: Header, url: str) -> None:
         """Reject a second etcd cluster: its revisions are unrelated to those of the first one."""
@@ -350,6 +369,8 @@ def _refusal(url: str, content: bytes) -> ShardKVError:
     with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError):
         refusal = msgspec.json.decode(content, type=_Refusal)
         message = f"etcd at {url} says: {refusal.message.removeprefix('etcdserver: ')}."
+        if "user name is empty" in refusal.message or "permission denied" in refusal.message:
+            return InvalidArgument(f"{message} It requires authentication.", hint=ETCD_USERS_HINT)
         if refusal.code == _NOT_FOUND:
             return LeaseNotFound(message)
         if "too large" in refusal.message or "larger than max" in refusal.message:
@@ -362,10 +383,16 @@ def _refusal(url: str, content: bytes) -> ShardKVError:
         if refusal.code == _EXHAUSTED:
             return Overloaded(message)
         return OutcomeUnknown(message)
+    if b"CommonName" in content:
+        return InvalidArgument(f"etcd at {url} requires authentication as one of its users.", hint=ETCD_USERS_HINT)
+    if b"HTTPS" in content:
+        return MetadataUnavailable(f"etcd at {url} uses TLS: write etcds:// in the store.")
     return OutcomeUnknown(f"etcd at {url} sent an invalid reply.")
 
 
 def _reason(error: BaseException) -> str:
+    if isinstance(error, aiohttp.ClientSSLError) and isinstance(error.__cause__, ssl.SSLError):
+        return explain(error.__cause__, "etcd", error.host).message.rstrip(".")
     if isinstance(error, aiohttp.ClientPayloadError | aiohttp.ServerDisconnectedError):
         return "the connection was closed"
     if isinstance(error, aiohttp.ClientConnectorError):

@@ -27,7 +27,7 @@ async def check_members(gateway: EtcdGateway, check_majority: CheckMajority) -> 
     replies = await asyncio.gather(*(_members_known_to(gateway, url) for url in urls))
     endpoints = {reply.header.member_id: url for url, reply in zip(urls, replies, strict=True) if reply.members}
     known = {member.id: member for reply in replies for member in reply.members}
-    found = known.values() or [MemberReply(name=url.removeprefix("http://"), urls=[url]) for url in urls]
+    found = known.values() or [MemberReply(name=url.rpartition("://")[2], urls=[url]) for url in urls]
     checks = (_check_member(gateway, check_majority, member, endpoints.get(member.id, "")) for member in found)
     return sorted(await asyncio.gather(*checks), key=lambda member: (member.name, member.address))
 
@@ -44,7 +44,7 @@ async def _check_member(
 ) -> Process:
     """Check that a member accepts writes. `endpoint`: where it has just answered, if it has."""
     url = endpoint or (member.urls[0] if member.urls else "")
-    address = url.removeprefix("http://") or ", ".join(member.peers)
+    address = url.rpartition("://")[2] or ", ".join(member.peers)
     result = partial(Process, member.name or "etcd", "etcd", address)
     if not url:
         return result("not answering", "It has not started yet.")

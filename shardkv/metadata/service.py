@@ -35,7 +35,6 @@ from shardkv.topology.view import Topology
 from shardkv.transport.loop import Backoff, Tasks, run_until, until_first
 from shardkv.transport.server import Server, handle_each, reply_with, unknown_operation
 from shardkv.transport.server_connection import Incoming, ServerConnection
-from shardkv.transport.server_handshake import check_trusted
 from shardkv.transport.systemd import report_start
 from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity
@@ -161,7 +160,6 @@ class MetaService:
         handle_each(batch, self._on_call)
 
     def _on_call(self, connection: ServerConnection, request: Call, deadline: float | None) -> None:
-        check_trusted(connection)
         match request.op:
             case Op.META_READ:
                 prefix = MetaRead.decode(request.payload).prefix
@@ -302,7 +300,7 @@ async def run_meta(options: MetaSettings, stop: asyncio.Event) -> int:
 
 
 async def _serve_cluster(store: MetaStore, cluster: ClusterDocument, options: MetaSettings, stop: asyncio.Event) -> int:
-    identity = Identity("meta", options.name, cluster.cluster_id, secret=options.secret)
+    identity = Identity("meta", options.name, cluster.cluster_id, secret=options.secret, tls=options.tls)
     poisoned = asyncio.Event()
 
     def on_poisoned() -> None:
@@ -310,7 +308,7 @@ async def _serve_cluster(store: MetaStore, cluster: ClusterDocument, options: Me
         stop.set()
 
     service = MetaService(store, me=lambda: identity, on_poisoned=on_poisoned)
-    server = Server(service, me=lambda: identity, limits=options.limits)
+    server = Server(service, me=lambda: identity, limits=options.limits, requires_users=options.requires_users)
     service.metrics = lambda: server.meter.report(len(server.connections), {"transactions": service.txns})
     server.service_unready = service.unready
     listing = MetaRegistration(store, options.name)

@@ -19,6 +19,7 @@ from typing import Protocol
 
 import msgspec
 
+from shardkv.config import MetadataSection
 from shardkv.control.status import Process
 from shardkv.data_directory import DirectoryLock
 from shardkv.disk_room import Ballast
@@ -117,7 +118,8 @@ def steady_ms() -> int:
 
 
 EMBEDDED = "embedded"
-ETCD = "etcd://"
+ETCD, ETCD_TLS = "etcd://", "etcds://"
+ETCD_USERS_HINT = "shardkv does not support etcd's passwords. Use etcds:// with a client certificate instead."
 DEFAULT_NAME = "default"
 LOCK_FILE = "LOCK"
 
@@ -127,22 +129,28 @@ class StoreSpec(msgspec.Struct, frozen=True):
 
     endpoints: tuple[Address, ...] = ()
     name: str = DEFAULT_NAME
+    tls_files: tuple[str, str, str] | None = None
+    """For etcds://: the CA, the client certificate and its key. Each may be empty."""
 
 
-def parse_store(text: str) -> StoreSpec:
-    """Parse a store option. Raises InvalidArgument."""
+def parse_store(text: str, section: MetadataSection | None = None) -> StoreSpec:
+    """Parse a store option. `section` has the certificates for etcds://. Raises InvalidArgument."""
     if text == EMBEDDED:
         return StoreSpec()
-    if not text.startswith(ETCD):
+    if "@" in text.partition("://")[2].partition("/")[0]:
+        raise InvalidArgument("The address of etcd cannot have a user.", hint=ETCD_USERS_HINT)
+    if not text.startswith((ETCD, ETCD_TLS)):
         raise InvalidArgument(
             f"{text!r} is not a metadata store.", hint="Write embedded, or etcd://HOST:PORT,HOST:PORT/NAME."
         )
-    addresses, _, name = text.removeprefix(ETCD).partition("/")
+    addresses, _, name = text.partition("://")[2].partition("/")
     if "/" in name or not name.isprintable():
         raise InvalidArgument(
             f"{name!r} is not a valid cluster name.", hint="Use printable characters without slashes."
         )
-    return StoreSpec(tuple(map(parse_address, addresses.split(","))), name or DEFAULT_NAME)
+    section = section or MetadataSection()
+    files = (section.ca_file, section.cert_file, section.key_file) if text.startswith(ETCD_TLS) else None
+    return StoreSpec(tuple(map(parse_address, addresses.split(","))), name or DEFAULT_NAME, files)
 
 
 @asynccontextmanager
@@ -154,7 +162,7 @@ async def open_store(choice: StoreSpec, data_dir: Path | None) -> AsyncIterator[
     if choice.endpoints:
         from shardkv.metadata.etcd import EtcdStore
 
-        async with aclosing(EtcdStore(choice.endpoints, choice.name)) as etcd:
+        async with aclosing(EtcdStore(choice.endpoints, choice.name, choice.tls_files)) as etcd:
             yield etcd
         return
     from shardkv.metadata.sqlite_store import SqliteStore

@@ -16,6 +16,8 @@ from typing import Any, Literal
 
 import msgspec
 
+from shardkv.topology.users import UserDocument
+
 TopologyBound = int | bytes
 """A token: an unsigned 64-bit int in a hash keyspace, a key in a range keyspace."""
 
@@ -374,6 +376,7 @@ _decoders: dict[str, msgspec.msgpack.Decoder[msgspec.Struct]] = {
     METAS: msgspec.msgpack.Decoder(MetaDocument),
     WANTED: msgspec.msgpack.Decoder(DesiredNodeDocument),
     JOBS: msgspec.msgpack.Decoder(JobDocument),
+    USERS: msgspec.msgpack.Decoder(UserDocument),
     COUNTERS: msgspec.msgpack.Decoder(CounterDocument),
     CONTROLLER_SETTINGS: msgspec.msgpack.Decoder(ControllerSettings),
 }

@@ -132,9 +132,18 @@ class Routes:
     each node checks that it owns the shard at the epoch in the request.
     """
 
-    __slots__ = ("addresses", "cluster_id", "revision", "shards", "view")
+    __slots__ = ("addresses", "cluster_id", "revision", "shards", "view", "writable")
 
-    def __init__(self, cluster_id: str, revision: int, view: KeyspaceView, addresses: dict[str, str]) -> None:
+    def __init__(
+        self,
+        cluster_id: str,
+        revision: int,
+        view: KeyspaceView,
+        addresses: dict[str, str],
+        writable: list[bytes] | None = None,
+    ) -> None:
+        self.writable = None if writable is None else tuple(writable)
+        """Prefixes of the keys that the client may write; None: all keys."""
         self.cluster_id = cluster_id
         self.revision = revision
         self.view = view
@@ -180,4 +189,4 @@ def parse_routes_reply(reply: RoutesReply, keyspace: str) -> Routes | None:
     if not shards or view.shards != shards or shards[0].start != _LOWEST[reply.partition]:
         raise RemoteProtocolError("The routes from a router do not cover the keyspace in order.")
     addresses = {name: address for name, address in reply.nodes if address}
-    return Routes(reply.cluster_id, reply.revision, view, addresses)
+    return Routes(reply.cluster_id, reply.revision, view, addresses, reply.writable)

@@ -26,6 +26,7 @@ from shardkv.topology.documents import (
     NODES,
     ROUTERS,
     SHARDS,
+    USERS,
     WANTED,
     ClusterDocument,
     ControllerSettings,
@@ -43,6 +44,7 @@ from shardkv.topology.documents import (
 )
 from shardkv.topology.shard_map import ShardMap
 from shardkv.topology.tokens import TOKEN_OF, TOKENS_OF, has_one_tag
+from shardkv.topology.users import UserDocument
 from shardkv.wire.frames import route_of
 
 DEFAULT_SETTINGS = ControllerSettings()
@@ -56,6 +58,7 @@ TABLES = {
     WANTED: "wanted",
     JOBS: "jobs",
     COUNTERS: "counters",
+    USERS: "users",
 }
 """For each family of store keys, the attribute of `Topology` that has its documents."""
 
@@ -132,6 +135,7 @@ class Topology(msgspec.Struct, frozen=True):
     settings: ControllerSettings = DEFAULT_SETTINGS
     revisions: SharedMap[str, int] = msgspec.field(default_factory=SharedMap)
     """Revision of each entry, by store key. Transactions based on this view compare it."""
+    users: SharedMap[str, UserDocument] = msgspec.field(default_factory=SharedMap)
 
     @property
     def members(self) -> dict[str, NodeDocument]:

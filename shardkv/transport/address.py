@@ -16,6 +16,7 @@ from typing import Any
 
 from shardkv import system
 from shardkv.errors import InvalidArgument
+from shardkv.wire.hello import Link
 
 Address = tuple[str, int]
 """Host and port, or the absolute path of a Unix socket and 0."""
@@ -29,6 +30,8 @@ def parse_address(text: str) -> Address:
         if path.startswith("/") and "\0" not in path:
             return path, 0
         raise InvalidArgument(f"{text!r} is not the address of a Unix socket.", hint="Write unix:/ABSOLUTE/PATH.")
+    if "@" in text or "://" in text:  # it may contain a password
+        raise InvalidArgument("A URL or a user name is not an address here.", hint="Write HOST:PORT.")
     host, colon, port = text.strip().rpartition(":")
     number = int(port) if port.isascii() and port.isdigit() and len(port) < 6 else -1
     if not colon or not host or "/" in host or not 0 <= number <= 65535:
@@ -129,6 +132,12 @@ def end_of(sockaddr: Any) -> str | None:
     `sockaddr`: the result of `getsockname` or `getpeername`.
     """
     return f"{_host_of(sockaddr)} {sockaddr[1]}" if isinstance(sockaddr, tuple) else None
+
+
+def link_to(peername: Any, fingerprint: bytes | None) -> Link:
+    """Describe a TCP connection. `peername`: the result of `getpeername`, or None if it is already broken."""
+    host = _host_of(peername) if peername else "unknown"
+    return Link(host, bool(fingerprint) or is_loopback(host), fingerprint or b"")
 
 
 def is_beside(end: str | None, peername: Any, sockname: Any) -> bool:

@@ -13,9 +13,8 @@ import asyncio
 import contextlib
 import itertools
 import logging
-import os
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from math import inf
 from time import time_ns
 from typing import Any, cast
@@ -38,15 +37,16 @@ from shardkv.hybrid_clock import COUNTER_BITS
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.transport.address import (
     Address,
-    check_not_itself,
-    connected_socket,
     end_of,
     format_address,
     is_loopback,
     is_socket,
+    is_tcp,
+    link_to,
     parse_address,
     problem_of,
 )
+from shardkv.transport.dial import dial
 from shardkv.transport.loop import PAUSE_MAX_S, Backoff
 from shardkv.transport.outbox import set_socket_options, write_frame
 from shardkv.wire.frames import (
@@ -62,7 +62,14 @@ from shardkv.wire.frames import (
     malformed,
     payload_of,
 )
-from shardkv.wire.hello import CHALLENGE_BYTES, Identity, check_hello, prove
+from shardkv.wire.hello import (
+    Exchange,
+    Identity,
+    Link,
+    TlsError,
+    authenticate,
+    greet,
+)
 from shardkv.wire.messages import NOTHING, Hello, Op, raw
 
 log = logging.getLogger(__name__)
@@ -126,6 +133,8 @@ class Channel:
         self._wire: _ChannelProtocol | None = None
         self._keeper: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()
+        self._unverified: set[Address] = set()
+        """Addresses whose TLS handshake failed since the last connection."""
 
     @property
     def label(self) -> str:
@@ -259,49 +268,60 @@ class Channel:
 
     async def _connect(self, address: Address, timeout_s: float) -> _ChannelProtocol | None:
         """Open a connection. If the process announces a Unix socket that we can use, return a connection to that."""
-        wire = await self._connect_to(address, timeout_s)
-        if wire is None or self.remote is None or self.remote.socket is None:
-            return wire
+        me, where = self.me(), format_address(*address)
         try:
-            unix_wire = await self._connect_to((self.remote.socket, 0), min(timeout_s, SOCKET_TIMEOUT_S))
-        except asyncio.CancelledError:
-            wire.abort()
-            raise
-        if unix_wire is not None:
-            wire.abort()
-        return unix_wire or wire
-
-    async def _connect_to(self, address: Address, timeout_s: float) -> _ChannelProtocol | None:
-        loop = asyncio.get_running_loop()
-        wire, where = _ChannelProtocol(self), format_address(*address)
-        known = self.last_problem.message
-        try:
-            async with asyncio.timeout(timeout_s):
-                if is_socket(address[0]):
-                    await loop.create_unix_connection(lambda: wire, sock=connected_socket(address[0]))
-                else:
-                    transport, _ = await loop.create_connection(lambda: wire, *address)
-                    if (sock := transport.get_extra_info("socket")) is not None:
-                        check_not_itself(sock)
-                self.remote = await wire.exchange_hellos()
+            with contextlib.ExitStack() as on_failure:
+                wire, hello = await self._greet(address, timeout_s)
+                on_failure.callback(lambda: wire.abort())
+                if hello.socket is not None:
+                    wire, hello = await self._switch(wire, hello, min(timeout_s, SOCKET_TIMEOUT_S))
+                async with asyncio.timeout(timeout_s):
+                    self.remote = await wire.run(authenticate(me, hello, wire.link), self.ids)
+                on_failure.pop_all()
         except TimeoutError:
             self.last_problem = UnavailableError(f"{where} did not answer within {timeout_s:g} s.")
         except (OSError, UnicodeError) as error:
             self.last_problem = UnavailableError(f"Cannot connect to {where}: {problem_of(error)}.")
             self.last_problem.__cause__ = error
-        except asyncio.CancelledError:
+        except ShardKVError as error:
+            self._on_refused(address, error)
+        else:
+            self._unverified.clear()
+            return wire
+        return None
+
+    async def _greet(self, address: Address, timeout_s: float) -> tuple[_ChannelProtocol, Hello]:
+        wire, me = _ChannelProtocol(self), self.me()
+        try:
+            async with asyncio.timeout(timeout_s):
+                await dial(address, wire, me.tls and me.tls.connect(address[0], is_entry=self.expected is None))
+                return wire, await wire.run(greet(me, self.expected, wire.end), itertools.count())
+        except BaseException:
             wire.abort()
             raise
-        except ShardKVError as error:
-            self.last_problem = error
-            if isinstance(error, ProtocolError | AuthError):
-                if error.message != known:
-                    log.warning("peer_refused peer=%r reason=%r", self.label, error.message)
-                self._changed.set()
-        else:
-            return wire
+
+    async def _switch(self, wire: _ChannelProtocol, hello: Hello, timeout_s: float) -> tuple[_ChannelProtocol, Hello]:
+        """Continue on the Unix socket of the hello, if possible."""
+        try:
+            switched = await self._greet((hello.socket or "", 0), timeout_s)
+        except (OSError, ShardKVError) as error:
+            if hello.needs and isinstance(error, TimeoutError | ShardKVError):
+                raise  # a slow answer must be retried, not reported as a denial over TCP
+            return wire, hello
         wire.abort()
-        return None
+        return switched
+
+    def _on_refused(self, address: Address, error: ShardKVError) -> None:
+        """Record why a handshake failed. Servers wait for a certificate to be replaced; clients try all addresses."""
+        if isinstance(error, ProtocolError | AuthError):
+            if error.message != self.last_problem.message:
+                log.warning("peer_refused peer=%r reason=%r", self.label, error.message)
+            self._changed.set()
+        if isinstance(error, TlsError):
+            self._unverified.add(address)
+            if self.me().role != "client" or not self._unverified.issuperset(self.addresses):
+                error = UnavailableError(error.message)
+        self.last_problem = error
 
     def _on_connected(self, wire: _ChannelProtocol) -> None:
         if wire.open:
@@ -336,34 +356,27 @@ class _ChannelProtocol(asyncio.Protocol):
         """Whether the peer owes a reply."""
         self._silent_checks = 0
         self._unsent_bytes = 0
+        self.end: str | None = None
+        self.link = Link()
 
     @property
     def open(self) -> bool:
         """Whether requests can still be sent."""
         return self._transport is not None and not self._transport.is_closing()
 
-    async def exchange_hellos(self) -> Hello:
-        """Exchange hellos, and proofs of the secret. Raises the error of either side."""
-        me, end = self._peer.me(), self._end()
+    async def run(self, exchange: Exchange, ids: Iterator[int]) -> Hello:
+        """Run a part of the handshake. Raises the error of either side."""
+        answer: Any = None
         try:
-            hello = await self._exchange_hello(0, me.hello(end=end))
+            while True:
+                op, message = exchange.send(answer)
+                reply: asyncio.Future[Reply | ShardKVError] = self._loop.create_future()
+                self.send(next(ids), Call(0, 0, 0, None, op, raw(message)), reply_into(reply))
+                answer = payload_of(await reply)
+        except StopIteration as end:
+            return cast(Hello, end.value)
         except OutcomeUnknown:
             raise UnavailableError(f"{self._peer.label} closed the connection during the hello.") from None
-        check_hello(me, hello, expected=self._peer.expected)
-        if me.secret is not None and end is not None:
-            challenge = os.urandom(CHALLENGE_BYTES)
-            peer_hello = await self._exchange_hello(next(self._peer.ids), me.hello(challenge=challenge))
-            await self._exchange_hello(next(self._peer.ids), prove(me, peer_hello, challenge))
-        return hello
-
-    async def _exchange_hello(self, request_id: int, hello: Hello) -> Hello:
-        """Send a hello and return the peer's answer. Raises the peer's error."""
-        reply_future: asyncio.Future[Reply | ShardKVError] = self._loop.create_future()
-        self.send(request_id, Call(0, 0, 0, None, Op.HELLO, raw(hello)), reply_into(reply_future))
-        return Hello.decode(payload_of(await reply_future))
-
-    def _end(self) -> str | None:
-        return end_of(self._transport.get_extra_info("sockname")) if self._transport is not None else None
 
     def send(self, request_id: int, request: Request, on_reply: OnReply) -> int:
         request.id, request.clock = request_id, time_ns() // 1_000_000 << COUNTER_BITS
@@ -404,6 +417,9 @@ class _ChannelProtocol(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=self._peer.limits.output_bytes_max // 4)
         set_socket_options(transport)
+        info = transport.get_extra_info
+        if (sock := info("socket")) is None or is_tcp(sock):
+            self.end, self.link = end_of(info("sockname")), link_to(info("peername"), info("fingerprint"))
 
     def pause_writing(self) -> None:
         self._set_writable(writable=False)

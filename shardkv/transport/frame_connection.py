@@ -11,6 +11,7 @@ from time import time_ns
 from typing import TYPE_CHECKING, Any
 
 from shardkv.errors import (
+    AuthError,
     BatchTooLarge,
     Overloaded,
     ProtocolError,
@@ -44,17 +45,18 @@ from shardkv.wire.frames import (
     malformed,
     refused,
 )
-from shardkv.wire.messages import Context, Hello, Op
+from shardkv.wire.messages import AccessState, Context, Hello, Login, Op
 
 if TYPE_CHECKING:
     from shardkv.transport.server import Server
 
 CONTEXTS_MAX = 1024
 """Maximum number of contexts per connection."""
+CONTEXTS_BEFORE_LOGIN_MAX = 8
 SMALL_REPLY_BYTES = 16 * 1024
 """Maximum size of a reply that is sent without checking how much the peer has left unread."""
 
-HELLO, CONTEXT, PING = int(Op.HELLO), int(Op.CONTEXT), int(Op.PING)
+HELLO, CONTEXT, AUTH, ACCESS_STATE = int(Op.HELLO), int(Op.CONTEXT), int(Op.AUTH), int(Op.ACCESS_STATE)
 """Operations of the connection itself. Plain integers: comparing with an enum member takes 15 times as long."""
 VERSION_1_START = b"\x92"
 """A body of protocol version 1 is an array of two elements, unlike any later one."""
@@ -84,13 +86,15 @@ class FrameConnection(ServerConnection):
         if not decoder.held_bytes and int.from_bytes(data[:HEADER_BYTES], "big") == length <= decoder.body_bytes_max:
             self._bodies.append(data[HEADER_BYTES:])  # the common case: exactly one frame
         else:
+            if decoder.body_bytes_max != self.limits.frame_bytes_max:
+                self._allow_large_frames()
             try:
                 bodies = decoder.feed(data)
             except ProtocolError as error:
                 if self.peer is None and is_probe(data):
                     self._answer_probe()
                 else:
-                    self._reject_peer(error)
+                    self._reject_peer((self.peer and server.guard.refusal_of(self.handshake)) or error)
                 return
             if not bodies:
                 if not server.load_check_scheduled:
@@ -101,6 +105,11 @@ class FrameConnection(ServerConnection):
         if not self.is_queued:
             self.is_queued = True
             server.add_ready(self)
+
+    def _allow_large_frames(self) -> None:
+        """Lift the limit of the hello, once the peer has rights."""
+        if self.peer is not None and self._server.guard.rights_of(self.handshake) is not None:
+            self._decoder.body_bytes_max = self.limits.frame_bytes_max
 
     # Requests
 
@@ -118,7 +127,7 @@ class FrameConnection(ServerConnection):
                     continue
                 if request.id in open_now or request.id in self._requests.late:
                     raise RemoteProtocolError(f"Request id {request.id} is used twice at once.")
-            except (RemoteProtocolError, *UNDECODABLE) as error:
+            except (RemoteProtocolError, AuthError, *UNDECODABLE) as error:
                 self._reject_frame(body, error)
                 self.is_queued = False
                 return rows
@@ -136,8 +145,7 @@ class FrameConnection(ServerConnection):
             self._frames_taken += 1
             if type(request) is Call:
                 rows += CALL_ROWS
-                if 0 <= request.op <= PING:
-                    self._handle_own_operation(request, deadline, now)
+                if request.op not in self._server.guard.open_operations and self._answers_call(request, deadline, now):
                     continue
             else:
                 rows += FRAME_ROWS + len(request.keys)  # type: ignore[union-attr]
@@ -162,36 +170,53 @@ class FrameConnection(ServerConnection):
                 f"This {self._server.me().role} does not speak protocol version 1.",
                 hint="Connect clients to a router. To upgrade a cluster, run `shardkv cluster down`, then `up`.",
             )
-        self._reject_peer(error if isinstance(error, ProtocolError) else malformed(error))
+        self._reject_peer(error if isinstance(error, ProtocolError | AuthError) else malformed(error))
 
     def _accept_hello(self, request: Request) -> None:
         hello, answer = self.handshake.accept(request)
         self.peer = hello
-        self._decoder.body_bytes_max = self.limits.frame_bytes_max
+        self._allow_large_frames()
         self._requests.set_limits(client=hello.role == "client", ordered=hello.ordered)
         self._send(Answer(request.id, 0, answer))
 
-    def _handle_own_operation(self, call: Call, deadline: float | None, now: float) -> None:
-        """Answer an operation of the connection itself."""
-        answer: Hello | None = None
+    def _answers_call(self, call: Call, deadline: float | None, now: float) -> bool:
+        """Answer an operation of the connection itself, or a forbidden one. Returns False if it is for the service."""
+        server = self._server
         try:
-            if call.op == HELLO:
-                hello = Hello.decode(call.payload)
-                if hello.challenge is None and hello.proof is None:
-                    self._reject_peer(RemoteProtocolError("A connection may send only one hello."))
-                    return
-                answer = self.handshake.check_secret(hello)
+            if not HELLO <= call.op <= AUTH:
+                server.guard.check(self, call)
+                if call.op != ACCESS_STATE:
+                    return False
+                server.reply_later(self, call.id, server.guard.state(AccessState.decode(call.payload).revision))
+            elif call.op == AUTH:
+                server.reply_later(self, call.id, server.guard.log_in(self.handshake, Login.decode(call.payload)))
+            elif call.op == HELLO:
+                self._continue_hello(call)
             elif call.op == CONTEXT:  # never refused, because the next requests on this connection need it
-                context = Context.decode(call.payload)
-                if len(self.contexts) >= CONTEXTS_MAX and context.ctx not in self.contexts:
-                    raise Overloaded(f"A connection may register {CONTEXTS_MAX} contexts.")
-                self.contexts[context.ctx] = context
+                self._register(Context.decode(call.payload))
+                self.reply(call.id, None)
+            elif server.guard.checks_all and (denial := server.guard.refusal_of(self.handshake)):
+                raise denial
             elif (refusal := self._refusal_reason(deadline, now)) is not None:
                 raise refusal
+            else:
+                self.reply(call.id, None)  # PING
         except ShardKVError as error:
             self.fail(call.id, error)
+        return True
+
+    def _continue_hello(self, call: Call) -> None:
+        hello = Hello.decode(call.payload)
+        if hello.challenge is None and hello.proof is None:
+            self._reject_peer(RemoteProtocolError("A connection may send only one hello."))
         else:
-            self.reply(call.id, answer)
+            self.reply(call.id, self.handshake.check_secret(hello))
+
+    def _register(self, context: Context) -> None:
+        limit = CONTEXTS_MAX if self._server.guard.rights_of(self.handshake) else CONTEXTS_BEFORE_LOGIN_MAX
+        if len(self.contexts) >= limit and context.ctx not in self.contexts:
+            raise Overloaded(f"A connection may register {limit} contexts.")
+        self.contexts[context.ctx] = context
 
     # Replies
 

@@ -13,14 +13,15 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from time import monotonic, time_ns
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from shardkv.errors import LocalProtocolError, ShardKVError, UnavailableError, UnknownOperation
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.transport.address import resolvable
 from shardkv.transport.admission import LOAD_CHECK_INTERVAL_S, LOAD_CHECK_TIME_SHARE, Admission
 from shardkv.transport.frame_connection import FrameConnection
-from shardkv.transport.loop import tick_of
+from shardkv.transport.guard import Guard
+from shardkv.transport.loop import Tasks, tick_of
 from shardkv.transport.meter import Meter
 from shardkv.transport.outbox import LingeringClose
 from shardkv.transport.server_connection import Incoming, ServerConnection
@@ -29,10 +30,15 @@ from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op
 
+if TYPE_CHECKING:
+    from shardkv.transport.tls_transport import Arrival
+
 log = logging.getLogger(__name__)
 
 SWEEP_INTERVAL_S = 1.0
 BACKLOG = 1024
+ARRIVALS_KEPT = 16
+"""At the limit of connections, this many TLS handshakes may continue while older peers have not logged in."""
 ROWS_PER_TICK = 8192
 """Approximate maximum number of rows that the service gets at once."""
 
@@ -81,7 +87,14 @@ async def reply_with(connection: ServerConnection, request_id: int, answer: Awai
 class Server:
     """A server for one service, listening on any number of addresses."""
 
-    def __init__(self, service: Service, *, me: Callable[[], Identity], limits: Limits = DEFAULT_LIMITS) -> None:
+    def __init__(
+        self,
+        service: Service,
+        *,
+        me: Callable[[], Identity],
+        limits: Limits = DEFAULT_LIMITS,
+        requires_users: bool = False,
+    ) -> None:
         self.service = service
         self.me = me
         self.limits = limits
@@ -91,6 +104,12 @@ class Server:
         self.service_unready: Callable[[], str] = lambda: ""
         """Returns why the service is not ready, or "". Any peer may read it."""
         self.connections: set[ServerConnection] = set()
+        self.guard = Guard(self, requires_users=requires_users)
+        self.arrivals: dict[Arrival, None] = {}
+        """Connections before or in their TLS handshake, the oldest first."""
+        self.newcomers: dict[ServerConnection, None] = {}
+        """Connections that started without any rights, the oldest first."""
+        self._tasks = Tasks()
         self.draining = False
         self.busy = False
         """Whether requests may have to be refused: the process is draining or overloaded."""
@@ -122,7 +141,7 @@ class Server:
     async def listen(self, host: str, port: int, *, reuse_port: bool = False) -> int:
         """Listen on host:port and return the port; port 0 picks a free one. Raises OSError."""
         listener = await self.loop.create_server(
-            lambda: self.new_connection(self),
+            self._port_protocol(),
             [resolvable(host)],  # type: ignore[list-item]
             port,
             reuse_address=True,
@@ -133,6 +152,33 @@ class Server:
         self.shares_port = self.shares_port or reuse_port
         bound: int = listener.sockets[0].getsockname()[1]
         return bound
+
+    def _port_protocol(self) -> Callable[[], asyncio.Protocol]:
+        if (tls := self.me().tls) is None:
+            return lambda: self.new_connection(self)
+        from shardkv.transport.tls_transport import TlsListener
+
+        return TlsListener(self, tls)
+
+    def make_room(self) -> bool:
+        """Return whether another connection fits. Peers that stall before they have rights make way for it."""
+        while len(self.connections) + len(self.lingering) + len(self.arrivals) >= self.limits.connections_max:
+            if self.lingering and self.guard.checks_all:
+                self.lingering.pop().abort()
+            elif len(self.arrivals) > ARRIVALS_KEPT or (self.arrivals and not self.newcomers):
+                next(iter(self.arrivals)).abort()
+            elif self.newcomers:
+                oldest = next(iter(self.newcomers))
+                del self.newcomers[oldest]
+                if self.guard.rights_of(oldest.handshake) is None:
+                    self.connections.discard(oldest)
+                    oldest.abort("connection_without_login_closed")
+            else:
+                return False
+        return True
+
+    def reply_later(self, connection: ServerConnection, request_id: int, answer: Awaitable[Any]) -> None:
+        self._tasks.start(reply_with(connection, request_id, answer))
 
     async def listen_on_socket(self, path: str) -> None:
         """Listen on a Unix socket, and announce it to clients that connect over TCP from this machine. Raises
@@ -153,6 +199,8 @@ class Server:
         self.draining = self.busy = True
         for listener in self._listeners:
             listener.close()
+        for arrival in list(self.arrivals):
+            arrival.abort()
         end = self.loop.time() + grace_s
         while any(connection.in_flight for connection in self.connections) and self.loop.time() < end:
             await asyncio.sleep(0.01)
@@ -193,7 +241,7 @@ class Server:
             self.schedule_load_check()
         if batch:
             try:
-                self.service.handle(batch)
+                self.service.handle(self.guard.admit(batch) if self.guard.checks_all else batch)
             except Exception as error:
                 log.exception("requests_failed count=%d", len(batch))
                 internal_error = LocalProtocolError(f"The request failed inside the server: {error!r}.")

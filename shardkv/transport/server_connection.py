@@ -162,9 +162,11 @@ class ServerConnection(asyncio.Protocol, ABC):
         if transport is None:
             return
         self._server.connections.discard(self)
+        self._server.newcomers.pop(self, None)
         if not self._reading:
             transport.resume_reading()
         transport.set_protocol(successor)
+        successor.handshake = self.handshake
         successor._attach(transport)
         if isinstance(first, bytes):
             successor.data_received(first)
@@ -174,21 +176,25 @@ class ServerConnection(asyncio.Protocol, ABC):
     # asyncio.Protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.handshake = ServerHandshake(self._server, transport)
+        has_room = self._server.make_room()
         self._attach(transport)
-        if len(self._server.connections) + len(self._server.lingering) > self.limits.connections_max:
+        if not has_room:
             message = f"This process already has {self.limits.connections_max} connections, its limit."
             self._reject_peer(Overloaded(message))
 
     def _attach(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self.handshake = ServerHandshake(self._server, transport)
         set_socket_options(transport)
         self._transport.set_write_buffer_limits(high=self.limits.output_bytes_max // 4)
         self._server.connections.add(self)
+        if self._server.guard.rights_of(self.handshake) is None:
+            self._server.newcomers[self] = None
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
         self._server.connections.discard(self)
+        self._server.newcomers.pop(self, None)
         self._bodies.clear()
         self._requests.clear()
         self._postponed.clear()

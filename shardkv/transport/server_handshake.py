@@ -1,4 +1,4 @@
-"""The server's side of the handshake on one connection, and whether its peer is trusted.
+"""The server's side of the handshake on one connection, and who its peer has proved to be.
 
 `shardkv.wire.hello` describes the hellos.
 """
@@ -11,15 +11,16 @@ import os
 import socket
 from typing import TYPE_CHECKING
 
+from shardkv.access import Rights
 from shardkv.errors import AuthError, RemoteProtocolError, ShardKVError
-from shardkv.transport.address import is_beside
+from shardkv.topology.users import Credential
+from shardkv.transport.address import is_beside, link_to
 from shardkv.wire.frames import Call, Request
-from shardkv.wire.hello import CHALLENGE_BYTES, answer_challenge, check_hello, is_proof
+from shardkv.wire.hello import CHALLENGE_BYTES, Link, answer_challenge, check_hello, is_proof, tls_required
 from shardkv.wire.messages import Hello, Op
 
 if TYPE_CHECKING:
     from shardkv.transport.server import Server
-    from shardkv.transport.server_connection import ServerConnection
 
 log = logging.getLogger(__name__)
 
@@ -37,18 +38,31 @@ class ServerHandshake:
         """Whether the peer proved that it knows the secret of the cluster."""
         self._expected_proof: bytes | None = None
         """The proof that the peer must send."""
+        self.link = Link() if self._uses_socket else link_to(self._get_info("peername"), self._get_info("fingerprint"))
+        self.lacks_tls = server.guard.requires_tls and not self._uses_socket and not self.link.fingerprint
+        """Such a peer can only ask for the path of the Unix socket."""
+        self.user = ""
+        self.credential: Credential | None = None
+        """What the peer logged in with. It has the rights of `user` as long as this stays valid."""
+        self.is_logging_in = False
+        self.rights: Rights | None = None
+        """The cache of `Guard.rights_of`."""
 
     @property
     def trusted(self) -> bool:
         """Whether the peer may change the cluster: it uses the Unix socket, or knows the secret.
 
-        A server without a socket and a secret trusts every peer.
+        A server without a socket, a secret and users trusts every peer. A peer that logs in gives this up.
         """
         server = self._server
-        return self._has_secret or self._uses_socket or (server.socket is None and server.me().secret is None)
+        if self.user or self.lacks_tls:
+            return False
+        if self._has_secret or self._uses_socket:
+            return True
+        return server.socket is None and server.me().secret is None and not server.guard.requires_users
 
     def accept(self, request: Request) -> tuple[Hello, Hello]:
-        """Return the hello in the first request of the peer, and our answer. Raises ProtocolError.
+        """Return the hello in the first request of the peer, and our answer. Raises ProtocolError, AuthError.
 
         The answer names our Unix socket if the peer can use it.
         """
@@ -61,17 +75,27 @@ class ServerHandshake:
         me, path = self._server.me(), self._server.socket
         check_hello(me, hello)
         can_use_socket = is_beside(hello.end, self._get_info("peername"), self._get_info("sockname"))
+        if self.lacks_tls and not (can_use_socket and path):
+            raise tls_required()
+        guard = self._server.guard
         return hello, me.hello(
             ordered=hello.ordered,
             socket=path if can_use_socket else None,
             shares_port=self._server.shares_port,
+            tls_name=None if me.tls is None else me.tls.name,
+            requires_users=guard.requires_users,
+            needs="tls" if self.lacks_tls else None if guard.rights_of(self) else "login",
         )
 
     def check_secret(self, hello: Hello) -> Hello:
         """Answer a later hello, in which the peer proves that it knows the secret. Raises AuthError."""
         me = self._server.me()
+        if self.lacks_tls:
+            raise tls_required()
         if hello.challenge is not None:
-            reply, self._expected_proof = answer_challenge(me, hello, os.urandom(CHALLENGE_BYTES))
+            reply, self._expected_proof = answer_challenge(
+                me, hello, os.urandom(CHALLENGE_BYTES), self.link.fingerprint
+            )
             return reply
         expected, self._expected_proof = self._expected_proof, None
         if not is_proof(hello.proof, expected):
@@ -80,14 +104,5 @@ class ServerHandshake:
                 f"The {hello.role} {hello.name!r} did not prove that it has the secret of this cluster.",
                 hint="Copy the secret of the cluster to all its machines.",
             )
-        self._has_secret = True
+        self._has_secret, self.rights = True, None
         return me.hello()
-
-
-def check_trusted(connection: ServerConnection) -> None:
-    """Raise AuthError if the peer may not change the cluster."""
-    if not connection.handshake.trusted:
-        raise AuthError(
-            "Only the owner of this cluster may do that.",
-            hint="Do it as the user who started the cluster, on its machine, or with its secret (SHARDKV_SECRET_FILE).",
-        )

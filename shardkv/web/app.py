@@ -18,6 +18,7 @@ from shardkv.errors import InvalidArgument
 from shardkv.transport.address import is_socket, parse_address
 from shardkv.web.collector import Collector
 from shardkv.web.exposition import exposition
+from shardkv.web.login import WebLogin
 from shardkv.web.overview import overview
 
 HEADERS = {
@@ -31,7 +32,7 @@ METRICS_TYPE = "text/plain; version=0.0.4"
 Endpoint = Callable[[Request], Awaitable[Response]]
 
 
-def create_app(collector: Collector, *, any_host: bool) -> Starlette:
+def create_app(collector: Collector, login: WebLogin, *, any_host: bool) -> Starlette:
     """Create the application. `any_host`: also answer requests that name this server by a DNS name."""
 
     async def metrics(request: Request) -> Response:
@@ -46,10 +47,11 @@ def create_app(collector: Collector, *, any_host: bool) -> Starlette:
     async def ready(request: Request) -> Response:
         return JSONResponse({"pid": os.getpid()})
 
-    endpoints: dict[str, Endpoint] = {"metrics": metrics, "overview.json": page_data, "ready": ready}
+    endpoints: dict[str, Endpoint] = {"metrics": metrics, "overview.json": page_data}
     for file in (files("shardkv.web") / "static").iterdir():
         if media_type := MEDIA_TYPES.get(file.name.rpartition(".")[2]):
             endpoints[file.name.removesuffix("index.html")] = _static(file.read_bytes(), media_type)
+    endpoints = {path: _with_login(each, login) for path, each in endpoints.items()} | {"ready": ready}
     return Starlette(routes=[Route(f"/{path}", _guarded(each, any_host=any_host)) for path, each in endpoints.items()])
 
 
@@ -58,6 +60,17 @@ def _static(content: bytes, media_type: str) -> Endpoint:
         return Response(content, media_type=media_type)
 
     return endpoint
+
+
+def _with_login(endpoint: Endpoint, login: WebLogin) -> Endpoint:
+    async def with_login(request: Request) -> Response:
+        if not login.required:
+            response = await endpoint(request)
+            if not login.required:  # this may have been the first contact with the cluster
+                return response
+        return await login.refusal(request) or await endpoint(request)
+
+    return with_login
 
 
 def _guarded(endpoint: Endpoint, *, any_host: bool) -> Endpoint:

@@ -19,7 +19,7 @@ from shardkv.control.status import Shard, Status
 from shardkv.errors import AuthError, DeadlineExceeded, ShardKVError, UnknownOperation
 from shardkv.metrics import HISTORY_S, ProcessMetrics, Sample, SlowRequest
 from shardkv.transport.channel import Channel
-from shardkv.wire.hello import Identity
+from shardkv.wire.hello import Identity, TlsError
 from shardkv.wire.messages import NOTHING, Op
 
 CACHE_S = 1.0
@@ -63,8 +63,8 @@ class Snapshot:
 class Collector:
     """Collects snapshots of the cluster that has routers or metadata processes at `addresses`."""
 
-    def __init__(self, addresses: Sequence[str], secret: bytes | None) -> None:
-        self._me = Identity("client", "web", secret=secret)
+    def __init__(self, addresses: Sequence[str], me: Identity) -> None:
+        self._me = me
         self._entry = Channel(addresses, me=lambda: self._me)
         self._entry.start()
         self._channels: dict[Target, Channel] = {}
@@ -80,12 +80,17 @@ class Collector:
                 self._fresh_until = monotonic() + CACHE_S
             return self._last
 
+    @property
+    def requires_users(self) -> bool:
+        """Whether any process that has answered requires users."""
+        return any(one.remote and one.remote.requires_users for one in (self._entry, *self._channels.values()))
+
     async def close(self) -> None:
         await asyncio.gather(*(channel.close() for channel in (self._entry, *self._channels.values())))
 
     async def _collect(self) -> Snapshot:
         (status, problem), (shards, _), states = await asyncio.gather(
-            self._query("status", Status), self._query("shards", list[Shard]), self._ask_all([*self._channels])
+            self.query("status", Status), self.query("shards", list[Shard]), self._ask_all([*self._channels])
         )
         members = [
             ProcessState(each.role, each.name, each.address, each.state == "serving", each.problem)
@@ -101,7 +106,7 @@ class Collector:
         shards = self._last.shards if shards is None else shards
         return Snapshot(time_ns() // 1_000_000, processes, status, shards, problem)
 
-    async def _query(self, verb: str, kind: type[T]) -> tuple[T | None, str]:
+    async def query(self, verb: str, kind: type[T]) -> tuple[T | None, str]:
         """Return the result of an admin query, or None and the reason."""
         try:
             payload = await self._metadata_channel().call(Op.META_ADMIN, {"verb": verb}, timeout_s=METADATA_TIMEOUT_S)
@@ -136,6 +141,8 @@ class Collector:
             return replace(state, up=True, problem="Its version of shardkv has no metrics; upgrade it.")
         except DeadlineExceeded:
             return replace(state, problem="It is frozen, overloaded or cut off from the network.")
+        except TlsError as error:
+            return replace(state, problem=error.message)
         except AuthError:
             return replace(state, up=True, problem="Its metrics need the cluster's secret; pass --secret-file.")
         except ShardKVError as error:

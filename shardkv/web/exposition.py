@@ -164,6 +164,8 @@ def _add_cluster(out: _Families, snapshot: Snapshot, status: Status) -> None:
     out.add("jobs_waiting", "Jobs that report a problem.", {}, sum(bool(job.problem) for job in status.jobs))
     remaining = sum(job.bytes_total - job.bytes_done for job in status.jobs)
     out.add("job_remaining_bytes", "Data that jobs still have to move.", {}, remaining)
+    for name, expires_s in status.certificates.items():
+        out.add("certificate_expiry_timestamp_seconds", "When a TLS certificate expires.", {"process": name}, expires_s)
     if status.last_backup is not None:
         age_s = max(0, snapshot.at_ms - status.last_backup.taken_ms) / 1000
         out.add("last_backup_age_seconds", "Age of the data in the newest complete backup.", {}, age_s)

@@ -8,6 +8,7 @@ from typing import Literal
 
 import msgspec
 
+from shardkv.control.certificate_expiry import expiry_warnings
 from shardkv.control.slow_nodes import slow_nodes
 from shardkv.units import counted
 from shardkv.web.collector import ProcessState, Snapshot
@@ -62,6 +63,8 @@ def health_of(snapshot: Snapshot) -> Health:
     findings = [finding for process in snapshot.processes for finding in _process_findings(process)]
     findings += [Finding("warn", f"{name} is slow.", reason) for name, reason in slow_nodes_of(snapshot).items()]
     findings += _cluster_findings(snapshot, snapshot.problem or snapshot.status.store_problem)
+    expiring = expiry_warnings(snapshot.status.certificates, snapshot.at_ms / 1000)
+    findings += [Finding("warn", "A certificate must be renewed.", text) for text in expiring]
     if findings:
         findings.sort(key=lambda finding: finding.level != "bad")
         return Health(findings[0].level, "Degraded", findings)

@@ -10,12 +10,16 @@ from contextlib import contextmanager
 
 import uvicorn
 
+from shardkv.client.target import to_target
+from shardkv.config import Config
 from shardkv.errors import InvalidArgument
+from shardkv.server_command import tls_of
 from shardkv.startup import EXIT_OK, port_problem
-from shardkv.transport.address import format_address, is_loopback, parse_address
+from shardkv.transport.address import format_address, is_loopback
 from shardkv.transport.loop import until_first
 from shardkv.web.app import create_app
 from shardkv.web.collector import Collector
+from shardkv.web.login import WebLogin
 
 log = logging.getLogger(__name__)
 
@@ -36,38 +40,46 @@ class WebProcess:
     `cluster`: addresses of routers or metadata processes, comma-separated.
     """
 
-    def __init__(self, cluster: str, bind: str, port: int, *, secret: bytes | None, insecure: bool) -> None:
-        if not insecure and not is_loopback(bind):
+    def __init__(self, cluster: str, bind: str, config: Config, *, secret: bytes | None, insecure: bool) -> None:
+        tls, port = tls_of(config), config.cluster.web_port
+        self._https = None if is_loopback(bind) else tls
+        self._requires_users = config.requires_users
+        is_protected = self._https is not None and config.requires_users
+        if not (insecure or is_protected or is_loopback(bind)):
             raise InvalidArgument(
-                f"Binding {bind} lets other machines read the page, which shows some keys and has no login.",
-                hint="Bind 127.0.0.1, or pass --insecure if you trust the network.",
+                f"Binding {bind} lets other machines read the page, which shows some keys.",
+                hint="Bind 127.0.0.1, pass a --config with TLS and users, or pass --insecure if you trust the network.",
             )
-        addresses = [cluster] if cluster.startswith("unix:") else cluster.split(",")
-        self._addresses = [format_address(*parse_address(address.strip())) for address in addresses]
-        self._secret = secret
-        self._any_host = insecure
+        target = to_target([cluster] if cluster.startswith("unix:") else cluster)
+        self._addresses = [format_address(*address) for address in target.addresses]
+        self._me = target.with_identity(name="web", secret=secret, tls=tls or target.me.tls, login=None).me
+        self._any_host = insecure or is_protected
         try:
             self._socket = socket.create_server((bind, port), family=socket.AF_INET6 if ":" in bind else socket.AF_INET)
         except OSError as error:
             raise port_problem(error, bind, port) from error
-        self.url = f"http://{format_address(bind, self._socket.getsockname()[1])}"
+        self.url = f"{'https' if self._https else 'http'}://{format_address(bind, self._socket.getsockname()[1])}"
 
     async def run(self, stop: asyncio.Event) -> int:
         """Serve until `stop` is set, and return the exit code."""
-        collector = Collector(self._addresses, self._secret)
+        collector = Collector(self._addresses, self._me)
         server = _Server(
             uvicorn.Config(
-                create_app(collector, any_host=self._any_host),
+                create_app(collector, WebLogin(collector, required=self._requires_users), any_host=self._any_host),
                 log_config=None,
                 log_level="error",
                 access_log=False,
                 lifespan="off",
                 ws="none",
                 server_header=False,
+                proxy_headers=False,
                 limit_concurrency=CONNECTIONS_MAX,
                 timeout_graceful_shutdown=DRAIN_GRACE_S,
             )
         )
+        if self._https is not None:
+            server.config.load()
+            server.config.ssl = self._https.reloading_context()
         log.info("web_serving url=%s", self.url)
         serving = asyncio.create_task(server.serve([self._socket]))
         try:

@@ -1,29 +1,57 @@
 """The handshake: creates hellos and checks those of the peer. Pure; the transports send them.
 
+A client runs `greet`. If the answer names a Unix socket, it tries to continue there, with `greet` again. Then it runs
+`authenticate` on the connection that it keeps.
+
 Invariant: if two processes belong to different clusters or use incompatible protocol versions, they exchange only the
 error that says so.
 
 Between machines, both sides prove that they know the cluster's secret, without sending it. After the first hello:
 
     client  hello  challenge = C
-    server  hello  challenge = S, proof = HMAC-SHA256(secret, "server" C S)
-    client  hello  proof = HMAC-SHA256(secret, "client" C S)
+    server  hello  challenge = S, proof = HMAC-SHA256(secret, "server" C S F)
+    client  hello  proof = HMAC-SHA256(secret, "client" C S F)
 
-Invariant: a proof covers both challenges and the side that sends it, so it cannot be replayed or reflected.
+F is the SHA-256 of the server's certificate, and empty without TLS.
+
+Invariant: a proof covers both challenges and the side that sends it, so it cannot be replayed or reflected. With
+TLS it cannot be relayed either.
 
 `hmac` loads OpenSSL, more than 1 MB, so only connections with proofs import it.
 """
 
 from __future__ import annotations
 
+import os
+from collections.abc import Generator
 from dataclasses import dataclass, field
 from typing import Any
 
+import msgspec
+
 from shardkv.errors import AuthError, ClusterMismatch, RemoteProtocolError, VersionMismatch
-from shardkv.wire.messages import MAGIC, PROTOCOL_VERSION, Hello
+from shardkv.wire.messages import MAGIC, PROTOCOL_VERSION, Hello, Login, Op
 
 CHALLENGE_BYTES = 16
 ROLES = ("client", "router", "node", "meta", "launcher")
+
+Exchange = Generator[tuple[Op, Hello | Login], msgspec.Raw, Hello]
+"""A part of the client's handshake. It yields calls, is sent their answers, and returns the server's hello."""
+
+
+class TlsError(AuthError):
+    """The TLS handshake with one address failed; another address of the cluster may work."""
+
+
+class Link(msgspec.Struct, frozen=True):
+    """What carries a connection. Default: a Unix socket."""
+
+    host: str = ""
+    """IP address of the other side."""
+    is_private: bool = True
+    """Whether no network sees the plain text: it is TLS, loopback or a Unix socket."""
+    fingerprint: bytes = b""
+    """With TLS: SHA-256 of the server's certificate."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,10 +65,57 @@ class Identity:
     incarnation: int = 0
     secret: bytes | None = field(default=None, repr=False)
     """Secret of the cluster. A process that has it requires the other side to prove that it has it, too."""
+    tls: Any = field(default=None, repr=False, compare=False)
+    """Its `shardkv.transport.tls.Tls`, for the transports; None: plain text."""
+    login: Login | None = field(default=None, repr=False, compare=False)
 
     def hello(self, **fields: Any) -> Hello:
         """Create a hello. `fields`: other fields of `Hello`."""
         return Hello(MAGIC, PROTOCOL_VERSION, self.role, self.name, self.cluster_id, self.incarnation, **fields)
+
+
+def greet(me: Identity, expected: Identity | None, end: str | None) -> Exchange:
+    """Exchange the first hellos. `end`: as in `Hello`. Raises the errors of `check_hello`."""
+    peer = Hello.decode((yield Op.HELLO, me.hello(end=end)))
+    check_hello(me, peer, expected=expected)
+    if me.tls is not None and expected is None and end is not None:
+        me.tls.learn(peer)
+    return peer
+
+
+def authenticate(me: Identity, peer: Hello, link: Link) -> Exchange:
+    """Prove the secret and log in, if `me` has the means. `peer`: the result of `greet`. Raises AuthError."""
+    if peer.needs == "tls":
+        raise tls_required()
+    if peer.needs == "login" and me.login is None and me.secret is None:
+        raise login_required()
+    if me.secret is not None and link.host:
+        challenge = os.urandom(CHALLENGE_BYTES)
+        answer = Hello.decode((yield Op.HELLO, me.hello(challenge=challenge)))
+        yield Op.HELLO, prove(me, answer, challenge, link.fingerprint)
+    if me.login is not None:
+        if not link.is_private:
+            raise password_needs_tls()
+        yield Op.AUTH, me.login
+    return peer
+
+
+def tls_required() -> AuthError:
+    return AuthError(
+        "This port requires TLS, but the connection is plain text.",
+        hint="Turn TLS on in the client, with the cluster's CA: pass ca_file, or set SHARDKV_CA_FILE.",
+    )
+
+
+def login_required() -> AuthError:
+    return AuthError(
+        "This cluster requires authentication.",
+        hint="Log in with a user and a password; commands read SHARDKV_USER and SHARDKV_PASSWORD.",
+    )
+
+
+def password_needs_tls() -> AuthError:
+    return AuthError("A password may cross a network only with TLS.", hint="Pass ca_file, or set SHARDKV_CA_FILE.")
 
 
 def check_hello(me: Identity, peer: Hello, *, expected: Identity | None = None) -> None:
@@ -68,7 +143,7 @@ def check_hello(me: Identity, peer: Hello, *, expected: Identity | None = None) 
         )
 
 
-def answer_challenge(me: Identity, peer: Hello, challenge: bytes) -> tuple[Hello, bytes]:
+def answer_challenge(me: Identity, peer: Hello, challenge: bytes, fingerprint: bytes = b"") -> tuple[Hello, bytes]:
     """Return the server's answer to a client's challenge, with `challenge` as its own, and the proof it then expects.
 
     Raises AuthError if this process has no secret, and RemoteProtocolError.
@@ -80,18 +155,22 @@ def answer_challenge(me: Identity, peer: Hello, challenge: bytes) -> tuple[Hello
         )
     if peer.challenge is None or len(peer.challenge) != CHALLENGE_BYTES:
         raise RemoteProtocolError(f"A challenge has {CHALLENGE_BYTES} bytes.")
-    expected = _proof(me.secret, b"client", peer.challenge, challenge)
-    return me.hello(challenge=challenge, proof=_proof(me.secret, b"server", peer.challenge, challenge)), expected
+    expected = _proof(me.secret, b"client", peer.challenge, challenge + fingerprint)
+    return me.hello(
+        challenge=challenge, proof=_proof(me.secret, b"server", peer.challenge, challenge + fingerprint)
+    ), expected
 
 
-def prove(me: Identity, peer: Hello, challenge: bytes) -> Hello:
+def prove(me: Identity, peer: Hello, challenge: bytes, fingerprint: bytes = b"") -> Hello:
     """Check the server's answer to `challenge`, and return the client's last hello. Requires that `me` has a secret.
 
     Raises AuthError if the server does not have the same secret.
     """
     assert me.secret is not None
-    theirs = peer.challenge or b""
-    if not is_proof(peer.proof, _proof(me.secret, b"server", challenge, theirs)):
+    theirs = (peer.challenge or b"") + fingerprint
+    if len(peer.challenge or b"") != CHALLENGE_BYTES or not is_proof(
+        peer.proof, _proof(me.secret, b"server", challenge, theirs)
+    ):
         raise AuthError(
             f"The {peer.role} {peer.name!r} does not have the secret that this {me.role} has.",
             hint="Copy the secret of the cluster to all its machines.",

@@ -30,6 +30,7 @@ ADMIN_BYTES_MAX = 64 * 1024
 
 NAME_LENGTH_MAX = 255
 """Maximum length of the name of a keyspace, principal or trace, in characters."""
+PASSWORD_BYTES_MAX = 1024
 
 
 class Op(IntEnum):
@@ -38,6 +39,8 @@ class Op(IntEnum):
     HELLO = 0
     CONTEXT = 1
     PING = 2
+    AUTH = 3
+    ACCESS_STATE = 4
     SCAN = 12
     COUNT = 13
     DELETE_RANGE = 14
@@ -115,6 +118,29 @@ class Hello(Message):
     socket, for processes of the same user."""
     shares_port: bool = False
     """From the server: other processes listen on the same port, so a new connection may reach another one."""
+    tls_name: str | None = None
+    """From the server: the host name that all certificates of the cluster contain."""
+    requires_users: bool = False
+    """From the server: clients have only the rights of their user."""
+    needs: str | None = None
+    """From the server: `tls` or `login`, if it refuses all requests on this connection for lack of that."""
+
+
+class Login(Message):
+    """The payload of AUTH."""
+
+    user: Name
+    password: Annotated[bytes, msgspec.Meta(max_length=PASSWORD_BYTES_MAX)]
+
+    def __repr__(self) -> str:
+        return f"<Login of {self.user!r}>"
+
+
+class AccessState(Message):
+    """A request to wait until the users of `revision` are in force, and its answer."""
+
+    revision: int
+    certificate_expires_s: int | None = None
 
 
 class Context(Message):
@@ -235,6 +261,8 @@ class RoutesReply(Message):
     """Indexes in `nodes`."""
     nodes: Annotated[list[tuple[str, str]], msgspec.Meta(max_length=COLUMN_LENGTH_HARD_MAX)] = []
     """Pairs (name, HOST:PORT). The address is empty if the node has none yet."""
+    writable: list[bytes] | None = None
+    """The prefixes of the keys that this client may write; nil: all keys."""
 
 
 class CursorRequest(Message):
@@ -339,7 +367,7 @@ def decode_any(payload: msgspec.Raw) -> Any:
 
 
 READING_VERBS = frozenset(("topology", "status", "nodes", "shards", "keyspaces", "jobs", "plan", "settings", "slow"))
-"""Commands of META_ADMIN that change nothing. Every client may use them."""
+"""Commands of META_ADMIN that only show the state of the cluster."""
 
 
 def decode_admin(payload: msgspec.Raw) -> dict[str, Any]:

@@ -141,8 +141,12 @@ class WiredCluster:
         """Of the routers, as clients reach them."""
         return [self.proxies[name].address for name in self.routers]
 
+    def reach(self, addresses: Any) -> Any:
+        """What a client with all rights takes as its addresses."""
+        return addresses
+
     def client(self, **options: Any) -> Client[bytes]:
-        return Client(self.addresses, **options)
+        return Client(self.reach(self.addresses), **options)
 
     def start(self) -> None:
         for name in self._commands:
@@ -189,7 +193,7 @@ class WiredCluster:
         for name in self.routers:
             while True:
                 try:
-                    with Client(self.proxies[name].address, timeout=2) as db:
+                    with Client(self.reach(self.proxies[name].address), timeout=2) as db:
                         db.get_many([b"%c-%d" % (byte, number) for byte in b"0aeimquy" for number in range(20)])
                         break
                 except ShardKVError as error:

@@ -16,7 +16,6 @@ from shardkv.limits import MIB
 from shardkv.transport.loop import Tasks
 from shardkv.transport.server import Handler, reply_with
 from shardkv.transport.server_connection import ServerConnection
-from shardkv.transport.server_handshake import check_trusted
 from shardkv.wire import backup as wire
 from shardkv.wire.frames import Call
 from shardkv.wire.messages import Op
@@ -51,7 +50,6 @@ class BackupService:
         self.handlers: dict[Op, Handler] = {op: partial(self._on_request, answer) for op, answer in answers.items()}
 
     def _on_request(self, answer: _Answer, connection: ServerConnection, call: Call, deadline: float | None) -> None:
-        check_trusted(connection)
         self._tasks.start(reply_with(connection, call.id, self._run(answer, connection, call)))
 
     async def _run(self, answer: _Answer, connection: ServerConnection, call: Call) -> Any:

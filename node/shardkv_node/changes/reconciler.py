@@ -133,6 +133,8 @@ class Reconciler:
             await task.stop()
         self._answering.cancel()
         await self._context.resolver.close()
+        with suppress(StorageError, TimeoutError):  # `meta rebuild` must find the users of the last second, too
+            await asyncio.wait_for(self._save(), SAVE_INTERVAL_S)
         self._context.threads.shutdown(wait=False, cancel_futures=True)
 
     def _may_act_on(self, topology: Topology) -> bool:

@@ -19,7 +19,6 @@ from shardkv.errors import ShardKVError, ShardUnavailable
 from shardkv.transport.loop import Tasks
 from shardkv.transport.server import Handler, reply_with
 from shardkv.transport.server_connection import ServerConnection
-from shardkv.transport.server_handshake import check_trusted
 from shardkv.wire.frames import Call, Message
 from shardkv.wire.messages import Name, Op
 from shardkv_node.engine.rows.columns import pack_u64
@@ -115,7 +114,6 @@ class Comparer:
     # The primary
 
     def _on_compare(self, connection: ServerConnection, call: Call, deadline: float | None) -> None:
-        check_trusted(connection)
         self._answering.start(reply_with(connection, call.id, self._progress_of(Compare.decode(call.payload))))
 
     async def _progress_of(self, request: Compare) -> Comparison:

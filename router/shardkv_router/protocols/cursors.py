@@ -19,7 +19,6 @@ from shardkv.errors import ShardKVError
 from shardkv.topology.view import Topology
 from shardkv.transport.channel import Channel
 from shardkv.transport.server_connection import ServerConnection
-from shardkv.transport.server_handshake import check_trusted
 from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import CursorRequest, Op
@@ -72,7 +71,6 @@ class Cursors:
 
     def answer(self, connection: ServerConnection, request: Call, deadline: float | None) -> None:
         """Answer the CURSOR call of another router."""
-        check_trusted(connection)
         wanted = CursorRequest.decode(request.payload)
         connection.reply(request.id, self.find(wanted.keyspace, wanted.cursor))
 

@@ -1,7 +1,7 @@
 """JSON lines: one JSON object per line in each direction, on the keyspace `default`. See docs/json-lines.md.
 
-Invariants: every line that is not blank gets one reply, and no line closes the connection. Replies are ASCII, because
-clients of the single-node store decode each received chunk separately.
+Invariants: every line that is not blank gets one reply, and no line closes the connection, except a long one before a
+required login. Replies are ASCII, because clients of the single-node store decode each received chunk separately.
 """
 
 from __future__ import annotations
@@ -11,12 +11,13 @@ from codecs import BOM_UTF8
 from collections.abc import Callable
 from typing import Any
 
-from shardkv.errors import BatchTooLarge, InvalidArgument, ShardKVError
+from shardkv.errors import AuthError, BatchTooLarge, InvalidArgument, ShardKVError
 from shardkv.json_values import NESTING_MAX, decode_key, decode_value, encode_key, encode_value, parse_json
 from shardkv.limits import Limits
 from shardkv.wire.checks import DELETE, PUT, check_keys, check_values
 from shardkv.wire.frames import Read, Write
 from shardkv.wire.messages import Context, Op, ScanRequest
+from shardkv_router.protocols.login import PeerLogin
 from shardkv_router.protocols.steps import Steps, call_frame, checked, done, partly_applied, write_error
 
 PAGE_ROWS = 2000
@@ -31,7 +32,8 @@ class JsonSession:
     name = "json_lines"
     has_quit = False
 
-    def __init__(self, limits: Limits) -> None:
+    def __init__(self, limits: Limits, login: PeerLogin) -> None:
+        self._login = login
         self._limits = limits
         self.contexts: dict[int, Context] = {}
         self.buffer = bytearray()
@@ -76,6 +78,8 @@ class JsonSession:
             name = _field(fields, "command")
             if not isinstance(name, str) or name not in COMMANDS:
                 raise InvalidArgument(f"Unknown command: {name!s:.60}.", hint=f"Use one of {', '.join(COMMANDS)}.")
+            if self._login.guard.checks_all and self._login.is_needed and name != "auth":
+                raise AuthError("Authentication required.", hint='Send the command "auth" with "user" and "password".')
             return (yield from COMMANDS[name](self, fields))
         except ShardKVError as error:
             return self.encode_error(error)
@@ -83,6 +87,13 @@ class JsonSession:
             self._command_bytes = 0
 
     # Commands
+
+    def auth(self, fields: Fields) -> Steps[bytes]:
+        user, password = _field(fields, "user"), _field(fields, "password")
+        if not isinstance(user, str) or not isinstance(password, str):
+            raise InvalidArgument('The fields "user" and "password" must be strings.')
+        yield from self._login.log_in(user.encode(errors="surrogatepass"), password.encode(errors="surrogatepass"))
+        return _reply("ok", message="Authenticated")
 
     def ping(self, fields: Fields) -> Steps[bytes]:
         return done(_reply("ok", message="pong"))
@@ -154,6 +165,7 @@ COMMANDS: dict[str, Callable[[JsonSession, Fields], Steps[bytes]]] = {
     "batch_put": JsonSession.batch_put,
     "delete": JsonSession.delete,
     "ping": JsonSession.ping,
+    "auth": JsonSession.auth,
 }
 
 

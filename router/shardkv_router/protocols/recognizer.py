@@ -2,7 +2,7 @@
 
     00 xx xx xx 92              wire version 1: the first frame is an array of two
     00, or other binary data    the wire protocol
-    16                          TLS: closed
+    16                          TLS on a port without it: closed. With TLS, this sees decrypted bytes
     {                           JSON lines
     a line ending in HTTP/1.1   HTTP: refused except for `GET /ready`, and nothing after that line is used
     * or a Redis command        Redis
@@ -24,8 +24,10 @@ from shardkv.transport.probe import http_response, is_probe
 from shardkv.transport.server import Server
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import HEADER_BYTES
+from shardkv.wire.hello import tls_required
 from shardkv_router.protocols.backend import Backend
 from shardkv_router.protocols.json_lines import JsonSession
+from shardkv_router.protocols.login import PeerLogin
 from shardkv_router.protocols.redis.parser import LINE_BYTES_MAX
 from shardkv_router.protocols.redis.session import RedisSession
 from shardkv_router.protocols.redis.table import is_redis_command
@@ -94,7 +96,7 @@ class Recognizer(FrameConnection):
         elif kind == "tls":
             self._reject_peer(RemoteProtocolError("The peer started a TLS handshake, but this port does not use TLS."))
         elif kind is not None:
-            refusal = None
+            refusal: ShardKVError | None = tls_required() if self.handshake.lacks_tls and kind != "wire" else None
             if kind != "wire" and not getattr(self._backend.options, kind):
                 message = f"This protocol is turned off: the configuration has `{kind} = false` in [router]."
                 refusal = VersionMismatch(message)
@@ -102,10 +104,11 @@ class Recognizer(FrameConnection):
 
     def _connection_for(self, kind: Kind) -> ServerConnection:
         server, backend = self._server, self._backend
+        login = PeerLogin(server.guard, self.handshake)
         if kind == "redis":
-            return TextConnection(server, backend, RedisSession(backend, self.limits))
+            return TextConnection(server, backend, RedisSession(backend, self.limits, login))
         if kind == "json_lines":
-            return TextConnection(server, backend, JsonSession(self.limits))
+            return TextConnection(server, backend, JsonSession(self.limits, login))
         return WireV1Connection(server, backend) if kind == "wire_v1" else FrameConnection(server)
 
     def _send_last_error(self, error: ShardKVError) -> None:

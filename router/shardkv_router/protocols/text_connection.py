@@ -145,6 +145,10 @@ class TextConnection(ServerConnection):
             return True
         if self._at_end or session.has_quit:
             self.close()
+        elif self.handshake.rights is None and (denial := self._server.guard.refusal_of(self.handshake)):
+            unfinished = len(session.buffer) + session.held_bytes()[0]
+            if unfinished > self.limits.hello_bytes_max:
+                self._reject_peer(denial)
         return False
 
     def _advance(self, replies: Any) -> None:
@@ -273,6 +277,8 @@ class TextConnection(ServerConnection):
         if transport is None or transport.is_closing() or self._at_end:
             return
         room = self.limits.bytes_in_flight_max if transport.get_write_buffer_size() else READ_AHEAD_BYTES
+        if self.handshake.rights is None and server.guard.rights_of(self.handshake) is None:
+            room = self.limits.hello_bytes_max
         full = self._is_working and len(self._session.buffer) >= room
         if server.admission.is_overloaded:
             queued = ConnectionLoad(0, self._session.held_bytes()[1], 0)

@@ -37,7 +37,8 @@ KEYS = [f"key{number}" for number in range(20)]
 )
 def test_loading_means_that_the_pipeline_may_be_sent_again(commands, error, code):
     """The first row of each write fails."""
-    session = RedisSession(SimpleNamespace(connection_ids=iter([1]), options=RouterSection()), DEFAULT_LIMITS)
+    login = SimpleNamespace(guard=SimpleNamespace(checks_all=False))
+    session = RedisSession(SimpleNamespace(connection_ids=iter([1]), options=RouterSection()), DEFAULT_LIMITS, login)
     session.buffer += b"".join(map(pack, commands))
     steps = session.next_command(at_end=False)
     with pytest.raises(StopIteration) as end:

@@ -353,7 +353,7 @@ def test_two_clusters_side_by_side_keep_their_data_apart_wherever_they_are(world
 @pytest.mark.parametrize(
     ("options", "code", "said"),
     [
-        (["--bind", "0.0.0.0"], 2, "there is no authentication yet"),
+        (["--bind", "0.0.0.0"], 2, "TLS and users are not both required"),
         (["--nodes", "0", "--port", "70000"], 2, "2 problems in the options"),
         (["--config", "/nowhere.toml"], 2, "Cannot read the file"),
         (["--split-at", "m"], 2, "partition is 'hash'"),

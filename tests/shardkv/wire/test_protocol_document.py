@@ -108,6 +108,8 @@ PAYLOADS: dict[str, tuple[type[Message] | None, type[Message] | None]] = {
     "HELLO": (messages.Hello, messages.Hello),
     "CONTEXT": (messages.Context, None),
     "PING": (None, None),
+    "AUTH": (messages.Login, None),
+    "ACCESS_STATE": (messages.AccessState, messages.AccessState),
     "SCAN": (messages.ScanRequest, messages.Page),
     "COUNT": (messages.Count, messages.CountReply),
     "DELETE_RANGE": (messages.DeleteRange, messages.DeleteRangeReply),

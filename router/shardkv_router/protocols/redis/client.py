@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from time import time_ns
 from typing import Any
 
 from shardkv import __version__
+from shardkv.errors import AuthError
 from shardkv.limits import Limits
 from shardkv_router.protocols.backend import Backend
+from shardkv_router.protocols.login import PeerLogin
 from shardkv_router.protocols.redis.database import DATABASES, Database
 from shardkv_router.protocols.redis.multi import Multi
 from shardkv_router.protocols.redis.parser import Words
@@ -34,7 +37,8 @@ _SECTIONS = {
 class Client:
     """What a connection has selected and announced."""
 
-    def __init__(self, backend: Backend, limits: Limits) -> None:
+    def __init__(self, backend: Backend, limits: Limits, login: PeerLogin) -> None:
+        self.login = login
         self.id = next(backend.connection_ids)
         self.db = Database(backend, limits, 0)
         self.multi = Multi(limits)
@@ -42,7 +46,7 @@ class Client:
         self.labels = {b"name": b"", b"lib-name": b"", b"lib-ver": b""}
         self.has_quit = False
 
-    def hello(self, words: Words) -> dict[bytes, Any]:
+    def hello(self, words: Words) -> Steps[dict[bytes, Any]]:
         """HELLO [protocol [AUTH user password] [SETNAME name]]"""
         protocol, at = self.protocol, 2
         if len(words) > 1:
@@ -51,13 +55,15 @@ class Client:
             raise RedisError("unsupported protocol version", "NOPROTO")
         while at < len(words):
             if words[at].upper() == b"AUTH" and at + 2 < len(words):
-                self.auth(words[at : at + 3])
+                yield from self.auth(words[at : at + 3])
                 at += 3
             elif words[at].upper() == b"SETNAME" and at + 1 < len(words):
                 self.set_name(words[at : at + 2])
                 at += 2
             else:
                 raise RedisError(f"Syntax error in HELLO option '{shown(words[at])}'")
+        if self.login.is_needed:
+            raise no_login()
         self.protocol = protocol
         return {
             b"server": b"redis",
@@ -69,17 +75,22 @@ class Client:
             b"modules": [],
         }
 
-    def auth(self, words: Words) -> str:
-        """AUTH [user] password, answered as by a Redis without passwords."""
+    def auth(self, words: Words) -> Steps[str]:
+        """AUTH [user] password. In a cluster without users, `default` is as in a Redis without passwords."""
         if len(words) > 3:
             raise RedisError(SYNTAX)
-        if len(words) == 2:
+        user, guard = words[1] if len(words) == 3 else b"default", self.login.guard
+        if user != b"default" or guard.requires_users or guard.has_user("default"):
+            try:
+                yield from self.login.log_in(user, words[-1])
+            except AuthError as error:
+                reason = error.message if error.hint else "invalid username-password pair or user is disabled."
+                raise RedisError(reason, "WRONGPASS") from None
+        elif len(words) == 2:
             raise RedisError(
                 "AUTH <password> called without any password configured for the default user. "
                 "Are you sure your configuration is correct?"
             )
-        if words[1] != b"default":
-            raise RedisError("invalid username-password pair or user is disabled.", "WRONGPASS")
         return OK
 
     def select(self, words: Words) -> str:
@@ -131,6 +142,10 @@ class Client:
         return {name: settings[name] for word in words[2:] for name in Pattern(word.lower()).select(list(settings))}
 
 
+def no_login() -> RedisError:
+    return RedisError("Authentication required.", "NOAUTH")
+
+
 def info(db: Database, words: Words) -> Steps[Verbatim]:
     """INFO [section ...]. Clients send it when they connect, so only INFO KEYSPACE counts keys."""
     wanted = {shown(word).title() for word in words[1:]}
@@ -139,8 +154,9 @@ def info(db: Database, words: Words) -> Steps[Verbatim]:
     if "Keyspace" in wanted:
         sections["Keyspace"] = []
         for number in range(DATABASES):
-            if size := (yield from dbsize(Database(db.backend, db.limits, number), words)):
-                sections["Keyspace"].append(f"db{number}:keys={size}")
+            with suppress(AuthError):
+                if size := (yield from dbsize(Database(db.backend, db.limits, number), words)):
+                    sections["Keyspace"].append(f"db{number}:keys={size}")
     return Verbatim("\r\n".join("\r\n".join([f"# {name}", *lines, ""]) for name, lines in sections.items()).encode())
 
 

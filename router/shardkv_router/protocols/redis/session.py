@@ -14,7 +14,8 @@ from shardkv.errors import AuthError, DeadlineExceeded, RequestError, ShardKVErr
 from shardkv.limits import Limits
 from shardkv.wire.frames import Refused
 from shardkv_router.protocols.backend import Backend
-from shardkv_router.protocols.redis.client import Client
+from shardkv_router.protocols.login import PeerLogin
+from shardkv_router.protocols.redis.client import Client, no_login
 from shardkv_router.protocols.redis.database import CONTEXTS
 from shardkv_router.protocols.redis.parser import Parser, Words
 from shardkv_router.protocols.redis.replies import RedisError, encode, shown
@@ -23,6 +24,7 @@ from shardkv_router.protocols.redis.shortcuts import on_draft
 from shardkv_router.protocols.redis.table import COMMANDS, Command, find_command
 from shardkv_router.protocols.steps import Steps, done, let_others_run, together
 
+BEFORE_LOGIN = (b"AUTH", b"HELLO", b"QUIT")
 RUN_MAX = 1024
 """Maximum number of commands in a run."""
 SMALL_RUN_BYTES = 4 * 1024 * 1024
@@ -37,11 +39,12 @@ class RedisSession:
     name = "redis"
     contexts = CONTEXTS
 
-    def __init__(self, backend: Backend, limits: Limits) -> None:
+    def __init__(self, backend: Backend, limits: Limits, login: PeerLogin) -> None:
+        self._login = login
         self._parser = Parser(limits)
         self.buffer = self._parser.buffer
         self.has_quit = False
-        self._client = Client(backend, limits)
+        self._client = Client(backend, limits, login)
         self._waiting: list[Words] = []
         self._run_max = RUN_MAX
         self._writes = 0
@@ -62,6 +65,10 @@ class RedisSession:
                 return None if commands is None else let_others_run(b"")
             self._waiting = commands
         waiting = self._waiting
+        if self._login.guard.checks_all and self._login.is_needed and waiting[0][0].upper() not in BEFORE_LOGIN:
+            del waiting[0]
+            self._client.multi.reset()
+            return done(encode(no_login(), self._client.protocol))
         if not self._client.multi.is_open and (run := run_of(waiting[0], islice(waiting, self._run_max))):
             return self._execute_run(run)
         return self._start(waiting.pop(0))
@@ -134,6 +141,8 @@ class RedisSession:
 
     def encode_error(self, error: ShardKVError, own_writes: int = 0) -> bytes:
         code = "ERR"
+        if isinstance(error, AuthError):
+            code = "NOAUTH" if self._login.is_needed else "NOPERM"
         if isinstance(error, UnavailableError | DeadlineExceeded):
             others_write = self._writes > own_writes or self.buffer or any(map(_is_unsafe_to_repeat, self._waiting))
             code = "TRYAGAIN" if others_write else "LOADING"

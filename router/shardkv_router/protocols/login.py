@@ -1,0 +1,28 @@
+"""What the session of a text protocol knows of its peer's login."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from shardkv.transport.guard import Guard
+from shardkv.transport.server_handshake import ServerHandshake
+from shardkv.wire.messages import NAME_LENGTH_MAX, PASSWORD_BYTES_MAX, Login
+from shardkv_router.protocols.steps import Steps, wait_for
+
+
+class PeerLogin:
+    """Logs a peer in. The guard itself checks the frames of its commands."""
+
+    def __init__(self, guard: Guard, peer: ServerHandshake) -> None:
+        self.guard = guard
+        self._peer = peer
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether the peer may do nothing before it logs in. Never true without `guard.checks_all`."""
+        return self.guard.rights_of(self._peer) is None
+
+    def log_in(self, user: bytes, password: bytes) -> Steps[None]:
+        """Raises AuthError, UnavailableError."""
+        name = user[: 4 * NAME_LENGTH_MAX].decode(errors="replace")
+        return wait_for(partial(self.guard.log_in, self._peer, Login(name, password[: PASSWORD_BYTES_MAX + 1])))

@@ -1,0 +1,111 @@
+"""Who may do what: the right that each operation needs, and what the grants of a user allow. Pure.
+
+Invariant: an operation or admin command without an entry here is for the owner alone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import repeat
+
+from shardkv.errors import AuthError
+from shardkv.topology.users import CLUSTER_RIGHTS, DATA_RIGHTS, Grant
+from shardkv.wire.checks import next_prefix
+from shardkv.wire.frames import Call
+from shardkv.wire.messages import READING_VERBS, Count, DeleteRange, Op, ScanRequest, decode_admin
+
+OWNER = "owner"
+"""The right of peers with the cluster's secret or its Unix socket. It cannot be granted."""
+
+OPERATION_RIGHTS: dict[int, str] = {
+    **dict.fromkeys((Op.SCAN, Op.COUNT, Op.ROUTES), "read"),
+    Op.DELETE_RANGE: "write",
+    **dict.fromkeys((Op.STATUS, Op.METRICS), "monitor"),
+    **dict.fromkeys((Op.BACKUP_PREPARE, Op.BACKUP_PIN, Op.BACKUP_RESUME, Op.BACKUP_SHARD, Op.BACKUP_READ), "backup"),
+    **dict.fromkeys((Op.RESTORE_BEGIN, Op.RESTORE_WRITE, Op.RESTORE_INSTALL), "admin"),
+}
+VERB_RIGHTS = {
+    **dict.fromkeys(READING_VERBS, "monitor"),
+    **dict.fromkeys(("backup_view", "backup_done"), "backup"),
+    **{f"restore_{step}": "admin" for step in ("begin", "place", "loaded", "swap", "end", "document")},
+    **dict.fromkeys(("add_node", "remove_node", "forget", "rebalance", "compact", "change_settings"), "admin"),
+    **dict.fromkeys(("move_shard", "split_shard", "merge_shards", "create_keyspace", "drop_keyspace"), "admin"),
+    **dict.fromkeys(("set_replicas", "plan_recovery", "recover", "accept_clock", "compare"), "admin"),
+    **dict.fromkeys(("pause_job", "resume_job", "cancel_job", "set_rate"), "admin"),
+    **dict.fromkeys(("users", "add_user", "remove_user", "rotate_user", "grant", "revoke"), "admin"),
+}
+"""For META_ADMIN, by command."""
+
+OPEN_RIGHTS = frozenset((*DATA_RIGHTS, "monitor"))
+"""What every client may do in a cluster that does not require users."""
+_INCLUDED = {"write": DATA_RIGHTS, "admin": (*DATA_RIGHTS, *CLUSTER_RIGHTS)}
+
+
+class Rights:
+    """What one peer may do. `everywhere`: rights for the whole cluster, besides those in `grants`."""
+
+    def __init__(self, user: str = "", grants: Iterable[Grant] = (), everywhere: Iterable[str] = ()) -> None:
+        self.user = user
+        self.everywhere = set(everywhere)
+        self._prefixes: dict[tuple[str, str], tuple[bytes, ...]] = {}
+        for grant in grants:
+            for right in _INCLUDED.get(grant.right, (grant.right,)):
+                if grant.right in CLUSTER_RIGHTS:
+                    self.everywhere.add(right)
+                elif grant.right in DATA_RIGHTS:
+                    self._prefixes[right, grant.keyspace] = (*self.prefixes(right, grant.keyspace), grant.prefix)
+
+    def prefixes(self, right: str, keyspace: str) -> tuple[bytes, ...]:
+        """Return the prefixes of the keys that it may read or write."""
+        return (b"",) if right in self.everywhere else self._prefixes.get((right, keyspace), ())
+
+    def check_keys(self, right: str, keyspace: str, keys: Sequence[bytes]) -> None:
+        """Raise AuthError unless grants cover the keyspace and each key."""
+        prefixes = self.prefixes(right, keyspace)
+        if b"" not in prefixes and not (prefixes and all(map(bytes.startswith, keys, repeat(prefixes)))):
+            raise self.denial(right, keyspace)
+
+    def check_range(self, right: str, keyspace: str, start: bytes, stop: bytes | None) -> None:
+        """Raise AuthError unless one grant covers all of [start, stop)."""
+        for prefix in self.prefixes(right, keyspace):
+            end = next_prefix(prefix)
+            if prefix <= start and (end is None or (stop is not None and stop <= end)):
+                return
+        raise self.denial(right, keyspace)
+
+    def denial(self, right: str, keyspace: str | None = None) -> AuthError:
+        """Return the error for a request that needs this right."""
+        if right == OWNER or not self.user:
+            return not_owner()
+        hint = "See `shardkv user grant --help`."
+        if keyspace is None:
+            return AuthError(f"User {self.user!r} does not have the right {right!r}.", hint=hint)
+        if prefixes := self.prefixes(right, keyspace):
+            shown = ", ".join(repr(prefix)[1:] for prefix in prefixes[:5]) + (", ..." if len(prefixes) > 5 else "")
+            message = f"In keyspace {keyspace!r}, user {self.user!r} may {right} only keys that start with {shown}."
+            return AuthError(message, hint=f"A range must lie within one prefix. {hint}")
+        return AuthError(f"User {self.user!r} may not {right} keyspace {keyspace!r}.", hint=hint)
+
+
+def not_owner() -> AuthError:
+    return AuthError(
+        "Only the owner of this cluster may do that.",
+        hint="Do it as the user who started the cluster, on its machine, or with its secret (SHARDKV_SECRET_FILE).",
+    )
+
+
+def right_of(call: Call) -> str:
+    """Return the right that a call needs. Raises InvalidArgument."""
+    if call.op == Op.META_ADMIN:
+        return VERB_RIGHTS.get(decode_admin(call.payload)["verb"], OWNER)
+    return OPERATION_RIGHTS.get(call.op, OWNER)
+
+
+def range_of(call: Call) -> tuple[bytes, bytes | None]:
+    """Return the range of keys that a scan, count or range delete can reach. Raises InvalidArgument."""
+    if call.op == Op.COUNT:
+        count = Count.decode(call.payload)
+        positions = [position for _, position in count.so_far.left] if count.so_far else []
+        return min([count.start, *positions]), count.stop
+    request = ScanRequest.decode(call.payload) if call.op == Op.SCAN else DeleteRange.decode(call.payload)
+    return request.start, request.stop

@@ -1,0 +1,189 @@
+"""`shardkv user`: users, their passwords and their rights."""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import TYPE_CHECKING
+
+import click
+
+from shardkv.cli.admin_options import plain, with_admin
+from shardkv.cli.options import as_json, json_option, keyspaces, printable, wants_json
+from shardkv.cli.progress import cancel_slow_message
+from shardkv.cli.terminal import echo
+from shardkv.server_command import combined
+from shardkv.topology.users import CLUSTER_RIGHTS, DATA_RIGHTS, Grant
+from shardkv.units import table
+
+if TYPE_CHECKING:
+    from shardkv.admin import Admin
+
+INPUT_BYTES_MAX = 4096
+
+_password_option = click.option(
+    "--password-stdin", is_flag=True, help="Read a password from standard input instead of generating a token."
+)
+_grant_arguments = combined(
+    click.argument("name"),
+    click.argument("right", type=click.Choice(DATA_RIGHTS + CLUSTER_RIGHTS), metavar="RIGHT"),
+    click.option("--keyspace", metavar="NAME", shell_complete=keyspaces, help="For read, write.  [default: default]"),
+    click.option("--prefix", metavar="PREFIX", help="For read, write: only the keys that start with this."),
+    json_option(),
+)
+
+
+@click.group()
+def user() -> None:
+    """Add users, and grant or revoke their rights.
+
+    Clients must log in once the cluster requires it: see `shardkv cluster up --secure` and docs/security.md.
+
+    \b
+    Example:
+      shardkv user add shop
+      shardkv user grant shop write --prefix cart:
+    """
+
+
+@user.command(short_help="Add a user and print its token.")
+@click.argument("name")
+@_password_option
+@json_option()
+@with_admin
+def add(admin: Admin, name: str, password_stdin: bool) -> None:
+    """Add a user without rights, and print its token. Clients pass the token as their password.
+
+    \b
+    Example:
+      shardkv user add shop
+      shardkv user add analyst --password-stdin < password.txt
+    """
+    password = admin.add_user(name, password=_read_password() if password_stdin else None)
+    message = f"Added user {name}. Give it rights with `shardkv user grant`."
+    _show_token(name, None if password_stdin else password, message)
+
+
+@user.command(short_help="Give a user a new token or password.")
+@click.argument("name")
+@_password_option
+@click.option("--finish", is_flag=True, help="Make the previous one invalid instead.")
+@json_option()
+@with_admin
+def rotate(admin: Admin, name: str, password_stdin: bool, finish: bool) -> None:
+    """Give a user a new token or password. The previous one stays valid until --finish, or the next rotation.
+
+    \b
+    Example:
+      shardkv user rotate shop
+      shardkv user rotate shop --finish
+    """
+    if finish and password_stdin:
+        raise click.UsageError("--finish sets no password. Rotate first, then finish.")
+    if finish:
+        admin.finish_rotation(name)
+        _show({"name": name}, f"Only the newest password of {name} is valid now.")
+        return
+    password = admin.rotate_user(name, password=_read_password() if password_stdin else None)
+    message = f"The previous password stays valid until `shardkv user rotate {name} --finish`."
+    _show_token(name, None if password_stdin else password, message)
+
+
+@user.command(short_help="Remove a user.")
+@click.argument("name")
+@json_option()
+@with_admin
+def remove(admin: Admin, name: str) -> None:
+    """Remove a user. Its open connections lose their rights.
+
+    \b
+    Example:
+      shardkv user remove shop
+    """
+    admin.remove_user(name)
+    _show({"name": name}, f"Removed user {name}.")
+
+
+@user.command(short_help="Give a user a right.")
+@_grant_arguments
+@with_admin
+def grant(admin: Admin, name: str, right: str, keyspace: str | None, prefix: str | None) -> None:
+    """Give a user a right: read or write on keys, or monitor, backup or admin on the cluster.
+
+    write includes read, and admin includes all others. The user `anonymous` stands for clients that do not log in.
+
+    \b
+    Example:
+      shardkv user grant shop write --keyspace orders --prefix eu:
+      shardkv user grant prometheus monitor
+    """
+    admin.grant(name, right, keyspace=_selected(right, keyspace), prefix=os.fsencode(prefix or ""))
+    _show_grant("Granted to", name, right, keyspace, prefix)
+
+
+@user.command(short_help="Take a right from a user.")
+@_grant_arguments
+@with_admin
+def revoke(admin: Admin, name: str, right: str, keyspace: str | None, prefix: str | None) -> None:
+    """Undo the grant with the same arguments, also on open connections.
+
+    \b
+    Example:
+      shardkv user revoke shop write --keyspace orders --prefix eu:
+    """
+    admin.revoke(name, right, keyspace=_selected(right, keyspace), prefix=os.fsencode(prefix or ""))
+    _show_grant("Revoked from", name, right, keyspace, prefix)
+
+
+@user.command("list", short_help="List users and their rights.")
+@json_option()
+@with_admin
+def list_users(admin: Admin) -> None:
+    """List users and their rights.
+
+    \b
+    Example:
+      shardkv user list
+    """
+    users = admin.users()
+    rows = [(one.name, ", ".join(one.credentials), "; ".join(map(_text, one.grants)) or "none") for one in users]
+    _show(users, table(("user", "logs in with", "rights"), rows) if rows else "There are no users.")
+
+
+def _selected(right: str, keyspace: str | None) -> str | None:
+    """Return the keyspace of a grant. `--keyspace` may also stand before the command."""
+    if keyspace is not None or right not in DATA_RIGHTS:
+        return keyspace
+    return str((click.get_current_context().find_root().obj or {}).get("keyspace") or "default")
+
+
+def _read_password() -> str:
+    cancel_slow_message()
+    if sys.stdin.isatty():
+        return str(click.prompt("Password", hide_input=True, err=True))
+    text = sys.stdin.buffer.read(INPUT_BYTES_MAX).decode("utf-8-sig", "surrogateescape").rstrip("\r\n")
+    if "\n" in text or "\0" in text:
+        raise click.UsageError("Standard input must have one line of UTF-8 text: the password.")
+    return text
+
+
+def _text(granted: Grant) -> str:
+    keyspace = f" on {granted.keyspace}" if granted.keyspace else ""
+    return granted.right + keyspace + (f" with prefix {printable(granted.prefix)}" if granted.prefix else "")
+
+
+def _show(result: object, text: str) -> None:
+    cancel_slow_message()
+    echo(as_json(plain(result)) if wants_json() else text)
+
+
+def _show_grant(verb: str, name: str, right: str, keyspace: str | None, prefix: str | None) -> None:
+    granted = Grant(right, _selected(right, keyspace) or "", os.fsencode(prefix or ""))
+    _show({"name": name, **plain(granted)}, f"{verb} {name}: {_text(granted)}.")
+
+
+def _show_token(name: str, token: str | None, message: str) -> None:
+    """Print a token alone on standard output, for scripts."""
+    _show({"name": name, "token": token}, token or message)
+    if token and not wants_json():
+        click.echo(f"Save this token: it is not shown again. {message}", err=True)

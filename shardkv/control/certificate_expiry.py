@@ -1,0 +1,23 @@
+"""The warning about certificates that are about to expire."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from shardkv.units import counted
+
+DAY_S = 86_400
+WARNING_DAYS = 30
+
+
+def expiry_warnings(expiries: Mapping[str, int], now_s: float) -> list[str]:
+    """Return a sentence for each group of processes whose certificates expire soon. `expiries`: Unix times by name."""
+    groups: dict[str, list[str]] = {}
+    for name, expiry in sorted(expiries.items()):
+        days = int((expiry - now_s) // DAY_S) + 1
+        if days <= WARNING_DAYS:
+            groups.setdefault(f"expires within {counted(days, 'day')}" if days > 0 else "has expired", []).append(name)
+    return [
+        f"The TLS certificate or CA of {', '.join(names)} {when}. Replace the files; that needs no restart."
+        for when, names in groups.items()
+    ]

@@ -1,0 +1,89 @@
+"""`cluster up --secure`, and its certificates in the data directory.
+
+    tls/ca.pem, tls/ca.key      the CA. Clients need ca.pem
+    tls/cert.pem, tls/key.pem   the certificate of the routers
+
+Invariant: an existing CA is never replaced, because clients trust it.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Iterable
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from shardkv.config import SECURE_FILES, Config
+from shardkv.errors import LaunchError
+from shardkv.launcher.plan import ClusterPlan
+from shardkv.launcher.processes import is_running
+from shardkv.launcher.state import ClusterFile, Layout, ProcessRecord, read_state
+from shardkv.transport.address import parse_address
+
+
+def with_last_security(config: Config) -> Config:
+    """Return the configuration with `secure` set if the last start had it, unless it is turned off explicitly."""
+    path = Layout(config.cluster.data_dir).cluster_file
+    known = read_state(path, ClusterFile) if os.path.exists(path) else None
+    if known is None or not known.secure or "cluster.secure" in config.given:
+        return config
+    return replace(config, cluster=replace(config.cluster, secure=True))
+
+
+def check_adopted(plan: ClusterPlan, before: Iterable[ProcessRecord]) -> None:
+    """Raise LaunchError if a process still runs that would leave a secure cluster open."""
+    for record in before if plan.file.secure else ():
+        if "--secure" not in record.command and is_running(record, plan.layout):
+            raise LaunchError(f"{record.name} still runs without --secure.", hint="Run `shardkv cluster down` first.")
+
+
+def how_to_connect(plan: ClusterPlan, command: str) -> list[str]:
+    ca_file = str(plan.layout.directory / (plan.config.tls.ca_file or SECURE_FILES[0]))
+    return [
+        "Clients need TLS and a user. Your own commands on this machine need neither. To connect an application:",
+        f"  {command} user add app            # prints its token",
+        f"  {command} user grant app write",
+        f"  Client({plan.address!r}, user='app', password=TOKEN, ca_file={ca_file!r})",
+        "",
+    ]
+
+
+def ensure_certificates(directory: Path, config: Config) -> None:
+    """Create what is missing, and renew a certificate that lacks an address or expires soon. Raises ShardKVError."""
+    from shardkv.certificates import KeyPair, covers, create_authority, issue
+
+    ca_file, cert_file, key_file = (directory / name for name in SECURE_FILES)
+    ca_key_file, names = ca_file.with_suffix(".key"), _names(config)
+    try:
+        ca_file.parent.mkdir(exist_ok=True)
+        if not ca_file.exists():
+            create_authority().write(ca_file, ca_key_file)
+        current = KeyPair.read(cert_file, key_file).certificate if cert_file.exists() and key_file.exists() else ""
+        if not covers(current, names, ca=ca_file.read_text("ascii", "replace")):
+            renewed = issue(KeyPair.read(ca_file, ca_key_file), names)
+            cert_file.unlink(missing_ok=True)  # a crash must not leave it beside the new key
+            renewed.write(cert_file, key_file)
+    except OSError as error:
+        raise LaunchError(
+            f"Cannot create the cluster's certificate: {error.filename or ca_file.parent}: {error.strerror}.",
+            hint=f"To start over with a new CA, which all clients then need, delete {ca_file.parent}.",
+        ) from error
+
+
+def _names(config: Config) -> list[str]:
+    """Return the names and addresses by which clients may reach the routers."""
+    bind, advertise = config.cluster.bind, config.cluster.advertise
+    names = [config.tls.name, "localhost", "127.0.0.1", "::1", bind]
+    if advertise:
+        names.append(parse_address(advertise)[0] if advertise[0] == "[" or advertise.count(":") == 1 else advertise)
+    if bind in ("0.0.0.0", "::"):
+        import psutil
+
+        found = [each for addresses in psutil.net_if_addrs().values() for each in addresses]
+        names += [
+            socket.gethostname(),
+            *(one.address for one in found if one.family in (socket.AF_INET, socket.AF_INET6)),
+        ]
+    return names

@@ -1,0 +1,62 @@
+"""Asks the processes of a cluster whether a change of users has reached them, and when their certificates expire."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from time import monotonic
+
+from shardkv.errors import ShardKVError
+from shardkv.metadata.meta_addresses import registered_metas
+from shardkv.metadata.store import StoreView
+from shardkv.transport.channel import Channel
+from shardkv.wire.hello import Identity
+from shardkv.wire.messages import AccessState, Op
+
+ANSWER_TIMEOUT_S = 1.0
+CERTIFICATES_CACHE_S = 5.0
+
+
+class AccessStates:
+    """Processes that do not answer within ANSWER_TIMEOUT_S are skipped."""
+
+    def __init__(self, view: StoreView, me: Callable[[], Identity]) -> None:
+        self._view = view
+        self._me = me
+        self._expiries: dict[str, int] = {}
+        self._fresh_until = 0.0
+
+    async def wait_for_users(self) -> None:
+        """Wait until the routers and nodes enforce the users of the current view."""
+        await asyncio.gather(*(self._ask(*each, self._view.revision) for each in self._routers_and_nodes().items()))
+
+    async def certificates(self) -> dict[str, int]:
+        """Return the Unix time at which the certificate of each process expires. A silent one keeps its last answer."""
+        if self._me().tls is not None and monotonic() >= self._fresh_until:
+            metas = {Identity("meta", name): address for name, address in registered_metas(self._view).items()}
+            processes = self._routers_and_nodes() | metas
+            states = await asyncio.gather(*(self._ask(*each, 0) for each in processes.items()))
+            self._expiries = {
+                process.name: expiry
+                for process, state in zip(processes, states, strict=True)
+                if (expiry := state.certificate_expires_s if state else self._expiries.get(process.name)) is not None
+            }
+            self._fresh_until = monotonic() + CERTIFICATES_CACHE_S
+        return self._expiries
+
+    def _routers_and_nodes(self) -> dict[Identity, str]:
+        topology = self._view.topology
+        nodes = {Identity("node", name): node.address for name, node in topology.members.items() if node.address}
+        return nodes | {Identity("router", name): router.address for name, router in topology.routers.items()}
+
+    async def _ask(self, process: Identity, address: str, revision: int) -> AccessState | None:
+        channel = Channel([address], me=self._me, expected=process)
+        channel.start()
+        try:
+            with suppress(ShardKVError):
+                reply = await channel.call(Op.ACCESS_STATE, AccessState(revision), timeout_s=ANSWER_TIMEOUT_S)
+                return AccessState.decode(reply)
+            return None
+        finally:
+            await channel.close()

@@ -1,0 +1,37 @@
+"""The document of a user, under `users/<name>` in the metadata store. `shardkv.access` says what its grants allow."""
+
+from __future__ import annotations
+
+import msgspec
+
+ANONYMOUS = "anonymous"
+"""The user whose grants apply to clients that do not log in."""
+DATA_RIGHTS = ("read", "write")
+CLUSTER_RIGHTS = ("monitor", "backup", "admin")
+
+
+class Grant(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A right of a user. `read` and `write` cover the keys of `keyspace` that start with `prefix`."""
+
+    right: str
+    keyspace: str = ""
+    prefix: bytes = b""
+
+
+class Credential(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The hash of a token or password; see `shardkv.credentials`."""
+
+    kind: str
+    """`token` or `password`."""
+    digest: bytes
+    salt: bytes = b""
+
+    def __repr__(self) -> str:
+        return f"<Credential: {self.kind}>"
+
+
+class UserDocument(msgspec.Struct, frozen=True, omit_defaults=True):
+    name: str
+    credentials: tuple[Credential, ...] = ()
+    """The newest first. There are two during a rotation."""
+    grants: tuple[Grant, ...] = ()

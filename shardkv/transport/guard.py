@@ -1,0 +1,211 @@
+"""`Guard`: logs peers in, and refuses what they may not do before the service of a server sees it.
+
+The first process that a client reaches enforces its rights. Routers are owners to the nodes.
+
+Invariants: each request is checked against the newest users that the process knows. A node takes the keyspace from the
+routes of a request, never from what the client calls it. Without TLS and users, reads and writes skip the guard.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from shardkv.access import OPEN_RIGHTS, OPERATION_RIGHTS, OWNER, Rights, range_of, right_of
+from shardkv.errors import AuthError, InvalidArgument, ShardKVError, StaleEpoch, UnavailableError
+from shardkv.topology.users import ANONYMOUS, CLUSTER_RIGHTS, DATA_RIGHTS, Credential
+from shardkv.topology.view import Topology
+from shardkv.wire.frames import Call, Read, Request, route_of, shard_of
+from shardkv.wire.hello import login_required, password_needs_tls, tls_required
+from shardkv.wire.messages import AccessState, Login, Op, ScanRequest
+
+if TYPE_CHECKING:
+    from shardkv.transport.passwords import Passwords
+    from shardkv.transport.server import Server
+    from shardkv.transport.server_connection import Incoming, ServerConnection
+    from shardkv.transport.server_handshake import ServerHandshake
+
+REVISION_WAIT_S = 2.0
+_ALL = Rights(everywhere=(OWNER, *DATA_RIGHTS, *CLUSTER_RIGHTS))
+_OPERATIONS = frozenset(Op)
+
+
+class _RouteKeyspaces(dict[int, str]):
+    """The keyspace of each route of a topology, filled on demand. Raises StaleEpoch for any other route."""
+
+    def __init__(self, topology: Topology) -> None:
+        self._shards = topology.shards
+
+    def __missing__(self, route: int) -> str:
+        shard = self._shards.get(shard_of(route))
+        if shard is None or route_of(shard.id, shard.epoch) != route:
+            message = f"This node does not know shard {shard_of(route)} at that epoch."
+            raise StaleEpoch(message, detail={"shard": shard_of(route)})
+        self[route] = shard.keyspace
+        return shard.keyspace
+
+
+class Guard:
+    """The guard of one server. `update` follows the topology."""
+
+    def __init__(self, server: Server, *, requires_users: bool) -> None:
+        me = server.me()
+        self._server = server
+        self._role = me.role
+        self.requires_users = requires_users
+        self.requires_tls = me.tls is not None and me.tls.mode == "require"
+        self.checks_all = requires_users or self.requires_tls
+        """Whether all requests must pass `admit`. If not, only the calls outside `open_operations` must."""
+        self._open = Rights(everywhere=() if me.role == "meta" else OPEN_RIGHTS)
+        self.open_operations = {op for op, right in OPERATION_RIGHTS.items() if right in self._open.everywhere}
+        self._topology = Topology()
+        self._route_keyspaces = _RouteKeyspaces(self._topology)
+        self._user_rights: dict[str, Rights] = {}
+        self._updated = asyncio.Event()
+
+    def update(self, topology: Topology) -> None:
+        before, self._topology = self._topology, topology
+        self._route_keyspaces = _RouteKeyspaces(topology)
+        self._updated.set()
+        self._updated.clear()
+        if topology.users is before.users:
+            return
+        self._user_rights.clear()
+        for connection in list(self._server.connections):
+            peer = connection.handshake
+            peer.rights = None
+            old, new = _credentials(before, peer.user), _credentials(topology, peer.user)
+            if new and new != old and peer.credential not in old + new:
+                connection.close()  # its password may be valid again, which only a new login can show
+
+    # Peers
+
+    def has_user(self, name: str) -> bool:
+        return name in self._topology.users
+
+    def rights_of(self, peer: ServerHandshake) -> Rights | None:
+        """Return the rights of a peer; None: it must log in or use TLS first."""
+        if peer.rights is not None or peer.lacks_tls:
+            return peer.rights
+        if peer.user:
+            if peer.credential in _credentials(self._topology, peer.user):
+                peer.rights = self._rights_of_user(peer.user)
+        elif peer.trusted:
+            peer.rights = _ALL
+        elif not self.requires_users:
+            peer.rights = self._open
+        elif self.has_user(ANONYMOUS):
+            peer.rights = self._rights_of_user(ANONYMOUS)
+        return peer.rights
+
+    def _rights_of_user(self, name: str) -> Rights:
+        if name not in self._user_rights:
+            self._user_rights[name] = Rights(name, self._topology.users[name].grants)
+        return self._user_rights[name]
+
+    def refusal_of(self, peer: ServerHandshake) -> AuthError | None:
+        """Return why a peer may do nothing at all; None: it has rights."""
+        return _no_rights(peer) if self.rights_of(peer) is None else None
+
+    @cached_property
+    def _passwords(self) -> Passwords:
+        from shardkv.transport.passwords import Passwords  # it loads OpenSSL
+
+        return Passwords()
+
+    async def log_in(self, peer: ServerHandshake, login: Login) -> None:
+        """Give a peer the rights of a user, in place of all others. Raises AuthError, UnavailableError."""
+        if peer.lacks_tls or not peer.link.is_private:
+            raise tls_required() if peer.lacks_tls else password_needs_tls()
+        if self._role == "meta":
+            raise AuthError("Users cannot log in at a metadata process.", hint="Connect to a router.")
+        if self._topology.cluster is None:
+            raise UnavailableError("This process has not loaded its users yet.")
+        if peer.is_logging_in:
+            raise AuthError("This connection is already logging in.", hint="Wait for the answer to AUTH.")
+        peer.is_logging_in = True
+        try:
+            credential = await self._passwords.check(login, _credentials(self._topology, login.user), peer.link.host)
+        finally:
+            peer.is_logging_in = False
+        peer.user, peer.credential, peer.rights = login.user, credential, None
+        self.checks_all = True
+
+    async def state(self, revision: int) -> AccessState:
+        """Answer ACCESS_STATE, once the users of `revision` are in force."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(REVISION_WAIT_S):
+                while self._topology.revision < revision:
+                    await self._updated.wait()
+        tls = self._server.me().tls
+        return AccessState(self._topology.revision, None if tls is None else tls.contexts().expires_s)
+
+    # Requests
+
+    def admit(self, batch: list[Incoming]) -> list[Incoming]:
+        """Return the requests that are allowed, and answer the others."""
+        admitted = []
+        for incoming in batch:
+            connection, request, _ = incoming
+            try:
+                if connection.handshake.rights is not _ALL:
+                    self.check(connection, request)
+                admitted.append(incoming)
+            except ShardKVError as error:
+                connection.fail(request.id, error)
+        return admitted
+
+    def check(self, connection: ServerConnection, request: Request) -> None:
+        """Raise AuthError if the peer may not send this request, or another error if it cannot be checked."""
+        rights = connection.handshake.rights or self.rights_of(connection.handshake)
+        if rights is None:
+            raise _no_rights(connection.handshake)
+        if not isinstance(request, Call):
+            right = "read" if type(request) is Read else "write"
+            if right not in rights.everywhere and self._role != "meta":  # which refuses all rows itself
+                for keyspace in self._keyspaces(connection, request, request.routes):
+                    rights.check_keys(right, keyspace, request.keys)
+        elif rights is not _ALL and request.op in _OPERATIONS:  # no service has a handler for another number
+            self._check_call(connection, request, rights)
+
+    def _check_call(self, connection: ServerConnection, call: Call, rights: Rights) -> None:
+        right = right_of(call)
+        if right in rights.everywhere:
+            return
+        if right not in DATA_RIGHTS or not rights.user:
+            raise rights.denial(right)
+        routes = [] if call.route is None else [call.route]
+        if call.op == Op.SCAN:
+            routes = [route_of(*shard) for shard in ScanRequest.decode(call.payload).shards or ()]
+        for keyspace in self._keyspaces(connection, call, routes):
+            if call.op == Op.ROUTES:
+                rights.check_keys(right, keyspace, ())
+            else:
+                rights.check_range(right, keyspace, *range_of(call))
+
+    def _keyspaces(self, connection: ServerConnection, request: Request, routes: list[int] | None) -> Iterable[str]:
+        """Return the keyspaces that the service will use for a request: at least one."""
+        if self._role == "node":
+            if not routes:
+                raise InvalidArgument("A request to a node must name its shards.", hint="Send it to a router.")
+            return set(map(self._route_keyspaces.__getitem__, routes))
+        context = connection.contexts.get(request.ctx)
+        if request.ctx == 0 and (context is None or isinstance(request, Call)):
+            return ("default",)
+        if context is None:
+            raise InvalidArgument(f"Context {request.ctx} was not registered on this connection.")
+        return (context.keyspace,)
+
+
+def _no_rights(peer: ServerHandshake) -> AuthError:
+    if peer.user:
+        return AuthError(f"The login of user {peer.user!r} is no longer valid: the user or its password was removed.")
+    return tls_required() if peer.lacks_tls else login_required()
+
+
+def _credentials(topology: Topology, name: str) -> tuple[Credential, ...]:
+    user = topology.users.get(name)
+    return () if user is None else user.credentials

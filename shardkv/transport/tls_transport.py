@@ -1,0 +1,267 @@
+"""TLS on an event loop, for channels and servers.
+
+The TLS transports of asyncio and uvloop hide unsent data from `get_write_buffer_size`, on which backpressure and the
+detection of silent peers depend. They also cannot close one direction, or share a port with plain text.
+
+Invariant: a `TlsTransport` holds no unsent data. All of it is in the transport below.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import ssl
+from collections.abc import Iterable
+from time import monotonic
+from typing import TYPE_CHECKING, Any, cast
+
+from shardkv.transport.tls import RECORD_BYTES, Tls, TlsStream
+
+if TYPE_CHECKING:
+    from shardkv.transport.server import Server
+
+log = logging.getLogger(__name__)
+
+HANDSHAKE_START = 0x16
+HANDSHAKES_S_PER_TICK = 0.001
+"""Time after which further handshakes wait until the open connections had their turn."""
+LOG_INTERVAL_S = 1.0
+
+
+class TlsTransport(asyncio.Transport, asyncio.Protocol):
+    """Stands between a transport and a protocol, after the handshake. Call `start`."""
+
+    def __init__(self, below: asyncio.Transport, stream: TlsStream, protocol: asyncio.Protocol) -> None:
+        super().__init__()
+        self._below = below
+        self._stream = stream
+        self._protocol = protocol
+        self._has_ended = False
+
+    def start(self) -> None:
+        self._below.set_protocol(self)
+        self._protocol.connection_made(self)
+        self.data_received(b"")  # what came with the end of the handshake
+
+    # asyncio.Protocol
+
+    def data_received(self, data: bytes) -> None:
+        if self._has_ended or self._stream.ended:
+            return
+        try:
+            plain = self._stream.decrypt(data)
+        except ssl.SSLError:
+            self.abort()
+            return
+        if plain:
+            self._protocol.data_received(plain)
+        if self._stream.ended and not self.eof_received():
+            self.close()
+
+    def eof_received(self) -> bool | None:
+        return self._protocol.eof_received()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._has_ended = True
+        protocol, self._protocol = self._protocol, asyncio.Protocol()  # no cycle keeps the buffers of OpenSSL alive
+        protocol.connection_lost(exc)
+
+    def pause_writing(self) -> None:
+        self._protocol.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._protocol.resume_writing()
+
+    # asyncio.Transport
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        if data and not self._has_ended:
+            stream = self._stream
+            self._below.write(stream.encrypt(data) if len(data) <= RECORD_BYTES else b"".join(stream.records(data)))
+
+    def writelines(self, list_of_data: Iterable[bytes | bytearray | memoryview]) -> None:
+        if not self._has_ended:
+            self._below.write(b"".join([record for data in list_of_data for record in self._stream.records(data)]))
+
+    def write_eof(self) -> None:
+        """End our data. What the peer sends from now on is ignored."""
+        self._end()
+        self._below.write_eof()
+
+    def close(self) -> None:
+        self._end()
+        self._below.close()
+
+    def abort(self) -> None:
+        self._has_ended = True
+        self._below.abort()
+
+    def _end(self) -> None:
+        if not self._has_ended and not self._below.is_closing():
+            self._below.write(self._stream.end())
+        self._has_ended = True
+
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        self._protocol = cast(asyncio.Protocol, protocol)
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        return self._stream.fingerprint if name == "fingerprint" else self._below.get_extra_info(name, default)
+
+    def is_closing(self) -> bool:
+        return self._below.is_closing()
+
+    def pause_reading(self) -> None:
+        self._below.pause_reading()
+
+    def resume_reading(self) -> None:
+        self._below.resume_reading()
+
+    def get_write_buffer_size(self) -> int:
+        return self._below.get_write_buffer_size()
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        self._below.set_write_buffer_limits(high, low)
+
+
+class TlsConnector(asyncio.Protocol):
+    """The client's side of a handshake with `peer`. Then `protocol` gets the connection."""
+
+    def __init__(self, stream: TlsStream, protocol: asyncio.Protocol, peer: str) -> None:
+        self._stream = stream
+        self._protocol = protocol
+        self._peer = peer
+        self._done = asyncio.Event()
+        self._error: Exception | None = None
+
+    async def run(self, transport: asyncio.Transport) -> None:
+        """Complete the handshake on the transport of this protocol, or close it. Raises TlsError, OSError."""
+        try:
+            self.data_received(b"")
+            await self._done.wait()
+            if self._error is not None:
+                raise self._error
+        except BaseException:
+            transport.abort()
+            raise
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+
+    def data_received(self, data: bytes) -> None:
+        if self._done.is_set() or self._transport.is_closing():
+            return
+        try:
+            is_complete = self._stream.shake(data)
+        except ssl.SSLError as error:
+            is_complete, self._error = False, self._stream.explain(error, self._peer)
+        self._transport.write(self._stream.output())
+        if is_complete:
+            TlsTransport(self._transport, self._stream, self._protocol).start()
+        if is_complete or self._error is not None:
+            self._done.set()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._error = self._error or ConnectionResetError("it was closed during the TLS handshake")
+        self._done.set()
+
+
+class TlsListener:
+    """Creates the protocols for a port with TLS, and spreads the work of their handshakes over ticks."""
+
+    def __init__(self, server: Server, tls: Tls) -> None:
+        self.server = server
+        self.tls = tls
+        self.waiting: dict[Arrival, bytes] = {}
+        """Connections with received data of a handshake, in order."""
+        self._is_scheduled = False
+        self._log_at = 0.0
+
+    def __call__(self) -> Arrival:
+        return Arrival(self)
+
+    def schedule(self) -> None:
+        if self.waiting and not self._is_scheduled:
+            self._is_scheduled = True
+            self.server.loop.call_soon(self._work)
+
+    def _work(self) -> None:
+        end = monotonic() + HANDSHAKES_S_PER_TICK
+        try:
+            while self.waiting and monotonic() < end:
+                arrival = next(iter(self.waiting))
+                arrival.shake(self.waiting.pop(arrival))
+        finally:
+            self._is_scheduled = False
+            self.schedule()
+
+    def log_failure(self, error: ssl.SSLError) -> None:
+        if monotonic() >= self._log_at:
+            self._log_at = monotonic() + LOG_INTERVAL_S
+            log.warning("tls_handshake_failed reason=%s", error.reason)
+
+
+class Arrival(asyncio.Protocol):
+    """An accepted connection, until it turns out to be plain or its handshake is complete."""
+
+    def __init__(self, listener: TlsListener) -> None:
+        self._listener = listener
+        self._server = listener.server
+        self._stream: TlsStream | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        server, self._transport = self._server, cast(asyncio.Transport, transport)
+        self._timer = server.loop.call_later(server.limits.hello_timeout_ms / 1000, self._on_timeout)
+        server.make_room()  # without room it continues until the next one arrives, to learn why it is refused
+        server.arrivals[self] = None
+
+    def data_received(self, data: bytes) -> None:
+        if self._stream is None and data[0] != HANDSHAKE_START:
+            self._hand_over_plain()
+            cast(asyncio.Protocol, self._transport.get_protocol()).data_received(data)
+        else:
+            self._stream = self._stream or self._listener.tls.accept()
+            self._transport.pause_reading()
+            self._listener.waiting[self] = self._listener.waiting.get(self, b"") + data
+            self._listener.schedule()
+
+    def shake(self, data: bytes) -> None:
+        """Continue the handshake."""
+        stream, transport = self._stream, self._transport
+        if stream is None or transport.is_closing():
+            return
+        try:
+            is_complete = stream.shake(data)
+        except ssl.SSLError as error:
+            self._listener.log_failure(error)
+            transport.write(stream.output())
+            transport.close()
+            return
+        transport.resume_reading()
+        transport.write(stream.output())
+        if is_complete and not transport.is_closing():
+            self._leave()
+            TlsTransport(transport, stream, self._server.new_connection(self._server)).start()
+
+    def abort(self) -> None:
+        self._leave()
+        self._transport.abort()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._leave()
+
+    def _on_timeout(self) -> None:
+        if self._stream is None and self._listener.tls.mode != "require" and not self._transport.is_closing():
+            self._hand_over_plain()  # text protocols may stay silent for longer
+        else:
+            self.abort()
+
+    def _hand_over_plain(self) -> None:
+        self._leave()
+        connection = self._server.new_connection(self._server)
+        self._transport.set_protocol(connection)
+        connection.connection_made(self._transport)
+
+    def _leave(self) -> None:
+        self._timer.cancel()
+        self._server.arrivals.pop(self, None)
+        self._listener.waiting.pop(self, None)

@@ -1,0 +1,83 @@
+"""The login of the web process: HTTP Basic authentication of a user with the right `monitor`.
+
+Invariant: a login is needed once the configuration or any process says that the cluster requires users. While the
+metadata is unreachable, the last known users apply.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from base64 import b64decode
+from contextlib import suppress
+
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse, Response
+
+from shardkv.access import Rights
+from shardkv.errors import AuthError, UnavailableError
+from shardkv.topology.users import ANONYMOUS, UserDocument
+from shardkv.transport.address import is_loopback
+from shardkv.transport.passwords import Passwords
+from shardkv.web.collector import Collector
+from shardkv.wire.messages import NAME_LENGTH_MAX, Login
+
+REFRESH_WAIT_S = 0.5
+CHALLENGE = {"WWW-Authenticate": 'Basic realm="shardkv", charset="UTF-8"'}
+
+
+class WebLogin:
+    """Decides who may see the page and the metrics."""
+
+    def __init__(self, collector: Collector, *, required: bool) -> None:
+        self._collector = collector
+        self._required = required
+        self._passwords = Passwords()
+        self._users: dict[str, UserDocument] | None = None
+        self._refresh: asyncio.Task[None] | None = None
+
+    @property
+    def required(self) -> bool:
+        self._required = self._required or self._collector.requires_users
+        return self._required
+
+    async def refusal(self, request: Request) -> Response | None:
+        """Return the response that refuses a request; None: it is allowed."""
+        host = request.client.host if request.client else ""
+        try:
+            users, login = await self._current_users(), _login_of(request)
+            user = users.get(login.user if login else ANONYMOUS) or UserDocument("")
+            may_monitor = "monitor" in Rights(user.name, user.grants).everywhere
+            if (login or not may_monitor) and request.scope["scheme"] != "https" and not is_loopback(host):
+                return PlainTextResponse("A login from another machine needs TLS; see docs/security.md.\n", 403)
+            if login is not None:
+                await self._passwords.check(login, user.credentials, host)
+        except AuthError as error:
+            return PlainTextResponse(f"{error}\n", 401, CHALLENGE)
+        except UnavailableError as error:
+            return PlainTextResponse(f"{error}\n", 503)
+        if may_monitor:
+            return None
+        return PlainTextResponse("Log in as a user with the right 'monitor'.\n", 403 if login else 401, CHALLENGE)
+
+    async def _current_users(self) -> dict[str, UserDocument]:
+        if self._refresh is None or self._refresh.done():
+            self._refresh = asyncio.create_task(self._fetch())
+        await asyncio.wait([self._refresh], timeout=None if self._users is None else REFRESH_WAIT_S)
+        if self._users is None:
+            hint = "Check that it runs, and that `shardkv web` has its secret (--secret-file)."
+            raise UnavailableError("Cannot load the users of the cluster.", hint=hint)
+        return self._users
+
+    async def _fetch(self) -> None:
+        users, _ = await self._collector.query("user_documents", list[UserDocument])
+        if users is not None:
+            self._users = {user.name: user for user in users}
+
+
+def _login_of(request: Request) -> Login | None:
+    scheme, _, encoded = request.headers.get("authorization", "").partition(" ")
+    with suppress(ValueError):
+        if scheme.lower() == "basic":
+            user, _, password = b64decode(encoded).partition(b":")
+            return Login(user.decode()[:NAME_LENGTH_MAX], password)
+    return None

@@ -1,0 +1,226 @@
+"""Every operation of every protocol, with every right. An operation without an entry here fails.
+
+The tables are written apart from those of `shardkv.access`. Changes get invalid arguments, so that none is applied.
+"""
+
+import re
+from unittest import mock
+
+import msgspec
+import pytest
+import redis
+
+from shardkv.metadata.admin_handlers import AdminHandlers
+from shardkv.web.app import create_app
+from shardkv.wire.frames import Read, Write
+from shardkv.wire.messages import Context, Count, CountReply, DeleteRange, Kind, Op, RoutesRequest, ScanRequest
+from shardkv_router.protocols import json_lines
+from shardkv_router.protocols.redis import table
+from tests.security.peers import Peer, call, route_on, web_of
+
+ALLOWED = {
+    "stranger": "",
+    "nothing": "login",
+    "other keyspace": "login",
+    "other prefix": "login routes",
+    "read": "login routes read read-all",
+    "write": "login routes read read-all write write-all",
+    "prefix": "login routes read write",
+    "monitor": "login monitor",
+    "backup": "login backup",
+    "admin": "login routes read read-all write write-all monitor backup admin",
+}
+"""What each kind of user may do. Requests use the keyspace `default`, and keys that start with k."""
+CALLS = {
+    "any": "HELLO AUTH CONTEXT",
+    "login": "PING",
+    "routes": "ROUTES",
+    "read": "SCAN COUNT",
+    "write": "DELETE_RANGE",
+    "monitor": "STATUS METRICS META_ADMIN",
+    "backup": "BACKUP_PREPARE BACKUP_PIN BACKUP_RESUME BACKUP_SHARD BACKUP_READ",
+    "admin": "RESTORE_BEGIN RESTORE_WRITE RESTORE_INSTALL",
+    "owner": """ACCESS_STATE COMPACT CURSOR META_READ META_TXN META_WATCH REPLICATE SNAPSHOT_BEGIN SNAPSHOT_DUMP
+        SNAPSHOT_FILE SNAPSHOT_CLOCK CHANGE_STEP COMPARE COMPARE_STEP""",
+}
+VERBS = {
+    "monitor": "topology status nodes shards keyspaces jobs plan settings slow",
+    "backup": "backup_view backup_done",
+    "admin": """add_node remove_node forget rebalance compact change_settings move_shard split_shard merge_shards
+        create_keyspace drop_keyspace set_replicas plan_recovery recover accept_clock compare pause_job resume_job
+        cancel_job set_rate users add_user remove_user rotate_user grant revoke restore_begin restore_place
+        restore_loaded restore_swap restore_end restore_document""",
+    "owner": "user_documents",
+}
+REDIS = {
+    "login": """PING, ECHO x, TIME, HELLO 2, SELECT 0, CLIENT|SETNAME x, CLIENT|GETNAME, CLIENT|SETINFO lib-name x,
+        CLIENT|ID, CLIENT|INFO, CONFIG|GET save, INFO, COMMAND, COMMAND|DOCS, COMMAND|COUNT,
+        MULTI, EXEC, DISCARD, UNWATCH""",
+    "read": """GET k, MGET k, STRLEN k, GETRANGE k 0 1, EXISTS k, TOUCH k, TYPE k, MEMORY|USAGE k, TTL k, PTTL k,
+        SCAN 0 MATCH k*, SCANRANGE k l, KEYS k*, WATCH k""",
+    "read-all": "DBSIZE, SCAN 0, KEYS *, MGET k a",
+    "write": """SET k 1, SETEX k 99 1, PSETEX k 99999 1, SETNX k0 1, MSET k 1, MSETNX k0 1, GETSET k 1, GETDEL k,
+        GETEX k EX 99, APPEND k 1, DEL k, UNLINK k, DELIFEQ k 1, INCR k, DECR k, INCRBY k 1, DECRBY k 1,
+        INCRBYFLOAT k 1, EXPIRE k 99, PEXPIRE k 99999, EXPIREAT k 1, PEXPIREAT k 1, PERSIST k""",
+    "write-all": "MSET k 1 a 1",
+    "admin": "FLUSHDB",
+    "any": "AUTH, QUIT",
+}
+JSON = {"any": "auth", "login": "ping", "read": "get get_range", "write": "put batch_put delete"}
+
+
+def by_name(needs):
+    return {name: need for need, names in needs.items() for name in names.split()}
+
+
+@pytest.fixture(scope="module", params=ALLOWED)
+def user(request, world):
+    """The options of a user's clients, and a check that exactly the right requests were denied."""
+    kind = request.param
+    where = {"other keyspace": {"keyspace": "other"}, "other prefix": {"prefix": "kk"}, "prefix": {"prefix": "k"}}
+    rights = ["write"] if kind in where else [] if kind == "nothing" else [kind]
+
+    def check(need, denied, what):
+        assert denied != (need in ["any", *ALLOWED[kind].split()]), what
+
+    return None if kind == "stranger" else world.new_user(*rights, **where.get(kind, {})), check
+
+
+@pytest.fixture(scope="module")
+def route(world):
+    return route_on(world, "node-1")
+
+
+def calls(route):
+    payloads = {
+        Op.CONTEXT: Context(9, "other", "admin", None),
+        Op.SCAN: ScanRequest(b"k", b"l", False, False, 1, 99, route and [divmod(route, 1 << 24)]),
+        Op.COUNT: Count(b"k", b"l"),
+        Op.DELETE_RANGE: DeleteRange(b"k", b"l", None),
+        Op.ROUTES: RoutesRequest(None, 0),
+        Op.META_ADMIN: {"verb": "settings"},
+    }
+    for op in Op:
+        if op is not Op.HELLO:
+            yield by_name(CALLS)[op.name], call(op, payloads.get(op), route=route)
+    yield "read-all", call(Op.COUNT, Count(b"k", None), route=route)
+    yield "read-all", call(Op.COUNT, Count(b"k", b"l", so_far=CountReply(0, None, [], [(1, b"a")])), route=route)
+    yield "write-all", call(Op.DELETE_RANGE, DeleteRange(b"k", b"l\0", None), route=route)
+
+
+@pytest.mark.parametrize("process", ["router-1", "node-1"])
+def test_wire(world, user, route, process):
+    (login, check), route = user, route if process == "node-1" else None
+    routes = route and [route]
+    requests = [("write", Write(0, 0, 0, None, None, 0, kind, [b"k"], [b""], routes)) for kind in Kind]
+    requests += [("read", Read(0, 0, 0, None, [b"k"], routes)), *calls(route)]
+    requests += [("read-all", Read(0, 0, 0, None, [b"k", b"a"], route and routes * 2))]
+    with Peer(world, process).greet(login) as peer:
+        for need, request in requests:
+            check(need, peer.denies(request), request)
+
+
+def test_admin_commands(world, user):
+    login, check = user
+    with Peer(world).greet(login) as peer:
+        for verb in AdminHandlers(mock.Mock())._commands:
+            check(by_name(VERBS)[verb], peer.denies(call(Op.META_ADMIN, {"verb": verb, "token": "?"})), verb)
+        check("owner", peer.denies(call(Op.META_ADMIN, {"verb": "of a later version"})), "unknown")
+
+
+def test_a_metadata_process_serves_only_the_owner(world):
+    login = world.new_user("admin")
+    with Peer(world, "meta").greet() as peer:
+        assert peer.denies(call(Op.AUTH, [login["user"], login["password"].encode()]))
+        assert all(peer.denies(request) for need, request in calls(None) if need != "any")
+
+
+def test_wire_version_1(world, user):
+    login, check = user
+
+    def denies(op, payload):
+        _, [(_, failed, answer)] = msgspec.msgpack.decode(peer.frame([0, [[0, op, 0, None, None, None, payload]]]))
+        return bool(failed) and answer[0] == "auth"
+
+    with Peer(world) as peer:
+        assert not denies(Op.HELLO, ["shardkv", 1, "client", "old", None, 0, None, False])
+        assert login is None or not denies(Op.AUTH, [login["user"], login["password"].encode()])
+        check("read", denies(10, [[b"k"]]), "read")
+        check("write", denies(11, [None, None, 1, [b"k"], [b"1"], False]), "write")
+        for need, request in calls(None):
+            check(need, denies(request.op, request.payload), request)
+
+
+def test_redis(world, user):
+    login, check = user
+    commands = [(need, line) for need, lines in REDIS.items() for line in re.split(r",\s+", lines)]
+    assert {line.split()[0].encode() for _, line in commands} == set(table.COMMANDS)
+    with Peer(world) as peer, world.client(direct=False) as owner:
+        assert login is None or peer.line("AUTH {user} {password}".format(**login).encode()) == b"+OK\r\n"
+        for need, line in commands:
+            if need == "write":  # so that each command has something to change
+                owner.put("k", "1", ttl=999)
+                owner.delete("k0")
+            if line == "FLUSHDB":
+                peer.line(b"SELECT 1")
+            reply = peer.line(line.replace("|", " ").encode())
+            skip_rest(peer.file, reply)
+            check(need, reply.startswith(b"-NOPERM" if login else b"-NOAUTH"), (line, reply))
+
+
+def skip_rest(file, first):
+    count = int(first[1:]) if first[:1] in b"$*" else -1
+    if first.startswith(b"$") and count >= 0:
+        file.read(count + 2)
+    for _ in range(count if first.startswith(b"*") else 0):
+        skip_rest(file, file.readline())
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_redis_py_logs_in_and_only_the_denied_command_of_a_pipeline_fails(world, protocol):
+    login, (host, port) = world.new_user("write", prefix="k"), world.proxies["router-1"].target
+    options = {"ssl": True, "ssl_ca_certs": str(world.ca_file), "username": login["user"], "protocol": protocol}
+    with redis.Redis(host, port, password=login["password"], **options) as db:
+        pipeline = db.pipeline(transaction=False).set("k", "x" * 99_999).set("a", "1").strlen("k")
+        stored, denied, length = pipeline.execute(raise_on_error=False)
+    assert (stored, type(denied), length) == (True, redis.exceptions.NoPermissionError, 99_999)
+
+
+def test_json_lines(world, user):
+    login, check = user
+    with Peer(world) as peer:
+        assert login is None or peer.json("auth", user=login["user"], password=login["password"])["status"] == "ok"
+        for command in json_lines.COMMANDS:
+            reply = peer.json(command, key="k", value=1, keys=["k"], values=[1], start_key="k", end_key="kz")
+            denied = re.search("Authentication required|user grant", reply.get("message", ""))
+            check(by_name(JSON)[command], bool(denied), reply)
+
+
+@pytest.fixture(scope="module")
+def web(world):
+    with web_of(world) as get:
+        yield get
+
+
+def test_web(user, web):
+    login, check = user
+    for path in (route.path for route in create_app(None, None, any_host=False).routes):
+        status, text = web(path, login)
+        check("any" if path == "/ready" else "monitor", status != 200, (path, status, text[:200]))
+        assert "skv_" not in text
+        assert (path, status) != ("/metrics", 200) or "shardkv_certificate_expiry_timestamp_seconds" in text
+    assert login is None or web("/", login | {"password": "skv_" + "0" * 64})[0] == 401
+
+
+def test_a_context_cannot_lend_its_rights_to_another_keyspace(world, route):
+    login = world.new_user("write", keyspace="other")
+    with Peer(world, "node-1").greet(login) as node, Peer(world).greet(login) as router:
+        for peer in (node, router):
+            peer.frame(call(Op.CONTEXT, Context(0, "other", None, None)))
+        own = route_on(world, "node-1", "other")
+        assert not node.denies(Read(0, 0, 0, None, [b"k"], [own]))
+        assert node.denies(Read(0, 0, 0, None, [b"k", b"k"], [own, route]))
+        assert node.denies(
+            call(Op.SCAN, ScanRequest(b"", None, False, False, 1, 9, [divmod(route, 1 << 24)]), route=own)
+        )
+        assert router.denies(call(Op.COUNT, Count(b"", None)))
