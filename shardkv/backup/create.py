@@ -72,9 +72,9 @@ class _Run:
     def copy(self) -> Manifest:
         cluster, cuts = self._cluster, 0
         self._write(format.name_in(self._id, format.STARTED), [])
-        cluster.on_progress(Progress("pinning"))
         with suppress(*RETRIED):
             prepare(cluster)
+        cluster.on_progress(Progress("pinning"))
         while True:
             cuts += 1
             with closing(cluster.retrying(partial(take_cut, cluster), self._report)) as cut:

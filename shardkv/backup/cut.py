@@ -11,12 +11,13 @@ from typing import Any
 import msgspec
 
 from shardkv.backup.cluster import Cluster, NodeLink
+from shardkv.backup.results import Progress
 from shardkv.errors import ShardUnavailable
 from shardkv.topology.documents import KEYSPACES, ShardDocument
 from shardkv.topology.view import Topology
 from shardkv.wire.backup import BackupPin, BackupPinned
 from shardkv.wire.frames import route_of
-from shardkv.wire.messages import Op
+from shardkv.wire.messages import Op, decode_any
 
 STEP_TIMEOUT_S = 5.0
 """A node that is silent for this long has probably lost its shards to others."""
@@ -43,9 +44,14 @@ class Cut:
 
 
 def prepare(cluster: Cluster) -> None:
-    """Let the nodes flush what is not worth dumping."""
+    """Wait, for at most the timeout, until the nodes have written the files that they are about to write."""
+    end = time.monotonic() + cluster.timeout_s
     with ExitStack() as stack:
-        _call_all(Op.BACKUP_PREPARE, dict.fromkeys(_connect(cluster, cluster.topology(), stack)))
+        busy = [*_connect(cluster, cluster.topology(), stack)]
+        while busy and time.monotonic() < end:
+            cluster.on_progress(Progress("preparing"))
+            answers = _call_all(Op.BACKUP_PREPARE, dict.fromkeys(busy))
+            busy = [link for link in busy if decode_any(answers[link])]
 
 
 def take_cut(cluster: Cluster) -> Cut:

@@ -92,7 +92,10 @@ class _Run:
         users = self._restore_documents()
         for names in _batches([target.name for target in targets]):
             self.cluster.change("restore_end", names=names)
-        keyspaces = [RestoredKeyspace(each.name, len(each.saved.shards), each.replicas, each.size) for each in targets]
+        keyspaces = [
+            RestoredKeyspace(each.name, len(each.saved.shards), each.replicas, each.size, each.saved.replicas)
+            for each in targets
+        ]
         return Restored(self.manifest.id, self.manifest.taken_ms, keyspaces, users)
 
     def _report(self, error: ShardKVError) -> None:

@@ -43,6 +43,8 @@ class RestoredKeyspace(msgspec.Struct, frozen=True):
     shards: int
     replicas: int
     bytes: int
+    saved_replicas: int
+    """The replicas that it had when the backup was taken."""
 
 
 class Restored(msgspec.Struct, frozen=True):
@@ -56,7 +58,7 @@ class Restored(msgspec.Struct, frozen=True):
 class Progress(msgspec.Struct, frozen=True):
     """`done` and `total` count bytes, or shards while `replicating`. They start over after a retry."""
 
-    phase: Literal["pinning", "copying", "replicating", "verifying"]
+    phase: Literal["preparing", "pinning", "copying", "replicating", "verifying"]
     done: int = 0
     total: int = 0
     problem: str = ""

@@ -45,8 +45,10 @@ class BackupProgress(ProgressBar):
         cancel_slow_message()
         phase, done, total = progress.phase.capitalize(), progress.done, progress.total
         text = f"{done} of {total} shards" if phase == "Replicating" else f"{size_text(done)} of {size_text(total)}"
-        self.update(done, text if total else "", description=phase, total=total or None)
-        if time.monotonic() >= self._line_at and (progress.problem or (total and not sys.stderr.isatty())):
+        if not total:
+            text = "the nodes flush and compact" if phase == "Preparing" else "waiting for the nodes"
+        self.update(done, text, description=phase, total=total or None)
+        if time.monotonic() >= self._line_at and (progress.problem or not sys.stderr.isatty()):
             self._line_at = time.monotonic() + LINE_INTERVAL_S
             self.print(f"Retrying: {escaped(progress.problem)}" if progress.problem else f"{phase}: {text}")
 
@@ -174,6 +176,13 @@ def restore(admin: Admin, /, location: str, keyspace: str | None, **options: Any
         *([f"Added users: {', '.join(result.users)}."] if result.users else []),
     ]
     show(plain(result), "\n".join(lines))
+    for each in result.keyspaces:
+        if each.replicas < each.saved_replicas and options["replicas"] is None:
+            click.echo(
+                f"Warning: keyspace {each.name} had {each.saved_replicas} replicas, and now has {each.replicas}. With "
+                f"enough nodes, run `shardkv keyspace set {each.name} --replicas {each.saved_replicas}`.",
+                err=True,
+            )
 
 
 @backup.command(short_help="Remove the lock of a command that was killed.")

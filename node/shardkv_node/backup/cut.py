@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 from contextlib import closing
 from functools import partial
-from time import monotonic
 
 from msgspec.structs import replace
 
@@ -23,34 +22,11 @@ from shardkv_node.backup.dump_file import DumpFile
 from shardkv_node.changes.failpoints import failpoint
 from shardkv_node.changes.node_context import NodeContext, called_back
 from shardkv_node.engine.files.vfs import OsVfs
-from shardkv_node.engine.store import Store
 from shardkv_node.engine.tables.meta import TableMeta
 from shardkv_node.engine.transfer.outgoing import TabletPin
 
 HOLD_S = 0.5
-FLUSH_BYTES_MIN = 1024 * 1024
-FLUSH_SHARE = 0.05
-FLUSH_WAIT_S = 3.0
-POLL_INTERVAL_S = 0.01
 DISK_CHECK_INTERVAL_S = 1.0
-
-
-async def flush_large_memtables(store: Store) -> None:
-    """Flush if the memtables are a noticeable share of the data: a dump is copied every time, a table only once."""
-    if store.groups.active_bytes < FLUSH_BYTES_MIN:
-        return
-    stored = sum(table.meta.size for tablet in store.catalog.tablets.values() for table in tablet.tables())
-    if store.groups.active_bytes < FLUSH_SHARE * stored:
-        return
-    end, segment = monotonic() + FLUSH_WAIT_S, store.log.segment.number
-
-    def flush() -> None:
-        if store.log.segment.number == segment and store.admission.refusal() is None:
-            store.freezer.flush_soon()
-
-    while monotonic() < end and not (store.log.segment.number != segment and store.maintenance.idle):
-        store.groups.between_groups(flush)
-        await asyncio.sleep(POLL_INTERVAL_S)
 
 
 class Cut:

@@ -19,7 +19,8 @@ from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire import backup as wire
 from shardkv.wire.frames import Call
 from shardkv.wire.messages import Op
-from shardkv_node.backup.cut import Cut, flush_large_memtables
+from shardkv_node.backup.cut import Cut
+from shardkv_node.backup.prepare import prepare
 from shardkv_node.backup.upload import Upload
 from shardkv_node.changes.node_context import NodeContext
 
@@ -38,7 +39,7 @@ class BackupService:
         self._running: dict[ServerConnection, asyncio.Task[Any] | None] = {}
         self._tasks = Tasks()
         answers: dict[Op, _Answer] = {
-            Op.BACKUP_PREPARE: lambda connection, call: flush_large_memtables(context.store),
+            Op.BACKUP_PREPARE: lambda connection, call: prepare(context.store),
             Op.BACKUP_PIN: self._pin,
             Op.BACKUP_RESUME: lambda connection, call: self._session(connection, Cut).resume(),
             Op.BACKUP_SHARD: self._describe,

@@ -1,14 +1,17 @@
 """Backups of a running cluster, and their restore."""
 
 import json
+import os
 import time
 
 import pytest
 
 from shardkv.backup import verify_backups
 from shardkv.backup.cluster import NodeLink
+from shardkv.cli.main import main
 from shardkv.errors import InvalidArgument, StorageError
 from shardkv.wire.messages import Op
+from shardkv_node.engine.store import QUIET_S
 from tests.shardkv.backup.make_golden import YEAR_2100, as_json
 from tests.shardkv.backup.test_repository import KINDS, flip
 from tests.shardkv.backup.world import GOLDEN, check_sequence, cluster, contents, fill, sequence, wait_only
@@ -105,6 +108,27 @@ def test_a_keyspace_that_gets_data_during_the_restore_is_kept(world):
     with world.client() as db, pytest.raises(InvalidArgument, match="has data"):
         world.admin.restore_backup(GOLDEN, keyspace="ranged", as_name="default", on_progress=lambda _: db.put("a", ""))
     assert [*contents(world, "default")] == [b"a"]
+
+
+def test_the_command_warns_of_fewer_replicas(world, capsys):
+    selection = ["--router", world.addresses[0], "--keyspace", "hashed"]
+    assert main([*selection, "backup", "restore", str(GOLDEN), "--as", "default", "--json"]) == 0
+    printed = capsys.readouterr()
+    assert [each["name"] for each in json.loads(printed.out)["keyspaces"]] == ["default"]
+    assert "keyspace set default --replicas 3" in printed.err
+
+
+@pytest.mark.long
+def test_a_backup_right_after_a_load_is_a_base_for_the_next(tmp_path):
+    config = '[engine]\nmemtable_bytes_max = "2M"\n'
+    with cluster(tmp_path, 1, config) as world, world.client(timeout=60) as db:
+        for batch in range(12):
+            db.put_many({f"{number}-{batch}": os.urandom(1000) for number in range(1000)})
+        world.admin.create_backup(tmp_path / "backups")
+        db.put_many({f"{number}-0": os.urandom(1000) for number in range(120)})
+        time.sleep(QUIET_S + 5)  # the node must find nothing to rewrite
+        second = world.admin.create_backup(tmp_path / "backups")
+    assert second.copied_bytes < 0.15 * second.bytes
 
 
 def test_wrong_choices_change_nothing(world):
