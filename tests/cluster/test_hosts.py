@@ -1,4 +1,4 @@
-"""A cluster on several machines, started as docs/several-machines.md says: machines that join, leave and are cut off.
+"""A cluster on several machines, started as docs/manual-setup.md says: machines that join, leave and are cut off.
 
 What was acknowledged is there, every key is linearizable, and all serves again by itself.
 """
@@ -369,6 +369,6 @@ def until_passed(seconds: float) -> None:
 @pytest.mark.parametrize("role", ["meta", "node", "router"])
 def test_the_guide_shows_what_the_units_run(role: str) -> None:
     shown = exec_start(role).removeprefix("/opt/shardkv/bin/").replace("%i", f"{role}-1")
-    shown = shown.replace("${ADDRESS}", "ADDRESS").replace("${META}", "META")
-    guide = (Path(__file__).parents[2] / "docs" / "several-machines.md").read_text()
+    shown = shown.replace("${ADDRESS}", "ADDRESS").replace("${META}", "META").replace("${PORT}", "7402")
+    guide = (Path(__file__).parents[2] / "docs" / "manual-setup.md").read_text()
     assert shown in [" ".join(line.split()) for line in guide.splitlines()]

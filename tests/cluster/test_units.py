@@ -42,8 +42,8 @@ def test_systemd_finds_no_fault_with_a_unit(unit: Path, tmp_path: Path) -> None:
 
 def test_the_commands_of_the_guide_run_as_they_are_written(tmp_path: Path) -> None:
     """On a machine whose directories are below `tmp_path`."""
-    guide = (PROJECT / "docs" / "several-machines.md").read_text()
-    section = guide[guide.index("## Set it up") : guide.index("### What the status covers")]
+    guide = (PROJECT / "docs" / "manual-setup.md").read_text()
+    section = guide[guide.index("## Set it up") : guide.index("## Files")]
     *commands, status = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
     assert "cluster status" in status
     script = "\n".join(commands).replace("/usr/local/src/shardkv/configs", str(PROJECT / "configs"))
@@ -63,3 +63,32 @@ def test_the_commands_of_the_guide_run_as_they_are_written(tmp_path: Path) -> No
     assert units == {file.name for file in (written / "systemd" / "system").glob("*.service")}
     settings = (written / "shardkv" / "shardkv.toml").read_text()
     assert "etcd://10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379/default" in settings
+
+
+def install(directory: Path, *addresses: str) -> subprocess.CompletedProcess[str]:
+    """Run install.sh on a machine that knows the name db1."""
+    getent = directory / "getent"
+    getent.write_text('#!/bin/sh\necho "127.0.1.1 STREAM"; [ "$2" != db1 ] || echo "10.0.0.9 STREAM"\n')
+    getent.chmod(0o755)
+    script = PROJECT / "configs" / "systemd" / "several-machines" / "install.sh"
+    environment = {"PATH": f"{directory}:/usr/bin:/bin", "DESTDIR": str(directory)}
+    return subprocess.run([script, *addresses], env=environment, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.parametrize(
+    ("address", "listened", "advertised"),
+    [("fd00::1", "[fd00::1]", "[fd00::1]"), ("[fd00::1]", "[fd00::1]", "[fd00::1]"), ("db1", "10.0.0.9", "db1")],
+)
+def test_the_script_takes_ipv6_and_names(tmp_path: Path, address: str, listened: str, advertised: str) -> None:
+    assert install(tmp_path, address, address, "fd00::2").returncode == 0
+    etcd = (tmp_path / "etc" / "default" / "etcd").read_text()
+    assert f"LISTEN_PEER_URLS=http://{listened}:2380\n" in etcd
+    assert f"ADVERTISE_CLIENT_URLS=http://{advertised}:2379\n" in etcd
+    assert f"META={advertised}:7401,[fd00::2]:7401" in (tmp_path / "etc" / "shardkv" / "host.env").read_text()
+
+
+@pytest.mark.parametrize("address", ["only-loopback", "10.0.0.1:7400", "a|b", ""])
+def test_the_script_refuses_an_unusable_address(tmp_path: Path, address: str) -> None:
+    done = install(tmp_path, address, address)
+    assert (done.returncode, done.stderr[:6]) == (2, "Error:")
+    assert not (tmp_path / "etc").exists()

@@ -1,4 +1,4 @@
-"""A cluster on several machines (network namespaces), set up as docs/several-machines.md says: install.sh of
+"""A cluster on several machines (network namespaces), set up as docs/manual-setup.md says: install.sh of
 configs/systemd/several-machines writes the files of each, and its units are started.
 
 Hosts are called host-1, host-2 and so on, and `client`, where the test itself is while the world lasts. Processes are
@@ -118,7 +118,7 @@ class Hosts:
         """As `systemctl start shardkv-<role>@<name>` does. `changed`: options that stand differently in the unit;
         `more`: what stands there besides."""
         host = host or self.host_of(name)
-        variables = variables_of(self.directory / host / "etc" / "shardkv" / "host.env")
+        variables = {"PORT": str(NODE_PORT)} | variables_of(self.directory / host / "etc" / "shardkv" / "host.env")
         if self.meta_names or len(self.metas) != len(self.etcds):
             variables["META"] = ",".join(self.meta_names or self.meta_addresses)
         words = shlex.split(exec_start(name.partition("-")[0]).replace("%i", name))

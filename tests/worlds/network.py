@@ -37,10 +37,11 @@ _libc = ctypes.CDLL(None, use_errno=True)
 class Network:
     """Use `network`."""
 
-    def __init__(self, directory: Path, hosts: Sequence[str]) -> None:
+    def __init__(self, directory: Path, hosts: Sequence[str], subnet: int = 77) -> None:
+        self._subnet = subnet
         self._prefix = f"shardkv-{os.getpid()}-{next(_numbers)}-"
         self._made: list[str] = []
-        self.addresses = {host: f"10.77.{number}.2" for number, host in enumerate(hosts, 1)}
+        self.addresses = {host: f"10.{self._subnet}.{number}.2" for number, host in enumerate(hosts, 1)}
         self._etc_hosts = directory / "hosts"
         names = [f"{address} {host}" for host, address in self.addresses.items()]
         self._etc_hosts.write_text("\n".join(["127.0.0.1 localhost", *names, ""]))
@@ -52,7 +53,7 @@ class Network:
             self._add_namespace(host)
             hub, there = self._prefix + HUB, self._prefix + host
             _ip("-n", hub, "link", "add", _link(number), "type", "veth", "peer", "name", "eth0", "netns", there)
-            _ip("-n", hub, "address", "add", f"10.77.{number}.1/24", "dev", _link(number))
+            _ip("-n", hub, "address", "add", f"10.{self._subnet}.{number}.1/24", "dev", _link(number))
             _ip("-n", hub, "link", "set", _link(number), "up")
             _ip("-n", there, "link", "set", "eth0", "up")
             self.give_address(host)
@@ -109,7 +110,22 @@ class Network:
     def give_address(self, host: str) -> None:
         there = self._prefix + host
         _ip("-n", there, "address", "add", f"{self.addresses[host]}/24", "dev", "eth0")
-        _ip("-n", there, "route", "replace", "default", "via", f"10.77.{self._number(host)}.1")
+        _ip("-n", there, "route", "replace", "default", "via", f"10.{self._subnet}.{self._number(host)}.1")
+
+    def give_ipv6(self, host: str) -> str:
+        """Give the host an IPv6 address too, and return it. Its links cannot be cut."""
+        hub, there, number = self._prefix + HUB, self._prefix + host, self._number(host)
+        prefix = f"fd00:{self._subnet}:{number}::"
+        _ip("netns", "exec", hub, "sysctl", "-q", "-w", "net.ipv6.conf.all.forwarding=1")
+        _ip("-n", hub, "address", "add", f"{prefix}1/64", "dev", _link(number), "nodad")
+        _ip("-n", there, "address", "add", f"{prefix}2/64", "dev", "eth0", "nodad")
+        _ip("-n", there, "-6", "route", "replace", "default", "via", f"{prefix}1")
+        return f"{prefix}2"
+
+    def add_name(self, name: str, host: str) -> None:
+        """Let a name stand for this host from now on, on all hosts."""
+        others = [line for line in self._etc_hosts.read_text().splitlines() if line.split()[1] != name]
+        self._etc_hosts.write_text("\n".join([*others, f"{self.addresses[host]} {name}", ""]))
 
     # Cutting
 
@@ -182,10 +198,10 @@ def need_namespaces() -> None:
 
 
 @contextmanager
-def network(directory: Path, hosts: Sequence[str]) -> Iterator[Network]:
+def network(directory: Path, hosts: Sequence[str], subnet: int = 77) -> Iterator[Network]:
     """Hosts that reach each other; removed afterwards. Skips the test where that cannot be."""
     need_namespaces()
-    made = Network(directory, hosts)
+    made = Network(directory, hosts, subnet)
     try:
         try:
             made.make()

@@ -1,0 +1,36 @@
+"""The units in configs/systemd, under a real systemd."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.worlds.machines import PROJECT, machines_world
+
+pytestmark = pytest.mark.long
+
+INSTALL = """
+useradd --system --home-dir /var/lib/shardkv shardkv && install -d -o shardkv /var/lib/shardkv &&
+mkdir -p /opt/shardkv/bin && ln -s "$(command -v shardkv)" /opt/shardkv/bin &&
+{project}/configs/systemd/several-machines/install.sh box box &&
+sed -i 's/^nodes = 3/nodes = 2/' /etc/shardkv/shardkv.toml && systemctl daemon-reload
+"""
+
+
+def test_systemctl_start_reports_how_a_process_fares(tmp_path):
+    with machines_world(tmp_path, ["box"]) as world:
+        world.boot("box")
+
+        def run(script, code=0):
+            return world.run("box", script, code).stdout
+
+        run(INSTALL.format(project=PROJECT))
+        run("systemctl start shardkv-meta@meta-1 shardkv-node@node-1")  # without etcd, they wait, but do not block
+        assert "Waiting for the metadata store." in run("systemctl status shardkv-meta@meta-1")
+        assert "Waiting to register" in run("systemctl status shardkv-node@node-1")
+        run("systemd-run -p EnvironmentFile=/etc/default/etcd etcd")
+
+        assert "failed" in run("systemctl start shardkv-node@node-2", code=1)  # its port is taken
+        run("echo PORT=7403 >/etc/shardkv/node-2.env && systemctl restart shardkv-node@node-2 shardkv-router@router-1")
+        run("shardkv --router box:7401 cluster wait --timeout 60")
+        assert "box:7403" in run("shardkv --router box:7400 cluster status --json")
+        assert "Waiting" not in run("systemctl show -p StatusText shardkv-meta@meta-1 shardkv-node@node-1")
