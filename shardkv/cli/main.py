@@ -49,6 +49,7 @@ COMMANDS = {
     "job": ("shardkv.cli.admin_commands:job", "Show and control jobs (moves, splits, merges)."),
     "user": ("shardkv.cli.users:user", "Add users, and grant or revoke their rights."),
     "web": ("shardkv.cli.monitoring:web", "Serve the status page and Prometheus metrics."),
+    "host": ("shardkv.cli.host:host", "Set up a cluster on several machines."),
     "meta": ("shardkv.cli.meta:meta", "Run a metadata process, or rebuild its data."),
     "node": ("shardkv_node.__main__:node", "Run a single storage node."),
     "router": ("shardkv_router.__main__:router", "Run a single router."),

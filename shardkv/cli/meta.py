@@ -51,8 +51,8 @@ def rebuild(directory: str, accepted: tuple[str, ...], store: str, config_file: 
     DIR is the cluster's data directory. An existing metadata store is kept beside the new one. Exits with 1 if the
     newest data of some shards is missing, so that they cannot be served.
 
-    For a cluster on several machines, collect the directories of all nodes in DIR, without their tables and logs:
-    docs/several-machines.md shows how.
+    For a cluster on several machines, collect the directories of all nodes in DIR, without their tables:
+    docs/etcd.md shows how.
 
     \b
     Example:

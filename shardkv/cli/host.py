@@ -1,0 +1,138 @@
+"""`shardkv host`: sets up the machines of a cluster."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from shardkv.cli.admin_options import plain
+from shardkv.cli.main import USAGE
+from shardkv.cli.options import as_json, json_option, show
+from shardkv.cli.terminal import echo
+from shardkv.limits import SHARDS_MAX
+from shardkv.paths import expand_home
+
+if TYPE_CHECKING:
+    from shardkv.host.up import Request, Result
+
+JOIN_FILE = "cluster.join"
+_OWN_ADDRESS = "<own>"
+
+
+@click.group()
+def host() -> None:
+    """Set up a cluster on several machines. Needs the extras `etcd` and `tls`.
+
+    \b
+    Example:
+      shardkv host up 10.0.0.1 --peers 10.0.0.1,10.0.0.2,10.0.0.3
+      shardkv host up 10.0.0.2 --join cluster.join
+    """
+
+
+@host.command(short_help="Install and start this machine's part of a cluster.")
+@click.argument("address")
+@click.option("--peers", metavar="A,B,C", help=f"Create a cluster of these 3 or 5 machines, and write {JOIN_FILE}.")
+@click.option("--join", metavar="FILE", help="The join file of the cluster. With --peers: where to write it.")
+@click.option(
+    "--replace",
+    metavar="[OLD]",
+    is_flag=False,
+    flag_value=_OWN_ADDRESS,
+    help="Take the place of the lost machine OLD. Without OLD: of the one that had this address.",
+)
+@click.option("--shards", type=click.IntRange(1, SHARDS_MAX), help="Shards of a new cluster.  [default: 32]")
+@click.option("--dry-run", is_flag=True, help="Only check the machine, and list the changes.")
+@click.option("--timeout", default=600, type=click.IntRange(0), help="Seconds to wait for the cluster; 0: do not wait.")
+@json_option()
+def up(
+    address: str,
+    peers: str | None,
+    join: str | None,
+    replace: str | None,
+    shards: int | None,
+    dry_run: bool,
+    timeout: int,
+) -> int:
+    """Install and start this machine's part of a cluster with etcd, TLS, users and three replicas, under systemd.
+
+    ADDRESS is the IP address or host name at which the others reach this machine. If it is not one of the peers, the
+    machine is added to the running cluster. Run the command as root. It is safe to repeat, and then needs only ADDRESS.
+
+    \b
+    Examples:
+      shardkv host up 10.0.0.1 --peers 10.0.0.1,10.0.0.2,10.0.0.3
+      shardkv host up 10.0.0.2 --join cluster.join
+      shardkv host up 10.0.0.7 --join cluster.join --replace 10.0.0.2
+    """
+    from shardkv.host.join_file import parse_peers
+    from shardkv.host.layout import parse_host
+    from shardkv.host.up import Request, host_up
+
+    request = Request(
+        address=parse_host(address),
+        peers=[] if peers is None else parse_peers(peers.split(",")),
+        join_file=Path(expand_home(join or JOIN_FILE)) if join or peers else None,
+        shards=shards,
+        replaces=None if replace is None else parse_host(address if replace == _OWN_ADDRESS else replace),
+        dry_run=dry_run,
+        timeout_s=timeout,
+    )
+    if request.peers and request.address not in request.peers:
+        raise click.UsageError(f"--peers must include this machine, {request.address}.")
+    if request.peers and request.replaces:
+        raise click.UsageError("--peers creates a new cluster. Use --replace with --join.")
+    echo(f"{'Dry run for' if dry_run else 'Setting up'} {request.address} ...", err=True)
+    result = host_up(request, lambda line: echo(line, err=True))
+    show(plain(result), "\n".join(_summary(request, result)))
+    return USAGE if result.problems else 0
+
+
+def _summary(request: Request, result: Result) -> list[str]:
+    from shardkv.host.layout import ADMIN_FILE, ETC
+
+    if result.problems:
+        return ["Nothing was changed. Correct this first:", *(f"- {problem}" for problem in result.problems)]
+    if request.dry_run:
+        return ["All checks have passed. Nothing was changed."]
+    lines = [f"{result.address} {'is' if result.changes else 'was already'} set up, with {result.node}."]
+    file = request.join_file or Path(JOIN_FILE)
+    if result.missing:
+        lines.append(f"Still missing: {', '.join(result.missing)}. Copy {file} there, and run:")
+        lines += [f"  shardkv host up {each} --join {shlex.quote(file.name)}" for each in result.missing]
+    if result.ready:
+        lines += [
+            "The cluster is ready. To create a user:",
+            f"  . {ADMIN_FILE}",
+            "  shardkv user add app && shardkv user grant app write",
+            f"Clients connect to {result.routers}, with a copy of {ETC}/ca.pem.",
+        ]
+    if result.founders_changed:
+        lines.append("Now run `shardkv host up ADDRESS` on each other machine in turn, so that it learns this address.")
+    if file.is_file():
+        lines.append(f"{file} gives full access to the cluster. Keep one copy in a safe place, and delete the others.")
+    return lines
+
+
+@host.command("kubernetes-secret", short_help="Print a Secret with new credentials for the Helm chart.")
+@click.argument("release")
+@click.option("--namespace", default="default", help="Namespace of the release.")
+@click.option("--name", "names", multiple=True, metavar="HOST", help="Another address that clients use; repeatable.")
+@json_option("Has no effect: the output is always JSON.")
+def kubernetes_secret(release: str, namespace: str, names: tuple[str, ...]) -> None:
+    """Print a Kubernetes Secret with a new cluster secret and certificates for the Helm release RELEASE.
+
+    \b
+    Example:
+      shardkv host kubernetes-secret kv | kubectl create -f -
+    """
+    from shardkv.host import credentials
+    from shardkv.host.layout import is_host_name, parse_host
+
+    for name in (release, namespace):
+        if not is_host_name(name) or "." in name:
+            raise click.UsageError(f"{name!r} is not a valid name. Use lower-case letters, digits and hyphens.")
+    echo(as_json(credentials.kubernetes_secret(release, namespace, list(map(parse_host, names)))), json=True)

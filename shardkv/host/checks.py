@@ -1,0 +1,98 @@
+"""Finds what a machine lacks, before anything is changed. Each problem is a sentence, followed by what to do."""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import shutil
+import socket
+import stat
+import sys
+from collections.abc import Iterator
+from importlib.util import find_spec
+from pathlib import Path
+
+from shardkv.extras import install_command
+from shardkv.host.layout import CONFIG_FILE, HOST_FILE, PORTS, USER, Host, is_host_name, unit_file
+from shardkv.host.machine import output_of, unit_property
+from shardkv.host.members import Survey
+from shardkv.transport.address import is_loopback
+
+ETCD_VERSION_MIN = (3, 4)
+CLOCK_SKEW_MAX_S = 1.0
+"""Replicas follow the clock that is furthest ahead, so a machine with a wrong clock would expire keys early."""
+
+
+def find_problems(host: Host, survey: Survey) -> list[str]:
+    problems = [*_system_problems(), *_network_problems(host), *(_etcd_problems() if host.member else ())]
+    for address, skew in survey.clocks.items():
+        if abs(skew) > CLOCK_SKEW_MAX_S:
+            problems.append(
+                f"The clock of {address} is {abs(skew):.0f} s {'ahead of' if skew > 0 else 'behind'} this machine's. "
+                "Run NTP on all machines, such as systemd-timesyncd."
+            )
+    return problems
+
+
+def bind_address(host: Host) -> str:
+    """Return the address to listen on. For a host name, that is a wildcard: etcd cannot bind names, their addresses
+    may change, and Debian resolves a machine's own name to 127.0.1.1."""
+    if not is_host_name(host.address):
+        return host.address
+    for address in (host.address, *host.founders):
+        if public := [ip for ip in _resolve(address) if not is_loopback(ip)]:
+            return "::" if all(":" in ip for ip in public) else "0.0.0.0"
+    return "0.0.0.0"
+
+
+def _system_problems() -> Iterator[str]:
+    if os.geteuid() != 0:
+        yield "Only root can install services. Run the command with sudo."
+    if not os.path.isdir("/run/systemd/system"):
+        yield "systemd is not running. To start the processes in another way, see docs/manual-setup.md."
+    programs = (Path(sys.executable), Path(sys.executable).resolve(), Path(__file__).resolve())
+    if closed := [each for path in programs for each in path.parents if not each.stat().st_mode & stat.S_IXOTH]:
+        yield f"The user {USER} cannot run programs below {closed[0]}. Install shardkv in a place like /opt/shardkv."
+    foreign = [path for path in (CONFIG_FILE, *map(unit_file, PORTS)) if os.path.exists(path)]
+    if foreign and not os.path.exists(HOST_FILE):
+        yield f"{foreign[0]} belongs to an installation that this command did not create. Remove that first."
+
+
+def _etcd_problems() -> Iterator[str]:
+    if find_spec("aiohttp") is None:
+        yield f"The Python client for etcd is missing. Run `{install_command('etcd')}`."
+    if shutil.which("etcd") is None:
+        yield "The program etcd is missing. On Debian and Ubuntu, run `apt install etcd-server`."
+        return
+    version = re.search(r"etcd Version: (\d+)\.(\d+)", output_of("etcd", "--version"))
+    if version is None or tuple(map(int, version.groups())) < ETCD_VERSION_MIN:
+        yield "`etcd --version` does not report 3.4 or later. Install a newer etcd."
+
+
+def _network_problems(host: Host) -> Iterator[str]:
+    unknown = [address for address in dict.fromkeys((host.address, *host.founders)) if not _resolve(address)]
+    for address in unknown:
+        yield f"The name {address} cannot be resolved. Add it to DNS or to /etc/hosts."
+    if host.address not in unknown and all(_bind_error(ip, 0) for ip in _resolve(host.address)):
+        yield f"{host.address} is not an address of this machine. `ip address` lists them."
+    bind = bind_address(host)
+    for role in host.roles:
+        for port in PORTS[role]:
+            if _bind_error(bind, port) == errno.EADDRINUSE and unit_property(role, "MainPID") in ("", "0"):
+                yield f"Port {port} is taken by another program. Stop it; `ss -ltnp` shows its name."
+
+
+def _resolve(address: str) -> list[str]:
+    try:
+        return [str(found[4][0]) for found in socket.getaddrinfo(address, None, type=socket.SOCK_STREAM)]
+    except OSError:
+        return []
+
+
+def _bind_error(ip: str, port: int) -> int | None:
+    try:
+        socket.create_server((ip, port), family=socket.AF_INET6 if ":" in ip else socket.AF_INET).close()
+    except OSError as error:
+        return error.errno
+    return None

@@ -1,0 +1,83 @@
+"""The join file: a JSON object with all that a machine needs to join a cluster, including the keys of its CAs.
+
+Unlike a token, a file needs no running server that signs certificates, so machines can be set up in any order.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+
+from shardkv.certificates import KeyPair, create_authority
+from shardkv.data_directory import SECRET_BYTES
+from shardkv.errors import InvalidArgument
+from shardkv.host.layout import parse_host
+from shardkv.limits import KIB, SHARDS_MAX
+
+FORMAT = 1
+BYTES_MAX = 64 * KIB
+SHARDS = 32
+_COPY_HINT = "Copy the file that `shardkv host up --peers` wrote on the first machine."
+
+
+class _Versioned(msgspec.Struct, frozen=True, kw_only=True):
+    format: int = FORMAT
+
+
+class JoinFile(_Versioned, frozen=True, kw_only=True):
+    cluster: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{16}\Z")]
+    peers: list[str]
+    """The founders, in the order of their numbers."""
+    shards: Annotated[int, msgspec.Meta(ge=1, le=SHARDS_MAX)]
+    secret: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
+    ca: KeyPair
+    etcd_ca: KeyPair
+    """A separate CA, because etcd gives full access to every certificate that it has signed."""
+
+    def __repr__(self) -> str:
+        return f"JoinFile(cluster={self.cluster!r}, peers={self.peers!r})"
+
+
+def new_join_file(peers: Sequence[str], shards: int = SHARDS) -> JoinFile:
+    """Create the secret and the CAs of a new cluster."""
+    return JoinFile(
+        cluster=secrets.token_hex(8),
+        peers=list(peers),
+        shards=shards,
+        secret=secrets.token_hex(SECRET_BYTES),
+        ca=create_authority("shardkv"),
+        etcd_ca=create_authority("shardkv etcd"),
+    )
+
+
+def parse_peers(texts: Sequence[str]) -> list[str]:
+    """Return the addresses of the founders. Raises InvalidArgument."""
+    peers = list(map(parse_host, texts))
+    if len(peers) not in (3, 5) or len(set(peers)) != len(peers):
+        raise InvalidArgument(
+            f"A cluster starts with 3 or 5 different machines, but the peers are {', '.join(peers) or 'missing'}.",
+            hint="You can add more machines later. For a single one, use `shardkv cluster up --secure`.",
+        )
+    return peers
+
+
+def read_join_file(path: Path) -> JoinFile:
+    """Raises InvalidArgument."""
+    try:
+        with path.open("rb") as file:
+            data = file.read(BYTES_MAX).decode("utf-8-sig")
+        if (found := msgspec.json.decode(data, type=_Versioned).format) > FORMAT:
+            raise InvalidArgument(
+                f"{path} has format {found}; this version of shardkv supports up to {FORMAT}.",
+                hint="Install the version that the other machines run.",
+            )
+        join = msgspec.json.decode(data, type=JoinFile)
+    except OSError as error:
+        raise InvalidArgument(f"Cannot read the join file {path}: {error.strerror}.", hint=_COPY_HINT) from None
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise InvalidArgument(f"{path} is not a valid join file: {error}.", hint=_COPY_HINT) from None
+    return msgspec.structs.replace(join, peers=parse_peers(join.peers))

@@ -1,0 +1,103 @@
+"""Changes to the files, users and services of this machine.
+
+Invariants: every change goes through `Machine.will`, so a dry run lists the same changes and makes none. A file is
+replaced atomically, and is never open to more users than its final mode allows.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+
+from shardkv import system
+from shardkv.errors import LaunchError
+from shardkv.host.layout import DATA, USER, unit_of
+
+
+class Machine:
+    """This machine. `report` gets a line for each change. Methods raise OSError and LaunchError."""
+
+    def __init__(self, report: Callable[[str], object], *, dry_run: bool) -> None:
+        self.dry_run = dry_run
+        self.changes: list[str] = []
+        self._report = report
+
+    def will(self, change: str) -> bool:
+        """Announce a change, and return whether to make it."""
+        self.changes.append(change)
+        self._report(f"  {change}")
+        return not self.dry_run
+
+    def add_user(self) -> None:
+        try:
+            pwd.getpwnam(USER)
+        except KeyError:
+            self.run("useradd", "--system", "--user-group", "--home-dir", DATA, "--shell", "/bin/false", USER)
+
+    def make_directory(self, path: str, mode: int, owner: str = "root") -> None:
+        """Create a directory, or give an existing one, such as a mount point, to `owner`."""
+        if not (os.path.isdir(path) and _is_owner(owner, path)) and self.will(f"create {path} for {owner}"):
+            os.makedirs(path, exist_ok=True)
+            os.chmod(path, mode)
+            shutil.chown(path, owner)
+
+    def write(self, path: str | Path, text: str, mode: int = 0o644) -> bool:
+        """Write a file unless it has this text, and return whether it differed. Mode 0640 lets the services read it."""
+        path = Path(path)
+        if path.exists() and path.read_text(errors="replace") == text:
+            return False
+        if self.will(f"write {path}"):
+            _replace(path, text, mode)
+        return True
+
+    def run(self, *command: str) -> None:
+        if self.will(" ".join(command)):
+            done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
+            if done.returncode:
+                raise LaunchError(f"`{' '.join(command)}` failed: {done.stderr.strip()}")
+
+
+def unit_property(role: str, name: str) -> str:
+    """Return a property of a unit, such as ActiveState; "" without systemd."""
+    return output_of("systemctl", "show", "--value", f"--property={name}", unit_of(role))
+
+
+def output_of(*command: str) -> str:
+    """Return what a command prints; "" if it is missing or hangs."""
+    try:
+        done = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=30, check=False)
+    except (OSError, subprocess.TimeoutExpired):
+        return ""
+    return done.stdout.strip()
+
+
+def _is_owner(user: str, path: str) -> bool:
+    try:
+        return pwd.getpwnam(user).pw_uid == os.stat(path).st_uid
+    except KeyError:
+        return False
+
+
+def _replace(path: Path, text: str, mode: int) -> None:
+    descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
+    try:
+        with open(descriptor, "w", encoding="utf-8") as file:
+            file.write(text)
+            file.flush()
+            if mode == 0o640:
+                os.fchown(descriptor, -1, pwd.getpwnam(USER).pw_gid)
+            os.fchmod(descriptor, mode)
+            system.sync_file(descriptor)
+        os.replace(temporary, path)
+    finally:
+        Path(temporary).unlink(missing_ok=True)
+    directory = os.open(path.parent, os.O_RDONLY)
+    try:
+        system.sync_file(directory)
+    finally:
+        os.close(directory)

@@ -1,0 +1,123 @@
+"""Lists and replaces the members of etcd.
+
+The list comes from the peer port, where etcd's own members fetch it. Unlike the client port, that port also answers
+before a majority has started.
+"""
+
+from __future__ import annotations
+
+import http.client
+import itertools
+import ssl
+import time
+from collections.abc import Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from email.utils import parsedate_to_datetime
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import msgspec
+
+from shardkv.errors import InvalidArgument, UnavailableError
+from shardkv.host.layout import ETCD_PEER_PORT, ETCD_PORT, parse_host, url_of
+
+TIMEOUT_S = 5.0
+CHANGE_TIMEOUT_S = 40.0
+"""etcd refuses a change of its members until they have been connected for some seconds."""
+RETRY_S = 0.5
+_FAILURES = (OSError, http.client.HTTPException, msgspec.MsgspecError)
+
+
+class Member(msgspec.Struct, frozen=True):
+    id: int
+    peer_urls: list[str] = msgspec.field(name="peerURLs")
+    name: str = ""
+    """Empty if it was added later, and has not started yet."""
+    client_urls: list[str] = msgspec.field(name="clientURLs", default_factory=list)
+    """Empty until it has been part of a majority."""
+
+    @property
+    def address(self) -> str:
+        return parse_host(urlsplit(self.peer_urls[0]).hostname or "")
+
+
+class Survey(msgspec.Struct, frozen=True):
+    """What the founders have answered."""
+
+    members: list[Member] = []
+    """Empty if none has answered."""
+    clocks: dict[str, float] = {}
+    """For each address that answered: seconds that its clock is at least ahead (positive) or behind (negative)."""
+
+
+class Members:
+    """A client of etcd, with the credentials in `directory`. Raises InvalidArgument if they are unusable."""
+
+    def __init__(self, directory: Path) -> None:
+        try:
+            self._context = ssl.create_default_context(cafile=directory / "etcd-ca.pem")
+            self._context.load_cert_chain(directory / "etcd-cert.pem", directory / "etcd-key.pem")
+        except OSError as error:
+            raise InvalidArgument(
+                f"The certificate of this machine for etcd is damaged: {error}.",
+                hint="Delete /etc/shardkv/etcd-*.pem, and repeat the command with --join FILE.",
+            ) from None
+
+    def survey(self, addresses: Iterable[str]) -> Survey:
+        """Ask these machines, and the members that they name. Raises InvalidArgument if one is in another cluster."""
+        answers: dict[str, Survey] = {}
+        while new := [address for address in dict.fromkeys(addresses) if address not in answers]:
+            with ThreadPoolExecutor(len(new)) as pool:
+                answers.update(zip(new, pool.map(self._ask, new), strict=True))
+            addresses = [member.address for answer in answers.values() for member in answer.members]
+        lists = [answer.members for answer in answers.values() if answer.members]
+        clocks = {address: skew for answer in answers.values() for address, skew in answer.clocks.items()}
+        return Survey(max(lists, key=lists.count) if lists else [], clocks)
+
+    def _ask(self, address: str) -> Survey:
+        before = time.time()
+        try:
+            body, date = self._request(address, ETCD_PEER_PORT, "/members")
+            members = msgspec.json.decode(body, type=list[Member])
+        except ssl.SSLCertVerificationError as error:
+            raise InvalidArgument(
+                f"{address} runs an etcd whose certificate is not valid for this cluster: {error.verify_message}.",
+                hint="If it is already set up, pass its cluster's join file with --join. Otherwise, check the clocks.",
+            ) from None
+        except _FAILURES:
+            return Survey()
+        there = parsedate_to_datetime(date).timestamp() if date else before  # rounded down to seconds
+        return Survey(members, {address: max(there - time.time(), 0) + min(there + 1 - before, 0)})
+
+    def replace(self, others: Sequence[str], old_id: int | None, address: str) -> None:
+        """Remove a member, then add one at `address`, unless that was done before. Raises UnavailableError."""
+        end, problem = time.monotonic() + CHANGE_TIMEOUT_S, "it does not answer"
+        for other in itertools.cycle(others):
+            members = self._ask(other).members
+            try:
+                if any(member.id == old_id for member in members):
+                    self._request(other, ETCD_PORT, "/v3/cluster/member/remove", {"ID": str(old_id)})
+                elif any(member.address == address for member in members):
+                    return
+                elif members:
+                    urls = [url_of(address, ETCD_PEER_PORT)]
+                    self._request(other, ETCD_PORT, "/v3/cluster/member/add", {"peerURLs": urls})
+            except _FAILURES as error:
+                problem = str(error)
+            if time.monotonic() > end:
+                break
+            time.sleep(RETRY_S)
+        raise UnavailableError(
+            f"etcd did not accept the new member: {problem}.",
+            hint="Make sure that all other machines with etcd run, and repeat this command.",
+        )
+
+    def _request(self, address: str, port: int, path: str, body: object = None) -> tuple[bytes, str | None]:
+        """Return the body and the date of the response."""
+        with closing(http.client.HTTPSConnection(address, port, timeout=TIMEOUT_S, context=self._context)) as server:
+            server.request("POST" if body else "GET", path, msgspec.json.encode(body) if body else None)
+            response = server.getresponse()
+            if response.status != http.client.OK:
+                raise http.client.HTTPException(response.read(300).decode(errors="replace").strip())
+            return response.read(), response.getheader("Date")

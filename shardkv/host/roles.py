@@ -1,0 +1,122 @@
+"""Decides what a machine becomes: a founder, a further machine, or the replacement of a lost one. No I/O.
+
+Invariants: an etcd member that has lost its data never starts under its old id, since it could vote twice. A machine
+that still answers is never replaced.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from shardkv.control.status import Node
+from shardkv.errors import InvalidArgument, UnavailableError
+from shardkv.host.layout import ETCD_PEER_PORT, Host
+from shardkv.host.members import Survey
+from shardkv.transport.address import parse_address
+
+
+@dataclass(frozen=True, slots=True)
+class Role:
+    """What a machine becomes, and what that changes in the cluster. A node is added if `host.node` is empty."""
+
+    host: Host
+    adds_member: bool = False
+    removed_member: int | None = None
+
+
+def choose_role(
+    host: Host, survey: Survey, nodes: Callable[[], list[Node]], directories: set[str], replaces: str | None
+) -> Role:
+    """Return the role of a machine. Raises InvalidArgument, UnavailableError.
+
+    `host`: its record, or one without a node at the first run. `nodes`: fetches those of the cluster. `directories`:
+    the names in its data directory. `replaces`: the address of a lost machine, which may be its own.
+    """
+    if host.node and (host.member is None or "etcd" in directories):
+        return Role(_repeated(host, survey, replaces))
+    if not survey.members:
+        if host.member is None or host.node or replaces:
+            raise UnavailableError(
+                f"etcd answers on none of {', '.join(host.founders)} (port {ETCD_PEER_PORT}).",
+                hint="Set up or start these machines first, and check the firewall.",
+            )
+        return Role(replace(host, node=host.name_of("node")))
+    own = next((member for member in survey.members if member.address == host.address), None)
+    if replaces:
+        if own is not None and own.name and replaces != host.address:
+            raise InvalidArgument(f"{host.address} has {own.name}, so it cannot replace {replaces}.")
+        return _replacement(host, survey, nodes(), replaces)
+    if host.node or (own is not None and (own.client_urls or not own.name) and "etcd" not in directories):
+        raise _lost_data(host.address)
+    host = replace(host, founders=_founders(host, survey))
+    if own is not None:
+        return Role(replace(host, node=host.name_of("node")))
+    node = _node_at(nodes(), host.address)
+    if node is not None and node.state != "not joined" and node.name not in directories:
+        raise _lost_data(host.address)
+    return Role(replace(host, node=node.name if node else ""))
+
+
+def _repeated(host: Host, survey: Survey, replaces: str | None) -> Host:
+    """Return the record of a machine that is set up, with today's founders."""
+    current = replace(host, founders=_founders(host, survey))
+    if current.member != host.member:
+        raise InvalidArgument(
+            f"{host.address} was replaced by another machine.",
+            hint="To add it again, first remove its units and files; see docs/several-machines.md.",
+        )
+    if replaces != host.address and replaces in current.founders:
+        raise InvalidArgument(
+            f"This machine already runs {host.node}, so it cannot replace {replaces}.", hint="Use an empty machine."
+        )
+    return current
+
+
+def _replacement(host: Host, survey: Survey, nodes: list[Node], old: str) -> Role:
+    node = _node_at(nodes, old)
+    if old in survey.clocks or (old != host.address and node is not None and node.state == "serving"):
+        raise InvalidArgument(f"{old} still answers.", hint="Run `systemctl stop 'shardkv-*'` there first.")
+    member = next((member for member in survey.members if member.address == old), None)
+    founders = _founders(host, survey)
+    name = host.member if host.node else founders.get(old)  # an interrupted run may have removed the member
+    if name is None:
+        if node is None:
+            known = sorted({*founders, *(_address_of(each) for each in nodes if each.state != "removed")})
+            raise InvalidArgument(
+                f"The cluster has no machine {old}.", hint=f"Pass the lost one to --replace: {', '.join(known)}."
+            )
+        return Role(replace(host, founders=founders, node=node.name))
+    founders = {address: each for address, each in founders.items() if address != old} | {host.address: name}
+    own_node = f"node-{name.removeprefix('etcd-')}"
+    unused = "" if any(each.name == own_node for each in nodes) else own_node
+    node_name = host.node or (node.name if node else unused)
+    host = replace(host, founders=_by_name(founders), node=node_name, is_replacement=True)
+    return Role(host, adds_member=True, removed_member=member.id if member else None)
+
+
+def _founders(host: Host, survey: Survey) -> dict[str, str]:
+    """Return today's founders. A member that has not started has no name yet, and gets the one that is free."""
+    free = iter(sorted({*host.founders.values()} - {member.name for member in survey.members}))
+    return _by_name({member.address: member.name or next(free, "etcd") for member in survey.members} or host.founders)
+
+
+def _by_name(founders: dict[str, str]) -> dict[str, str]:
+    return dict(sorted(founders.items(), key=lambda item: item[1]))
+
+
+def _node_at(nodes: list[Node], address: str) -> Node | None:
+    return next((node for node in nodes if node.wish != "removed" and _address_of(node) == address), None)
+
+
+def _address_of(node: Node) -> str:
+    return parse_address(node.address)[0] if node.address else node.host
+
+
+def _lost_data(address: str) -> InvalidArgument:
+    return InvalidArgument(
+        f"{address} is already part of the cluster, but its data is missing in /var/lib/shardkv.",
+        hint="Mount its disk. If the data is lost, repeat the command with --replace.",
+    )

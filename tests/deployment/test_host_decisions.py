@@ -1,0 +1,132 @@
+"""What `shardkv host up` makes of its input, and of the state of a cluster."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import re
+import socket
+from pathlib import Path
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from shardkv.control.status import Node
+from shardkv.errors import InvalidArgument, UnavailableError
+from shardkv.host import checks
+from shardkv.host.credentials import credentials_for
+from shardkv.host.join_file import new_join_file, parse_peers, read_join_file
+from shardkv.host.layout import Host, parse_host
+from shardkv.host.members import Member, Survey
+from shardkv.host.roles import Role, choose_role
+
+FOUNDERS = {"a": "etcd-1", "b": "etcd-2", "c": "etcd-3"}
+A, B, C = (Member(n, [f"https://{at}:7380"], f"etcd-{n}", ["url"]) for n, at in enumerate("abc", 1))
+NODES = [
+    Node("node-1", "serving", "active", address="a:7402"),
+    Node("node-2", "not answering", "active", address="b:7402"),
+    Node("node-4", "not answering", "active", address="d:7402"),
+    Node("node-5", "not joined", "active", host="e"),
+    Node("node-6", "serving", "active", address="f:7402"),
+]
+
+
+def new(address):
+    return Host(cluster="0" * 16, shards=8, address=address, founders=FOUNDERS)
+
+
+def role_of(host, members=(A, B, C), *, directories=(), replaces=None):
+    return choose_role(host, Survey(list(members), {"a": 0, "c": 0}), lambda: NODES, set(directories), replaces)
+
+
+def test_what_a_new_machine_becomes():
+    assert role_of(new("b"), []).host.node == "node-2"
+    assert role_of(new("b"), [A, replace(B, client_urls=[]), C]) == Role(replace(new("b"), node="node-2"))
+    assert role_of(new("b"), directories=["etcd"]) == Role(replace(new("b"), node="node-2"))
+    assert role_of(new("x")) == Role(new("x"))
+    assert role_of(new("e")).host.node == "node-5"
+    assert role_of(new("x"), replaces="d") == Role(replace(new("x"), node="node-4"))
+
+
+def test_a_replacement_resumes_after_each_step():
+    role = role_of(new("x"), replaces="b")
+    assert (role.host.node, role.host.member, role.adds_member, role.removed_member) == ("node-2", "etcd-2", True, 2)
+    assert role_of(role.host, replaces="b") == role
+    added = [A, C, Member(9, ["https://x:7380"])]
+    for members in ([A, C], added):
+        assert role_of(role.host, members, replaces="b") == Role(role.host, adds_member=True)
+    assert role_of(role.host, added, directories=["etcd"], replaces="b") == Role(role.host)
+
+
+@pytest.mark.parametrize(
+    ("host", "options", "message"),
+    [
+        (new("b"), {}, "data is missing"),
+        (new("d"), {}, "data is missing"),
+        (replace(new("b"), node="node-2"), {"members": []}, "etcd answers on none"),
+        (new("x"), {"members": []}, "etcd answers on none"),
+        (new("x"), {"replaces": "a"}, "still answers"),
+        (new("x"), {"replaces": "f"}, "still answers"),
+        (new("x"), {"replaces": "x"}, "no machine x"),
+        (new("b"), {"replaces": "d"}, "cannot replace"),
+        (replace(new("f"), node="node-6"), {"replaces": "b"}, "already runs node-6"),
+        (replace(new("b"), node="node-2"), {"members": [A, C], "directories": ["etcd"]}, "was replaced"),
+    ],
+)
+def test_refusals(host, options, message):
+    with pytest.raises((InvalidArgument, UnavailableError), match=message):
+        role_of(host, **options)
+
+
+def test_a_taken_port_and_a_wrong_clock_are_named(monkeypatch):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        monkeypatch.setattr(checks, "PORTS", {"node": (port,), "router": ()})
+        monkeypatch.setattr(checks, "unit_property", lambda role, name: "0")
+        found = " ".join(checks.find_problems(replace(new("127.0.0.1"), founders={}), Survey([], {"a": -30, "c": 0})))
+    assert f"Port {port} is taken" in found
+    assert re.findall(r"clock of (.*?) this", found) == ["a is 30 s behind"]
+
+
+def test_addresses_are_canonical_and_need_no_quotes():
+    assert parse_peers(["[FD00:0::1]", " Db1.Example.", "10.0.0.1"]) == ["fd00::1", "db1.example", "10.0.0.1"]
+    for third in ("A", "", "0.0.0.0", "10.0.0.256", "c:7400", "fe80::1%eth0", "-c", "c\nd"):
+        with pytest.raises(InvalidArgument):
+            parse_peers(["a", "b", third])
+    rng = random.Random(1)
+    for _ in range(2000):
+        with contextlib.suppress(InvalidArgument):
+            host = parse_host("".join(rng.choices("aF01::..-[]% \n$'é", k=rng.randrange(7))))
+            assert re.fullmatch(r"[a-z0-9:.-]+", host) and parse_host(host) == host
+
+
+def test_a_damaged_join_file_is_refused_without_showing_its_secret(tmp_path):
+    join, path, rng = new_join_file("abc"), tmp_path / "cluster.join", random.Random(2)
+    data = msgspec.json.encode(join)
+    path.write_bytes(data)
+    assert read_join_file(path) == join
+    assert join.secret not in repr(join)
+    for _ in range(200):
+        at = rng.randrange(len(data))
+        path.write_bytes(data[:at] + rng.choice([b"", b"\0" + data[at:], b"\xff" + data[at:]]))
+        with pytest.raises(InvalidArgument, match="not a valid join file") as raised:
+            read_join_file(path)
+        assert join.secret[:8] not in str(raised.value)
+    path.write_text('{"format": 2}')
+    with pytest.raises(InvalidArgument, match="has format 2"):
+        read_join_file(path)
+
+
+def test_files_of_format_1_are_read():
+    golden = Path(__file__).parent / "golden"
+    assert read_join_file(golden / "join-1.json").peers == ["a", "b", "c"]
+    assert msgspec.json.decode((golden / "host-1.json").read_bytes(), type=Host) == replace(new("b"), node="node-2")
+
+
+def test_only_invalid_certificates_of_the_own_ca_are_replaced():
+    join = new_join_file("abc")
+    files = credentials_for(join, ["a"], {})
+    assert credentials_for(join, ["a"], files) == files == credentials_for(new_join_file("abc"), ["a"], files)
+    renewed = credentials_for(join, ["a"], files | {"cert.pem": ""})
+    assert {name for name in files if files[name] != renewed[name]} == {"cert.pem", "key.pem"}

@@ -1,0 +1,159 @@
+"""`shardkv host up` on machines with a real systemd and etcd, as docs/several-machines.md describes it."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+
+import pytest
+
+from shardkv import Client
+from shardkv.errors import AuthError, ShardKVError
+from shardkv.host.layout import with_port
+from tests.deployment.load import checked_load
+from tests.worlds.cluster import until
+from tests.worlds.machines import PROJECT, machines_world
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+
+GUIDE = (PROJECT / "docs" / "several-machines.md").read_text()
+PIDS = "systemctl show -p MainPID shardkv-etcd shardkv-meta shardkv-node shardkv-router"
+
+
+def provide(world, host):
+    """Boot a new machine, and copy the join file to it."""
+    world.boot(host)
+    shutil.copy(world.directory / "cluster.join", world.path(host, "/root"))
+
+
+def up(world, host, arguments, code=0):
+    printed = world.run(host, f"shardkv host up {arguments} --timeout 120", code).stdout
+    print(printed)
+    return printed
+
+
+def owner(world, host, command):
+    return world.run(host, f". /etc/shardkv/admin.env && shardkv {command}").stdout
+
+
+def found(world, a, b, c):
+    """Set up box-1 to box-3 under these addresses, and return a client with a user."""
+    world.boot("box-1")
+    planned = up(world, "box-1", f"{a} --peers {a},{b},{c} --shards 8 --dry-run")
+    assert not [*world.path("box-1").glob("*/shardkv"), *world.path("box-1").glob("root/*.join")]
+    done = up(world, "box-1", f"{a} --peers {a},{b},{c} --shards 8")
+    assert re.findall("(?m)^  .*", planned) == re.findall("(?m)^  (?!shardkv).*", done)
+    assert f"Still missing: {b}, {c}." in done
+    shutil.copy(world.path("box-1", "/root/cluster.join"), world.directory)
+    provide(world, "box-2")
+    assert "--join" in up(world, "box-2", f"{b} --peers {a},{b},{c} --join second.join", code=2)
+    assert f"Still missing: {c}." in up(world, "box-2", f"{b} --join cluster.join")
+    provide(world, "box-3")
+    assert "The cluster is ready." in up(world, "box-3", f"{c} --join cluster.join")
+    token = json.loads(owner(world, "box-1", "user add app --json").splitlines()[-1])["token"]
+    owner(world, "box-1", "user grant app write")
+    ca_file = shutil.copy(world.path("box-1", "/etc/shardkv/ca.pem"), world.directory)
+    routers = with_port([each for each in (a, b, c) if not each.startswith("box")], 7400)
+    with pytest.raises(AuthError), Client(routers, ca_file=ca_file) as stranger:
+        stranger.get("key")
+    with pytest.raises(ShardKVError, match="TLS"), Client(routers, timeout=3) as plain:
+        plain.get("key")
+    return Client(routers, user="app", password=token, ca_file=ca_file, timeout=30)
+
+
+def test_no_write_is_lost_while_machines_are_replaced_and_added(tmp_path):
+    with machines_world(tmp_path, [f"box-{number}" for number in range(1, 6)]) as world:
+        a, b, c, d, e, _ = world.net.addresses.values()
+        with found(world, a, b, c) as db, checked_load(db) as progress:
+            before = world.run("box-1", PIDS).stdout
+            assert "was already set up" in up(world, "box-1", f"{a} --peers {a},{b},{c}")
+            assert world.run("box-1", PIDS).stdout == before
+
+            provide(world, "box-5")
+            assert "still answers" in up(world, "box-5", f"{e} --join cluster.join --replace {b}", code=2)
+            world.net.cut("box-2")
+            world.lose("box-2")
+            progress()
+            assert "is ready" in up(world, "box-5", f"{e} --join cluster.join --replace {b}")
+            assert "was already set up" in up(world, "box-5", f"{e} --join cluster.join --replace {b}")
+            up(world, "box-3", c)
+            assert e in world.path("box-3", "/etc/systemd/system/shardkv-node.service").read_text()
+
+            provide(world, "box-4")  # with the join file from before the replacement
+            assert "with node-4" in up(world, "box-4", f"{d} --join cluster.join")
+            assert "node-4" in owner(world, "box-4", "shard list")
+
+            world.power_off("box-1")  # etcd's majority now needs the replacement
+            progress()
+            world.boot("box-1")
+            owner(world, "box-4", "cluster wait --timeout 120")
+
+            owner(world, "box-3", "cluster settings replace_after_ms=10000")
+            world.lose("box-4")
+            until(lambda: "node-4" not in owner(world, "box-3", "shard list"), timeout_s=120, what="the repair")
+            provide(world, "box-4")
+            assert "with node-4" in up(world, "box-4", f"{d} --join cluster.join --replace")
+            assert "node-4" in owner(world, "box-4", "shard list")
+
+
+def test_ipv6_host_names_wiped_founders_and_a_lost_etcd(tmp_path):
+    with machines_world(tmp_path, ["box-1", "box-2", "box-3"]) as world:
+        a, _, c, _ = map(world.net.give_ipv6, world.net.addresses)
+        with found(world, a, "box-2", c) as db, checked_load(db):
+            world.lose("box-1")
+            provide(world, "box-1")
+            assert "--replace" in up(world, "box-1", f"[{a}] --join cluster.join", code=2)
+            assert "is ready" in up(world, "box-1", f"[{a}] --join cluster.join --replace")
+
+            world.run("box-2", "systemctl stop 'shardkv-*' && rm -r /var/lib/shardkv/*")
+            world.run("box-2", "systemctl start shardkv-etcd", code=1)
+            assert "is ready" in up(world, "box-2", "box-2 --replace")
+            rebuild_etcd(world, ["box-1", "box-2", "box-3"])
+
+
+def rebuild_etcd(world, hosts):
+    """Follow docs/etcd.md."""
+    guide = (PROJECT / "docs" / "etcd.md").read_text()
+    for host in hosts:
+        world.run(host, "systemctl stop 'shardkv-*' && rm -r /var/lib/shardkv/etcd/member")
+    for host in hosts:
+        world.run(host, "sed -i s/=existing/=new/ /etc/shardkv/etcd.env && systemctl start shardkv-etcd")
+        world.run(host, re.search('"(tar -c .*)"', guide)[1] + " >node.tar")
+        shutil.copy(world.path(host, "/root/node.tar"), world.path("box-2", "/root/copy.tar"))
+        world.run("box-2", "mkdir -p nodes && tar -x -C nodes -f copy.tar")
+    world.run("box-2", re.search("shardkv meta rebuild nodes .*", guide)[0].replace("10.0.0.1", "box-2"))
+    for host in hosts:
+        world.run(host, "systemctl start --no-block shardkv-meta shardkv-node shardkv-router")
+    owner(world, "box-2", "cluster wait --timeout 120")
+
+
+def test_all_that_is_missing_is_listed_and_a_machine_can_start_over(tmp_path):
+    with machines_world(tmp_path, ["box-1", "box-2", "box-3"]) as world:
+        world.boot("box-1")
+        without_etcd = 'program=$(command -v shardkv); PATH=/none "$program" host up box-2 --peers box-2,box-3,typo'
+        printed = world.run("box-1", without_etcd, code=2).stdout
+        for problem in ("etcd is missing", "typo cannot be resolved", "box-2 is not an address of this machine"):
+            assert problem in printed
+        assert not world.path("box-1", "/etc/shardkv").exists()
+
+        up(world, "box-1", "box-1 --peers box-1,box-2,box-3")
+        join_file = world.path("box-1", "/root/cluster.join")
+        assert join_file.stat().st_mode & 0o777 == 0o600
+        join = json.loads(join_file.read_text())
+        for file in world.path("box-1", "/etc/shardkv").iterdir():
+            text = file.read_text()
+            assert join["ca"]["key"] not in text and join["etcd_ca"]["key"] not in text
+            assert not (("PRIVATE" in text or join["secret"] in text) and file.stat().st_mode & 0o007)
+
+        request = (
+            "import ssl, urllib.request; c = ssl.create_default_context(cafile='etcd-ca.pem'); {}; "
+            "urllib.request.urlopen('https://box-1:7380/members', context=c)"
+        )
+        for prefix, code in (("etcd-", 0), ("", 1)):
+            login = f"c.load_cert_chain('{prefix}cert.pem', '{prefix}key.pem')"
+            world.run("box-1", f'cd /etc/shardkv && python -c "{request.format(login)}"', code)
+
+        assert "was set up as box-1" in up(world, "box-1", world.net.addresses["box-1"], code=2)
+        world.run("box-1", re.search(r"```sh\n(systemctl stop.*?)```", GUIDE, re.DOTALL)[1])
+        assert "useradd" not in up(world, "box-1", "box-1 --peers box-1,box-2,box-3 --join other.join --dry-run")
