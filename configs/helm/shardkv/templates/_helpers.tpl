@@ -1,0 +1,137 @@
+{{/* Templates that take a list get the root context first. */}}
+
+{{- define "shardkv.labels" -}}
+{app.kubernetes.io/name: shardkv, app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}, app.kubernetes.io/component: {{ last . }}}
+{{- end }}
+
+{{- define "shardkv.metaDomain" -}}
+{{ .Release.Name }}-meta.{{ .Release.Namespace }}.svc
+{{- end }}
+
+{{/* The addresses of the metadata pods, with a port. */}}
+{{- define "shardkv.metaPods" -}}
+{{- range until 3 }}{{ if . }},{{ end }}{{ (first $).Release.Name }}-meta-{{ . }}.{{ include "shardkv.metaDomain" (first $) }}:{{ last $ }}{{ end }}
+{{- end }}
+
+{{/* It ends inside the list of volumes. */}}
+{{- define "shardkv.pod" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false
+terminationGracePeriodSeconds: 60
+imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+nodeSelector: {{ toJson .Values.nodeSelector }}
+tolerations: {{ toJson .Values.tolerations }}
+securityContext:
+  runAsNonRoot: true
+  # Never change the user: a node refuses the directory of another one.
+  runAsUser: 7400
+  runAsGroup: 7400
+  fsGroup: 7400
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+volumes:
+  - name: credentials
+    secret: {secretName: {{ .Values.secretName | default .Release.Name | quote }}, defaultMode: 0440}
+  - name: config
+    configMap: {name: {{ .Release.Name | quote }}}
+  - name: tmp
+    emptyDir: {}
+{{- end }}
+
+{{/* It ends inside the list of mounts. */}}
+{{- define "shardkv.container" -}}
+image: {{ required "Set `image` to an image built from configs/Dockerfile." .Values.image | quote }}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+volumeMounts:
+  - {name: credentials, mountPath: /etc/shardkv/credentials, readOnly: true}
+  - {name: config, mountPath: /etc/shardkv/config, readOnly: true}
+  - {name: tmp, mountPath: /tmp}
+{{- end }}
+
+{{/* A node, router or metadata process on a port. No liveness probe: it would kill processes that are only busy. */}}
+{{- define "shardkv.server" -}}
+args:
+  - --name=$(POD_NAME)
+  - "--bind={{ (first .).Values.bind }}"
+  - --port={{ last . }}
+  # Not the pod's DNS name, which may resolve to its old address for a while.
+  - --advertise=$(POD_IP)
+  - --config=/etc/shardkv/config/shardkv.toml
+env:
+  - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+  - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+  - {name: MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+  {{- include "shardkv.ownerVariables" (first .) | nindent 2 }}
+ports:
+  - {name: shardkv, containerPort: {{ last . }}}
+readinessProbe:
+  httpGet: {path: /ready, port: {{ last . }}}
+  periodSeconds: 2
+  timeoutSeconds: 5
+{{ include "shardkv.container" (first .) }}
+{{- end }}
+
+{{/* With these, `shardkv` commands in a pod act as the owner of the cluster. */}}
+{{- define "shardkv.ownerVariables" -}}
+- {name: SHARDKV_ROUTER, value: "{{ .Release.Name }}.{{ .Release.Namespace }}.svc:7400"}
+- {name: SHARDKV_CA_FILE, value: /etc/shardkv/credentials/ca.pem}
+- {name: SHARDKV_SECRET_FILE, value: /etc/shardkv/credentials/secret}
+{{- end }}
+
+{{/* The Service, disruption budget and start of a StatefulSet, up to its containers. */}}
+{{- define "shardkv.statefulSet" -}}
+{{- $root := first . }}
+{{- $name := printf "%s-%s" $root.Release.Name (last .) }}
+{{- $labels := include "shardkv.labels" . -}}
+apiVersion: v1
+kind: Service
+metadata: {name: {{ $name }}, labels: {{ $labels }}}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {{ $labels }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: {{ $name }}, labels: {{ $labels }}}
+spec:
+  maxUnavailable: 1
+  selector: {matchLabels: {{ $labels }}}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: {{ $name }}, labels: {{ $labels }}}
+spec:
+  serviceName: {{ $name }}
+  podManagementPolicy: Parallel
+  minReadySeconds: 5
+  selector: {matchLabels: {{ $labels }}}
+  template:
+    metadata:
+      labels: {{ $labels }}
+      annotations: {checksum/config: {{ sha256sum $root.Values.config | quote }}}
+    spec:
+      affinity:
+        podAntiAffinity:
+          {{- $term := printf "{topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: %s}}" $labels }}
+          {{- if and (eq $root.Values.antiAffinity "required") (ne (last .) "router") }}
+          requiredDuringSchedulingIgnoredDuringExecution: [{{ $term }}]
+          {{- else }}
+          preferredDuringSchedulingIgnoredDuringExecution: [{weight: 100, podAffinityTerm: {{ $term }}}]
+          {{- end }}
+      {{- include "shardkv.pod" $root | nindent 6 }}
+{{- end }}
+
+{{- define "shardkv.claim" -}}
+volumeClaimTemplates:
+  - metadata: {name: data}
+    spec:
+      accessModes: [ReadWriteOnce]
+      resources: {requests: {storage: {{ .storage | quote }}}}
+      {{- with .storageClass }}
+      storageClassName: {{ quote . }}
+      {{- end }}
+{{- end }}

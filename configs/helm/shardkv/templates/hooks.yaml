@@ -1,0 +1,33 @@
+{{- $nodes := .Values.nodes }}
+{{- $hooks := dict "check" "pre-upgrade,pre-rollback" "finish" "post-upgrade,post-rollback" }}
+{{- /* The check needs a running cluster. An upgrade that drops no node skips it, since it may be the repair. */}}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-node" .Release.Name) }}
+{{- if and (eq (int (dig "ordinals" "start" 0 .spec)) (int $nodes.first)) (le (int .spec.replicas) (int $nodes.count)) }}
+{{- $_ := set $hooks "check" "pre-rollback" }}
+{{- end }}
+{{- end }}
+{{- range $step, $events := $hooks }}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ $.Release.Name }}-{{ $step }}
+  labels: {{ include "shardkv.labels" (list $ "hook") }}
+  annotations:
+    helm.sh/hook: {{ $events }}
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  backoffLimit: 0
+  template:
+    metadata: {labels: {{ include "shardkv.labels" (list $ "hook") }}}
+    spec:
+      restartPolicy: Never
+      {{- include "shardkv.pod" $ | nindent 6 }}
+      containers:
+        - name: {{ $step }}
+          command: [python, -m, shardkv.host.helm_hooks, {{ $step }}, {{ $.Release.Name | quote }}]
+          args: ["{{ int $nodes.first }}", "{{ int $nodes.count }}", "{{ int $.Values.routers.count }}"]
+          env:
+            {{- include "shardkv.ownerVariables" $ | nindent 12 }}
+          {{- include "shardkv.container" $ | nindent 10 }}
+{{- end }}

@@ -1,0 +1,17 @@
+{{- /* Not a Deployment: the cluster expects a router to return under its name. */ -}}
+{{ include "shardkv.statefulSet" (list . "router") }}
+      containers:
+        - name: router
+          command: [shardkv, router, run, "--meta={{ include "shardkv.metaPods" (list . 7401) }}"]
+          resources: {{ toJson .Values.routers.resources }}
+          {{- include "shardkv.server" (list . 7400) | nindent 10 }}
+  replicas: {{ int .Values.routers.count }}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: {{ .Release.Name | quote }}, labels: {{ include "shardkv.labels" (list . "router") }}}
+spec:
+  type: {{ .Values.routers.serviceType }}
+  selector: {{ include "shardkv.labels" (list . "router") }}
+  ports:
+    - {name: shardkv, port: 7400}

@@ -1,0 +1,56 @@
+# docs/kubernetes.md explains how to install and operate this chart.
+
+# Required: an image built from configs/Dockerfile, with its tag.
+image: ""
+imagePullSecrets: []
+# The existing Secret from `shardkv host kubernetes-secret`. Default: the name of the release.
+secretName: ""
+# Shards of the default keyspace. Cannot be changed here after the installation.
+shards: 32
+# "required": two nodes, or two metadata pods, never share a machine. "preferred": they may, as on a test cluster.
+antiAffinity: required
+# The address that pods listen on. Use "::" if their first address is IPv6.
+bind: 0.0.0.0
+# More sections of the configuration, such as [engine] and [limits]; see configs/one-machine.toml.
+config: ""
+nodeSelector: {}
+tolerations: []
+
+nodes:
+  count: 3
+  # The number of the first pod. Raise it to shrink the cluster, since the name of a removed node cannot be reused.
+  first: 0
+  storage: 20Gi
+  storageClass: ""
+  # A node does not adapt to a memory limit. If you set one, leave room for the caches in [engine].
+  resources:
+    requests: {cpu: 500m, memory: 768Mi}
+
+routers:
+  count: 2
+  serviceType: ClusterIP
+  resources:
+    requests: {cpu: 250m, memory: 256Mi}
+
+# Three pods, each with etcd and a metadata process.
+meta:
+  storage: 4Gi
+  storageClass: ""
+  # Set it to "existing" before you replace a member of etcd.
+  etcdState: new
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+
+# The status page and Prometheus metrics.
+web:
+  enabled: true
+
+backup:
+  # Such as s3://bucket/path. If empty, there are no backups.
+  location: ""
+  schedule: "0 3 * * *"
+  keep: 14
+  # A Secret with variables such as AWS_ACCESS_KEY_ID.
+  envSecretName: ""
+  # A PersistentVolumeClaim to mount at /backups, for a location below that directory.
+  claimName: ""
