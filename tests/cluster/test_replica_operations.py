@@ -101,6 +101,11 @@ def test_a_keyspace_gains_replicas_survives_a_lost_disk_and_goes_back(tmp_path):
         wipe(world, "node-1")
         admin.wait_ready()
         assert in_sync(admin) == {"node-1": 6, "node-2": 6, "node-3": 6}
+        plan = world.run("keyspace", "set", "default", "--replicas", "1", "--dry-run")
+        assert "remove 12 replicas" in plan and "(0 B)" not in plan
+        admin.create_keyspace("cache", shards=1)
+        assert "no: one copy" in command(world, "cluster", "status").stdout
+        admin.drop_keyspace("cache")
         finish(admin, admin.set_replicas("default", 1))
         assert in_sync(admin).total() == 6
 
