@@ -241,7 +241,7 @@ class Admin(BackupCalls, ReplicaCalls, UserCalls):
     def move_shard(
         self, shard: int, node: str, *, source: str | None = None, rate_bytes_s: int = 0, token: str | None = None
     ) -> Job:
-        """Move a shard to another node. It stays available except for a few milliseconds at the end.
+        """Move a shard to another node. It stays available except for brief pauses.
 
         `source`: the node whose replica moves. By default `node` becomes the primary, without a copy if it follows.
         """

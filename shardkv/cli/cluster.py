@@ -235,7 +235,7 @@ def _status(ctx: click.Context, data_dir: str | None, config_file: str | None, r
 def restart(*, rolling: bool, data_dir: str | None, config_file: str | None, timeout: float) -> None:
     """Restart the processes of the cluster on this machine one at a time: nodes, routers, then the metadata process.
 
-    Clients see a short delay, but no errors. To apply new options or a new configuration, restart the launcher instead:
+    Calls wait, within their timeout. To apply new options or a new configuration, restart the launcher instead:
     `shardkv cluster down`, then `up`.
 
     \b

@@ -29,6 +29,7 @@ from shardkv.errors import (
     Overloaded,
     ShardKVError,
 )
+from shardkv.extras import install_command
 from shardkv.metadata.store import ETCD_USERS_HINT
 from shardkv.transport.address import Address, format_address, problem_of
 from shardkv.transport.tls import Tls, explain
@@ -38,7 +39,7 @@ try:
 except ImportError as error:
     raise ConfigError(
         ["The metadata store is in etcd, and the library that talks to it, aiohttp, is not installed: "
-         "pip install 'shardkv[etcd]'."]
+         f"run `{install_command('etcd')}`."]
     ) from error  # fmt: skip
 
 log = logging.getLogger(__name__)

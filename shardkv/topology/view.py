@@ -150,7 +150,10 @@ class Topology(msgspec.Struct, frozen=True):
         view = self.keyspaces.get(name)
         if view is None:
             known = ", ".join(sorted(self.keyspaces)) or "none yet"
-            raise UnknownKeyspace(f"There is no keyspace {name!r}; known keyspaces: {known}.")
+            raise UnknownKeyspace(
+                f"There is no keyspace {name!r}; known keyspaces: {known}.",
+                hint="Check the name, or run `shardkv keyspace create`.",
+            )
         return view
 
     def revision_of(self, key: str) -> int:
