@@ -26,7 +26,7 @@ make_environment() {
 }
 
 pip_install() {
-    "$venv/bin/python" -m pip install --quiet --disable-pip-version-check --editable "${here}[web${extra:+,$extra}]"
+    "$venv/bin/python" -m pip install --quiet --disable-pip-version-check --editable "${here}[web,tls${extra:+,$extra}]"
 }
 
 install_project() {

@@ -15,10 +15,10 @@ from urllib.parse import unquote, urlsplit
 import msgspec
 
 from shardkv.cli.options import ClientOptions
+from shardkv.client.target import to_target
 from shardkv.errors import InvalidArgument
 from shardkv.loadgen.apart import run_load
 from shardkv.loadgen.load import Figures, Load, Server
-from shardkv.transport.address import parse_address
 
 REDIS_PORT = 6379
 OURS, PEER = "shardkv", "redis"
@@ -68,7 +68,10 @@ def _not_a_peer(url: str) -> InvalidArgument:
 
 def our_server(target: ClientOptions) -> Server:
     """The first of the target's routers."""
-    host, port = parse_address(target.router.split(",")[0])
+    found = to_target(target.router)
+    if found.me.tls or found.me.login:
+        raise InvalidArgument("--peer supports neither TLS nor users.", hint="Omit it, or use a cluster without them.")
+    host, port = found.addresses[0]
     return Server(protocol="shardkv", host=host, port=port, keyspace=target.keyspace)
 
 

@@ -25,9 +25,10 @@ from shardkv.transport.address import parse_address
 
 def with_last_security(config: Config) -> Config:
     """Return the configuration with `secure` set if the last start had it, unless it is turned off explicitly."""
-    path = Layout(config.cluster.data_dir).cluster_file
-    known = read_state(path, ClusterFile) if os.path.exists(path) else None
-    if known is None or not known.secure or "cluster.secure" in config.given:
+    layout = Layout(config.cluster.data_dir)
+    known = read_state(layout.cluster_file, ClusterFile) if os.path.exists(layout.cluster_file) else None
+    was_secure = os.path.exists(layout.directory / SECURE_FILES[0]) if known is None else known.secure
+    if not was_secure or "cluster.secure" in config.given:
         return config
     return replace(config, cluster=replace(config.cluster, secure=True))
 

@@ -18,6 +18,7 @@ from shardkv import Client
 from shardkv.config import MetadataSection, load_config
 from shardkv.data_directory import read_secret
 from shardkv.errors import AuthError, ShardKVError
+from shardkv.launcher.secure import with_last_security
 from shardkv.metadata.store import open_store, parse_store
 from shardkv.web.process import WebProcess
 from shardkv.wire.hello import Identity
@@ -50,7 +51,10 @@ def test_cluster_up_secure_stays_secure_and_keeps_its_users_through_a_rebuild(tm
         world.stop()
         shutil.rmtree(world.data_dir / "meta")
         assert run("meta", "rebuild", str(world.data_dir)).code == 0
-        world._options = []
+        later = load_config(None, {"cluster.data_dir": str(world.data_dir)})
+        assert with_last_security(later).cluster.secure
+        shutil.rmtree(world.data_dir / "run")
+        world._options = ["--nodes", "1"]
         world.start()
         for address in (f"localhost:{remote.port}", world.address):
             with Client(address, ca_file=ca_file, **login) as db:

@@ -182,3 +182,14 @@ async def test_many_wrong_passwords_do_not_keep_another_user_out(monkeypatch):
 def test_half_a_configuration_is_refused(options):
     with pytest.raises(ConfigError, match="needs"):
         load_config(None, options)
+
+
+def test_pem_files_from_windows_load_and_other_files_are_named(pki):
+    for path in (pki.ca, pki.cert, pki.key):
+        path.write_text(path.read_text(), encoding="utf-8-sig", newline="\r\n")
+    assert pki.tls().contexts().expires_s > time.time()
+    whole = pki.ca.read_bytes()
+    for content in (b"", whole[:200], whole[:100] + whole[166:], pki.key.read_bytes()):
+        pki.ca.write_bytes(content)
+        with pytest.raises(ConfigError, match=r"ca\.pem"):
+            pki.tls()
