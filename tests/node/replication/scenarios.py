@@ -251,6 +251,16 @@ def primary_loses_a_joining_learner_and_the_store(s):
     assert s.b.served
 
 
+def primary_accepts_no_connections(s):
+    call = s.call
+    s.call = lambda node, name, handle, done: (
+        node.later(0, done, None) if name == "A" else call(node, name, handle, done)
+    )
+    s.wait(4.5)
+    assert (s.shard.isr, s.shard.epoch) == (["B", "C"], 2)
+    s.call = call
+
+
 def primary_disk_hangs(s):
     s.a.slow_disk = 10
     s.write(s.a)

@@ -14,7 +14,7 @@ from tests.node.replication.scenarios import Scenario
 from tests.node.test_committer import new_world
 
 
-def test_a_tick_examines_no_shard_while_all_is_well():
+def test_a_tick_examines_no_shard_while_all_is_well_or_a_node_stays_away():
     world = Scenario(starts=(b"", b"c", b"e"))
     world.a.core.membership._change_isr = examined = Mock(wraps=world.a.core.membership._change_isr)
     world.wait(4)
@@ -22,6 +22,10 @@ def test_a_tick_examines_no_shard_while_all_is_well():
     world.connect("ABM")
     world.wait(1.5)
     assert examined.called
+    world.wait(2)
+    examined.reset_mock()
+    world.wait(2)
+    assert not examined.called
 
 
 def test_a_follower_that_answers_for_other_shards_only_is_removed():

@@ -49,27 +49,44 @@ class Membership:
 
     def unsettled(self) -> list[LocalReplica]:
         """Return the replicas for which time can make something due. With thousands, a tick cannot examine all."""
-        node, doubted, serving = self._node, set[Leader](), Phase.SERVING
-        for peer in node.peers.values():
-            oldest = inf if node.leaving or self._is_down(peer) else node.now - WAIT_S
-            doubted.update([progress.leader for progress in peer.following.values() if progress.heard <= oldest])
+        node, doubted, serving = self._node, self._doubted_leaders(), Phase.SERVING
         led = [
             leader.replica
             for leader in node.leaders.values()
             if leader in doubted
             or leader.chain.pending
+            or leader.phase is not serving
+            or leader.shrinking_at < inf
             or leader.replica.damaged
-            or not (leader.complete and leader.phase is serving and leader.shrinking_at == inf)
+            or leader.replica.document.successor
         ]
-        oldest = node.now - TAKEOVER_REFUSED_S
-        replicas = node.replicas.values()
-        return led + [each for each in replicas if each.leader is None and (each.heard < oldest or each.damaged)]
+        oldest = node.now - (TAKEOVER_REFUSED_S if any(map(node.host.refuses, node.peers)) else TAKEOVER_S)
+        return led + [
+            each
+            for each in node.replicas.values()
+            if each.leader is None
+            and (each.heard < oldest or each.damaged or each.lost or each.document.node == node.name)
+        ]
+
+    def _doubted_leaders(self) -> set[Leader]:
+        """Those with a required follower that may have failed, or a learner that may join."""
+        node, found, oldest = self._node, set[Leader](), self._node.now - WAIT_S
+        for peer in node.peers.values():
+            following = peer.following.values()
+            if node.leaving or self._is_down(peer):
+                found.update([each.leader for each in following if each.in_sync or each.joining is not None])
+            else:
+                found.update([each.leader for each in following if not each.in_sync or each.heard <= oldest])
+        return found
 
     def decide(self, replicas: Iterable[LocalReplica]) -> None:
         """Send the transactions that are due for these shards."""
         topology = self._node.topology
         builder, decided = TransactionBuilder(topology), dict[LocalReplica, str]()
         for replica in replicas:
+            leader = replica.leader
+            if replica.deciding and (leader is None or (leader.shrinking_at < inf and not leader.holds)):
+                continue  # it would only repeat the takeover or removal that is in flight
             decision = self._decision(replica)
             if decision is None or replica.deciding:
                 continue

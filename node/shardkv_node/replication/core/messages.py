@@ -12,7 +12,7 @@ from shardkv.wire.frames import Message
 from shardkv_node.replication.log.records import Group, Position
 
 STALLED = 1
-"""The primary cannot reach the metadata store to remove a follower. Its message is no heartbeat."""
+"""No heartbeat: the primary cannot reach the metadata store to remove a follower, or no peer can connect to it."""
 TOO_OLD = 2
 """The primary's log no longer has what the follower lacks: it must fetch a snapshot."""
 

@@ -82,11 +82,11 @@ class Primary:
         """Follow the shard's document. A learner stays required until no transaction can add it any more (P9)."""
         replica, isr = leader.replica, leader.replica.document.isr
         for progress in leader.followers:
+            progress.in_sync = progress.peer.name in isr
             if progress.joining and progress.joining != replica.revision:
                 progress.joining = None
-        leader.required = [each for each in leader.followers if each.peer.name in isr or each.joining is not None]
+        leader.required = [each for each in leader.followers if each.in_sync or each.joining is not None]
         leader.quorate = len(isr) >= replica.document.min_isr
-        leader.complete = len(isr) > len(leader.followers) and not replica.document.successor
 
     def promise(self, replica: LocalReplica, epoch: int) -> None:
         """Record that a shard has reached an epoch. That ends any earlier one (P3)."""

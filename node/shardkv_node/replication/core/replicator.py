@@ -119,6 +119,7 @@ class Replicator:
 
     def receive(self, sender: str, request: Replicate, reply: Callable[[Replicated], None]) -> None:
         """Handle a request of another node. `reply` is called once, now or later."""
+        self.node.called_at = self.node.now
         self.follower.receive(sender, request, reply)
         peer = self.node.peers.get(sender)
         if peer is not None:

@@ -25,7 +25,7 @@ from shardkv_node.replication.core.messages import (
     Replicate,
     Replicated,
 )
-from shardkv_node.replication.core.state import Leader, LocalReplica, NodeState, Peer, Phase, Progress
+from shardkv_node.replication.core.state import WAIT_S, Leader, LocalReplica, NodeState, Peer, Phase, Progress
 from shardkv_node.replication.log.chain import Batch, by_group
 from shardkv_node.replication.log.records import Group, Link, Position
 from shardkv_node.replication.log.storage import GROUP_OVERHEAD_BYTES
@@ -111,10 +111,10 @@ class Shipping:
 
     def _send(self, peer: Peer, starts: _Starts, groups: list[Group], on_end: Callable[[], None] | None = None) -> None:
         node, appends = self._node, []
-        stalled_since = node.now - STALLED_AFTER_S
+        stalled_since, is_unfit = node.now - STALLED_AFTER_S, node.hung or node.now - node.called_at > WAIT_S
         for progress, previous in starts.items():
             leader = progress.leader
-            flags = TOO_OLD * progress.too_old | STALLED * (node.hung or leader.shrinking_at <= stalled_since)
+            flags = TOO_OLD * progress.too_old | STALLED * (is_unfit or leader.shrinking_at <= stalled_since)
             appends.append(
                 Append(leader.chain.shard, leader.epoch, progress.since, previous, leader.chain.commit, flags)
             )

@@ -102,8 +102,6 @@ class Leader:
     """The followers in the ISR, and the learners that are joining it."""
     quorate: bool = False
     """Whether the ISR has `min_isr` members."""
-    complete: bool = False
-    """Whether all replicas are in the ISR, and no successor is named."""
     batches: int = 1
     """Number of batches in this epoch."""
     holds: set[str] = field(default_factory=set)
@@ -133,6 +131,7 @@ class Progress:
     """The end of the log at the last tick. A learner that has reached it may join."""
     joining: int | None = None
     """For a required learner: the revision that its transaction compares, or 0 before one is sent (P9)."""
+    in_sync: bool = False
     too_old: bool = False
     batches: int = 0
     current_at: float = 0.0
@@ -181,6 +180,8 @@ class NodeState:
     """Both by shard."""
     peers: dict[str, Peer] = field(default_factory=dict)
     now: float = 0.0
+    called_at: float = 0.0
+    """When the last request of any peer came. If none can connect to this node, clients probably cannot either."""
     round: int = 1
     """Requests sent from now on confirm the replies of this round and of earlier ones."""
     leaving: bool = False
