@@ -1,0 +1,136 @@
+"""What competing callers see while the nodes of a replicated cluster fail, with clocks that are 30 s apart."""
+
+import random
+import shutil
+import signal
+from contextlib import closing, contextmanager
+from functools import partial
+from unittest.mock import patch
+
+import pytest
+
+from shardkv import Admin
+from tests.worlds.cluster import until
+from tests.worlds.fragile_node import lose_unsynced
+from tests.worlds.hot_keys import HotKeys, check_versions
+from tests.worlds.linearizability import Register, check
+from tests.worlds.nemesis import Nemesis
+from tests.worlds.proxy import Way
+from tests.worlds.releases import SECOND, release
+from tests.worlds.replicated_hosts import READY_TIMEOUT_S, busiest_node, is_out_of_sync
+from tests.worlds.rivals import rivals
+from tests.worlds.wired_cluster import WiredCluster
+
+pytestmark = pytest.mark.timeout(600)
+
+CONFIG = "[cluster]\nreplicas = 3\n[engine]\nmemtable_bytes_max = 4194304\n[router]\npark_ms = 60000\n"
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with closing(WiredCluster(tmp_path, partition="hash", nodes=3, routers=1, config=CONFIG)) as world:
+        world.run_instead("shardkv_node", "tests.worlds.fragile_node")
+        world.start()
+        with Admin(world.addresses, timeout=45) as admin:
+            admin.wait_ready(timeout=READY_TIMEOUT_S)
+            yield world, admin
+            admin.wait_ready(timeout=READY_TIMEOUT_S)
+            assert {shard.state for shard in admin.verify()} == {"equal"}
+        assert "Traceback" not in output_of(world)
+
+
+def output_of(world):
+    return "".join(path.read_text() for path in world.directory.glob("*.out"))
+
+
+@contextmanager
+def killed(world, node):
+    world.kill(node)
+    yield
+    world.restart(node)
+
+
+@contextmanager
+def wiped(world, node):
+    with killed(world, node):
+        shutil.rmtree(world.directory / node)
+        yield
+
+
+@contextmanager
+def frozen(world, node):
+    world.signal(node, signal.SIGSTOP)
+    yield
+    world.signal(node, signal.SIGCONT)
+
+
+@contextmanager
+def linearizable(world):
+    load = HotKeys(world.addresses, [b"hot %d" % number for number in range(6)], seed=1, threads=3, tasks=6)
+    with patch("tests.worlds.hot_keys.PAUSE_MOST_S", 0.1):  # each call costs CPU on three nodes
+        load.start()
+        try:
+            yield
+        finally:
+            load.stop()
+    assert not load.surprises, load.surprises
+    check_versions(load.versions)
+    check(load.operations, Register())
+    assert load.counts["unknown"] and load.counts["compared"]
+    print(dict(load.counts))
+
+
+def fail_over(world, admin, fault, node, wait_for_round):
+    with fault(world, node):
+        until(lambda: is_out_of_sync(admin, node))
+        wait_for_round()
+    admin.wait_ready(timeout=READY_TIMEOUT_S)
+
+
+def test_a_killed_primary_is_replaced_and_returns_without_a_snapshot(cluster):
+    world, admin = cluster
+    with rivals(world.addresses) as wait_for_round:
+        fail_over(world, admin, killed, busiest_node(admin), wait_for_round)
+    assert "snapshot_installed" not in output_of(world)
+
+
+@pytest.mark.long
+def test_clients_of_the_last_release_see_no_error(cluster):
+    world, admin = cluster
+    with rivals(world.addresses, release(SECOND).python) as wait_for_round:
+        for fault in (killed, frozen, killed, frozen):
+            fail_over(world, admin, fault, busiest_node(admin), wait_for_round)
+    assert "snapshot_installed" not in output_of(world)
+
+
+@pytest.mark.long
+def test_each_node_in_turn_loses_its_disk(cluster):
+    world, admin = cluster
+    with rivals(world.addresses) as wait_for_round, linearizable(world):
+        for node in world.nodes:
+            fail_over(world, admin, wiped, node, wait_for_round)
+    assert "snapshot_installed" in output_of(world)
+
+
+@pytest.mark.long
+def test_histories_are_linearizable_under_all_faults(cluster):
+    world, admin = cluster
+    with rivals(world.addresses) as wait_for_round, linearizable(world):
+        for way in Way:
+            for fault in (killed, frozen):
+                fail_over(world, admin, fault, busiest_node(admin), wait_for_round)
+            wait_for_round()
+            for node in world.nodes:
+                world.kill(node)
+            assert sum(lose_unsynced(world.directory / node) for node in world.nodes), "the power loss took nothing"
+            for node in world.nodes:
+                world.restart(node)
+            admin.wait_ready(timeout=READY_TIMEOUT_S)
+            deaf = busiest_node(admin)
+            world.wires.do(partial(world.proxies[deaf].hold, way))
+            until(partial(is_out_of_sync, admin, deaf))
+            wait_for_round()
+            world.heal()
+            admin.wait_ready(timeout=READY_TIMEOUT_S)
+        Nemesis(world, world.nodes, rng=random.Random(1), rounds=1).run()
+        wait_for_round()
