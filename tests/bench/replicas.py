@@ -1,0 +1,94 @@
+"""What replication costs: speed, footprint, pauses and refills, with all processes on this machine.
+
+    python -m tests.bench.replicas [--scale 1] [PART...]
+
+`--scale` multiplies sizes and durations, for a quick trial. See also failover.py, overload.py and replica_planning.py.
+"""
+
+import argparse
+import signal
+import subprocess
+import time
+
+import psutil
+
+from shardkv.loadgen.cpu import cpu_s
+from tests.bench.footprint import first_put_s, pss_bytes
+from tests.bench.replica_changes import pauses, refill
+from tests.bench.replica_speed import etcd, put_many, single
+from tests.bench.replica_worlds import TIMEOUT_S, VALUE, cluster, nodes_cpu_s, scratch, show
+from tests.bench.report import WITHIN, heading, machine, machine_lines
+from tests.worlds.cluster import shardkv
+from tests.worlds.ports import free_port
+
+SETTLE_S, IDLE_S = 2, 5
+MANY_SHARDS = 10_000
+
+
+def _idle_percent(used_s):
+    time.sleep(SETTLE_S)
+    before = used_s()
+    time.sleep(IDLE_S)
+    return 100 * (used_s() - before) / IDLE_S
+
+
+def idle(scale):
+    """Start, memory and CPU of an idle cluster with three replicas."""
+    with scratch() as directory:
+        port, started = free_port(), time.perf_counter()
+        command = shardkv("cluster", "up", "--replicas=3", f"--port={port}", f"--data-dir={directory}/data")
+        with psutil.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as launcher:
+            try:
+                show("start until the first put, s", WITHIN, 2, [first_put_s(port, started)])
+                show("idle: % of a core, all processes", WITHIN, 3, [_idle_percent(lambda: cpu_s(launcher.pid))])
+                show("idle: memory (PSS), MB", WITHIN, 160, [pss_bytes(launcher) / 1e6])
+            finally:
+                launcher.terminate()
+
+
+def shards(scale):
+    """Idle CPU and failover with 10,000 shards on three nodes."""
+    keys = [number.to_bytes(2) for number in range(int(scale * MANY_SHARDS))]
+    with cluster(shards=1) as (world, admin), world.client(keyspace="many", timeout=TIMEOUT_S) as db:
+
+        def write_to_all_s():
+            started = time.monotonic()
+            db.put_many(dict.fromkeys(keys, VALUE))
+            return time.monotonic() - started
+
+        admin.create_keyspace("many", partition="range", split_at=keys[1:], timeout=TIMEOUT_S)
+        write_to_all_s()
+        admin.wait_ready(timeout=TIMEOUT_S)
+        title = f"{len(keys):,} shards"
+        show(f"{title}, idle: % of a core per node", WITHIN, None, [_idle_percent(lambda: nodes_cpu_s(world) / 3)])
+        show(f"{title}: a write to each, s", WITHIN, None, [write_to_all_s()])
+        world.kill("node-1", number=signal.SIGSTOP)
+        try:
+            show(f"{title}: the same after SIGSTOP of a node, s", WITHIN, None, [write_to_all_s()])
+        finally:
+            world.kill("node-1")
+
+
+PARTS = {part.__name__: part for part in (idle, etcd, put_many, single, pauses, shards, refill)}
+
+
+def main():
+    parser = argparse.ArgumentParser(
+        description=__doc__,
+        epilog="\n".join(f"{name:<10}{part.__doc__}" for name, part in PARTS.items()),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("parts", nargs="*", default=list(PARTS), metavar="PART")
+    parser.add_argument("--scale", type=float, default=1)
+    options = parser.parse_args()
+    if unknown := set(options.parts) - PARTS.keys():
+        parser.error(f"unknown parts: {', '.join(unknown)}")
+    print(*machine_lines(machine(), {}, []), heading("", ["ours", "other"]), sep="\n")
+    for name in options.parts:
+        started = time.monotonic()
+        PARTS[name](options.scale)
+        print(f"({name}: {time.monotonic() - started:.0f} s)", flush=True)
+
+
+if __name__ == "__main__":
+    main()
