@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections import deque
 
-from shardkv.errors import Corruption, StorageError
+from shardkv.errors import Corruption, StorageError, UnsupportedFormat
 from shardkv_node.engine.files.damage import damage_of
 from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.manifest.identity import read_identity
@@ -23,10 +23,20 @@ from shardkv_node.replication.log.recovery import (
 from shardkv_node.state_files import needs_replication_log
 
 
+def _has_log(vfs: Vfs, node: str) -> bool:
+    """Whether a node needs a log. If its `node.json` is damaged, the directory of the log decides."""
+    try:
+        return needs_replication_log(node)
+    except UnsupportedFormat:
+        raise
+    except StorageError:
+        return vfs.exists(os.path.join(node, DIRECTORY))
+
+
 def _log_of(vfs: Vfs, store: str) -> str | None:
     """The directory of the log that a store depends on, if there is one."""
     node, name = os.path.split(os.path.abspath(store))
-    is_used = name == NODE_STORE and needs_replication_log(node) and not is_repaired(vfs, store)
+    is_used = name == NODE_STORE and _has_log(vfs, node) and not is_repaired(vfs, store)
     return os.path.join(node, DIRECTORY) if is_used else None
 
 
@@ -38,7 +48,7 @@ def is_repaired(vfs: Vfs, store: str) -> bool:
 def mark_repaired(vfs: Vfs, store: str, repaired: str) -> bool:
     """Make the node treat its replicas as lost once it starts on the `repaired` store. Returns whether it may have
     any. The mark is in that store, so the damaged one stays as it is."""
-    has_replicas = needs_replication_log(os.path.dirname(os.path.abspath(store)))
+    has_replicas = _has_log(vfs, os.path.dirname(os.path.abspath(store)))
     if has_replicas:
         vfs.write_atomic(os.path.join(repaired, REPAIR_MARK), b"")
     return has_replicas

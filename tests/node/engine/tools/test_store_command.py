@@ -9,6 +9,7 @@ import click
 import pytest
 
 from shardkv.errors import InvalidArgument, StoreLocked, UnsupportedFormat
+from shardkv_node.replication.log.recovery import DIRECTORY, REPAIR_MARK
 from shardkv_node.store_command import store
 from tests.node.engine.tools.stores import Made, copy_of, flip, image, make_store, open_at, rows_of
 
@@ -147,6 +148,17 @@ def test_a_nodes_directory_works_and_anything_else_is_refused_with_a_sentence(ma
         run("verify", tmp_path / "nothing")
     with pytest.raises(InvalidArgument, match="not a file of a store"):
         run("verify", node / "node.json")
+
+
+@pytest.mark.parametrize("has_log", [False, True])
+def test_verify_and_repair_work_with_a_damaged_node_file(made: Made, tmp_path: Path, has_log: bool) -> None:
+    (tmp_path / "node.json").write_bytes(b'{"form\xff')
+    if has_log:
+        (tmp_path / DIRECTORY).mkdir()  # without a segment, which is damage
+    assert bool(run("verify", tmp_path)) == has_log
+    made.files("tables/*.sst")[0].unlink()
+    run("repair", tmp_path)
+    assert bool(list(tmp_path.glob(f"*/{REPAIR_MARK}"))) == has_log
 
 
 def test_a_store_in_use_is_refused_by_all_that_need_it_still(made: Made) -> None:
