@@ -103,7 +103,7 @@ class Writing:
             self._committer.submit_plain(writes)
         except ShardKVError as error:
             for connection, frame, _ in frames:
-                connection.fail(frame.id, error)
+                connection.fail(frame.id, to_reported_error(error))
 
     def _submit_rows(self, frame: WriteFrame, deadline: float | None, outcome: _FrameResult, start: int) -> None:
         """Submit the rows from `start` on. If there are many rows `apart`, the rest follows in later ticks.

@@ -259,12 +259,29 @@ async def test_a_node_whose_store_was_poisoned_in_the_background_ends(tmp_path: 
             await world.running
 
 
+async def test_a_put_that_finds_the_store_poisoned_gets_an_error_that_is_retried(tmp_path: Path) -> None:
+    async with node_world(tmp_path) as world:
+        await world.serving()
+        submit = world.node._service._writing.submit
+
+        def poison_and_submit(writes):
+            world.node._store.health.poison(StorageError("A sync failed."))
+            submit(writes)
+
+        world.node._service._writing.submit = poison_and_submit
+        assert isinstance(error_of(await world.ask(put(b"k"))), OutcomeUnknown)
+        with pytest.raises(StorePoisoned):
+            await world.running
+
+
 async def test_a_node_whose_disk_takes_no_writes_stays_for_reads_until_it_does(tmp_path: Path) -> None:
     async with node_world(tmp_path) as world:
         await world.serving()
         assert error_of(await world.ask(put(b"k"))) is None
         probe = tmp_path / "node" / "probe.tmp"
         probe.mkdir()  # no file of this name can be written now
+        while world.node._store.log._mark_pending:  # or the sync mark may fail before the write does
+            await asyncio.sleep(0.005)
         full = os.open("/dev/full", os.O_WRONLY)
         os.dup2(full, world.node._store.log.segment._file._descriptor)  # type: ignore[attr-defined]
         os.close(full)
