@@ -114,7 +114,9 @@ def test_a_config_with_three_mistakes_reports_all_three(tmp_path: Path) -> None:
     assert not (tmp_path / "data").exists()
 
 
-@pytest.mark.parametrize("content", [b"[cluster\n", b"\xff\xfe", b"[cluster]\nnodes = 1\nnodes = 2\n", b"[nothing]\n"])
+@pytest.mark.parametrize(
+    "content", [b"[cluster\n", b"\xff", b"\xff\xfe[", b"[cluster]\nnodes = 1\nnodes = 2\n", b"[nothing]\n"]
+)
 def test_a_config_that_is_none_is_refused(tmp_path: Path, content: bytes) -> None:
     config = tmp_path / "config.toml"
     config.write_bytes(content)

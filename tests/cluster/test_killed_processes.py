@@ -14,7 +14,7 @@ from typing import Any, Literal
 import pytest
 
 from shardkv import Client, Missing
-from shardkv.errors import OutcomeUnknown, ShardKVError, ShardUnavailable, UnavailableError
+from shardkv.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError, ShardUnavailable, UnavailableError
 from shardkv.topology.tokens import hash_token
 from tests.cluster.test_data_operations import in_threads
 from tests.shardkv.client.faces import open_face
@@ -189,10 +189,17 @@ def test_a_partial_result_lacks_what_it_says_and_nothing_else(world: ClusterWorl
                 check_reads_and_counts(db, expected)
 
 
+def is_scan_refused(db: Client[bytes]) -> bool:
+    """A whole scan must fail. False: on a busy machine, its time ran out before it got to the dead node."""
+    with pytest.raises((ShardUnavailable, DeadlineExceeded)) as raised:
+        list(db.scan(timeout=1))
+    assert raised.type is ShardUnavailable or "node-2" not in str(raised.value)
+    return raised.type is ShardUnavailable
+
+
 def check_scans(db: Client[bytes]) -> list[bytes]:
     """The keys that can be read."""
-    with pytest.raises(ShardUnavailable):
-        list(db.scan(timeout=1))
+    until(lambda: is_scan_refused(db))
     for reverse in (False, True):
         scan = db.scan(on_shard_error="partial", reverse=reverse)
         got = [key for key, _ in scan]

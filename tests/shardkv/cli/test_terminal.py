@@ -109,8 +109,9 @@ def test_a_job_shows_a_bar_and_goes_on_when_the_watching_is_interrupted(tmp_path
             shown.wait_for(rf"Job {job} continues in the background; `shardkv job cancel {job}` cancels it")
             assert shown.process.wait(HANGS_S) == 130
         assert admin.job(job).state == "running"
-        admin.set_job_rate(job, 1_000_000_000)
         with terminal("job", "watch", str(job), *router, home=tmp_path) as shown:
+            shown.wait_for(rf"job {job} move 0/1 shards running")
+            admin.set_job_rate(job, 1_000_000_000)
             shown.wait_for(rf"Job {job} \(move\) finished")
             assert shown.process.wait(HANGS_S) == 0
 

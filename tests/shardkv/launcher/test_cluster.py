@@ -90,7 +90,7 @@ def test_status_tells_every_process_as_text_and_as_json(world: ClusterWorld, run
     found = json.loads(run("cluster", "status", "--json", "--data-dir", str(world.data_dir)).text)
     assert found["state"] == "serving"
     assert found["address"] == world.address
-    assert found["keyspaces"] == {"default": {"partition": "hash", "shards": 16}}
+    assert found["keyspaces"] == {"default": {"partition": "hash", "shards": 16, "replicas": 1}}
     assert {p["name"]: (p["state"], p["pid"]) for p in found["processes"]} == {
         name: ("serving", world.pid(name)) for name in ("meta", "node-1", "node-2", "router-1")
     }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import resource
 import shutil
@@ -103,11 +104,22 @@ def test_one_that_cannot_be_started_is_tried_again_and_no_other_is_touched(world
     until(lambda: world.supervisor.watch(timeout_s=5) or world.supervisor.children["node-1"].record.state == "running")
     nothing = {name: DesiredNodeDocument(name, state="removed") for name in ("meta", "router-1", "run", "../data")}
     added = {
-        name: DesiredNodeDocument(name) for name in ("meta", "logs", "router-1", "../node-3", "--help", "é", "x" * 300)
+        name: DesiredNodeDocument(name) for name in ("meta", "logs", "router-1", "../node-3", "--", "a b", "x" * 300)
     }
     before = world.supervisor.pids()
     world.supervisor.apply_desired_nodes(nothing | added)
     assert world.supervisor.pids() == before
+
+
+@pytest.mark.parametrize("kernel", ["pidfd"], indirect=True)
+def test_a_name_does_not_become_an_option(world: World) -> None:
+    """The first release accepted these names."""
+    names = ("--help", "é")
+    world.supervisor.apply_desired_nodes({name: DesiredNodeDocument(name) for name in names})
+    for name in names:
+        identity = world.layout.data_of(name) / "node.json"
+        until(identity.exists, what=f"{name} has started")
+        assert json.loads(identity.read_bytes())["name"] == name
 
 
 def test_only_processes_in_this_very_folder_are_ours(world: World, tmp_path: Path) -> None:
