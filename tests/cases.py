@@ -7,6 +7,7 @@ from itertools import product
 from typing import Any
 
 import pytest
+from hypothesis import settings
 
 
 def combinations(*values: Iterable[object], default: Collection[tuple[object, ...]]) -> list[Any]:
@@ -14,3 +15,13 @@ def combinations(*values: Iterable[object], default: Collection[tuple[object, ..
     every = list(product(*values))
     assert set(default) <= set(every), "a combination of the default run does not exist"
     return [pytest.param(*one, marks=() if one in default else pytest.mark.long) for one in every]
+
+
+def long_only(*values: object) -> list[Any]:
+    """These parameters, marked `long`. A tuple holds the values of several arguments."""
+    return [pytest.param(*(one if isinstance(one, tuple) else (one,)), marks=pytest.mark.long) for one in values]
+
+
+def examples(count: int) -> int:
+    """`max_examples` for a property test: `count`, or the share of it that conftest.py gives the default run."""
+    return count * settings().max_examples // 100

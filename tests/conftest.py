@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import inspect
 import signal
 from collections.abc import Iterator
@@ -22,6 +23,18 @@ settings.load_profile("any machine")
 
 SLOW = ("tests/test_", "tests/cluster/", "tests/shardkv/launcher/", "tests/shardkv/cli/", "tests/node/engine/test_")
 """Where the tests are that wait for processes and disks."""
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """In the default run, property tests try 40 in 100 examples."""
+    if config.getoption("markexpr") == "not long":
+        settings.register_profile("default run", settings(), max_examples=40)
+        settings.load_profile("default run")
+
+
+def pytest_collection_finish() -> None:
+    """Modules and collected tests stay to the end: spare every full garbage collection the walk through them."""
+    gc.freeze()
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -56,7 +56,6 @@ CASES = [
 ]
 DEFAULT = {
     ("move", "source.fenced", "cancel"),
-    ("move", "target.commit", "both"),
     ("move", "target.committed", "peer"),
     ("split", "owner.commit", "meta"),
     ("merge", "owner.fenced", "late"),

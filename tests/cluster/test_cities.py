@@ -54,6 +54,7 @@ def test_every_country_is_there_whole_and_in_order(world: ClusterWorld, keyspace
         assert sum(1 for _ in db.scan(keys_only=True)) == len(CITIES)
 
 
+@pytest.mark.long
 def test_the_asyncio_client_reads_the_same(world: ClusterWorld, keyspace: str) -> None:
     async def read() -> list[bytes]:
         async with AsyncClient(world.address, keyspace=keyspace) as db:

@@ -18,13 +18,14 @@ from shardkv.errors import (
     InvalidArgument,
     InvalidNumber,
 )
+from tests.cases import long_only
 from tests.worlds.cluster import ClusterWorld, until
 
 THREADS = 8
 Connect = partial[Client[bytes]]
 
 
-@pytest.fixture(scope="module", params=["hash", "range"])
+@pytest.fixture(scope="module", params=["hash", *long_only("range")])
 def connect(request: pytest.FixtureRequest, shared_cluster: ClusterWorld) -> Connect:
     """Open a client of this module's own keyspace."""
     keyspace = shared_cluster.new_keyspace(request.param, shards=6)

@@ -73,6 +73,7 @@ def test_reads_and_writes_go_on_without_etcd_and_a_node_that_starts_meanwhile_wa
     assert all(world.runs(name) for name in [*world.metas, *world.nodes, *world.routers])
 
 
+@pytest.mark.long
 def test_reads_and_writes_go_on_without_any_metadata_process(world: EtcdCluster) -> None:
     with world.client(timeout=10) as db:
         for name in world.metas:
@@ -105,6 +106,7 @@ def test_when_the_leader_dies_another_one_places_the_shards_of_a_new_keyspace(wo
     until(lambda: (now := world.leader()) is not None and knows_leader(world, leader, now), timeout_s=30)
 
 
+@pytest.mark.long
 def test_all_data_is_there_after_a_rebuild_into_a_new_etcd(tmp_path: Path) -> None:
     with etcd_cluster(tmp_path) as world:
         world.start()

@@ -20,6 +20,7 @@ import pytest
 from shardkv import AsyncClient, Client, WriteBatch
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError, UnavailableError
 from shardkv.limits import Limits
+from tests.cases import long_only
 from tests.worlds.cluster import until
 from tests.worlds.proxy import Way
 from tests.worlds.wired_cluster import WiredCluster, wired_cluster
@@ -317,7 +318,7 @@ def test_one_deadline_covers_connecting_the_queue_retries_and_all_shards_togethe
     assert not [str(one) for one in told if one.error is None and one.what in ("get_many", "put_many", "scan", "count")]
 
 
-@pytest.mark.parametrize("fault", ["frozen", "silent"])
+@pytest.mark.parametrize("fault", ["silent", *long_only("frozen")])
 def test_with_one_of_two_routers_silent_new_clients_are_served_within_their_timeout(
     world: WiredCluster, fault: str
 ) -> None:

@@ -447,6 +447,7 @@ def test_who_never_says_hello_is_dropped(world: ClusterWorld) -> None:
             assert "No hello came" in stranger.closing_error().message
 
 
+@pytest.mark.long
 def test_a_hello_in_drops_is_dropped_too(world: ClusterWorld) -> None:
     with contextlib.ExitStack() as stack:
         waiting = {name: stack.enter_context(Stranger(world, name, greet=False)) for name in PROCESSES}

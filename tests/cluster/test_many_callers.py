@@ -218,6 +218,7 @@ async def test_an_async_client_after_its_end_says_so(world: ClusterWorld) -> Non
         pickle.dumps(db)
 
 
+@pytest.mark.long
 async def test_five_hundred_clients_at_once(world: ClusterWorld) -> None:
     async def one(number: int) -> None:
         async with AsyncClient(world.address, timeout=30) as db:

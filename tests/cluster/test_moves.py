@@ -42,9 +42,8 @@ def world(cluster: WiredCluster) -> Iterator[WiredCluster]:
         db.delete_range(all=True)
 
 
-@pytest.mark.parametrize(
-    "moves", [("node-2", "node-1"), pytest.param(("node-2", "node-1") * 3, marks=pytest.mark.long)], ids=len
-)
+@pytest.mark.parametrize("moves", [("node-2", "node-1"), ("node-2", "node-1") * 3], ids=len)
+@pytest.mark.long
 def test_moves_under_load_lose_and_repeat_nothing(world: WiredCluster, moves: tuple[str, ...]) -> None:
     """`moves`: the node that is to own all shards, one after the other."""
     meta, load = Meta(world.proxies["meta"].address), Load(world, seed=7)
@@ -61,6 +60,7 @@ def test_moves_under_load_lose_and_repeat_nothing(world: WiredCluster, moves: tu
     check_owners(world, meta)
 
 
+@pytest.mark.long
 def test_splits_and_merges_under_load_lose_and_repeat_nothing(world: WiredCluster) -> None:
     meta, load = Meta(world.proxies["meta"].address), Load(world, seed=8)
     load.start()

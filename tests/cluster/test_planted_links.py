@@ -16,6 +16,7 @@ from shardkv.data_directory import DirectoryLock
 from shardkv.errors import StorageError
 from shardkv.metadata.sqlite_store import SqliteStore
 from shardkv_node.engine import Engine
+from tests.cases import long_only
 from tests.worlds.cluster import cluster_world, until
 
 OTHER_USER = 54321
@@ -33,7 +34,7 @@ def plant(link: Path, target: Path) -> None:
     os.chown(link, OTHER_USER, -1, follow_symlinks=False)
 
 
-@pytest.mark.parametrize("exists", [True, False])
+@pytest.mark.parametrize("exists", [True, *long_only(False)])
 def test_a_cluster_writes_its_logs_and_temporary_files_through_no_link(tmp_path: Path, *, exists: bool) -> None:
     links = [
         *(f"logs/{name}.log" for name in ("node-1", "router-1", "meta")),

@@ -134,7 +134,8 @@ def passed_bytes(router: Proxy, nodes: list[Proxy]) -> tuple[int, int]:
     return router.bytes_passed, sum(proxy.bytes_passed for proxy in nodes)
 
 
-@pytest.mark.parametrize("face", ["async", pytest.param("sync", marks=pytest.mark.long)])
+@pytest.mark.parametrize("face", ["async", "sync"])
+@pytest.mark.long
 def test_scans_are_whole_and_exact_over_restarts_in_the_middle(
     world: WiredCluster, rows: dict[bytes, bytes], face: str
 ) -> None:

@@ -10,6 +10,7 @@ import pytest
 
 from shardkv.cli.cluster_status import seen_by_router, serves
 from shardkv.errors import InvalidArgument, MetadataUnavailable
+from tests.cases import long_only
 from tests.worlds.cluster import until
 from tests.worlds.hosts import ROUTER_PORT, Hosts, hosts_world
 
@@ -44,7 +45,7 @@ def wait_advice(world: Hosts, *words: str) -> None:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("name", ["router-2", "etcd-2", "meta-2", pytest.param("node-2", marks=pytest.mark.long)])
+@pytest.mark.parametrize("name", ["meta-2", *long_only("router-2", "etcd-2", "node-2")])
 def test_one_stopped_process_is_missed_and_named(world: Hosts, name: str) -> None:
     """Also one that was stopped in order."""
     wait_well(world)

@@ -22,7 +22,7 @@ SHORT = [
     Weather(2, "range", faults=True, seconds=3),
     pytest.param(Weather(3, "hash", "etcd", faults=True, seconds=5, two_controllers=True), marks=pytest.mark.long),
 ]
-"""The default run has one storm of the kind that goes wrong most easily; test_moves.py has load without faults."""
+"""The default run has one storm of the kind that goes wrong most easily."""
 
 
 def told(counts: Counter[str]) -> str:

@@ -88,7 +88,7 @@ async def send_all(store: Store, chance: random.Random) -> int:
     return sum(not isinstance(one, Refused) for one in caller.answers)
 
 
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 300))])
+@pytest.mark.parametrize("seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 300))])
 def test_a_store_opens_again_whatever_was_written_through_the_wire(seed: int) -> None:
     vfs = CrashVfs()
     store = open_store(vfs, TINY)

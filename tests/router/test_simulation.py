@@ -11,10 +11,11 @@ import pytest
 
 from shardkv.wire.frames import Read, Write
 from shardkv_node.engine.writes import dedupe
+from tests.cases import long_only
 from tests.router.sim import KEYS, QUIET, Faults, Sim, run_virtually, simulate
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *long_only(1, 2)])
 def test_every_row_is_applied_as_often_as_its_caller_is_told(seed: int) -> None:
     async def story() -> None:
         sim = await simulate(seed, rounds=25)
@@ -31,6 +32,7 @@ def test_every_row_is_applied_as_often_as_its_caller_is_told(seed: int) -> None:
         ("stale_write_error", lambda *_: None),  # a write that its caller has left behind is still applied
     ],
 )
+@pytest.mark.long
 def test_without_a_rule_for_retried_writes_rows_are_applied_twice_or_lost(
     monkeypatch: pytest.MonkeyPatch, rule: str, without: Callable[..., object]
 ) -> None:

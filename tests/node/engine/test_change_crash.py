@@ -15,6 +15,7 @@ from shardkv_node.engine.log.syncer import InlineSyncer
 from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import WriteRequest
+from tests.cases import long_only
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything, keep_nothing, keep_some
 from tests.node.engine.moving import ADOPTED, STAGED, Move
 from tests.node.engine.store_driver import Rows, commit, commit_write, open_store, run_failing, scan
@@ -175,7 +176,7 @@ def crashes_of_workload(
     return run_workload(SnapshotVfs(look), drivers.append)
 
 
-@pytest.mark.parametrize("percent", [0, 50, 100])
+@pytest.mark.parametrize("percent", [50, *long_only(0, 100)])
 def test_a_crash_before_any_operation_leaves_what_was_acknowledged_or_one_whole_change_more(percent: int) -> None:
     crashes: list[tuple[CrashVfs, TabletDriver | None, str]] = []
     whole = crashes_of_workload(percent, lambda *crash: crashes.append(crash), every=23)
@@ -185,7 +186,7 @@ def test_a_crash_before_any_operation_leaves_what_was_acknowledged_or_one_whole_
         check(vfs, driver, context=context)
 
 
-@pytest.mark.parametrize(("code", "sticky"), [(errno.EIO, False), (errno.ENOSPC, True)])
+@pytest.mark.parametrize(("code", "sticky"), [(errno.EIO, False), *long_only((errno.ENOSPC, True))])
 def test_any_operation_may_fail_and_tablets_are_whole(code: int, sticky: bool) -> None:
     clean = CrashVfs()
     run_workload(clean)

@@ -15,6 +15,7 @@ from shardkv_node.engine.manifest.identity import identity_text
 from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import WriteRequest
+from tests.cases import long_only
 from tests.node.engine.crash_vfs import SECTOR_BYTES, CrashVfs, keep_everything, keep_nothing, keep_some
 from tests.node.engine.store_driver import (
     STORE,
@@ -78,7 +79,7 @@ def check(vfs: CrashVfs, driver: Driver | None, *, context: str) -> None:
     store.close()
 
 
-@pytest.mark.parametrize("percent", [0, 30, 70, 100])
+@pytest.mark.parametrize("percent", [0, 70, *long_only(30, 100)])
 def test_a_crash_before_any_operation_keeps_every_acknowledged_write_and_no_half_batch(percent: int) -> None:
     drivers: list[Driver] = []
     crashes: list[tuple[CrashVfs, Driver | None, str]] = []
@@ -119,7 +120,7 @@ def test_a_crash_during_recovery_loses_nothing_however_often() -> None:
     check(vfs, driver, context="after all")
 
 
-@pytest.mark.parametrize(("code", "sticky"), [(errno.EIO, False), (errno.ENOSPC, False), (errno.EIO, True)])
+@pytest.mark.parametrize(("code", "sticky"), [(errno.ENOSPC, False), (errno.EIO, True), *long_only((errno.EIO, False))])
 def test_any_operation_may_fail_and_no_acknowledged_write_is_lost(code: int, sticky: bool) -> None:
     clean = CrashVfs()
     run_workload(clean)

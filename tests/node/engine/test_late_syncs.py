@@ -124,7 +124,7 @@ class History:
 
 
 @pytest.mark.parametrize("durability", ["always", "interval", "os"])
-@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 100), marks=pytest.mark.long)], ids=len)
+@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 100), marks=pytest.mark.long)], ids=len)
 def test_nothing_is_lost_and_no_file_is_left_while_syncs_are_late(seeds: range, durability: str) -> None:
     for seed in seeds:
         history = History(seed, durability)

@@ -18,6 +18,7 @@ from shardkv_node.replication.log.recovery import read_records, replay, segment_
 from shardkv_node.replication.log.segments import Segments
 from shardkv_node.replication.log.storage import Storage
 from shardkv_node.replication.log.stream import StreamReader
+from tests.cases import long_only
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything, keep_nothing, keep_some
 from tests.node.engine.store_driver import open_store
 
@@ -75,14 +76,14 @@ class Replica:
         return "too old" if reader.too_old else [group.version for group in groups]
 
 
-@pytest.mark.parametrize("count", [9, pytest.param(40, marks=pytest.mark.long)])
-def test_a_crash_at_any_operation_keeps_each_acknowledged_batch_and_shows_no_other(count):
+@pytest.mark.parametrize(("count", "stride"), [(9, 3), *long_only((9, 1), (40, 1))])
+def test_a_crash_at_any_operation_keeps_each_acknowledged_batch_and_shows_no_other(count, stride):
     whole = CrashVfs()
     replica = Replica(whole)
     opened = whole.operations
     replica.follow({}, count)
     assert replica.segments.closed
-    for operation in range(opened + 1, whole.operations + 1):
+    for operation in range(opened + 1, whole.operations + 1, stride):
         vfs, committed = CrashVfs(), {}
         vfs.fail_at(operation, sticky=True)
         with suppress(StorageError):

@@ -88,7 +88,8 @@ def active(admin: Admin) -> list[str]:
     return [node.name for node in admin.nodes() if node.wish == "active"]
 
 
-@pytest.mark.parametrize("partition", ["hash", pytest.param("range", marks=pytest.mark.long)])
+@pytest.mark.parametrize("partition", ["hash", "range"])
+@pytest.mark.long
 def test_a_cluster_grows_and_shrinks_under_writes(world: ClusterWorld, partition: Partition) -> None:
     keyspace = world.new_keyspace(partition, shards=6)
     with Admin(world.address) as admin:
@@ -130,6 +131,7 @@ def test_the_script_that_grows_a_cluster(world: ClusterWorld, partition: Partiti
 
 
 @pytest.mark.parametrize("partition", ["hash", "range"])
+@pytest.mark.long
 def test_shards_are_moved_split_and_merged_under_writes(shared_cluster: ClusterWorld, partition: Partition) -> None:
     keyspace = shared_cluster.new_keyspace(partition, shards=3)
     with Admin(shared_cluster.address) as admin:

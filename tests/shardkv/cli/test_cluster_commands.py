@@ -211,6 +211,7 @@ def test_a_compaction_prints_the_space_that_came_back(world: ClusterWorld, comma
     everything_is_there(world)
 
 
+@pytest.mark.long
 def test_a_rolling_restart(world: ClusterWorld, commands: Commands) -> None:
     done = commands.json("cluster", "restart", "--rolling", "--data-dir", str(world.data_dir))["restarted"]
     assert [each["name"] for each in done] == ["node-1", "node-2", "router-1", "meta"]

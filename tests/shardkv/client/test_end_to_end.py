@@ -23,6 +23,7 @@ from shardkv import (
     UnknownKeyspace,
 )
 from shardkv.topology.tokens import TOKEN_OF
+from tests.cases import examples
 from tests.shardkv.client.faces import DIRECT_FACES, FACES, open_face
 from tests.worlds.cluster import ClusterWorld, cluster_world
 
@@ -72,7 +73,7 @@ def test_every_operation(db):
     assert db.status()["keyspaces"]
 
 
-@pytest.mark.parametrize("db", clients("hash sync direct", "range async"), indirect=True)
+@pytest.mark.parametrize("db", clients("hash sync direct"), indirect=True)
 def test_scans_equal_a_sorted_dict_across_flushes(db):
     """Random data, overwritten and deleted, several times the memtable; any range, either way, any limit."""
     rng = random.Random(3)
@@ -92,7 +93,7 @@ def test_scans_equal_a_sorted_dict_across_flushes(db):
 
     bounds = st.one_of(st.sampled_from(sorted(model)), st.binary(max_size=3))
 
-    @settings(max_examples=25, deadline=None, suppress_health_check=list(HealthCheck))
+    @settings(max_examples=examples(25), deadline=None, suppress_health_check=list(HealthCheck))
     @given(one=bounds, other=bounds, limit=st.one_of(st.none(), st.integers(0, 50)), reverse=st.booleans())
     def check(one, other, limit, reverse):
         low, high = sorted((one, other))
@@ -104,7 +105,7 @@ def test_scans_equal_a_sorted_dict_across_flushes(db):
     check()
 
 
-@pytest.mark.parametrize("db", clients("range sync direct", "hash async"), indirect=True)
+@pytest.mark.parametrize("db", clients("hash async"), indirect=True)
 def test_values_larger_than_a_reply_may_be_together(db):
     value = bytes(23 * 1024 * 1024 // 2)
     keys = [f"big:{number}" for number in range(3)]

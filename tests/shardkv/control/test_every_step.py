@@ -123,14 +123,10 @@ def _never() -> bool:
 
 DEFAULT = {
     ("move", "kill it"),
-    ("move", "kill the other"),
     ("move", "cancel"),
-    ("split", "kill it"),
     ("split", "kill the controllers"),
-    ("merge", "kill it"),
-    ("merge", "abort"),
 }
-"""What the default run has: each kind, and each harm that ends something. The other harms take long."""
+"""What the default run has: a merge takes longest, and tests/cluster/test_change_matrix.py interrupts one."""
 
 
 def _stories() -> list[Any]:

@@ -13,11 +13,9 @@ from tests.shardkv.control.removals import BACKED_UP, NOTICED_AT, REMOVALS, Remo
 from tests.shardkv.control.sim import run
 
 SEEDS_FOR_A_REMOVAL = 60
-COSTLY = {"no-old-directory"}
-"""Removals that take longest to notice; only the long battery has them."""
 
 
-@pytest.mark.parametrize("seed", [pytest.param(seed, marks=[] if seed < 4 else pytest.mark.long) for seed in range(8)])
+@pytest.mark.parametrize("seed", [pytest.param(seed, marks=[] if seed < 2 else pytest.mark.long) for seed in range(8)])
 def test_a_storm_loses_nothing(seed: int) -> None:
     run(seed)
 
@@ -35,9 +33,8 @@ def test_many_storms_lose_nothing(first: int) -> None:
     print(dict(total))
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=pytest.mark.long if name in COSTLY else []) for name in REMOVALS]
-)
+@pytest.mark.parametrize("name", REMOVALS)
+@pytest.mark.long
 def test_a_rule_that_is_not_kept_is_noticed(name: str) -> None:
     """Seeds that noticed it before come first; when the code changes, others do."""
     known = NOTICED_AT.get(name, ())

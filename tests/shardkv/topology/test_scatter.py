@@ -13,6 +13,7 @@ from shardkv.topology.tokens import place_keyspace
 from shardkv.topology.view import KeyspaceView
 from shardkv.wire.frames import Read, Write, route_of
 from shardkv.wire.messages import Kind
+from tests.cases import examples
 
 
 def view_of(*nodes: str, split_at: list[bytes]) -> KeyspaceView:
@@ -52,7 +53,7 @@ def test_a_request_for_one_node_is_sent_as_it_is() -> None:
         assert part.rows.routes == [route_of(VIEW.shard_for(key).id, 7) for key in keys]
 
 
-@settings(deadline=None, max_examples=50)
+@settings(deadline=None, max_examples=examples(50))
 @given(st.lists(st.binary(min_size=1, max_size=2), min_size=1, max_size=30), st.sampled_from([2, 300]))
 def test_each_row_is_in_one_part_whatever_the_number_of_nodes(keys: list[bytes], nodes: int) -> None:
     cuts = [number.to_bytes(2, "big") for number in range(200, 65_000, 65_000 // nodes)][: nodes - 1]

@@ -31,6 +31,7 @@ from shardkv.wire.frames import (
 )
 from shardkv.wire.messages import Kind
 from shardkv.wire.rows import Gathered, RowAnswer, answer_to, answers_to, join, join_key, keep, mask_of, split
+from tests.cases import examples
 
 INCR, POP = int(Kind.INCR), int(Kind.POP)
 KEYS = [b"%d" % number for number in range(12)]
@@ -135,7 +136,7 @@ def frame_of(random: Random, *, reads: bool, want: int, ids: bool, joinable: boo
 
 
 REFUSED = st.dictionaries(st.sampled_from(KEYS), st.sampled_from(ERRORS), max_size=4)
-EXAMPLES = settings(deadline=None, max_examples=60)
+EXAMPLES = settings(deadline=None, max_examples=examples(60))
 
 
 @EXAMPLES

@@ -19,6 +19,7 @@ from shardkv_node.engine.log.writer import LogWriter
 from shardkv_node.engine.rows.columns import DELETE, PUT, collapse
 from shardkv_node.engine.tables.lookup import TableLookup
 from shardkv_node.engine.tables.meta import JobResult, TableMeta
+from tests.cases import examples
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.table_builders import open_table, options, read_all, value_in, write_table
 
@@ -76,7 +77,7 @@ def rows_in(vfs: CrashVfs, metas: list[TableMeta]) -> dict[bytes, bytes | None]:
     return rows
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(
     batches=st.lists(
         st.lists(
@@ -149,7 +150,7 @@ def compaction_job(
     )
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(60), deadline=None)
 @given(
     runs=st.lists(
         st.dictionaries(st.integers(0, 150), st.none() | st.binary(max_size=40), min_size=1, max_size=60),

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from shardkv_node.engine.compaction.picker import CompactionTask, PickerOptions, pick, pick_all
 from shardkv_node.engine.tables.meta import TableMeta
+from tests.cases import examples
 from tests.node.engine.table_builders import check_levels
 
 MIB = 1024 * 1024
@@ -103,7 +104,7 @@ def split(merged: list[int], pieces: int, name: int) -> list[TableMeta]:
     return [table(f"{name}.{n}", f"{p[0]:03d}", f"{p[-1]:03d}") for n, p in enumerate(parts)]
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(
     flushes=st.lists(st.sets(st.integers(0, 199), min_size=1, max_size=20), min_size=1, max_size=40),
     pieces=st.integers(1, 6),

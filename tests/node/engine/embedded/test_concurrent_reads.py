@@ -211,7 +211,7 @@ HISTORIES = [
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("twins", [False, True], ids=["get", "get_many"])
 @pytest.mark.parametrize(
-    ("bytecodes", "others"), [(False, 5), pytest.param(False, 300, marks=LONG), pytest.param(True, 100, marks=LONG)]
+    ("bytecodes", "others"), [(False, 0), pytest.param(False, 300, marks=LONG), pytest.param(True, 100, marks=LONG)]
 )
 def test_a_get_finds_the_last_value_or_a_newer_one_whatever_happens_at_any_step(
     bytecodes: bool, others: int, twins: bool

@@ -21,6 +21,7 @@ from shardkv_node.engine.memtable.view import MemtableView
 from shardkv_node.engine.readable_store import ReadableStore
 from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.engine.rows.merge import merge_page
+from tests.cases import examples
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.store_driver import TINY, commit, open_store, random_operations, scan
 
@@ -121,7 +122,7 @@ def test_files_of_a_snapshot_never_closed_are_swept_at_the_next_open() -> None:
 KEYS = st.sampled_from([b"a", b"b", b"c", b"d"])
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=examples(150), deadline=None)
 @given(st.lists(st.one_of(KEYS, st.just("open"), st.integers(0, 3)), max_size=40), st.booleans())
 def test_views_of_a_memtable_hold_what_it_held(steps: list[bytes | str | int], ordered: bool) -> None:
     memtable, now = Memtable(ordered=ordered), {}

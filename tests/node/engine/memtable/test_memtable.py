@@ -15,6 +15,7 @@ from shardkv_node.engine.memtable.cells import cell_value, cell_version
 from shardkv_node.engine.memtable.memtable import Memtable, MemtableReleaser
 from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING, Columns, pack_u64
 from shardkv_node.engine.rows.source import CHUNK_ROWS
+from tests.cases import examples
 
 KEYS = st.binary(min_size=1, max_size=3)
 
@@ -28,7 +29,7 @@ def rows(chunks: Iterator[Columns]) -> list[tuple[bytes, int, int, bytes]]:
     return found
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(60), deadline=None)
 @given(
     batches=st.lists(st.lists(st.tuples(KEYS, st.one_of(st.none(), st.binary(max_size=5))), min_size=1, max_size=30)),
     scans=st.sets(st.integers(0, 10)),

@@ -13,6 +13,7 @@ from shardkv_node.engine.rows import merge
 from shardkv_node.engine.rows.columns import DEDUPE, PUT, Columns
 from shardkv_node.engine.rows.merge import merge_newest, merge_page
 from shardkv_node.engine.rows.source import RangeSource, Span
+from tests.cases import examples
 from tests.node.engine.table_builders import columns_of, rows_of
 
 KEYS = st.binary(min_size=1, max_size=3).map(lambda key: bytes(byte % 4 for byte in key))
@@ -69,7 +70,7 @@ def newest(sources: list[Chunked]) -> dict[bytes, bytes | None]:
     return rows
 
 
-@settings(max_examples=120, deadline=None)
+@settings(max_examples=examples(120), deadline=None)
 @given(
     sources=SOURCES,
     bounds=st.tuples(KEYS | st.just(b""), KEYS | st.none()),
@@ -128,7 +129,7 @@ def test_pages_equal_a_dict(
     assert got == (wanted[::-1] if reverse else wanted)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(runs=st.lists(ROWS, max_size=5), drop=st.booleans())
 def test_merge_newest_equals_a_dict(runs: list[dict[bytes, bytes | None]], drop: bool) -> None:
     columns = [columns_of(rows, version=100 * number) for number, rows in enumerate(runs)]

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from shardkv_node.engine.rows.columns import DELETE, NO_EXPIRY, PUT, Columns, collapse, pack_u64
 from shardkv_node.engine.tables.rows_body import EncodedRows, decode_rows, find_value
+from tests.cases import examples
 
 pack_key = msgspec.msgpack.encode
 SIZES = (0, 1, 255, 256, 65535, 65536)
@@ -60,7 +61,7 @@ def test_a_packed_key_among_the_versions_is_no_match() -> None:
     assert find_value(body, b"z", width) is None
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(key_bytes=st.integers(1, 3), value_bytes=st.integers(0, 8), count=st.integers(1, 40), seed=st.integers(0, 1000))
 def test_a_search_finds_what_decoding_finds(key_bytes: int, value_bytes: int, count: int, seed: int) -> None:
     """Of bytes that headers are made of, so that packed keys are everywhere."""

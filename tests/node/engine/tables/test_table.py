@@ -24,6 +24,7 @@ from shardkv_node.engine.tables.rows_body import decode_rows
 from shardkv_node.engine.tables.sorted_run import SortedRun
 from shardkv_node.engine.tables.table_index import TableIndex
 from shardkv_node.engine.tables.writer import TableWriter
+from tests.cases import examples
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.table_builders import (
     WRITERS,
@@ -44,7 +45,7 @@ def numbered(n: int, step: int = 1) -> dict[bytes, bytes | None]:
     return {b"key%06d" % (i * step): (None if i % 7 == 3 else b"value %d " % i * 3) for i in range(n)}
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(60), deadline=None)
 @given(
     rows=st.dictionaries(
         st.binary(min_size=1, max_size=12), st.none() | st.binary(max_size=200), min_size=1, max_size=300
@@ -377,7 +378,7 @@ def test_open_files_are_bounded() -> None:
     files.close_all()
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=examples(50), deadline=None)
 @given(keys=st.sets(st.integers(0, 200), min_size=15), bounds=st.tuples(st.integers(0, 200), st.integers(0, 200)))
 def test_a_sorted_run_is_one_source(keys: set[int], bounds: tuple[int, int]) -> None:
     vfs = CrashVfs()

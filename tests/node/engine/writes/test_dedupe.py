@@ -29,6 +29,7 @@ from shardkv_node.engine.tools.repair import repair_store
 from shardkv_node.engine.tools.verify import verify_store
 from shardkv_node.engine.writes.dedupe import RETENTION_MS
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteGroup, WriteRequest
+from tests.cases import long_only
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything, keep_nothing, keep_some
 from tests.node.engine.store_driver import STORE, TINY, commit, commit_write, open_store, plain_writes, scan, sync_group
 from tests.node.engine.test_crash import SnapshotVfs
@@ -495,10 +496,11 @@ def test_after_a_crash_before_any_operation_a_write_sent_again_is_made_once(perc
             known.check(store, context)
 
 
-def test_whatever_operation_fails_a_write_sent_again_is_made_once() -> None:
+@pytest.mark.parametrize("stride", [23, *long_only(5)])
+def test_whatever_operation_fails_a_write_sent_again_is_made_once(stride: int) -> None:
     clean = CrashVfs()
     run_callers(clean, [])
-    for n in range(1, clean.operations, 5):
+    for n in range(1, clean.operations, stride):
         vfs, made = CrashVfs(), []  # type: CrashVfs, list[Callers]
         vfs.fail_at(n, errno=errno.EIO)
         with suppress(StorageError):
