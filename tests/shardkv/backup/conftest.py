@@ -2,9 +2,7 @@ import shutil
 
 import pytest
 
-pytest.register_assert_rewrite("tests.shardkv.backup.world")
-
-from tests.shardkv.backup.world import GOLDEN, cluster  # noqa: E402
+from tests.shardkv.backup.world import GOLDEN, cluster
 
 
 @pytest.fixture(scope="module")

@@ -209,7 +209,7 @@ HISTORIES = [
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("twins", [False, True], ids=["get", "get_many"])
+@pytest.mark.parametrize("twins", [False, pytest.param(True, marks=LONG)], ids=["get", "get_many"])
 @pytest.mark.parametrize(
     ("bytecodes", "others"), [(False, 0), pytest.param(False, 300, marks=LONG), pytest.param(True, 100, marks=LONG)]
 )
