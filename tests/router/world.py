@@ -144,7 +144,7 @@ class Node:
         self.server: Server | None = None
 
     async def start(self) -> None:
-        me = Identity("node", self.name)
+        me = Identity("node", self.name, "cluster", 1)
         self.server = Server(self, me=lambda: me)
         self.port = await self.server.listen("127.0.0.1", self.port)
 
