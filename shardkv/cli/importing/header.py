@@ -28,6 +28,8 @@ class Header(NamedTuple):
 def find_header(sample: list[str], needed: list[str], *, usual: str, delimiter: str | None) -> Header:
     """Find the header in `sample`. `usual`: the delimiter to try first. `delimiter`: the only one to try."""
     sep = _SEP.fullmatch(sample[0]) if sample else None
+    if sep and f"sep={sep[1]}".lower() in map(folded, needed):  # it is the name of a column
+        sep = None
     choices = [delimiter] if delimiter else list(dict.fromkeys([sep[1] if sep else usual, *DELIMITERS]))
     indexes = range(bool(sep), min(len(sample), TITLE_LINES_MAX + 1))
     wanted = set(map(folded, needed))

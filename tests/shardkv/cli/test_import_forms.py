@@ -206,3 +206,7 @@ def test_an_import_needs_no_progress_file(run, router, tmp_path):
     assert run("import", f"/dev/fd/{reading}").code == 0
     os.close(reading)
     assert list(router.store) == [b"1", b"2", b"3"]
+
+
+def test_a_column_may_be_named_like_a_separator_line():
+    assert items_of("sep=x\n1\n", key="sep=x") == [{"sep=x": "1"}]
