@@ -182,8 +182,8 @@ def _moves_of_resize(cluster: ClusterState, added: int, removed: list[str]) -> l
         moves += plan_rebalance(
             after_moves(loads, moves), nodes, only_to=nodes[-1], slack=slack, hosts=_hosts(cluster, nodes)
         )
-    for name in removed:
-        jobs.check_removable(cluster.topology, name)
+    for place, name in enumerate(removed):
+        jobs.check_removable(cluster.topology, name, added=added, removed=removed[:place])
         nodes = [other for other in nodes if other != name]
         if not nodes:
             raise InvalidArgument(f"No available node could take the shards of {name}.", hint="Remove fewer nodes.")

@@ -128,13 +128,16 @@ def submit_remove(
     return builder.txn()
 
 
-def check_removable(topology: Topology, node: str) -> None:
-    """Raise InvalidArgument if a node cannot be removed, even if its data may be lost."""
+def check_removable(topology: Topology, node: str, *, added: int = 0, removed: Sequence[str] = ()) -> None:
+    """Raise InvalidArgument if a node cannot be removed, even if its data may be lost.
+
+    `added` and `removed`: the nodes that a preview has added and removed before this one.
+    """
     if node not in topology.nodes and node not in topology.wanted:
         raise InvalidArgument(f"There is no node {node}.")
     if desired_state(topology, node) == "removed":
         raise InvalidArgument(f"Node {node} has already been removed.")
-    remaining = len({*active_nodes(topology)} - {node})
+    remaining = len({*active_nodes(topology)} - {node, *removed}) + added
     if not remaining:
         raise InvalidArgument(
             f"Node {node} is the last one; no other node could take its shards.", hint="Add a node first."

@@ -6,7 +6,9 @@ import pytest
 
 from shardkv.control import job_steps, keyspaces
 from shardkv.control.commands import plan
+from shardkv.control.controller import Controller
 from shardkv.control.node_report import NodeReport
+from shardkv.errors import InvalidArgument
 from tests.shardkv.control.replica_world import ReplicaWorld
 
 
@@ -58,3 +60,34 @@ def test_a_shard_keeps_its_size_until_its_new_node_reports():
     for txn in step(world):
         world.apply(txn)
     assert world.jobs[0].moves == shown
+
+
+@pytest.mark.parametrize(("before", "after"), [(1, 3), (5, 3), (3, 1)])
+def test_a_change_of_replicas_survives_a_pause_a_cancel_a_split_and_a_new_controller(before, after):
+    world = ReplicaWorld("abcde", shards=150, replicas=before)
+    job = world.ask("set_replicas", keyspace="default", replicas=after)["job"]
+    world.tick()
+    held = world.held()
+    for verb in ("pause_job", "cancel_job"):
+        world.ask(verb, job=job)
+        world.tick(2)
+        assert world.held() == held
+    world.book.put(**{f"jobs/{job}": None})
+    world.ask("set_replicas", keyspace="default", replicas=after)
+    world.ask("split_shard", shard=150)
+    world.tick()
+    world.controller = Controller(world.controller.new_change_id)
+    world.finish()
+    assert [len(shard.isr) for shard in world.shards] == [after] * 151
+    for node, count in world.held().items():
+        assert len(world.book.topology.shards.held_by(node)) == count == pytest.approx(30 * after, rel=0.1)
+
+
+def test_a_preview_refuses_fewer_nodes_than_replicas_as_the_removal_would():
+    with pytest.raises(InvalidArgument, match="3 replicas"):
+        plan(ReplicaWorld("abcd").state(), {"kind": "resize", "count": 0, "nodes": ["n3", "n4"]})
+
+
+def test_a_preview_counts_the_nodes_that_it_adds_first():
+    moves = plan(ReplicaWorld("abc").state(), {"kind": "resize", "count": 1, "nodes": ["n3"]}).moves
+    assert sum(move.source == "n3" for move in moves) == 12
