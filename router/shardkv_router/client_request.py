@@ -193,23 +193,22 @@ RowSlice: TypeAlias = tuple[ClientRequest, Sequence[int] | None]
 _MISMATCH = "A node sent an answer that does not match the request."
 
 
-class NodeRequest:
+class NodeRequest(msgspec.Struct, eq=False):
     """Rows that were sent to a node in one frame. An instance is the callback for the reply.
 
     Invariant: each row of the frame is answered, refused or retried exactly once. The `Forwarder` handles refused rows.
     """
 
-    def __init__(self, forwarder: Forwarder, row_slices: list[RowSlice], rows: Rows) -> None:
-        self._forwarder = forwarder
-        self._answer_kind: type[Values] | type[Written] = Values if isinstance(rows, Read) else Written
-        self._routes = rows.routes or []
-        self._moved_routes: set[int] = set()
-        """Routes whose rows were retried with another owner."""
-        self.row_slices = row_slices
-        self.checked_once = False
-        """Whether it was already in flight at the last check."""
-        self.peer: Channel | None = None
-        self.request_id = 0
+    _forwarder: Forwarder
+    row_slices: list[RowSlice]
+    _answer_kind: type[Values] | type[Written]
+    _routes: Sequence[int]
+    _moved_routes: frozenset[int] = frozenset()
+    """Routes whose rows were retried with another owner."""
+    checked_once: bool = False
+    """Whether it was already in flight at the last check."""
+    peer: Channel | None = None
+    request_id: int = 0
 
     def __call__(self, reply: Reply | ShardKVError) -> None:
         forwarder, row_slices = self._forwarder, self.row_slices

@@ -31,7 +31,7 @@ from shardkv.topology.scatter import DISPENSABLE, as_read, missing_shard, scatte
 from shardkv.topology.view import Topology
 from shardkv.transport.admission import overloaded
 from shardkv.transport.channel import Channel
-from shardkv.wire.frames import Read, Rows, Write, route_of, shard_of
+from shardkv.wire.frames import Read, Rows, Values, Write, Written, route_of, shard_of
 from shardkv.wire.rows import join, join_key
 from shardkv_router.client_request import ClientRequest, NodeRequest, RowSlice
 from shardkv_router.node_calls import NodeCalls, NodeLinks, timeout_error, with_shard
@@ -171,7 +171,8 @@ class Forwarder:
             self._send(peer, [row_slice for row_slice, _ in group], rows)
 
     def _send(self, peer: Channel, row_slices: list[RowSlice], rows: Rows) -> None:
-        rows_id, node_request = rows.id, NodeRequest(self, row_slices, rows)
+        answer_kind = Values if isinstance(rows, Read) else Written
+        rows_id, node_request = rows.id, NodeRequest(self, row_slices, answer_kind, rows.routes or ())
         self.in_flight[node_request] = None
         unsent: ShardKVError | None = None
         try:

@@ -48,7 +48,7 @@ class ShardMap(SharedMap[int, ShardDocument]):
         new = [shard for shard in changes.values() if shard is not None]
         self._blocks = self._changed_blocks(changes)
         keyspaces = {shard.keyspace for shard in (*obsolete, *new)}
-        self.by_keyspace |= {name: dict(self.by_keyspace.get(name, ())) for name in keyspaces}
+        self.by_keyspace |= {name: self.by_keyspace.get(name, {}).copy() for name in keyspaces}
         for shard in obsolete:
             del self.by_keyspace[shard.keyspace][shard.id]
             self.changing.pop(shard.id, None)

@@ -17,18 +17,20 @@ from shardkv.topology.documents import FIRST_EPOCH, HASH_TOKENS, Partition, Shar
 
 _LETTERS_AND_DIGITS = b"0123456789abcdefghijklmnopqrstuvwxyz"
 _ALL = slice(None)
+_TAG_START = ord("{")
+"""An integer: with bytes on its left, `in` first raises and discards a TypeError."""
 
 
 def hash_token(key: bytes) -> int:
     """Return the token of `key` in a hash keyspace: 0 <= token < 2**64."""
-    if b"{" in key:
+    if _TAG_START in key:
         key = _tag(key)
     return xxh3_64_intdigest(key)
 
 
 def hash_tokens(keys: Sequence[bytes]) -> Iterable[int]:
     """Return the tokens of many keys in a hash keyspace, in order."""
-    return map(hash_token if b"{" in b"".join(keys) else xxh3_64_intdigest, keys)
+    return map(hash_token if _TAG_START in b"".join(keys) else xxh3_64_intdigest, keys)
 
 
 def _tag(key: bytes) -> bytes:

@@ -118,6 +118,8 @@ def _flat(columns: Iterable[Iterable[Any]]) -> list[Any]:
 
 def _each(columns: Sequence[Any], counts: Sequence[int]) -> list[Any]:
     """Concatenate columns. A column may be a single value for all of its rows."""
+    if counts.count(1) == len(counts) and list not in map(type, columns):
+        return [*columns]
     return _flat([column if type(column) is list else [column] * n for column, n in zip(columns, counts, strict=True)])
 
 

@@ -23,9 +23,9 @@ TRIES_MAX = 5
 MANY = {f"many:{number:03}": "x" * 100 for number in range(100)}
 BUDGETS: dict[str, tuple[int, Callable[[Client], object]]] = {
     "put": (79, lambda db: db.put("k", "v")),
-    "get": (63, lambda db: db.get("k")),
-    "put_many of 100": (114, lambda db: db.put_many(MANY)),
-    "get_many of 100": (88, lambda db: db.get_many(list(MANY))),
+    "get": (62, lambda db: db.get("k")),
+    "put_many of 100": (113, lambda db: db.put_many(MANY)),
+    "get_many of 100": (87, lambda db: db.get_many(list(MANY))),
     "scan of 10 rows over 16 shards": (400, lambda db: list(db.scan(limit=10))),
 }
 """More than a change needs is a reason to look at it, not to raise the number."""
