@@ -198,6 +198,9 @@ class _Run:
     def _swap(self, topology: Topology, targets: list[_Target]) -> None:
         is_original = topology.cluster is not None and topology.cluster.cluster_id == self.manifest.cluster_id
         term, term_min = 0, self.manifest.term + (TERM_GAP if is_original else FOREIGN_TERM_GAP)
+        for target in targets:  # this waits for their nodes, so it must precede the last look for data
+            self.cluster.change("restore_swap", staging=target.staging, term_min=term_min, only_check=True)
+        topology = self._topology(targets)
         self._check_replaceable(topology, targets[1:])
         for target in targets:
             self._check_replaceable(topology, [target])

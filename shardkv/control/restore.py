@@ -127,7 +127,9 @@ def loaded(topology: Topology, *, staging: str, shards: list[tuple[int, str]]) -
     return builder.txn()
 
 
-def swap(cluster: ClusterState, *, staging: str, term_min: int, term: int = 0) -> tuple[MetaTxn, dict[str, Any]]:
+def swap(
+    cluster: ClusterState, *, staging: str, term_min: int, term: int = 0, only_check: bool = False
+) -> tuple[MetaTxn, dict[str, Any]]:
     """Put a complete staging in the place of its target. Pass the reply's `term` to further swaps of the restore."""
     topology = cluster.topology
     keyspace, restoring = loading(topology, staging)
@@ -147,7 +149,8 @@ def swap(cluster: ClusterState, *, staging: str, term_min: int, term: int = 0) -
     if term >= TERM_MAX:
         raise InvalidArgument("There are no versions left above those of this backup and this cluster.")
     builder = TransactionBuilder(topology)
-    _swap_some(builder, keyspace, replace(restoring, phase="clearing", term=term))
+    if not only_check:
+        _swap_some(builder, keyspace, replace(restoring, phase="clearing", term=term))
     return builder.txn(), {"term": term}
 
 
