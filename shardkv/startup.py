@@ -70,6 +70,9 @@ class ServerSettings(msgspec.Struct, frozen=True, kw_only=True):
     requires_users: bool = False
     limits: Limits
 
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of {self.name!r}>"  # without the secret
+
 
 def _may_pass(error: BaseException | None) -> bool:
     """Return whether an error was caused by a state of the system that may be over at the next start."""

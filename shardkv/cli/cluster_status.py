@@ -36,6 +36,7 @@ def seen_by_router(address: str) -> dict[str, Any]:
     """
     from shardkv import Client
     from shardkv.admin import Admin
+    from shardkv.cli.options import with_secret
     from shardkv.errors import DeadlineExceeded, RouterUnavailable, ShardKVError, UnavailableError
 
     with Admin(address, timeout=TIMEOUT_S) as admin:
@@ -47,7 +48,7 @@ def seen_by_router(address: str) -> dict[str, Any]:
         except (UnavailableError, DeadlineExceeded) as error:
             problem = error
     try:
-        with Client(address, timeout=ROUTER_TIMEOUT_S) as db:
+        with Client(with_secret(address), timeout=ROUTER_TIMEOUT_S) as db:
             router_status = db.status()
     except ShardKVError:
         router_status = {}

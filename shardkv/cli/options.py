@@ -107,6 +107,23 @@ def without_password(address: str) -> str:
     return to_target(address)
 
 
+def with_secret(address: str) -> str:
+    """Return an address whose clients act as the owner, if they have SHARDKV_SECRET_FILE and TLS, but no login.
+
+    Without TLS, commands on keys ignore the variable, which may be meant for another cluster.
+    """
+    if not (path := os.environ.get("SHARDKV_SECRET_FILE")):
+        return address
+    from shardkv.client.target import to_target
+    from shardkv.data_directory import read_secret
+    from shardkv.paths import expand_home
+
+    target = to_target(address)
+    if target.me.tls is None or target.me.login is not None:
+        return address
+    return target.with_identity(secret=read_secret(expand_home(path)))
+
+
 def with_target(command: Callable[Concatenate[ClientOptions, P], R]) -> Callable[..., R]:
     """Add --router, --data-dir, --keyspace and --timeout. The command gets `ClientOptions` as its first argument."""
 
@@ -121,7 +138,7 @@ def with_target(command: Callable[Concatenate[ClientOptions, P], R]) -> Callable
             options.pop(name) for name in ("router", "data_dir", "keyspace", "timeout")
         )
         no_overrides = router is data_dir is keyspace is timeout_s is None
-        address = router_address(ctx, router, data_dir)
+        address = with_secret(router_address(ctx, router, data_dir))
         target = ClientOptions(
             address,
             keyspace or given.get("keyspace") or str(getattr(address, "keyspace", DEFAULT_KEYSPACE)),
