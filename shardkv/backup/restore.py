@@ -226,7 +226,7 @@ def _batches(items: Sequence[T]) -> Iterator[Sequence[T]]:
     """Split the items into lists that fit into an admin request."""
     while items:
         count = AT_ONCE_MAX
-        while count > 1 and len(encode(items[:count])) > ADMIN_BYTES_MAX // 2:
+        while count > 1 and len(encode(items[:count])) > ADMIN_BYTES_MAX // 5:
             count //= 2
         yield items[:count]
         items = items[count:]

@@ -25,8 +25,9 @@ from shardkv.wire.frames import (
 PROTOCOL_VERSION = 2
 MAGIC = "shardkv"
 
-ADMIN_BYTES_MAX = 64 * 1024
-"""Maximum size of the payload of a META_ADMIN call, which is decoded without a declared structure."""
+ADMIN_BYTES_MAX = 160 * 1024
+"""Maximum size of the payload of a META_ADMIN call, which is decoded without a declared structure. A restore must be
+able to send both bounds of a shard, which are keys."""
 
 NAME_LENGTH_MAX = 255
 """Maximum length of the name of a keyspace, principal or trace, in characters."""

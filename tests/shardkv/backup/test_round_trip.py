@@ -171,3 +171,15 @@ def test_a_swap_of_many_shards_takes_several_transactions(world, tmp_path):
     assert admin.wait_job(admin.merge_shards(first.id, second.id).id).state == "done"
     assert contents(world, "wide") == expected
     wait_only(world, "default", "wide")
+
+
+@pytest.mark.long
+def test_a_shard_between_two_long_keys_is_restored(world, tmp_path):
+    start, stop = b"b" * 60_000, b"c" * 60_000
+    world.admin.create_keyspace("ranged", partition="range", split_at=[start])
+    world.admin.wait_job(world.admin.split_shard(world.admin.shards("ranged")[-1].id, at=stop).id)
+    fill(world, "ranged", rows=3)
+    world.admin.create_backup(tmp_path)
+    [restored] = world.admin.restore_backup(tmp_path, keyspace="ranged", as_name="copy").keyspaces
+    assert restored.shards == 3
+    assert contents(world, "copy") == contents(world, "ranged")
