@@ -106,13 +106,15 @@ def _calls_per_s(world, pause_s, seconds):
 def refill(scale):
     """A wiped node fetches 1 GB: without a limit, then at the default rate while a caller works half of the time."""
     megabytes = int(scale * REFILL_BYTES) // 10**6
-    with cluster() as (world, admin):
+    with cluster(replicas=1) as (world, admin):
         with world.client(timeout=TIMEOUT_S) as db:
             for _ in range(megabytes):
                 db.put_many({random.randbytes(16): random.randbytes(9984) for _ in range(100)})
         admin.compact()
         default_rate = admin.settings().refill_bytes_s
         admin.change_settings(refill_bytes_s=0)
+        admin.wait_job(admin.set_replicas("default", 3).id)  # quicker than writing each row three times
+        admin.wait_ready(timeout=TIMEOUT_S)
         copy_s = _copy_s(world.data_dir / "node-1" / "store", world.directory / "copy")
         _wipe(world, "node-1")
         started = time.monotonic()

@@ -113,24 +113,24 @@ def test_each_node_in_turn_loses_its_disk(cluster):
 
 
 @pytest.mark.long
-def test_histories_are_linearizable_under_all_faults(cluster):
+@pytest.mark.parametrize("way", Way)
+def test_histories_are_linearizable_under_all_faults(cluster, way):
     world, admin = cluster
     with rivals(world.addresses) as wait_for_round, linearizable(world):
-        for way in Way:
-            for fault in (killed, frozen):
-                fail_over(world, admin, fault, busiest_node(admin), wait_for_round)
-            wait_for_round()
-            for node in world.nodes:
-                world.kill(node)
-            assert sum(lose_unsynced(world.directory / node) for node in world.nodes), "the power loss took nothing"
-            for node in world.nodes:
-                world.restart(node)
-            admin.wait_ready(timeout=READY_TIMEOUT_S)
-            deaf = busiest_node(admin)
-            world.wires.do(partial(world.proxies[deaf].hold, way))
-            until(partial(is_out_of_sync, admin, deaf))
-            wait_for_round()
-            world.heal()
-            admin.wait_ready(timeout=READY_TIMEOUT_S)
+        for fault in (killed, frozen):
+            fail_over(world, admin, fault, busiest_node(admin), wait_for_round)
+        wait_for_round()
+        for node in world.nodes:
+            world.kill(node)
+        assert sum(lose_unsynced(world.directory / node) for node in world.nodes), "the power loss took nothing"
+        for node in world.nodes:
+            world.restart(node)
+        admin.wait_ready(timeout=READY_TIMEOUT_S)
+        deaf = busiest_node(admin)
+        world.wires.do(partial(world.proxies[deaf].hold, way))
+        until(partial(is_out_of_sync, admin, deaf))
+        wait_for_round()
+        world.heal()
+        admin.wait_ready(timeout=READY_TIMEOUT_S)
         Nemesis(world, world.nodes, rng=random.Random(1), rounds=1).run()
         wait_for_round()
