@@ -98,6 +98,7 @@ def etcd_variables(host: Host, bind: str) -> str:
         "INITIAL_CLUSTER_STATE": "existing" if host.is_replacement else "new",
         "INITIAL_CLUSTER_TOKEN": host.cluster,
         "AUTO_COMPACTION_RETENTION": "1h",
+        "PRE_VOTE": "true",  # otherwise a member that was cut off forces an election when it returns
         "LOGGER": "zap",
         "LOG_LEVEL": "error",  # with client certificates, etcd 3.4 logs a warning for every HTTP request
         "EXPERIMENTAL_PEER_SKIP_CLIENT_SAN_VERIFICATION": "true",  # a peer may connect from another of its addresses

@@ -19,6 +19,7 @@
             - --initial-cluster={{ range until 3 }}{{ if . }},{{ end }}{{ $pod }}-{{ . }}=https://{{ $pod }}-{{ . }}.{{ $domain }}:7380{{ end }}
             - --initial-cluster-token={{ $domain }}
             - --auto-compaction-retention=1h
+            - --pre-vote=true
             - --logger=zap
             # With client certificates, etcd 3.4 logs a warning for every HTTP request.
             - --log-level=error
