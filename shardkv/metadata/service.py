@@ -252,6 +252,8 @@ class MetaService:
         MetadataUnavailable."""
         if self._catch_up_task is None or self._catch_up_task.done():
             self._catch_up_task = asyncio.get_running_loop().create_task(self._read_newest())
+            # Its callers may all have given up by the time it fails.
+            self._catch_up_task.add_done_callback(lambda task: task.cancelled() or task.exception())
         try:
             async with asyncio.timeout(STORE_TIMEOUT_S):
                 return await asyncio.shield(self._catch_up_task)
