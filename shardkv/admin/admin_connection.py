@@ -104,7 +104,8 @@ class AdminConnection:
                     return self._send_once(payload, min(deadline, time.monotonic() + ATTEMPT_TIMEOUT_S))
             except RETRIED_ERRORS as error:
                 maybe_applied = maybe_applied or not isinstance(error, UnavailableError)
-                if problem is None or not isinstance(error, DeadlineExceeded | OutcomeUnknown):
+                unanswered = isinstance(error, DeadlineExceeded | OutcomeUnknown) or time.monotonic() >= deadline
+                if problem is None or not unanswered:
                     problem = error  # keep it if the last attempt, which has hardly any time, gets no answer
             refused = all(nothing_runs(each, problem.__cause__) for each in self._addresses)
             if refused and not self._ever_connected and time.monotonic() >= refused_until:

@@ -37,7 +37,7 @@ def seen_by_router(address: str) -> dict[str, Any]:
     from shardkv import Client
     from shardkv.admin import Admin
     from shardkv.cli.options import with_secret
-    from shardkv.errors import DeadlineExceeded, RouterUnavailable, ShardKVError, UnavailableError
+    from shardkv.errors import DeadlineExceeded, OutcomeUnknown, RouterUnavailable, ShardKVError, UnavailableError
 
     with Admin(address, timeout=TIMEOUT_S) as admin:
         try:
@@ -45,7 +45,7 @@ def seen_by_router(address: str) -> dict[str, Any]:
             problem = None
         except RouterUnavailable:
             raise
-        except (UnavailableError, DeadlineExceeded) as error:
+        except (UnavailableError, DeadlineExceeded, OutcomeUnknown) as error:
             problem = error
     try:
         with Client(with_secret(address), timeout=ROUTER_TIMEOUT_S) as db:
