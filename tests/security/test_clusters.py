@@ -135,11 +135,11 @@ def test_rolling_restarts_convert_a_cluster(tmp_path):
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_every_operation_is_exact_with_tls_a_user_and_replicas(tmp_path):
-    setup = replicated_setup(1, nodes=3, brief=True)
+    setup = replicated_setup(1, brief=True)
 
     @contextlib.contextmanager
     def cluster(directory, config):
-        with secure_cluster(directory, config=config, nodes=3, routers=2) as world, world.admin() as admin:
+        with secure_cluster(directory, config=config, nodes=4, routers=2) as world, world.admin() as admin:
             setup.admin_options = world.new_user("admin")
             setup.client_options = world.new_user("write", keyspace="hash")
             admin.grant(setup.client_options["user"], "write", keyspace="range")
@@ -148,8 +148,7 @@ def test_every_operation_is_exact_with_tls_a_user_and_replicas(tmp_path):
     setup.cluster = cluster
     with model_run(tmp_path, setup) as run:
         for fault in (REPLICA_FAULTS["frozen_primary"], REPLICA_FAULTS["wiped_node"], *FAULTS.values()):
-            if "move" not in fault.name:  # all three nodes have every shard
-                run.round(fault, shared=True)
+            run.round(fault, shared=True)
 
 
 async def test_the_page_uses_https_beyond_loopback_and_reloads_its_certificate(world, tmp_path, monkeypatch):
