@@ -69,6 +69,8 @@ ATTEMPTS_MAX = 20
 TOKEN = re.compile(r"[0-9A-Za-z_-]{8,64}")
 ANSWER_TIMEOUT_S = 1.0
 """Timeout of a request to another process."""
+TLS_HANDSHAKE_S = 0.8
+"""Added to that with TLS. With a silent store, a status must still fit in the 4 s that the web process waits."""
 
 Handler = Callable[[dict[str, Any]], Awaitable[dict[str, Any]]]
 """Converts arguments to a reply. May raise any ShardKVError, which is returned to the client."""
@@ -323,7 +325,7 @@ async def _call(process: Identity, address: str, op: Op, message: Any, me: Calla
     channel = Channel([address], me=me, expected=process)
     channel.start()
     try:
-        return await channel.call(op, message, timeout_s=ANSWER_TIMEOUT_S)
+        return await channel.call(op, message, timeout_s=ANSWER_TIMEOUT_S + (TLS_HANDSHAKE_S if me().tls else 0))
     finally:
         await channel.close()
 
