@@ -4,6 +4,8 @@ from collections import Counter
 
 import pytest
 
+from shardkv.control import replicas
+from shardkv.topology.documents import SHARDS
 from shardkv_node.replication.log import storage
 from tests.node.replication.mutants import MUTANTS, mutate
 from tests.node.replication.scenarios import SCENARIOS, Scenario, play
@@ -67,3 +69,17 @@ def test_a_full_follower_accepts_the_first_batch_of_an_epoch_but_no_rows():
     world.write(world.b)
     world.wait(2)
     assert (world.shard.isr, world.counts["writes"]) == (["A", "B"], 2)
+
+
+def test_no_learner_joins_before_the_only_copy_has_synced_its_position():
+    world = Scenario(copies=1)
+    only, *added = (world.topology.nodes[name] for name in "ABC")
+    world.put(f"{SHARDS}1", replicas.with_learners(world.shard, only, added))
+    world.a.slow_disk = 1.5
+    while not world.a.state.leaders:
+        world.wait(0.001)
+    world.wait(1)
+    assert world.counts["snapshots"] == 2
+    assert world.shard.isr == ["A"]
+    world.restart(world.a)
+    world.heal()

@@ -223,7 +223,9 @@ class Membership:
         learner.goal = chain.end.version
         if not learner.joining:
             learner.joining = 0 if not failed and (is_close or before == 0) else None
-        if learner.joining == 0 and learner.match >= max(chain.commit, leader.first):
+        # The primary's disk counts too: the only copy of a shard has no position there before its first batch.
+        has_synced = chain.applied.version >= leader.first or self._node.storage.is_durable(chain, len(chain.pending))
+        if learner.joining == 0 and has_synced and learner.match >= max(chain.commit, leader.first):
             learner.joining = leader.replica.revision
         if learner.joining != before:
             self._primary.update_required(leader)
