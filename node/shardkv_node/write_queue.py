@@ -71,6 +71,8 @@ class WriteQueue:
 
     def add(self, write: WriteRequest | PlainWrites, count: int) -> None:
         """Queue `count` writes. Raises Overloaded."""
+        if not self.items:
+            self._backlogged_group = -1
         keys = write.keys
         size = sum(map(len, keys)) + sum(map(len, write.values)) + OPERATION_BYTES * len(keys) + WRITE_BYTES * count
         if self._queued_bytes >= self._stalled_bytes_max or self._queued + count > self._stalled_writes_max:
@@ -136,8 +138,6 @@ class WriteQueue:
                 writes.append(write)
                 if isinstance(write, WriteRequest) and write.logs_value:
                     remaining_bytes -= self._value_bytes(write.tablet, write.keys[0])
-        if not self.items:
-            self._backlogged_group = -1
         self._groups += bool(writes)
         return writes
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -97,3 +98,16 @@ async def test_a_queue_that_moves_refuses_nothing(monkeypatch: pytest.MonkeyPatc
                 now += 0.04  # each group takes nearly as long as a queue may stand, and all of them much longer
                 syncer.finish()
         assert not any(isinstance(reply, Refused) or reply.problems for reply in written)
+
+
+async def test_time_spent_empty_is_no_stall(monkeypatch):
+    now = 0.0
+    monkeypatch.setattr(write_queue, "monotonic", lambda: now)
+    queue = write_queue.WriteQueue(LIMITS, lambda tablet, key: 0)
+    burst = SimpleNamespace(keys=200 * [b"key"], values=200 * [b""], deadline=None)
+    queue.add(burst, 200)
+    assert queue.take() == [burst]
+    queue._shed()  # the timer that the burst started
+    now += 60
+    queue.add(burst, 200)
+    assert queue.take() == [burst]
