@@ -30,7 +30,7 @@ from shardkv.transport.server import Server, handle_each
 from shardkv.transport.server_connection import Incoming, ServerConnection
 from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity
-from shardkv.wire.messages import MetaCompare, MetaPut, MetaTxn, Op, ReportRequest, decode_any, raw
+from shardkv.wire.messages import ADMIN_BYTES_MAX, MetaCompare, MetaPut, MetaTxn, Op, ReportRequest, decode_any, raw
 from tests.shardkv.metadata.test_service import wait_for
 from tests.shardkv.metadata.world import meta_client, meta_world
 
@@ -350,7 +350,7 @@ def test_topology_and_jobs_are_told_to_who_asks(tmp_path: Path) -> None:
         (raw({"verb": "abolish"}), "Valid: .*add_node, .*, topology"),
         (raw({"id": 7}), "names no verb"),
         (raw(["jobs"]), "malformed"),
-        (raw({"verb": "jobs", "more": "x" * 70_000}), "longer than"),
+        (raw({"verb": "jobs", "more": "x" * ADMIN_BYTES_MAX}), "longer than"),
     ],
 )
 def test_what_cannot_be_done_is_said_in_a_sentence(tmp_path: Path, asked: Any, sentence: str) -> None:
