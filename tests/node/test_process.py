@@ -170,6 +170,20 @@ async def test_a_node_reports_the_shards_asked_for_once_it_has_carried_out_a_rev
         assert msgspec.msgpack.decode((await world.ask(late)).payload)["report"]["revision"] < revision + 1_000
 
 
+async def test_an_empty_directory_is_not_reported_as_the_first_start_before_it_has_joined(tmp_path, monkeypatch):
+    listening = asyncio.Event()
+
+    async def no_answer(_):
+        listening.set()
+        await asyncio.Future()
+
+    monkeypatch.setattr(NodeProcess, "_cluster_id", no_answer)
+    async with node_world(tmp_path) as world:
+        await listening.wait()
+        reply = await world.ask(call(Op.STATUS, ReportRequest(0, 0, [])))
+        assert msgspec.msgpack.decode(reply.payload)["report"]["incarnation"] == 0
+
+
 def told(reply: Answered) -> object:
     """All but id, clock and the versions of writes, which rise."""
     if isinstance(reply, Written):

@@ -129,7 +129,7 @@ class ShardReporter:
         me = self._context.me()
         return NodeReport(
             name=me.name,
-            incarnation=me.incarnation,
+            incarnation=me.incarnation if me.cluster_id else 0,  # an empty directory must not pass for the first start
             revision=self._ownership.revision,
             shards=[self._describe(shard) for shard in served],
             changes=self._reconciler.change_reports(),
