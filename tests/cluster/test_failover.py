@@ -10,6 +10,8 @@ from unittest.mock import patch
 import pytest
 
 from shardkv import Admin
+from shardkv_node.engine.options import Options
+from shardkv_node.engine.store import Store
 from tests.worlds.cluster import until
 from tests.worlds.fragile_node import lose_unsynced
 from tests.worlds.hot_keys import HotKeys, check_versions
@@ -37,6 +39,22 @@ def cluster(tmp_path):
             admin.wait_ready(timeout=READY_TIMEOUT_S)
             assert {shard.state for shard in admin.verify()} == {"equal"}
         assert "Traceback" not in output_of(world)
+    first, second, third = (lasting_rows(tmp_path / f"node-{number}") for number in (1, 2, 3))
+    assert first
+    assert first == second == third
+
+
+def lasting_rows(data_dir):
+    """The rows without an expiry of a stopped node. `verify` does not compare their versions."""
+    rows = {}
+    with closing(Store.open(str(data_dir / "store"), Options(workers=0), post=lambda _: None)) as store:
+        for tablet in store.tablets.labels:
+            start = b""
+            while start is not None:
+                page = store.scan_page([tablet], start, None, keys_only=True)
+                rows |= {key: row for key in page.keys if (row := store.get_row(tablet, key)) and not row[2]}
+                start = page.frontier
+    return rows
 
 
 def output_of(world):
