@@ -11,6 +11,7 @@ import asyncio
 import random
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 
 from shardkv import AsyncClient
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, UnavailableError
@@ -56,14 +57,22 @@ async def work(address, kind, direct, end, counts):
 
 async def overload(world, seconds):
     counts, started, pids = Counter(), time.monotonic(), node_pids(world).values()
-    kinds = [(kind, direct) for kind in WORKS for direct in (True, False)]
-    working = asyncio.gather(*(work(world.address, *kind, started + seconds, counts) for kind in kinds))
+
+    async def both_clients(kind):
+        await asyncio.gather(
+            *(work(world.address, kind, direct, started + seconds, counts) for direct in (True, False))
+        )
+
+    # A loop fills each socket buffer once per turn, so large values would crawl in one with a thousand other callers.
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(len(WORKS)))
+    working = asyncio.gather(*(asyncio.to_thread(asyncio.run, both_clients(kind)) for kind in WORKS))
     while not working.done():
         before = counts.copy()
         await asyncio.wait([working], timeout=REPORT_INTERVAL_S)
+        made = counts.copy() - before
         memory = [status_bytes(pid, "VmRSS") // MIB for pid in pids]
-        print(f"{time.monotonic() - started:4.0f} s  nodes {memory} MiB  {dict(counts - before)}", flush=True)
-        assert working.done() or (counts - before).keys() >= WORKS.keys(), "a kind of call made no progress"
+        print(f"{time.monotonic() - started:4.0f} s  nodes {memory} MiB  {dict(made)}", flush=True)
+        assert working.done() or made.keys() >= WORKS.keys(), "a kind of call made no progress"
     await working
     return counts
 
