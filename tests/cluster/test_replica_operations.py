@@ -71,6 +71,7 @@ def frozen(world, *names):
 
 
 def wipe(world, *names):
+    until(lambda: "Try this" in world.output)  # a launcher that is still starting gives up if no node can run
     world.kill(*names, number=signal.SIGSTOP)
     for name in names:
         shutil.rmtree(world.data_dir / name)
