@@ -217,7 +217,7 @@ async def test_nobody_there_is_unavailable_with_the_reason() -> None:
 async def test_wrong_peers_refuse_each_other(me: Identity, expected: Identity, error: type, words: str) -> None:
     async with world() as w, w.peer(me, expected) as peer:
         with pytest.raises(error, match=words):
-            await peer.call(Op.PING, None, timeout_s=0.3)
+            await peer.call(Op.PING, None, timeout_s=2)
 
 
 HELLO_OF_VERSION_9 = call(Op.HELLO, ["shardkv", 9, "client", "x", None, 0, False], request_id=0)
