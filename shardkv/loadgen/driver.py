@@ -1,6 +1,6 @@
 """Sends what was encoded beforehand over many connections and reads what comes back, as cheaply as Python can.
 
-Plain sockets and epoll: two system calls and about a microsecond of Python for an exchange, a third of what a loop
+Plain sockets and poll: two system calls and about a microsecond of Python for an exchange, a third of what a loop
 with protocols and transports takes, and a fifth of what redis itself needs for a single request.
 """
 
@@ -51,9 +51,9 @@ class Driver:
         """Lanes that wait for an answer."""
         self._lanes = {lane.fd: lane for lane in lanes}
         self._receive_bytes = min(receive_bytes + 1, RECEIVE_BYTES_MOST)
-        self._epoll = select.epoll()
+        self._poll = select.poll()
         for fd in self._lanes:
-            self._epoll.register(fd, select.EPOLLIN)
+            self._poll.register(fd, select.POLLIN)
 
     def reset(self) -> None:
         """Count from zero."""
@@ -62,7 +62,7 @@ class Driver:
 
     def close(self) -> None:
         """Let go of the lanes; they stay open."""
-        self._epoll.close()
+        self._poll = select.poll()
 
     def start(self, following: NextExchange) -> None:
         """Send the first exchange on every lane."""
@@ -77,10 +77,10 @@ class Driver:
 
         Raises WrongReply, OSError.
         """
-        poll, lanes, read, size, usual = self._epoll.poll, self._lanes, os.read, self._receive_bytes, select.EPOLLIN
+        poll, lanes, read, size, usual = self._poll.poll, self._lanes, os.read, self._receive_bytes, select.POLLIN
         counts = self.latencies.counts
         while self.busy and (until_ns is None or clock() < until_ns):
-            events = poll(STALL_S)
+            events = poll(STALL_S * 1000)
             if not events:
                 raise WrongReply(f"The server answered nothing for {STALL_S:g} s.")
             for fd, event in events:
@@ -113,16 +113,16 @@ class Driver:
             sent = 0
         if sent < len(request):
             lane.unsent = memoryview(request)[sent:]
-            self._epoll.modify(lane.fd, select.EPOLLIN | select.EPOLLOUT)
+            self._poll.modify(lane.fd, select.POLLIN | select.POLLOUT)
 
     def _unusual(self, lane: Lane, event: int) -> bool:
         """Go on sending; whether there is something to read."""
-        if event & select.EPOLLOUT and lane.unsent is not None:
+        if event & select.POLLOUT and lane.unsent is not None:
             lane.unsent = lane.unsent[os.write(lane.fd, lane.unsent) :]
             if not lane.unsent:
                 lane.unsent = None
-                self._epoll.modify(lane.fd, select.EPOLLIN)
-        return bool(event & ~select.EPOLLOUT)
+                self._poll.modify(lane.fd, select.POLLIN)
+        return bool(event & ~select.POLLOUT)
 
 
 def connect(host: str, port: int, dialect: Dialect) -> Lane:
