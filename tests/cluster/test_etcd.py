@@ -34,9 +34,9 @@ def put_and_get(db: Client[bytes], value: bytes) -> None:
     assert len(list(db.scan())) == len(KEYS)
 
 
-def works(world: EtcdCluster, value: bytes) -> bool:
+def works(world: EtcdCluster, value: bytes, keyspace: str = "default") -> bool:
     try:
-        with world.client(timeout=2) as db:
+        with world.client(timeout=2, keyspace=keyspace) as db:
             put_and_get(db, value)
     except ShardKVError:
         return False
@@ -98,8 +98,8 @@ def test_when_the_leader_dies_another_one_places_the_shards_of_a_new_keyspace(wo
     try:
         with Admin(world.addresses, timeout=30) as admin:
             admin.create_keyspace("placed", shards=4)
-        with world.client(timeout=30, keyspace="placed") as db:
-            put_and_get(db, b"placed")
+        # A router that followed the killed process learns of the keyspace once it has reconnected.
+        until(lambda: works(world, b"placed", "placed"), timeout_s=30, what=world.logs())
     finally:
         world.restart(leader)
     # Who leads by then may have changed again on a slow machine; the restarted one must know.
