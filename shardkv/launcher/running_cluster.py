@@ -89,8 +89,11 @@ def memory_bytes(pid: int) -> int | None:
 
     try:
         process = psutil.Process(pid)
-        family = [process, *process.children(recursive=True)]
-        return sum(map(memory_of, family))
+        total = memory_of(process)
+        for worker in process.children(recursive=True):
+            with suppress(psutil.NoSuchProcess):  # an idle worker exits
+                total += memory_of(worker)
+        return total
     except psutil.Error:
         return None
 

@@ -22,9 +22,11 @@ def test_no_port_is_open_but_that_of_the_routers(shared_cluster: ClusterWorld) -
     ports = set()
     for name in shared_cluster.records():
         process = psutil.Process(shared_cluster.pid(name))
-        for one in [process, *process.children(recursive=True)]:
-            found = one.net_connections("inet")
-            ports |= {connection.laddr.port for connection in found if connection.status == psutil.CONN_LISTEN}
+        found = process.net_connections("inet")
+        for worker in process.children(recursive=True):
+            with contextlib.suppress(psutil.NoSuchProcess):  # an idle worker exits
+                found += worker.net_connections("inet")
+        ports |= {connection.laddr.port for connection in found if connection.status == psutil.CONN_LISTEN}
     assert ports == {shared_cluster.port}
 
 
