@@ -11,12 +11,13 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Iterable
+from itertools import pairwise
 from pathlib import Path
 
 from msgspec.structs import replace
 
-from shardkv.config import SECURE_FILES, Config
-from shardkv.errors import LaunchError
+from shardkv.config import SECURE_FILES, Config, load_config
+from shardkv.errors import ConfigError, LaunchError
 from shardkv.launcher.plan import ClusterPlan
 from shardkv.launcher.processes import is_running
 from shardkv.launcher.state import ClusterFile, Layout, ProcessRecord, read_state
@@ -31,6 +32,25 @@ def with_last_security(config: Config) -> Config:
     if not was_secure or "cluster.secure" in config.given:
         return config
     return replace(config, cluster=replace(config.cluster, secure=True))
+
+
+def check_last_config(config: Config, before: Iterable[ProcessRecord]) -> None:
+    """Raise LaunchError if the configuration file of the last start requires users, and this start omits that.
+
+    The file is read again because users may have been turned on by a rolling restart, which the launcher does not see.
+    """
+    if config.requires_users or {"auth.required", "cluster.secure"} & config.given:
+        return
+    for file in {value for record in before for flag, value in pairwise(record.command) if flag == "--config"}:
+        try:
+            required = load_config(file).requires_users
+        except ConfigError:
+            continue
+        if required:
+            raise LaunchError(
+                f"The cluster last ran with {file}, which requires a login. This start would let everyone in.",
+                hint="Pass that file with --config. To open the cluster, set `required = false` in its [auth].",
+            )
 
 
 def check_adopted(plan: ClusterPlan, before: Iterable[ProcessRecord]) -> None:

@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -28,7 +28,13 @@ from shardkv.interpreter import python_executable
 from shardkv.launcher.lost_data import check_metadata, displaced_error
 from shardkv.launcher.plan import WEB, WEB_HOST, ClusterPlan, make_plan
 from shardkv.launcher.processes import cluster_at
-from shardkv.launcher.secure import check_adopted, ensure_certificates, how_to_connect, with_last_security
+from shardkv.launcher.secure import (
+    check_adopted,
+    check_last_config,
+    ensure_certificates,
+    how_to_connect,
+    with_last_security,
+)
 from shardkv.launcher.sockets import check_port, remove_folder, restore_folder, socket_folder
 from shardkv.launcher.state import ClusterFile, Layout, ProcessesFile, read_state, write_private, write_state
 from shardkv.launcher.supervisor import Report, Supervisor
@@ -52,8 +58,8 @@ class Started(msgspec.Struct, frozen=True):
     adopted: list[str]
     seconds: float
     problems: Mapping[str, str] = {}
-    replicas: frozenset[int] = frozenset()
-    """The numbers of replicas that its keyspaces have."""
+    keyspaces: Mapping[str, Any] = {}
+    """Partition and numbers of shards and replicas, by keyspace, as the metadata process reports them."""
 
 
 def summary(started: Started) -> str:
@@ -68,13 +74,14 @@ def summary(started: Started) -> str:
     command = command_name() + ("" if plan.address == f"127.0.0.1:{DEFAULT_PORT}" else f" --router {plan.address}")
     adopted = f" Already running: {', '.join(started.adopted)}." if started.adopted else ""
     page = f"http://{WEB_HOST}:{plan.web_port}" if plan.web_port else "off; --web turns it on, with Prometheus metrics"
+    shape = started.keyspaces.get("default", {"partition": file.partition, "shards": file.shards})
     problems = [f"  {name}: {problem}" for name, problem in started.problems.items()]
     if problems:
         intro = "Some processes do not serve yet. The launcher keeps trying; check with `shardkv cluster status`:"
         problems = [intro, *problems, ""]
     return "\n".join(
         [
-            f"shardkv is ready after {started.seconds:.1f} s: {file.partition}, {file.shards} shards.{adopted}",
+            f"shardkv is ready after {started.seconds:.1f} s: {shape['partition']}, {shape['shards']} shards.{adopted}",
             f"  address         {plan.address}{' (same port as last time)' if plan.port_kept else ''}",
             f"  data directory  {layout.directory}",
             f"  status page     {page}",
@@ -90,7 +97,7 @@ def summary(started: Started) -> str:
 
 
 def _copies_text(started: Started) -> str:
-    counts = sorted(started.replicas or {started.plan.file.replicas})
+    counts = sorted({each.get("replicas", 1) for each in started.keyspaces.values()} or {started.plan.file.replicas})
     text = f"{' or '.join(map(str, counts))} of each shard"
     if counts == [1]:
         return f"{text}: losing a node's directory loses its data"
@@ -139,6 +146,7 @@ def run_cluster(
     try:
         with _signals() as signals:
             before = _read_processes(layout, report)
+            check_last_config(config, before.processes if before is not None else ())
             known = read_state(layout.cluster_file, ClusterFile)
             sockets = socket_folder(layout, known.sockets if known is not None else "")
             if config.standard_input:
@@ -157,8 +165,8 @@ def run_cluster(
             if ready is not None:
                 _forget_old_routers(plan, supervisor)
                 seconds = time.monotonic() - start_time
-                replicas = frozenset(each.get("replicas", 1) for each in ready.keyspaces.values())
-                on_ready(Started(plan, ready.addresses, supervisor.pids(), adopted, seconds, ready.problems, replicas))
+                pids = supervisor.pids()
+                on_ready(Started(plan, ready.addresses, pids, adopted, seconds, ready.problems, ready.keyspaces))
                 _watch(plan, supervisor, signals)
             _stop(plan, supervisor, signals, report)
             if lock.is_displaced():

@@ -18,7 +18,8 @@ from shardkv import Client
 from shardkv.config import MetadataSection, load_config
 from shardkv.data_directory import read_secret
 from shardkv.errors import AuthError, ShardKVError
-from shardkv.launcher.secure import with_last_security
+from shardkv.launcher.secure import check_last_config, with_last_security
+from shardkv.launcher.state import Layout, ProcessesFile, read_state
 from shardkv.metadata.store import open_store, parse_store
 from shardkv.web.process import WebProcess
 from shardkv.wire.hello import Identity
@@ -70,6 +71,18 @@ def test_cluster_up_secure_stays_secure_and_keeps_its_users_through_a_rebuild(tm
             hello = Identity("client", "local").hello(end="{} {}".format(*peer.sock.getsockname()))
             assert not peer.denies(call(Op.HELLO, hello)), "a local peer may ask for the socket"
             assert peer.denies(call(Op.AUTH, ["app", login["password"].encode()])) and peer.denies(call(Op.STATUS))
+
+
+def test_a_start_that_omits_the_file_that_requires_users_is_refused(tmp_path, run):
+    with cluster_world(tmp_path, "--nodes", "1", config="[auth]\nrequired = true\n") as world:
+        world.stop()
+        try:
+            refused = run("cluster", "up", "--detach", "--data-dir", str(world.data_dir))
+        finally:
+            run("cluster", "down", "--data-dir", str(world.data_dir))
+        assert refused.code and "requires a login" in refused.err
+        before = read_state(Layout(world.data_dir).processes_file, ProcessesFile).processes
+        check_last_config(load_config(None, {"auth.required": False}), before)
 
 
 @contextlib.contextmanager

@@ -105,6 +105,12 @@ def test_port_0_is_a_free_port_that_the_cluster_keeps(tmp_path: Path) -> None:
     assert plan(tmp_path, made, cluster__port=0).file.port == made.port
 
 
+def test_the_summary_counts_the_shards_that_there_are_now(tmp_path):
+    keyspaces = {"default": {"partition": "range", "shards": 4, "replicas": 3}}
+    text = summary(Started(plan(tmp_path, MADE), {}, {}, [], 1.0, keyspaces=keyspaces))
+    assert "range, 4 shards." in text and "3 of each shard" in text
+
+
 def test_a_port_that_was_not_asked_for_is_told_to_be_that_of_the_last_start(tmp_path: Path) -> None:
     told = summary(Started(plan(tmp_path, MADE), {}, {}, [], 1.0))
     assert "127.0.0.1:7500 (same port as last time)\n" in told
