@@ -7,6 +7,8 @@ import { showHealth, showPanels } from "./panels.js";
 import { showShards } from "./shards.js";
 
 const POLL_MS = 2000;
+// Not relative: fetch refuses a URL with a login, which the address of the page may have.
+const OVERVIEW_URL = new URL("overview.json", location.origin + location.pathname);
 const TIMEOUT_MS = 10_000;
 const COLORS = 8;
 
@@ -45,7 +47,7 @@ function showLive(level, text) {
 async function poll() {
   try {
     if (paused || (document.hidden && shownAtMs)) return;
-    const cluster = await fetch("overview.json", { signal: AbortSignal.timeout(TIMEOUT_MS) })
+    const cluster = await fetch(OVERVIEW_URL, { signal: AbortSignal.timeout(TIMEOUT_MS) })
       .then((response) => (response.ok ? response.json() : null))
       .catch(() => null);
     if (paused) return;

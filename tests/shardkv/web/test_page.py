@@ -62,6 +62,12 @@ def test_it_works_by_keyboard_on_a_phone_and_in_the_dark(world, page):
     assert page.evaluate("document.documentElement.scrollWidth") == 320
 
 
+def test_it_loads_with_a_login_in_its_address(world, page):
+    other = page.context.browser.new_page()
+    other.goto(world.web.url.replace("://", "://monitor:token@"))
+    shows(other, "h1", "Healthy")
+
+
 def test_keys_stay_text(world, page):
     markup = "<img src=x onerror=console.log(1)>"
     with Admin(world.address) as admin:
