@@ -117,7 +117,9 @@ class Cluster:
         except OSError as error:
             raise ShardUnavailable(
                 f"Node {name} at {node.address} was not reached: {reason_of(error)}.",
-                hint="Start it, or run this command on a machine that reaches the nodes.",
+                hint="Run this command as the user that started the cluster."
+                if isinstance(error, PermissionError)
+                else "Start it, or run this command on a machine that reaches the nodes.",
             ) from error
         return NodeLink(name, connection, self.timeout_s)
 

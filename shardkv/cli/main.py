@@ -57,6 +57,8 @@ COMMANDS = {
     "store": ("shardkv_node.store_command:store", "Inspect, verify, repair and compact a store offline."),
 }
 """The location of each command, as `module:function`, and its line in `shardkv --help`."""
+SUGGESTIONS = {"set": "put", "up": "cluster up", "down": "cluster down", "status": "cluster status"}
+"""What users mean by names that are spelled unlike any command, or like the wrong one."""
 
 
 class LazyGroup(click.Group):
@@ -80,8 +82,8 @@ class LazyGroup(click.Group):
         except click.UsageError as error:
             from difflib import get_close_matches
 
-            if close := get_close_matches(args[0], COMMANDS, n=1):
-                raise click.UsageError(f"{error.message} Did you mean {close[0]!r}?", ctx) from None
+            if close := SUGGESTIONS.get(args[0]) or "".join(get_close_matches(args[0], COMMANDS, n=1)):
+                raise click.UsageError(f"{error.message} Did you mean {close!r}?", ctx) from None
             raise
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

@@ -116,7 +116,7 @@ def _advice(nodes: list[Node], jobs: list[Job]) -> list[str]:
         elif node.state == "not answering" and node.sole_copies:
             advice.append(
                 f"Node {node.name} does not answer, and has the only copy of {counted(node.sole_copies, 'shard')}: "
-                f"{_restart_hint(node)}"
+                f"{_restart_hint(node)} If its data is lost, use `shardkv backup restore` or `cluster remove-node`."
             )
         elif node.state == "not answering" and node.replicas:
             advice.append(

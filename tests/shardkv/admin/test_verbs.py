@@ -191,7 +191,7 @@ def test_nodes_that_are_not_as_they_should_be_come_with_advice() -> None:
     assert [node.state for node in told.nodes] == ["not answering", "serving", "not joined"]
     assert told.nodes[0].bytes is None
     assert told.nodes[1].bytes == 2 * SHARD_BYTES
-    assert "has the only copy of 2 shards" in told.advice[0]
+    assert "has the only copy of 2 shards" in told.advice[0] and "backup restore" in told.advice[0]
     assert "start it on host 10.0.0.3" in told.advice[1]
     assert describe_status(situation(made())).advice == []
 

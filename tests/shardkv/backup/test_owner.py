@@ -2,12 +2,15 @@
 
 import contextlib
 import time
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from shardkv import Admin
+from shardkv.backup.cluster import Cluster
 from shardkv.data_directory import make_secret
-from shardkv.errors import AuthError, InvalidArgument
+from shardkv.errors import AuthError, InvalidArgument, ShardUnavailable
 from shardkv.wire.messages import Op
 from tests.shardkv.backup.world import GOLDEN, cluster
 
@@ -31,3 +34,10 @@ def test_routers_and_nodes_require_the_secret(tmp_path):
             for key, value in (("cluster", b"\x80"), ("settings/controller", b"\xc1")):
                 with pytest.raises(InvalidArgument):
                     owner._connection.change("restore_document", {"key": key, "value": value}, None, dict)
+
+
+def test_another_account_is_sent_to_the_one_that_started_the_cluster():
+    connection = Mock(**{"open_node.side_effect": PermissionError(13, "Permission denied")})
+    topology = SimpleNamespace(nodes={"node-1": SimpleNamespace(address="unix:run/node-1.sock")})
+    with pytest.raises(ShardUnavailable, match="as the user that started the cluster"):
+        Cluster(connection, 1, 0, print).link(topology, "node-1")

@@ -152,4 +152,6 @@ def keep_cluster(data_dir, *, bind, port):
 
 def test_what_was_probably_meant_is_named(run, router):
     assert "Did you mean 'export'?" in run("exprot").err
+    assert "Did you mean 'put'?" in run("set", "a", "b").err
+    assert "Did you mean 'cluster status'?" in run("status").err
     assert "START b is after STOP a. Put the lower key first. --reverse" in run("scan", "b", "a").err
