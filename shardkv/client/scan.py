@@ -47,7 +47,10 @@ PAGE_BYTES_MAX = 1 * MIB
 
 Row = TypeVar("Row")
 RowsOf = Callable[[Page, Iterator[bytes]], Iterable[Row]]
-"""Builds the rows of a page. Must take each row's key from the iterator right before returning that row."""
+"""Builds the rows of a page. Must take each row's key from the iterator right before returning that row.
+
+The rows must not come from a generator, which an error of a codec would end: the scan would skip the rest of the page.
+"""
 
 _Range = tuple[bytes, bytes | None]
 """A range [start, stop). `stop` None: no end."""
@@ -299,9 +302,11 @@ def pairs_of(decode: Decode[Out], decode_value: Callable[[bytes], Item]) -> Rows
     """Return a function that builds rows of (key, value), decoded."""
     if decode is as_given and decode_value is as_given:
         return lambda page, keys: cast(Iterator[tuple[Out, Item]], zip(keys, page.values or (), strict=False))
-    return lambda page, keys: (
-        (decode(key), decode_value(value)) for key, value in zip(keys, page.values or (), strict=False)
-    )
+
+    def row(key: bytes, value: bytes) -> tuple[Out, Item]:
+        return decode(key), decode_value(value)
+
+    return lambda page, keys: map(row, keys, page.values or ())
 
 
 def expiring_of(decode: Decode[Out], decode_value: Callable[[bytes], Item]) -> RowsOf[tuple[Out, Item, float]]:
@@ -309,9 +314,12 @@ def expiring_of(decode: Decode[Out], decode_value: Callable[[bytes], Item]) -> R
 
     def rows(page: Page, keys: Iterator[bytes]) -> Iterator[tuple[Out, Item, float]]:
         read_at = monotonic()
-        for key, value, ttl_ms in zip(keys, page.values or (), page.ttls or (), strict=False):
+
+        def row(key: bytes, value: bytes, ttl_ms: int) -> tuple[Out, Item, float]:
             left_s = max(0.0, ttl_ms / 1000 - (monotonic() - read_at)) if ttl_ms else inf
-            yield decode(key), decode_value(value), left_s
+            return decode(key), decode_value(value), left_s
+
+        return map(row, keys, page.values or (), page.ttls or ())
 
     return rows
 

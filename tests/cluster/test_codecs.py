@@ -99,6 +99,18 @@ def test_a_failure_of_a_codec_loses_nothing(opened):
             opened(codec)
 
 
+@pytest.mark.parametrize("with_ttl", [False, True])
+def test_a_scan_continues_after_a_value_that_cannot_be_decoded(opened, with_ttl):
+    with opened(None) as db:
+        db.put_many({"a": "1", "b": "plain text", "c": "3"})
+    with opened("json") as db:
+        scan = db.scan(with_ttl=with_ttl)
+        assert next(scan)[:2] == (b"a", 1)
+        with pytest.raises(InvalidArgument, match="cannot decode"):
+            next(scan)
+        assert [row[:2] for row in scan] == [(b"c", 3)]
+
+
 @pytest.mark.parametrize("if_versions", [None, {"{t}other": 0}])
 def test_each_put_of_a_batch_has_its_own_ttl(opened, if_versions):
     with opened(None) as db:

@@ -199,7 +199,8 @@ class EngineReader(ABC, Generic[Value]):
         if with_ttl:
             if keys_only:
                 raise InvalidArgument("A scan takes keys_only or with_ttl, not both.")
-            return self._expiring_rows(self._pages(low, high, limit, reverse=reverse, with_expiries=True))
+            pages = self._pages(low, high, limit, reverse=reverse, with_expiries=True)
+            return chain.from_iterable(map(self._expiring_rows, pages))
         if limit is not None and 0 < limit <= FIRST_PAGE_ROWS_MAX:
             # Most scans are short. Their rows are read immediately, without a generator.
             page = self._page(low, high, limit=limit, bytes_max=FIRST_PAGE_BYTES, reverse=reverse, keys_only=keys_only)
@@ -223,12 +224,14 @@ class EngineReader(ABC, Generic[Value]):
     def _decode_all(self, values: Iterable[bytes | None]) -> Iterable[Any]:
         return values if self._codec is None else map(self._decode, values)
 
-    def _expiring_rows(self, pages: Iterator[ScanPage]) -> Iterator[tuple[bytes, Value, float]]:
-        """Yield the rows of a scan `with_ttl`."""
-        for page in pages:
-            now_ms = self._reads.time_ms()
-            for key, value, expiry in zip(page.keys, self._decode_all(page.values), page.expiries or (), strict=True):
-                yield key, value, ms_to_seconds(max(1, expiry - now_ms) if expiry else 0)
+    def _expiring_rows(self, page: ScanPage) -> Iterator[tuple[bytes, Value, float]]:
+        """Iterate over a page `with_ttl`. Unlike a generator, this continues after an error of the codec."""
+        now_ms = self._reads.time_ms()
+
+        def row(key: bytes, value: bytes, expiry: int) -> tuple[bytes, Value, float]:
+            return key, self._decode(value), ms_to_seconds(max(1, expiry - now_ms) if expiry else 0)
+
+        return map(row, page.keys, page.values, page.expiries or ())
 
     def _pages(
         self, start: bytes, stop: bytes | None, limit: int | None, *, reverse: bool = False, **columns: bool
