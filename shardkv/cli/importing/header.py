@@ -34,16 +34,18 @@ def find_header(sample: list[str], needed: list[str], *, usual: str, delimiter: 
     indexes = range(bool(sep), min(len(sample), TITLE_LINES_MAX + 1))
     wanted = set(map(folded, needed))
     lone, widest, width = None, Header(0, choices[0], complete=False), 0
+    first_seen: dict[tuple[str, ...], int] = {}
     for index in indexes:
         for choice in choices:
             names = _filled_cells(sample[index:], choice)
             if len(names) > width:
                 widest, width = Header(index, choice, complete=False), len(names)
+            first = first_seen.setdefault((choice, *names), index)  # the lines above a repeated header are rows
             known = {form for name in map(folded, names) for form in (name, name.removesuffix("_b64"))}
             if wanted <= known and _is_title(sample[indexes.start : index], choice, len(names), len(wanted)):
                 if len(names) > 1 or set(names) == set(needed):
-                    return Header(index, choice, complete=True)
-                lone = lone or Header(index, choice, complete=True)  # may be the title "City" above "city;country"
+                    return Header(first, choice, complete=True)
+                lone = lone or Header(first, choice, complete=True)  # may be the title "City" above "city;country"
     return lone or widest
 
 

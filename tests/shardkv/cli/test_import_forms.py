@@ -49,6 +49,7 @@ FORMS = [
     (CSV.replace("2,", "id,name\n2,"), (), "1 repeated header (line 3)"),
     ('\ufeff"id",name\n1,Crème\n\ufeff"id",name\n2,Tray', (), "1 repeated header"),
     ("Stock\n" + CSV.replace("2,", "Stock\nid,name\n2,"), (), "1 repeated title line"),
+    ("Stock, May\n" + CSV.replace("2,", "\nid,name\n2,"), (), "1 repeated header (line 5)"),
     (CSV + ",\n\n , \n", (), "3 empty rows (first on line 4)"),
     (CSV.replace("\n", ",,\r"), (), "commas"),
     (json.dumps(ITEMS, indent=2), (), "a JSON array"),
