@@ -75,7 +75,7 @@ def export(target: ClientOptions, file: str, *, prefix: bytes | None) -> None:
                     hint="Check --prefix and --keyspace, or delete the file.",
                 )
         if wants_json():
-            click.echo(as_json({"exported": rows}), err=file in ("-", "/dev/stdout"))
+            click.echo(as_json({"exported": rows}), err=_is_stdout(file))
         else:
             click.echo(f"Exported {counted(rows, 'row')}.", err=True)
         _name_other_keyspaces(db)
@@ -119,8 +119,15 @@ def _has_content(file: str) -> bool:
     return os.path.exists(file) and os.path.getsize(file) > 0
 
 
+def _is_stdout(file: str) -> bool:
+    """Whether this is standard output, under any name, such as a link to /dev/stdout."""
+    with suppress(OSError):
+        return file == "-" or os.path.samestat(os.stat(file), os.fstat(1))
+    return False
+
+
 def _is_stream(file: str) -> bool:
-    return file == "-" or file.startswith(DESCRIPTORS) or (os.path.exists(file) and not os.path.isfile(file))
+    return _is_stdout(file) or file.startswith(DESCRIPTORS) or (os.path.exists(file) and not os.path.isfile(file))
 
 
 @contextmanager

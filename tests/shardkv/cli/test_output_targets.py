@@ -6,6 +6,7 @@ import gzip
 import json
 import os
 import pty
+import subprocess
 import sys
 
 import pytest
@@ -37,6 +38,16 @@ def test_an_export_writes_to_a_pipe_and_appends_to_a_descriptor(run, router, tmp
         run("export", str(tmp_path / "pipe"))
         run("export", f"/dev/fd/{log.fileno()}")
         assert (pipe.read(), (tmp_path / "log").read_bytes()) == (ROW, b"old\n" + ROW)
+
+
+@pytest.mark.parametrize("name", ["link", "/dev/fd/1"])
+def test_any_name_of_standard_output_gets_only_the_rows(router, tmp_path, name):
+    router.store = {b"a": b"1"}
+    (tmp_path / "link").symlink_to("/dev/stdout")
+    (tmp_path / "log").write_bytes(b"old\n")
+    with open(tmp_path / "log", "a") as log:
+        subprocess.run([sys.executable, "-m", "shardkv", "export", "--json", tmp_path / name], stdout=log, check=True)
+    assert (tmp_path / "log").read_bytes() == b"old\n" + ROW
 
 
 def test_the_name_of_an_export(run, router, tmp_path):
