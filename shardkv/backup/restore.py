@@ -191,7 +191,8 @@ class _Run:
             elif time.monotonic() > end:
                 raise DeadlineExceeded(
                     f"{len(behind)} of {len(shards)} restored shards do not get their replicas. Nothing was replaced.",
-                    hint="See `shardkv cluster status`, then run the restore again.",
+                    hint="See `shardkv cluster status`, then run the restore again. If a node is lost, first drop the "
+                    "keyspaces named restore-...",
                 )
             time.sleep(min(PAUSE_MAX_S, PAUSE_MIN_S + (time.monotonic() - started) / 20))
 
