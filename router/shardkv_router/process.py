@@ -1,6 +1,6 @@
 """The router process: it fetches the topology, registers, serves clients, and drains.
 
-Invariant: it accepts no client before it has a topology with a placed keyspace, so every client that can connect can be
+Invariant: it accepts no client before the cluster's first keyspace was placed, so every client that can connect can be
 served. If the metadata store becomes unavailable later, the router continues with the last topology.
 """
 
@@ -17,7 +17,7 @@ from shardkv.config import RouterSection
 from shardkv.errors import ShardKVError
 from shardkv.metadata.client import MetaClient
 from shardkv.startup import EXIT_OK, ServerSettings, advertised, listen_on_port, listen_on_socket
-from shardkv.topology.documents import FEATURES, RouterDocument, ShardDocument, TopologyBound
+from shardkv.topology.documents import FEATURES, SHARD_ID_COUNTER, RouterDocument, ShardDocument, TopologyBound
 from shardkv.topology.view import Topology
 from shardkv.transport.address import format_address
 from shardkv.transport.loop import run_until
@@ -131,7 +131,7 @@ class RouterProcess:
         self._service.update(topology)
         self._protocols.update(topology)
         self._forwarder.update(topology)
-        if topology.keyspaces:
+        if topology.keyspaces or _all_were_dropped(topology):
             self._placed.set()
 
     def _answer_metrics(self, connection: ServerConnection, request: Call, deadline: float | None) -> None:
@@ -205,3 +205,9 @@ def _shard(shard: ShardDocument) -> dict[str, Any]:
 def _bound(bound: TopologyBound) -> str:
     """Format a bound: a token as 16 hex digits, a key as text with escaped binary bytes."""
     return f"{bound:016x}" if isinstance(bound, int) else bound.decode("utf-8", "backslashreplace")
+
+
+def _all_were_dropped(topology: Topology) -> bool:
+    """Whether a cluster without keyspaces had some. Its routers must serve, so that a new one can be created."""
+    is_placing = any(keyspace.placing for keyspace in topology.unfinished_keyspaces.values())
+    return SHARD_ID_COUNTER in topology.counters and not is_placing

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from contextlib import closing, suppress
 from typing import Any
 
@@ -104,8 +104,10 @@ def _check_web(health: HealthReport, port: int) -> None:
         health.registered[WEB], health.addresses[WEB] = Registered(pid, url), url
 
 
-def routing_problem(routers: Iterable[str], cluster_id: str | None) -> str:
-    """Read from every shard through each router. Return why that is not possible, or an empty string."""
+def routing_problem(routers: Iterable[str], cluster_id: str | None, keyspaces: Container[str]) -> str:
+    """Read from every shard of `default` through each router. Return why that is not possible, or an empty string."""
+    if "default" not in keyspaces:  # it was dropped
+        return ""
     try:
         for address in routers:
             end = time.monotonic() + PING_TIMEOUT_S

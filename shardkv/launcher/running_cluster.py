@@ -222,7 +222,7 @@ def _problem(status: dict[str, Any]) -> str:
         if process["state"] != SERVING:
             return f"{process['name']} is {process['state']}."
     routers = [process["address"] for process in status["processes"] if process["role"] == "router"]
-    return routing_problem(routers, status["cluster_id"]) or _replica_problem(status)
+    return routing_problem(routers, status["cluster_id"], status["keyspaces"]) or _replica_problem(status)
 
 
 def _replica_problem(status: dict[str, Any]) -> str:

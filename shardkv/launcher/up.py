@@ -304,7 +304,7 @@ def _routing_problems(plan: ClusterPlan, supervisor: Supervisor, health: HealthR
     from shardkv.launcher.readiness import routing_problem
 
     routers = [health.addresses[name] for name, child in supervisor.children.items() if child.spec.role == "router"]
-    problem = routing_problem([*routers, plan.address], health.cluster_id)
+    problem = routing_problem([*routers, plan.address], health.cluster_id, health.keyspaces)
     return {"the routers": problem} if problem else {}
 
 

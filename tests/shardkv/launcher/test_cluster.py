@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from shardkv import Admin
 from shardkv.launcher.running_cluster import cluster_status, launcher_pid
 from shardkv.launcher.state import Layout
 from shardkv.system import birth_of
@@ -366,3 +367,19 @@ def test_bad_options_are_one_clear_answer(tmp_path: Path, run: Run, options: lis
     assert done.code == code
     assert said in done.err
     assert "Traceback" not in done.err
+
+
+@pytest.mark.long
+def test_a_cluster_without_the_default_keyspace_starts_and_restarts(tmp_path, run):
+    where = ("--data-dir", str(tmp_path / "data"))
+    with cluster_world(tmp_path, "--nodes", "1") as world:
+        with Admin(world.address) as admin:
+            admin.drop_keyspace("default")
+        world.stop()
+        try:
+            started = run("cluster", "up", "--detach", *where)
+            assert started.code == 0 and "do not serve" not in started.text
+            assert run("cluster", "restart", "--rolling", *where).code == 0
+            assert run("keyspace", "create", "new", *where).code == 0
+        finally:
+            run("cluster", "down", *where)
