@@ -186,6 +186,27 @@ def test_redis_py_logs_in_and_only_the_denied_command_of_a_pipeline_fails(world,
     assert (stored, type(denied), length) == (True, redis.exceptions.NoPermissionError, 99_999)
 
 
+def test_a_command_of_several_frames_with_one_forbidden_key_writes_nothing(world):
+    login, keys = world.new_user("write", prefix="whole"), [f"whole{number}" for number in range(10_000)]
+    with world.admin() as admin:
+        admin.grant(login["user"], "read")
+    with Peer(world) as peer:
+        peer.json("auth", user=login["user"], password=login["password"])
+        peer.json("put", key=keys[0], value="1")
+        assert "user grant" in peer.json("batch_put", keys=[*keys, "a"], values=["2"] * 10_001)["message"]
+    options = {"ssl": True, "ssl_ca_certs": str(world.ca_file), "username": login["user"]}
+    with redis.Redis(*world.proxies["router-1"].target, password=login["password"], **options) as db:
+        with pytest.raises(redis.exceptions.NoPermissionError):
+            db.delete(*keys, "a")
+        for other in (["SET", "a", 1], ["GET", "a"]):
+            multi = db.pipeline().execute_command(*other)
+            for key in keys[:20]:
+                multi.incr(key)
+            with pytest.raises(redis.exceptions.NoPermissionError):
+                multi.execute()
+        assert db.mget(keys[:20]) == [b"1"] + [None] * 19
+
+
 def test_json_lines(world, user):
     login, check = user
     with Peer(world) as peer:

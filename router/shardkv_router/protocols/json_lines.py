@@ -152,6 +152,8 @@ class JsonSession:
         for write in writes:
             check_keys(write.keys, self._limits)
             check_values(write.values, self._limits)
+        if len(writes) > 1:
+            self._login.check_write("default", keys)
         for write in writes:
             (reply,) = yield [write]
             if error := write_error(reply, len(write.keys)):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 
 from shardkv.transport.guard import Guard
@@ -21,6 +22,14 @@ class PeerLogin:
     def is_needed(self) -> bool:
         """Whether the peer may do nothing before it logs in. Never true without `guard.checks_all`."""
         return self.guard.rights_of(self._peer) is None
+
+    def check_write(self, keyspace: str, keys: Sequence[bytes]) -> None:
+        """Raise AuthError if the peer's grants lack one of these keys.
+
+        A command that writes in several frames calls this first, because the guard would pass some of them.
+        """
+        if (rights := self.guard.rights_of(self._peer)) is not None:
+            rights.check_keys("write", keyspace, keys)
 
     def log_in(self, user: bytes, password: bytes) -> Steps[None]:
         """Raises AuthError, UnavailableError."""

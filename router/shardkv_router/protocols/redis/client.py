@@ -40,7 +40,7 @@ class Client:
     def __init__(self, backend: Backend, limits: Limits, login: PeerLogin) -> None:
         self.login = login
         self.id = next(backend.connection_ids)
-        self.db = Database(backend, limits, 0)
+        self.db = Database(backend, limits, login, 0)
         self.multi = Multi(limits)
         self.protocol = 2
         self.labels = {b"name": b"", b"lib-name": b"", b"lib-ver": b""}
@@ -98,7 +98,7 @@ class Client:
         number = to_integer(words[1])
         if not 0 <= number < DATABASES:
             raise RedisError("DB index is out of range")
-        self.db = Database(self.db.backend, self.db.limits, number)
+        self.db = Database(self.db.backend, self.db.limits, self.login, number)
         return OK
 
     def quit(self, words: Words) -> str:
@@ -155,7 +155,7 @@ def info(db: Database, words: Words) -> Steps[Verbatim]:
         sections["Keyspace"] = []
         for number in range(DATABASES):
             with suppress(AuthError):
-                if size := (yield from dbsize(Database(db.backend, db.limits, number), words)):
+                if size := (yield from dbsize(Database(db.backend, db.limits, db.login, number), words)):
                     sections["Keyspace"].append(f"db{number}:keys={size}")
     return Verbatim("\r\n".join("\r\n".join([f"# {name}", *lines, ""]) for name, lines in sections.items()).encode())
 

@@ -40,6 +40,8 @@ def delete(db: Database, words: Words) -> Steps[int]:
     parts, deleted = [keys[at : at + count] for at in range(0, len(keys), count)], 0
     for part in parts:
         check_keys(part, db.limits)
+    if len(parts) > 1:
+        db.login.check_write(db.keyspace, keys)
     for part in parts:
         reply = yield from db.send(Write(0, 0, 0, None, None, 0, DELETE, part, [b""] * len(part), want=WANT_EXISTED))
         if error := write_error(reply, len(part)):

@@ -98,6 +98,8 @@ class Transaction:
         groups = db.by_shard(keys) if draft.observed or len(keys) > db.limits.operations_max else [keys]
         if len(groups) > 1 and (self._watched or any(len(db.by_shard(one)) > 1 for one in draft.inseparable)):
             raise cross_slot()  # their shard was split during the read
+        if len(groups) > 1:
+            db.login.check_write(db.keyspace, keys)
         groups = [group for group in groups if not draft.changes.keys().isdisjoint(group)]
         for group in groups:
             check_keys(group, db.limits)
