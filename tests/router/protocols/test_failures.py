@@ -16,6 +16,7 @@ from shardkv.errors import Draining, OutcomeUnknown, Overloaded, ShardUnavailabl
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.wire.frames import Written, problem
 from shardkv_router.protocols.redis.session import RedisSession
+from shardkv_router.protocols.redis.transaction import Transaction
 from tests.router.protocols.conftest import FAST
 from tests.router.protocols.peers import RedisPeer, needs, pack
 from tests.worlds.cluster import cluster_world, until
@@ -44,6 +45,14 @@ def test_loading_means_that_the_pipeline_may_be_sent_again(commands, error, code
     with pytest.raises(StopIteration) as end:
         steps.send([Written(0, 0, problems=[problem([0], error("Failed."))]) for _ in next(steps)])
     assert end.value.value.startswith(code)
+
+
+def test_a_long_transaction_lets_other_connections_run():
+    ran = []
+    commands = [(lambda _, words: ran.append(words), [b"PING"])] * 10_000
+    db = SimpleNamespace(limits=DEFAULT_LIMITS, backend=SimpleNamespace(options=RouterSection()))
+    next(Transaction(db, commands, {}).run(), None)
+    assert 0 < len(ran) < 1000
 
 
 @pytest.mark.long

@@ -23,11 +23,13 @@ from shardkv_router.protocols.redis.database import Database
 from shardkv_router.protocols.redis.draft import ABSENT, Draft, Row
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.replies import RedisError
-from shardkv_router.protocols.steps import Steps, partly_applied, together, wait_for, write_error
+from shardkv_router.protocols.steps import Steps, let_others_run, partly_applied, together, wait_for, write_error
 
 PAUSE_INITIAL_S = 0.002
 PAUSE_MAX_S = 0.064
 """Bounds of the random pause after a conflict, which keeps the writers of a hot key from colliding again."""
+COMMANDS_PER_TURN = 256
+"""Number of commands after which other connections get a turn. The slowest, INCRBYFLOAT, takes up to 0.1 ms."""
 
 OnDraft = Callable[[Draft, Words], Any]
 
@@ -61,7 +63,7 @@ class Transaction:
             raise partly_applied(error if isinstance(error, ShardKVError) else ShardKVError(str(error))) from error
 
     def _run_until_written(self) -> Steps[list[Any] | None]:
-        plan, results = self._apply()
+        plan, results = yield from self._apply()
         draft, keys = plan, list({**plan.observed, **plan.changes})
         pause_s, end = PAUSE_INITIAL_S, monotonic() + self._db.backend.options.command_timeout_ms / 1000
         while True:
@@ -71,7 +73,7 @@ class Transaction:
                 self._stored |= yield from self._db.read(wanted, values=plan.needs_values)
                 if any(self._stored[key].version != version for key, version in self._watched.items()):
                     return None
-                draft, results = self._apply()
+                draft, results = yield from self._apply()
             keys = (yield from self._write(draft, keys)) if draft.changes else []
             if not keys:
                 return results
@@ -80,12 +82,14 @@ class Transaction:
             yield from wait_for(partial(asyncio.sleep, random.uniform(0, pause_s)))
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
 
-    def _apply(self) -> tuple[Draft, list[Any]]:
+    def _apply(self) -> Steps[tuple[Draft, list[Any]]]:
         """Run the commands on the rows read so far."""
-        draft, results = Draft(self._stored, self._db.limits, self._now_ms), []
+        draft, results = Draft(self._stored, self._db.limits, self._now_ms), list[Any]()
         for key in self._watched:
             draft.peek(key)
         for run, words in self._commands:
+            if results and len(results) % COMMANDS_PER_TURN == 0:
+                yield from let_others_run(None)
             try:
                 results.append(run(draft, words))
             except RedisError as error:
