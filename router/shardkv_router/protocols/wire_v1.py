@@ -16,6 +16,7 @@ addresses, and clients stay with the router.
 
 from __future__ import annotations
 
+from collections import deque
 from time import time_ns
 from typing import Annotated, Any
 
@@ -31,8 +32,10 @@ from shardkv.errors import (
     VersionMismatch,
 )
 from shardkv.hybrid_clock import COUNTER_BITS
+from shardkv.transport.admission import ConnectionLoad
 from shardkv.transport.frame_connection import FrameConnection
 from shardkv.transport.server import Server
+from shardkv.transport.server_connection import Incoming
 from shardkv.wire.checks import CHECK, INCR
 from shardkv.wire.frames import (
     KEEP_TTL,
@@ -63,6 +66,8 @@ OK, ERROR = 0, 1
 REFUSED, UNKNOWN = 2, 3
 """Results of a row of a write. 0: applied; 1: applied, and the key existed."""
 FRAME_REQUESTS_MAX = 16_384
+TRANSLATED_BYTES_MAX = 64 * 1024
+"""Size of waiting translations at which the other requests stay encoded. Decoded, they take up to 20 times as much."""
 
 
 class _Request(Message):
@@ -121,25 +126,50 @@ class WireV1Connection(FrameConnection):
         super().__init__(server)
         self._backend = backend
         self._unanswered: dict[int, Request] = {}
+        self._untranslated: deque[tuple[_Request, int]] = deque()
+        """Requests with the clock of their frame. It is empty whenever `_bodies` is."""
 
     def data_received(self, data: bytes) -> None:
         self._received_at = self._server.loop.time()
         try:
             for body in self._decoder.feed(data):
                 clock, requests = _decode_requests(body)
-                for request in requests:
-                    self._add(request, clock)
+                self._untranslated += [(request, clock) for request in requests]
         except (ProtocolError, *UNDECODABLE) as error:
             self._reject_peer(error if isinstance(error, ProtocolError) else malformed(error))
             return
-        if self._bodies:
+        if self._bodies or self._translate_some():
             self.resume()
             return
         if not self._server.load_check_scheduled:
             self._server.schedule_load_check()
         self._adjust_reading()
 
-    def _add(self, old: _Request, clock: int) -> None:
+    def collect(self, batch: list[Incoming], now: float, wall: int) -> int:
+        rows = super().collect(batch, now, wall)
+        if self._untranslated and not self._bodies:
+            self.is_queued = self._translate_some()
+            self._adjust_reading()
+        return rows
+
+    def load(self) -> ConnectionLoad:
+        requests, held, unread = super().load()
+        encoded = sum(len(request.payload) for request, _ in self._untranslated)
+        return ConnectionLoad(requests + len(self._untranslated), held + encoded, unread)
+
+    def _translate_some(self) -> bool:
+        """Translate the next requests, and return whether there are any to process."""
+        size = 0
+        try:
+            while self._untranslated and size < TRANSLATED_BYTES_MAX and not self.closed:
+                size += self._add(*self._untranslated.popleft())
+        except (ProtocolError, *UNDECODABLE) as error:
+            self._untranslated.clear()
+            self._reject_peer(error if isinstance(error, ProtocolError) else malformed(error))
+        return bool(self._bodies)
+
+    def _add(self, old: _Request, clock: int) -> int:
+        """Translate or refuse a request, and return the size of its frame."""
         if old.id in self._unanswered:
             raise RemoteProtocolError(f"Request id {old.id} is used twice at once.")
         try:
@@ -148,9 +178,10 @@ class WireV1Connection(FrameConnection):
             if self.peer is None:
                 raise RemoteProtocolError(error.message) from error
             self._send(refused(old.id, 0, error))
-        else:
-            self._unanswered[old.id] = request
-            self._bodies.append(encode(request))
+            return 0
+        self._unanswered[old.id] = request
+        self._bodies.append(encode(request))
+        return len(self._bodies[-1])
 
     def answer(self, reply: Any) -> None:
         body = self._encode(reply) if reply.id in self._requests.by_id else b""

@@ -64,6 +64,15 @@ def test_the_requests_of_a_frame_keep_their_order(old):
     assert [old.read()[:2], old.read()] == [[1, 0], [2, 0, [[b"1"]]]]
 
 
+def test_a_large_frame_is_translated_in_parts(old):
+    """An invalid request is refused when it is translated, so its reply shows when that happened."""
+    reads = [(number, 10, [[b"none" * 5000]]) for number in range(1, 51)]
+    old.send(frame(*reads, (51, 10, "nonsense"), (52, 2, None)))
+    replies = [old.read() for _ in range(52)]
+    assert replies[0] == [1, 0, [[None]]]
+    assert {number: failed for number, failed, _ in replies} == {number: number == 51 for number in range(1, 53)}
+
+
 def test_routes_do_not_lead_to_nodes(old):
     assert old(21, [None, 0])[7] == [["node-1", ""], ["node-2", ""]]
 
