@@ -14,7 +14,7 @@ import pytest
 from shardkv.config import RouterSection
 from shardkv.errors import Draining, OutcomeUnknown, Overloaded, ShardUnavailable
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.wire.frames import Written, problem
+from shardkv.wire.frames import Read, Write, Written, problem, refused
 from shardkv_router.protocols.redis.session import RedisSession
 from shardkv_router.protocols.redis.transaction import Transaction
 from tests.router.protocols.conftest import FAST
@@ -45,6 +45,22 @@ def test_loading_means_that_the_pipeline_may_be_sent_again(commands, error, code
     with pytest.raises(StopIteration) as end:
         steps.send([Written(0, 0, problems=[problem([0], error("Failed."))]) for _ in next(steps)])
     assert end.value.value.startswith(code)
+
+
+@pytest.mark.parametrize("commands", [["INCR a", "GET b"], ["GET " + "b" * 3000, "INCR a"]], ids=["after", "before"])
+def test_a_read_beside_a_write_is_not_retried_if_the_pipeline_pauses_inside_a_command(commands):
+    login = SimpleNamespace(guard=SimpleNamespace(checks_all=False))
+    answers = {Read: refused(0, 0, Overloaded("Failed.")), Write: Written(0, 0, sums=[1])}
+    first, second = map(pack, commands)
+    for at in range(1, len(second)):
+        session, replies = RedisSession(SimpleNamespace(connection_ids=iter([1])), DEFAULT_LIMITS, login), b""
+        for piece in (first + second[:at], second[at:]):
+            session.buffer += piece
+            while (steps := session.next_command(at_end=False)) is not None:
+                with pytest.raises(StopIteration) as end:
+                    steps.send([answers.get(type(frame), b"") for frame in next(steps)])
+                replies += end.value.value
+        assert sorted(replies.splitlines()) == [b"-TRYAGAIN Failed.", b":1"], second[:at]
 
 
 def test_a_long_transaction_lets_other_connections_run():

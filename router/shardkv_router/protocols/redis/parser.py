@@ -46,6 +46,11 @@ class Parser:
         self._missing_words = 0
         self._allows_inline = True
 
+    @property
+    def has_more(self) -> bool:
+        """Whether any part of another command has arrived."""
+        return bool(self.buffer or self._missing_words)
+
     def take(self) -> list[Words] | None:
         """Return the next commands, possibly none yet; None: it needs more data. Raises RemoteProtocolError."""
         if not self._missing_words and (commands := self._take_uniform()):

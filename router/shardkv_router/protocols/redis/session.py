@@ -58,7 +58,8 @@ class RedisSession:
             return None
         if not self._waiting:
             if not self.buffer:
-                self._writes = 0
+                if self._writes and not self._parser.has_more:
+                    self._writes = 0
                 return None
             commands = self._parser.take()
             if not commands:
@@ -144,7 +145,8 @@ class RedisSession:
         if isinstance(error, AuthError):
             code = "NOAUTH" if self._login.is_needed else "NOPERM"
         if isinstance(error, UnavailableError | DeadlineExceeded):
-            others_write = self._writes > own_writes or self.buffer or any(map(_is_unsafe_to_repeat, self._waiting))
+            more_may_write = self._parser.has_more or any(map(_is_unsafe_to_repeat, self._waiting))
+            others_write = self._writes > own_writes or more_may_write
             code = "TRYAGAIN" if others_write else "LOADING"
         return encode(RedisError(str(error), code), self._client.protocol)
 
