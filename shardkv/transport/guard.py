@@ -78,8 +78,10 @@ class Guard:
             peer = connection.handshake
             peer.rights = None
             old, new = _credentials(before, peer.user), _credentials(topology, peer.user)
-            if new and new != old and peer.credential not in old + new:
-                connection.close()  # its password may be valid again, which only a new login can show
+            if new and new != old and (used := peer.credential) is not None and used not in new:
+                may_be_rehashed = bool(used.salt) and any(one.salt for one in new)
+                if used not in old or may_be_rehashed:
+                    connection.close()  # its password may be valid, which only a new login can show
 
     # Peers
 

@@ -106,6 +106,20 @@ def test_rotation_allows_two_credentials_until_it_is_finished(world):
             old.get("absent")
 
 
+@pytest.mark.long
+def test_an_open_client_survives_a_rotation_to_the_same_password(world):
+    login = world.new_user("read", password="same")
+    with world.admin() as admin, Client(world.addresses, timeout=30, direct=False, **login) as db:
+        db.ping()
+        admin.rotate_user(login["user"], password="same")
+        admin.finish_rotation(login["user"])
+        assert db.get("absent") is None
+        admin.rotate_user(login["user"], password="another")
+        admin.finish_rotation(login["user"])
+        with pytest.raises(AuthError):
+            db.get("absent")
+
+
 def test_clients_without_a_login_have_the_rights_of_anonymous(world):
     with world.admin() as admin, Client(world.addresses, ca_file=world.ca_file) as db:
         admin.grant("anonymous", "read")
