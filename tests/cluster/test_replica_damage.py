@@ -67,6 +67,19 @@ def test_a_replica_with_a_damaged_table_is_fetched_again(tmp_path):
 
 
 @pytest.mark.long
+def test_an_empty_node_refills_from_a_follower_if_the_primary_has_a_damaged_table(tmp_path):
+    with filled(tmp_path) as (world, admin):
+        admin.verify()  # the followers apply the last writes
+        admin.compact()
+        world.stop()
+        for table in (world.data_dir / "node-1" / "store" / "tables").iterdir():
+            flip(table, 40)
+        shutil.rmtree(world.data_dir / "node-3")
+        world.start()
+        until(lambda: in_sync(admin)["node-3"] == 6 and states(admin) == 6 * ["equal"], timeout_s=45)
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(
     "damage", [lambda log: flip(max(log.iterdir()), 100), shutil.rmtree], ids=["flipped", "missing"]
 )

@@ -10,12 +10,20 @@ import asyncio
 import logging
 import os
 import shutil
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 
 from shardkv.control.node_steps import owned_label
 from shardkv.control.replicas import copies_of, intact_members
-from shardkv.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError, ShardUnavailable, UnavailableError
+from shardkv.errors import (
+    DeadlineExceeded,
+    DiskFull,
+    OutcomeUnknown,
+    ShardKVError,
+    ShardUnavailable,
+    StorageError,
+    UnavailableError,
+)
 from shardkv.transport.channel import Channel
 from shardkv.transport.loop import Backoff, Tasks
 from shardkv.wire.hello import Identity
@@ -99,11 +107,25 @@ class Refill:
         return self._urgent_turn if len(members) < replica.document.min_isr else self._turn
 
     async def _attempt(self, replica: LocalReplica, directory: str, pacing: Pacing) -> None:
+        """Fetch from the primary. If its tables are damaged, try the other members of the ISR."""
         await pacing.wait_unpaused()
+        document = replica.document
+        try:
+            await self._fetch_from(document.node, replica, directory, pacing)
+        except DiskFull:
+            raise
+        except StorageError as error:
+            for member in sorted({*document.isr} - {document.node, self._core.node.name}):
+                log.warning("snapshot_retried shard=%d source=%s reason=%r", document.id, member, error.message)
+                with suppress(ShardKVError):
+                    return await self._fetch_from(member, replica, directory, pacing)
+            raise
+
+    async def _fetch_from(self, node: str, replica: LocalReplica, directory: str, pacing: Pacing) -> None:
         context, document = self._context, replica.document
-        source = context.views.newest.nodes.get(document.node)
+        source = context.views.newest.nodes.get(node)
         if source is None or self._core.node.host.refuses(source.name):
-            raise ShardUnavailable(f"Node {document.node} is not running.")
+            raise ShardUnavailable(f"Node {node} is not running.")
         channel = Channel(
             [source.address], me=context.me, expected=Identity("node", source.name), limits=context.limits
         )
