@@ -60,7 +60,9 @@ class JobTxn:
         """Whether a change of this shard is due. Fails the job after too many attempts."""
         if self._job.state in ENDED or self._started >= STARTS_MAX or self._builder.is_full:
             return False
-        if shard.id in self._cluster.reserved or shard.dropped or shard.successor:
+        if shard.id in self._cluster.reserved or shard.dropped:
+            return False
+        if shard.successor and len(self._cluster.in_sync(shard)) >= shard.min_isr:  # with fewer, no handover ends
             return False
         if shard.restoring:
             self._set(problem=f"Waiting for the restore that fills keyspace {shard.keyspace}.")
@@ -129,7 +131,7 @@ class JobTxn:
             self._on_started([shard], shard.node, target)
 
     def _hand_over(self, shard: ShardDocument, follower: str) -> None:
-        if not self._may_start(shard):
+        if shard.successor or not self._may_start(shard):
             return
         if follower in self._cluster.in_sync(shard):
             self._builder.put_shard(msgspec.structs.replace(shard, successor=follower))

@@ -103,6 +103,18 @@ def test_nodes_are_removed_without_a_loss_even_if_they_are_dead(down):
     assert all({*shard.isr} == {*shard.holders} == {"n3", "n4", "n5"} and not shard.term_min for shard in world.shards)
 
 
+def test_a_handover_that_a_dead_primary_owes_does_not_block_its_removal():
+    world = ReplicaWorld("abcde")
+    primary, survivor, other = world.book.shard(1).holders
+    world.fail(primary, other)
+    world.ask("move_shard", shard=1, node=survivor)
+    world.tick()
+    for name in (primary, other):
+        world.ask("remove_node", name=name, force=True)
+    world.finish()
+    assert world.book.shard(1).node == survivor
+
+
 def test_a_move_to_a_follower_is_a_handover_that_lasts():
     world = ReplicaWorld("abc")
     before = world.book.shard(1)
