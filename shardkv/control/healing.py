@@ -122,9 +122,21 @@ def plan_repair(cluster: ClusterState, node: str) -> list[PlannedMove]:
     held = cluster.topology.shards.held_by(node)
     leave_out = cluster.reserved | {shard.id for shard in held if not needs_repair(cluster, shard, node)}
     reports = (last.report for last in cluster.last_reports.values() if last.report is not None)
-    room = {report.name: report.free_bytes // 2 for report in reports if report.free_bytes is not None}  # to compact
+    taken = _repaired_bytes(cluster, node)
+    free = {report.name: report.free_bytes for report in reports if report.free_bytes is not None}
+    room = {name: (size - taken[name]) // 2 for name, size in free.items()}  # the rest is to compact
     loads, nodes = cluster.loads(planned=True), cluster.available_nodes()
     return plan_drain(loads, node, nodes, leave_out=leave_out, hosts=cluster.hosts, room=room)
+
+
+def _repaired_bytes(cluster: ClusterState, node: str) -> Counter[str]:
+    """By target: the copies that earlier repairs of a node put there. They count toward its half of the free space."""
+    shards, taken = cluster.topology.shards, Counter[str]()
+    for job in cluster.topology.jobs.values():
+        for move in job.moves if job.args.get("repair") == node else ():
+            if move.shard in shards and move.target in shards[move.shard].holders:
+                taken[move.target] += move.bytes
+    return taken
 
 
 # Primaries

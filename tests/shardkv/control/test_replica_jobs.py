@@ -162,6 +162,16 @@ def test_a_node_that_stays_away_is_replaced_once_there_is_room():
     assert all({*shard.isr} == {*shard.holders} == {"n2", "n3", "n4"} for shard in world.shards)
 
 
+def test_successive_repairs_leave_half_of_the_free_space():
+    world = ReplicaWorld("abc")
+    world.book.join("n4", "d")
+    world.fail("n1")
+    for _ in range(30):
+        world.reported["n4"] = {"free_bytes": (12 - world.held()["n4"]) * SHARD_BYTES}
+        world.tick(step_ms=600_000)
+    assert world.held()["n4"] == 6
+
+
 def test_a_repair_stops_when_the_node_returns():
     world = ReplicaWorld("abcd", shards=40)
     world.fail("n1")
