@@ -203,7 +203,7 @@ class Controller:
         ):
             return []  # any decision would rest on owners that may be wrong
         jobs = sorted(topology.jobs.values(), key=lambda each: each.id)
-        active = {job.id for job in jobs if job.state in ACTIVE}
+        active = {job.id for job in jobs if job.state in ("planned", "running")}
         self._backlogs = {number: backlog for number, backlog in self._backlogs.items() if number in active}
         txns = [
             keyspaces.place_default(topology),

@@ -117,7 +117,8 @@ class JobRun(JobTxn):
             return
         if self._job.state == "planned":
             self._start([])
-        cluster, backlog = self._cluster, backlogs.setdefault(self._job.id, ReplicaBacklog(name, replicas))
+        cluster = self._cluster
+        backlog = backlogs.setdefault(self._job.id, ReplicaBacklog(name, replicas, cluster.now_ms))
         backlog.update(self._topology.shards)
         shards = backlog.next_shards(cluster)
         if not shards:
@@ -126,7 +127,8 @@ class JobRun(JobTxn):
         unrecorded = abs(len(backlog.complete) - len(self._job.done))
         if unrecorded * PROGRESS_UPDATES >= len(self._topology.keyspaces[name].shards):
             self._set(done=sorted(backlog.complete))
-        self._set(problem=adjust_replicas(cluster, self._builder, shards, replicas, backlog.layout(cluster)))
+        layout = backlog.layout(cluster)
+        self._set(problem=adjust_replicas(cluster, self._builder, shards, replicas, layout, backlog.since_ms))
 
     def _moves_max(self) -> int | None:
         limit: int | None = self._job.args.get("moves_left", self._job.args.get("moves_max"))

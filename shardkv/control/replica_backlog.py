@@ -21,7 +21,9 @@ LAYOUT_MS_PER_SHARD = 2
 class ReplicaBacklog:
     """The backlog of one job. Call `update` before each step."""
 
-    def __init__(self, keyspace: str, replicas: int) -> None:
+    def __init__(self, keyspace: str, replicas: int, now_ms: int) -> None:
+        self.since_ms = now_ms
+        """When the job started or resumed here. A node that failed before that still counts as up for a while."""
         self._keyspace = keyspace
         self._replicas = replicas
         self._seen = ShardMap()

@@ -94,8 +94,12 @@ def adjust_replicas(
     shards: list[ShardDocument],
     replicas: int,
     layout: Layout | None = None,
+    since_ms: int = 0,
 ) -> str:
-    """Add or remove the copies that are due, of these incomplete shards. Return what the job waits for, if anything."""
+    """Add or remove the copies that are due, of these incomplete shards. Return what the job waits for, if anything.
+
+    `since_ms`: remove copies only if those that stay have reported since this time.
+    """
     if replicas > 1 and (problem := upgrade_problem(cluster.topology)):
         return problem
     layout, problem = layout or layout_of(cluster), ""
@@ -105,7 +109,7 @@ def adjust_replicas(
             continue
         if len(shard.holders) > replicas:
             removed = _removals(cluster, layout, shard, replicas)
-            _shrink(cluster, builder, shard, removed)
+            _shrink(cluster, builder, shard, removed, since_ms)
             for node in removed if shard.id not in cluster.reserved else ():  # they stay for now
                 layout.count(cluster.load_of(shard), node, 1)
         elif len(shard.holders) < replicas and filling[shard.node] < cluster.settings.changes_per_node:
@@ -160,12 +164,14 @@ def _grow(cluster: ClusterState, builder: TransactionBuilder, shard: ShardDocume
     cluster.reserve([shard])
 
 
-def _shrink(cluster: ClusterState, builder: TransactionBuilder, shard: ShardDocument, removed: list[str]) -> None:
+def _shrink(
+    cluster: ClusterState, builder: TransactionBuilder, shard: ShardDocument, removed: list[str], since_ms: int
+) -> None:
     """Remove followers, but only while the copies that stay are known to be intact."""
     after = without_followers(shard, removed)
     if after is None or cluster.report_of(shard) is None:
         return
-    intact = cluster.in_sync(after)
+    intact = [name for name in cluster.in_sync(after) if cluster.last_reports[name].at_ms >= since_ms]
     if shard.node in intact and len(intact) >= majority(len(after.holders)):
         builder.require_unchanged(*(f"{NODES}{name}" for name in intact))
         builder.put_shard(after)

@@ -47,6 +47,14 @@ def test_the_followers_of_a_lost_primary_are_not_removed():
     assert "Waiting for node" in world.jobs[0].problem
 
 
+def test_followers_are_not_removed_on_reports_from_before_the_job():
+    world = ReplicaWorld("abc")
+    world.down = {"n1", "n2"}
+    world.ask("set_replicas", keyspace="default", replicas=1)
+    world.tick(5)
+    assert all("n3" in shard.isr for shard in world.shards)
+
+
 def test_new_replicas_need_consent_if_the_clocks_differ():
     world = ReplicaWorld("aaa", replicas=1)
     for name, clock_ms in (("n1", 1000), ("n2", 6000)):
