@@ -15,6 +15,7 @@ import logging
 from collections.abc import Callable, Sequence
 
 from shardkv.control.node_steps import is_newest_directory
+from shardkv.control.replicas import copies_of
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, StorageError, StoreMismatch, UnavailableError
 from shardkv.metadata.client import MetaClient
 from shardkv.metadata.replacement import check_replacement
@@ -90,6 +91,8 @@ async def _topology(client: MetaClient) -> Topology:
 def _is_replaceable(topology: Topology, name: str) -> bool:
     """Whether the cluster has replicas, or the node has no shards left after an accepted loss of data."""
     if not topology.shards.per_node[name] and any(shard.term_min for shard in topology.shards.values()):
+        return True
+    if any(copies_of(shard) > 1 for shard in topology.shards.held_by(name)):  # its keyspace may be set to 1 already
         return True
     is_default = topology.cluster is not None and topology.cluster.replicas > 1
     return is_default or any(keyspace.replicas > 1 for keyspace in topology.keyspace_documents.values())

@@ -193,6 +193,16 @@ def test_two_lost_disks_need_no_operator_if_the_third_is_in_sync(tmp_path):
 
 
 @pytest.mark.long
+def test_empty_nodes_take_the_lost_names_while_the_number_of_replicas_is_lowered(tmp_path):
+    with filled(tmp_path, replicas=1) as (world, admin):
+        finish(admin, admin.set_replicas("default", 3))
+        with frozen(world, "node-1", "node-2"):
+            job = admin.set_replicas("default", 1)
+            wipe(world, "node-1", "node-2")
+        finish(admin, job)
+
+
+@pytest.mark.long
 def test_recover_continues_with_a_replica_that_was_behind(tmp_path):
     with filled(tmp_path, park_ms=1000) as (world, admin), world.client(timeout=30) as db:
         with frozen(world, "node-3"):
