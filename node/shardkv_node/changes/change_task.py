@@ -206,8 +206,7 @@ class SplitMergeTask(ChangeTask):
         if isinstance(self._boundary(), bytes):
             await self._flush()
         start = partial(self._start_rewrite, waits=waits)
-        self._rewriting = await self._context.between_groups(start, unless=lambda: self._stopped)
-        return self._rewriting
+        return await self._context.between_groups(start, unless=lambda: self._stopped)
 
     def _boundary(self) -> TopologyBound:
         """The first key or token of the upper shard."""
@@ -215,13 +214,16 @@ class SplitMergeTask(ChangeTask):
         return self._context.views.newest.shards[self.step.shards[1]].start if at is None else at
 
     def _start_rewrite(self, *, waits: bool) -> TabletRewrite:
+        """Records the rewrite itself, since `stop` may come before the task resumes."""
         splitter, boundary = self._context.store.splitter, self._boundary()
         if self.step.change.kind == "merge":
             left, right = self._parents
-            return splitter.merge(left, right, boundary, self._labels[0], waits=waits)
-        lower, upper = self._labels
-        assert isinstance(boundary, int)
-        return splitter.split_at_token(self._parents[0], boundary, (lower, upper), keep_whole=True, waits=waits)
+            self._rewriting = splitter.merge(left, right, boundary, self._labels[0], waits=waits)
+        else:
+            (parent,), (lower, upper) = self._parents, self._labels
+            assert isinstance(boundary, int)
+            self._rewriting = splitter.split_at_token(parent, boundary, (lower, upper), keep_whole=True, waits=waits)
+        return self._rewriting
 
     async def _wait_rewritten(self, rewriting: TabletRewrite) -> None:
         """Wait until the children's tablets are complete. Raises the error if the rewrite failed.

@@ -7,12 +7,13 @@ import pytest
 from msgspec.structs import replace
 
 from shardkv.control import replicas
+from shardkv.control.node_steps import JoinChange
 from shardkv.errors import ShardUnavailable, UnknownOperation
 from shardkv.topology.documents import Change, JobDocument, NodeDocument, encode_document
 from shardkv.transport.channel import Channel
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaPut, Op
-from shardkv_node.changes.change_task import Fencer
+from shardkv_node.changes.change_task import Fencer, SplitMergeTask
 from shardkv_node.engine.transfer.memtable_dump import decode_slice
 from shardkv_node.replication import snapshots
 from shardkv_node.replication.links import Piece
@@ -144,3 +145,18 @@ async def test_a_fence_that_comes_after_the_end_of_its_change_refuses_nothing(tm
         with pytest.raises(ShardUnavailable):
             await Fencer(source.context, CHANGE.id).fence([SHARD], [1])
         assert await source.has(b"before") and not source.context.fences.all
+
+
+async def test_a_split_that_is_stopped_just_as_its_rewrite_starts_cancels_it(tmp_path):
+    async with running(tmp_path) as source:
+        store, split = source.context.store, Change("c0ffee", "split", 1, 1, at=1, children=[8, 9])
+        step = JoinChange("owner", split, (SHARD,), (1,), "node-1", (b"8/c0ffee", b"9/c0ffee"))
+        store.groups.freezing = True
+        task = SplitMergeTask(source.context, step)
+        await until(lambda: store.groups.waiting)
+        store.groups.freezing = False
+        store.groups.run_waiting()
+        (rewrite,) = store.splitter.running.values()
+        await task.stop()
+        await until(lambda: rewrite.outcome is not None)
+        await source.put(b"after")
