@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from shardkv.control.replicas import intact_members
+from shardkv.control.replicas import intact_members, next_epoch
 from shardkv.errors import ShardKVError, StoreMismatch, UnavailableError
 from shardkv.topology.documents import NODES, NodeDocument, ShardDocument
 from shardkv.topology.view import Topology
@@ -56,7 +56,8 @@ async def check_replacement(topology: Topology, name: str, me: Callable[[], Iden
 
 
 def _other_members(topology: Topology, shard: ShardDocument, name: str) -> list[str]:
-    return [member for member in intact_members(shard, topology.nodes) if member != name]
+    """Without a replica that the abort of a move removes: the registration causes that abort."""
+    return [member for member in intact_members(next_epoch(shard, ""), topology.nodes) if member != name]
 
 
 async def _serves(node: NodeDocument, me: Callable[[], Identity], timeout_s: float) -> bool:
