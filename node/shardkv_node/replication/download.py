@@ -25,7 +25,7 @@ from shardkv_node.engine.tables.meta import TableMeta
 from shardkv_node.engine.transfer.memtable_dump import decode_slice
 from shardkv_node.engine.transfer.outgoing import decode_manifest
 from shardkv_node.engine.transfer.staging import StagingImport
-from shardkv_node.replication.links import PIECE_BYTES, Piece
+from shardkv_node.replication.links import Piece, piece_bytes
 from shardkv_node.replication.log.records import Position
 from shardkv_node.replication.snapshots import SnapshotBegin, SnapshotBegun, SnapshotDump, SnapshotFile
 
@@ -71,13 +71,21 @@ class Download:
 
     async def _fetch_dump(self, found: StagingImport) -> None:
         index = 0
-        while data := Piece.decode(await self._call(Op.SNAPSHOT_DUMP, SnapshotDump(index))).verified():
+        while data := await self._fetch_slice(index):
             found.add_slice(decode_slice(data))
             self._pacing.progress.add(len(data))
             index += 1
             if found.dump_bytes > self._context.store.options.memtable_bytes_max // 2:
                 await self._context.in_thread(found.write_dump, clean_up=found.abandon)
             await self._pacing.wait_for(len(data))
+
+    async def _fetch_slice(self, index: int) -> bytes:
+        parts = []
+        while True:
+            piece = Piece.decode(await self._call(Op.SNAPSHOT_DUMP, SnapshotDump(index)))
+            parts.append(piece.verified())
+            if len(parts) >= piece.count:
+                return b"".join(parts)
 
     async def _fetch_files(self, found: StagingImport) -> None:
         """Copy the table files that are absent, several pieces at a time."""
@@ -90,7 +98,8 @@ class Download:
             await self._context.in_thread(partial(OsVfs().make_dirs, directory))
         absent.sort(key=lambda meta: -meta.size)  # so that the last pieces are of several files and arrive in parallel
         files = [_File(self._directory, meta) for meta in absent]
-        pieces = ((file, offset) for file in files for offset in range(0, file.meta.size, PIECE_BYTES))
+        step = piece_bytes(self._context.limits)
+        pieces = ((file, offset) for file in files for offset in range(0, file.meta.size, step))
         try:
             async with asyncio.TaskGroup() as group:
                 for _ in range(PIECES_IN_FLIGHT):
@@ -107,7 +116,7 @@ class Download:
 
     async def _fetch_pieces(self, pieces: Iterator[tuple[_File, int]]) -> None:
         for file, offset in pieces:
-            size = min(PIECE_BYTES, file.meta.size - offset)
+            size = min(piece_bytes(self._context.limits), file.meta.size - offset)
             await self._pacing.wait_for(size)
             self._require_room(size)
             piece = Piece.decode(await self._call(Op.SNAPSHOT_FILE, SnapshotFile(file.meta.file_name, offset, size)))

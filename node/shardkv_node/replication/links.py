@@ -55,6 +55,11 @@ class Piece(Message):
         return self.data
 
 
+def piece_bytes(limits: Limits) -> int:
+    """Return the size of a piece that fits in a frame."""
+    return min(PIECE_BYTES, limits.frame_bytes_max // 2)
+
+
 def peer_name(connection: ServerConnection) -> str:
     """Return the node on the other end. Raises UnknownOperation if it is no node."""
     if connection.peer is None or connection.peer.role != "node":
@@ -68,7 +73,7 @@ class PeerLink:
     def __init__(self, node: NodeDocument, me: Callable[[], Identity], limits: Limits, on_up: Callable[[], None]):
         self.node = node
         self._loop = asyncio.get_running_loop()
-        self._piece_bytes = min(PIECE_BYTES, limits.frame_bytes_max // 2)
+        self._piece_bytes = piece_bytes(limits)
         self._unsent: deque[tuple[Piece, _Done | None]] = deque()
         self._refusal = ""
         self._in_flight = 0

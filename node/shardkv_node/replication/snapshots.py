@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from functools import partial
@@ -29,7 +30,7 @@ from shardkv_node.changes.node_context import NodeContext
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.transfer.outgoing import TabletPin
 from shardkv_node.replication.core.state import NodeState
-from shardkv_node.replication.links import Piece, peer_name
+from shardkv_node.replication.links import Piece, peer_name, piece_bytes
 from shardkv_node.replication.log.chain import Chain
 from shardkv_node.replication.log.records import Position
 
@@ -54,7 +55,10 @@ class SnapshotBegun(Message):
 
 
 class SnapshotDump(Message):
-    """Requests a `DumpSlice` as a `Piece`, in order from 0. After the last one, the piece is empty."""
+    """Requests the next `Piece` of a `DumpSlice`, in order from 0. After the last slice, the piece is empty.
+
+    Repeat the request until all `count` pieces of the slice have arrived.
+    """
 
     index: Natural
 
@@ -75,6 +79,8 @@ class SnapshotSource:
         self._node = node
         self._pins: dict[ServerConnection, tuple[TabletPin, int, SnapshotBegin]] = {}
         """Each with the log segment in which it was taken, and its request."""
+        self._unsent: dict[ServerConnection, deque[Piece]] = {}
+        """The remaining pieces of the current slice of each pin."""
         self._new_view = asyncio.Event()
         self._answering = Tasks()
         self.handlers: dict[Op, Handler] = {
@@ -113,6 +119,7 @@ class SnapshotSource:
         """End the pin of a connection, if it has one."""
         if connection in self._pins:
             pin, segment, _ = self._pins.pop(connection)
+            self._unsent.pop(connection, None)
             pin.close()
             asyncio.get_running_loop().call_later(LOG_HOLD_S, self._release_log, segment)
 
@@ -157,7 +164,14 @@ class SnapshotSource:
 
     async def _dump(self, connection: ServerConnection, call: Call) -> Piece:
         found = self._pinned(connection).dump_slice(SnapshotDump.decode(call.payload).index)
-        return Piece.of(b"" if found is None else encode(found))
+        if found is None:
+            return Piece.of(b"")
+        unsent = self._unsent.setdefault(connection, deque())
+        if not unsent:
+            data, size = encode(found), piece_bytes(self._context.limits)
+            starts = range(0, len(data), size)
+            unsent += (Piece.of(data[start : start + size], index, len(starts)) for index, start in enumerate(starts))
+        return unsent.popleft()
 
     async def _file(self, connection: ServerConnection, call: Call) -> Piece:
         pin, request = self._pinned(connection), SnapshotFile.decode(call.payload)

@@ -1,6 +1,7 @@
 """What the owner of a moving shard sends, and to whom: only to the replica that the shard lists."""
 
 import asyncio
+import random
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
@@ -9,13 +10,16 @@ from msgspec.structs import replace
 from shardkv.control import replicas
 from shardkv.control.node_steps import JoinChange
 from shardkv.errors import ShardUnavailable, UnknownOperation
+from shardkv.limits import KIB, Limits
 from shardkv.topology.documents import Change, JobDocument, NodeDocument, encode_document
 from shardkv.transport.channel import Channel
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaPut, Op
 from shardkv_node.changes.change_task import Fencer, SplitMergeTask
+from shardkv_node.changes.pacing import ChangeProgress, Pacing
 from shardkv_node.engine.transfer.memtable_dump import decode_slice
 from shardkv_node.replication import snapshots
+from shardkv_node.replication.download import Download
 from shardkv_node.replication.links import Piece
 from shardkv_node.replication.snapshots import SnapshotBegin, SnapshotDump, SnapshotFile
 from tests.node.test_process import error_of, node_world, put, read
@@ -95,6 +99,25 @@ async def test_a_request_that_is_ahead_of_the_view_gets_its_snapshot(tmp_path, m
         await source.put(b"after")
         first, last = [Piece.decode(await call(peer, Op.SNAPSHOT_DUMP, SnapshotDump(n))).verified() for n in (0, 1)]
         assert (decode_slice(first).rows.keys, last) == ([b"before"], b"")
+
+
+@pytest.mark.parametrize("flushed", [False, True])
+async def test_a_snapshot_larger_than_a_frame_arrives(tmp_path, monkeypatch, flushed):
+    limits = Limits(key_bytes_max=100, value_bytes_max=30 * KIB, frame_bytes_max=64 * KIB)
+    monkeypatch.setattr("tests.node.test_process.DEFAULT_LIMITS", limits)
+    async with running(tmp_path) as source:
+        context, rows = source.context, {b"%d" % n: random.Random(n).randbytes(30 * KIB) for n in range(10)}
+        for key, value in rows.items():
+            assert error_of(await source.world.ask(put(key, value=value))) is None
+        if flushed:
+            await context.between_groups(context.store.freezer.flush_soon)
+            await until(lambda: context.store.tablets.in_tables(context.tablet_of_shard(SHARD)))
+        await source.begin_move()
+        pacing = Pacing(ChangeProgress("", SHARD, "ship"), lambda: 0)
+        found, _ = await Download(context, await source.connect(), f"{context.incoming}/1", pacing).run(BEGIN, 0)
+        number = context.store.tablets.reserve_numbers(2)
+        await context.between_groups(lambda: context.store.incoming.install_snapshot(found, number, b"copy"))
+        assert {key: context.store.get(number, key) for key in rows} == rows
 
 
 async def test_only_the_listed_replica_gets_data(tmp_path, monkeypatch):
