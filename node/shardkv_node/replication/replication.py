@@ -18,7 +18,7 @@ from time import monotonic
 from typing import Any
 
 from shardkv.config import NodeSection
-from shardkv.errors import Corruption, StorageError
+from shardkv.errors import Corruption, ShardUnavailable, StorageError
 from shardkv.topology.view import Topology
 from shardkv.transport.server import Handler
 from shardkv.transport.server_connection import ServerConnection
@@ -247,7 +247,10 @@ class Replication:
         failpoint("target.serve")
 
     async def apply_through(self, positions: Mapping[Chain, Position]) -> None:
-        """Wait until chains are applied up to these positions, which must be in them, and committed."""
+        """Wait until chains are applied up to these positions, which must be in them, and committed.
+
+        Raises ShardUnavailable if a tablet is dropped or replaced before that.
+        """
         for chain, position in positions.items():
             self.storage.commit(chain, position.version)
         while True:
@@ -255,4 +258,7 @@ class Replication:
             self.storage.apply()
             if not any(chain.committed for chain in positions):
                 return
+            for chain in positions:
+                if self.storage.chains.get(chain.tablet) is not chain:
+                    raise ShardUnavailable(f"Node {self._node.name} has dropped its replica of shard {chain.shard}.")
             await asyncio.sleep(POLL_INTERVAL_S)

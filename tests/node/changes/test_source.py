@@ -21,6 +21,7 @@ from shardkv_node.engine.transfer.memtable_dump import decode_slice
 from shardkv_node.replication import snapshots
 from shardkv_node.replication.download import Download
 from shardkv_node.replication.links import Piece
+from shardkv_node.replication.log.records import NO_ROWS, Group, Link
 from shardkv_node.replication.snapshots import SnapshotBegin, SnapshotDump, SnapshotFile
 from tests.node.test_process import error_of, node_world, put, read
 from tests.shardkv.metadata.world import meta_client
@@ -183,3 +184,17 @@ async def test_a_split_that_is_stopped_just_as_its_rewrite_starts_cancels_it(tmp
         await task.stop()
         await until(lambda: rewrite.outcome is not None)
         await source.put(b"after")
+
+
+async def test_waiting_for_the_batches_of_a_tablet_ends_when_it_is_dropped(tmp_path):
+    async with running(tmp_path) as source:
+        await source.begin_move()
+        replication = source.world.node._replication
+        storage = replication.storage
+        (chain,) = storage.chains.values()
+        link = Link(SHARD, source.shard.epoch, chain.end, chain.tablet, 0)
+        storage.append(Group(0, chain.end.version + 1, [link], NO_ROWS), [chain])
+        waiting = asyncio.ensure_future(replication.apply_through({chain: chain.end}))
+        asyncio.get_running_loop().call_soon(storage.end, chain.tablet)
+        with pytest.raises(ShardUnavailable, match="dropped"):
+            await asyncio.wait_for(waiting, 5)
