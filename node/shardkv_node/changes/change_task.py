@@ -13,6 +13,9 @@ from contextlib import suppress
 from functools import partial
 from time import monotonic
 
+from msgspec.structs import replace
+
+from shardkv.control.node_report import ChangeReport
 from shardkv.control.node_steps import Fence, JoinChange, ends_fence
 from shardkv.errors import ShardKVError, ShardUnavailable
 from shardkv.topology.documents import TopologyBound
@@ -38,6 +41,10 @@ class ChangeTask(ABC):
 
     def update(self, step: JoinChange) -> None:
         self.step = step
+
+    def report(self) -> ChangeReport | None:
+        """Return the progress for the controller. None: another node reports it."""
+        return self.progress.report() if self.step.role in ("target", "owner") else None
 
     async def stop(self) -> None:
         """Stop the task. When this returns, only calls that already run in threads may still be active."""
@@ -136,6 +143,16 @@ class SplitMergeTask(ChangeTask):
         self._fencer = Fencer(context, step.change.id)
         self._parents: list[int] = []
         self._rewriting: TabletRewrite | None = None
+
+    def report(self) -> ChangeReport | None:
+        """A member reports too while the primary may be waiting for it, but without a rate: those of a job add up."""
+        rewriting, progress = self._rewriting, self.progress
+        if rewriting is not None and rewriting.outcome is None:
+            progress.add(max(0, rewriting.written_bytes() - progress.bytes_done))
+            progress.bytes_total = max(progress.bytes_total, progress.bytes_done)
+            if self.step.role == "member" and not rewriting.prepared:
+                return replace(progress.report(), bytes_s=0.0)
+        return super().report()
 
     async def stop(self) -> None:
         """Stop the task, and let the engine accept writes to the parents again. Their durable fences stay."""

@@ -359,7 +359,7 @@ class Reconciler:
 
     def change_reports(self) -> list[ChangeReport]:
         """Return the progress of the changes that this node carries out."""
-        return [task.progress.report() for task in self._tasks.values() if task.step.role in ("target", "owner")]
+        return [report for task in self._tasks.values() if (report := task.report()) is not None]
 
 
 def _replica_ids(shard: ShardDocument) -> list[tuple[str, int]]:

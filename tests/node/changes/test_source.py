@@ -17,6 +17,7 @@ from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaPut, Op
 from shardkv_node.changes.change_task import Fencer, SplitMergeTask
 from shardkv_node.changes.pacing import ChangeProgress, Pacing
+from shardkv_node.engine.compaction.runner import JobRunner
 from shardkv_node.engine.transfer.memtable_dump import decode_slice
 from shardkv_node.replication import snapshots
 from shardkv_node.replication.download import Download
@@ -198,3 +199,22 @@ async def test_waiting_for_the_batches_of_a_tablet_ends_when_it_is_dropped(tmp_p
         asyncio.get_running_loop().call_soon(storage.end, chain.tablet)
         with pytest.raises(ShardUnavailable, match="dropped"):
             await asyncio.wait_for(waiting, 5)
+
+
+@pytest.mark.parametrize("role", ["owner", "member"])
+async def test_a_split_reports_progress_during_a_job_and_after_it(tmp_path, monkeypatch, role):
+    """The controller aborts a change whose reports stay the same for `stuck_ms`."""
+    async with running(tmp_path) as source:
+        store, reconciler, results = source.context.store, source.world.node._reconciler, []
+        await source.context.between_groups(store.freezer.flush_soon)
+        await until(lambda: store.tablets.in_tables(source.context.tablet_of_shard(SHARD)))
+        await source.put(b"unflushed")
+        monkeypatch.setattr(store.jobs, "runner", JobRunner(results.append, inline=True))
+        split = Change("c0ffee", "split", 1, 1, at=1, children=[8, 9])
+        step = JoinChange(role, split, (SHARD,), (1,), "node-1", (b"8/c0ffee", b"9/c0ffee"))
+        reconciler._tasks[split.id] = SplitMergeTask(source.context, step)
+        await until(lambda: results)
+        (during,) = reconciler.change_reports()
+        results.pop()()
+        (after,) = reconciler.change_reports()
+        assert 0 < during.bytes_done == after.bytes_done <= after.bytes_total

@@ -30,12 +30,14 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from itertools import zip_longest
+from contextlib import suppress
+from itertools import count, zip_longest
 
-from shardkv.errors import InvalidArgument, ShardKVError
+from shardkv.errors import InvalidArgument, ShardKVError, StorageError
 from shardkv_node.engine.compaction.job import CompactionJob
 from shardkv_node.engine.compaction.picker import PickerOptions, pick_part
 from shardkv_node.engine.compaction.worker_protocol import Outcome
+from shardkv_node.engine.files.filenames import table_name, table_path
 from shardkv_node.engine.memtable.memtable import Memtable
 from shardkv_node.engine.split_merge.dedupe_merge import DedupeMerge
 from shardkv_node.engine.store_core import StoreCore
@@ -98,6 +100,9 @@ class TabletRewrite(ABC):
             tablet.number: [[] for _ in range(self._depth + 1)] for tablet in self.new_tablets
         }
         self._job_running = False
+        self._job: CompactionJob | None = None
+        """The running job, unless it merges dedupe records."""
+        self._vfs = core.vfs
         self._advancing = self._step_again = False
         self._catalog.pin(self._inputs)
         if rewrite:
@@ -129,6 +134,15 @@ class TabletRewrite(ABC):
         finally:
             self._advancing = False
 
+    def written_bytes(self) -> int:
+        """Return the size of the new tables, including those of the running job, which may take minutes."""
+        size = sum(meta.size for meta in self._new_tables())
+        if self._job is not None:
+            with suppress(StorageError):  # at the first file that does not exist yet
+                for number in count(self._job.file_number):
+                    size += self._vfs.size(table_path(self._jobs.directory, table_name(number, self._job.job_id)))
+        return size
+
     def cancel(self) -> None:
         """Abort, unless it has finished. The sources stay unchanged and accept writes again."""
         self.give_up(InvalidArgument(f"{self._what} was cancelled."))
@@ -156,7 +170,7 @@ class TabletRewrite(ABC):
             self._job_running = True
             self._start = task.stop
             first = self._round == 0  # then the task has all existing rows of its key range
-            job = CompactionJob(
+            job = self._job = CompactionJob(
                 **self._jobs.output(lowest=first),
                 tablet=self.new_tablets[0].number,
                 runs=self._jobs.inputs(task.runs),
@@ -215,7 +229,7 @@ class TabletRewrite(ABC):
         self._flushed += metas
 
     def _on_job_done(self, outcome: Outcome) -> None:
-        self._job_running = False
+        self._job_running, self._job = False, None
         try:
             tables = self._jobs.open_outputs(outcome)
         except ShardKVError as error:
