@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -238,8 +239,13 @@ def test_a_start_without_one_node_serves_the_rest_and_the_node_as_soon_as_it_can
             "node-2": "serving",
             "router-1": "serving",
         }
-        (tmp_path / "kept").rename(data / "node-1" / "node.json")
-        until(lambda: cluster_status(Layout(data))["state"] == "serving", timeout_s=HANGS_S)
+
+        def serves_after_repair():  # a start that is in progress overwrites the file
+            if not (serves := cluster_status(Layout(data))["state"] == "serving"):
+                os.replace(shutil.copy(tmp_path / "kept", tmp_path / "copy"), data / "node-1" / "node.json")
+            return serves
+
+        until(serves_after_repair, timeout_s=HANGS_S)
     finally:
         assert command("cluster", "down", "--data-dir", data).returncode == 0
 
