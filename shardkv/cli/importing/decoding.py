@@ -66,6 +66,7 @@ def utf8_chunks(file: BinaryIO, encoding: str | None, detected: list[str]) -> It
 def _canonical(encoding: str) -> str:
     try:
         "a".encode(encoding)  # also rejects codecs that are not for text, such as base64
+        b"\xff".decode(encoding, "replace")  # and idna, which is for host names
     except (LookupError, ValueError):
         raise InvalidArgument(f"Unknown encoding {encoding!r}.", hint="Examples: utf-8, utf-16, cp1252.") from None
     return codecs.lookup(encoding).name

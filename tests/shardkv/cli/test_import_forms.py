@@ -211,3 +211,9 @@ def test_an_import_needs_no_progress_file(run, router, tmp_path):
 
 def test_a_column_may_be_named_like_a_separator_line():
     assert items_of("sep=x\n1\n", key="sep=x") == [{"sep=x": "1"}]
+
+
+@pytest.mark.parametrize("encoding", ["idna", "punycode"])
+def test_an_encoding_for_host_names_is_refused(encoding, run, router):
+    done = run("import", "-", "--encoding", encoding, stdin=CSV.encode())
+    assert done.code == 2 and f"Unknown encoding '{encoding}'" in done.err
