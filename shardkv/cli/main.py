@@ -15,9 +15,10 @@ from typing import Any
 import click
 
 from shardkv import __version__
+from shardkv.cli.closed_streams import replace_closed_streams
 from shardkv.cli.options import keyspaces
 from shardkv.cli.terminal import echo
-from shardkv.errors import ConditionFailed, ConfigError, RequestError, ShardKVError
+from shardkv.errors import ConditionFailed, ConfigError, InvalidArgument, RequestError, ShardKVError
 
 NOT_FOUND, USAGE, UNAVAILABLE, INTERRUPTED = 1, 2, 3, 130
 
@@ -140,11 +141,17 @@ def cli(ctx: click.Context, router: str | None, keyspace: str | None) -> None:
 
 def main(arguments: list[str] | None = None, *, obj: dict[str, Any] | None = None) -> int:
     """Run a command line and return the exit code. `obj`: the session, for a line of `shardkv shell`."""
+    closed_stdout = replace_closed_streams()
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="surrogateescape")  # a path that is not UTF-8 is printed as it is
     try:
         result = cli.main(args=arguments, prog_name="shardkv", standalone_mode=False, obj=obj)
         sys.stdout.flush()
+        if closed_stdout is not None and closed_stdout.lost_output and not result:
+            raise InvalidArgument(
+                "Standard output is closed. The command ran, but its output is lost.",
+                hint=f"To discard the output, redirect it to {os.devnull}.",
+            )
     except click.ClickException as error:
         error.show()
         return USAGE if isinstance(error, click.UsageError) else error.exit_code
