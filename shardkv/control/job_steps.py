@@ -93,7 +93,7 @@ class JobRun(JobTxn):
     def _add(self) -> None:
         node = self._job.args["node"]
         if self._job.state == "planned":
-            if not self._cluster.accepts_shards(node) and node in self._topology.nodes:
+            if desired_state(self._topology, node) != "active":
                 self._end("failed", f"Node {node} is {desired_state(self._topology, node)}: it takes no shards.")
             elif not self._cluster.is_up(node):
                 self._set(problem=f"Node {node} has not joined yet.")
