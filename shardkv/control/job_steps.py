@@ -30,6 +30,7 @@ from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import (
     HASH_TOKENS,
     JOBS,
+    SHARDS,
     WANTED,
     DesiredNodeDocument,
     JobDocument,
@@ -159,7 +160,9 @@ class JobRun(JobTxn):
             self._start([])
         unreachable = self._cluster.is_unreachable(node) or node not in self._topology.nodes
         held = self._topology.shards.held_by(node)
-        owned = [shard for shard in held if not (shard.dropped and unreachable)]  # the drop waits for this removal
+        revisions = [self._topology.revision_of(f"{SHARDS}{shard.id}") for shard in held if shard.dropped]
+        is_deleting = bool(revisions) and not unreachable and node in self._cluster.unreported(max(revisions))
+        owned = [shard for shard in held if is_deleting or not shard.dropped]  # a drop waits for every absent node
         changing = self._topology.shards.changing.values()
         incoming = [shard for shard in changing if shard.change and shard.change.target == node]
         self._record_moves(owned)
@@ -244,6 +247,9 @@ class JobRun(JobTxn):
             else:
                 self._end("done", done=children)
             return
+        if shard.dropped:
+            self._end("failed", f"Keyspace {shard.keyspace!r} was dropped.")
+            return
         at = self._split_token(shard)
         if at is not None and self._may_rewrite(shard):
             begin_split(self._builder, shard, at, change=self._new_change_id(), **self._change_fields())
@@ -281,6 +287,8 @@ class JobRun(JobTxn):
                 self._end("failed", f"Shards {pair[0]} and {pair[1]} do not both exist any more.")
             else:
                 self._end("done", done=children)
+        elif left.dropped or right.dropped:
+            self._end("failed", f"Keyspace {left.keyspace!r} was dropped.")
         elif left.change is None and right.change is None:
             self._merge_or_colocate(left, right)
 
@@ -340,7 +348,7 @@ class JobRun(JobTxn):
 
     def _is_obsolete(self, shard: ShardDocument, move: PlannedMove) -> bool:
         cluster, args = self._cluster, self._job.args
-        if move.source not in shard.holders or not cluster.accepts_shards(move.target):
+        if shard.dropped or move.source not in shard.holders or not cluster.accepts_shards(move.target):
             return True
         if move.target in shard.holders:  # a handover, unless another job has put a copy there
             wanted = "source" not in args if self._job.kind == "move" else shard.node == move.source

@@ -1,5 +1,7 @@
 """A job that cannot continue ends, or says what it is waiting for."""
 
+import pytest
+
 from tests.shardkv.control.replica_world import ReplicaWorld
 
 
@@ -9,3 +11,30 @@ def test_adding_a_node_fails_if_it_is_removed_before_it_joins():
     world.ask("remove_node", name="n4")
     world.tick(3)
     assert [job.state for job in world.jobs] == ["failed", "done"]
+
+
+@pytest.mark.parametrize(
+    ("verb", "arguments", "state"),
+    [
+        ("remove_node", {"name": "n1"}, "done"),
+        ("move_shard", {"shard": 1, "node": "n4"}, "failed"),
+        ("split_shard", {"shard": 1}, "failed"),
+        ("merge_shards", {"left": 1, "right": 2}, "failed"),
+    ],
+)
+def test_no_job_waits_for_a_drop_that_an_absent_node_delays(verb, arguments, state):
+    world = ReplicaWorld("abcde")
+    world.fail("n5")
+    world.ask(verb, **arguments)
+    world.ask("drop_keyspace", name="default")
+    world.tick(3)
+    assert world.shards and world.jobs[0].state == state
+
+
+def test_a_repair_skips_the_shards_of_a_dropped_keyspace():
+    world = ReplicaWorld("abcd", shards=40)
+    world.fail("n1")
+    world.tick(2, step_ms=600_000)
+    world.ask("drop_keyspace", name="default")
+    world.finish()
+    assert world.jobs[0].skipped
