@@ -103,12 +103,13 @@ class JobTxn:
     def _may_rewrite(self, *shards: ShardDocument) -> bool:
         """Whether a split or merge of these shards, which have the same primary, can start now."""
         first = shards[0]
-        if not self._may_start(first) or any(each.id in self._cluster.reserved or each.successor for each in shards):
+        if not self._may_start(first) or any(each.id in self._cluster.reserved for each in shards):
             return False
         if len({*first.holders}.intersection(*map(self._cluster.in_sync, shards))) < first.min_isr:
             self._wait_for(*first.holders)
             return False
-        return self._cluster.may_change(first.node) and self._reserve_ids()
+        is_handed_over = any(each.successor for each in shards)
+        return not is_handed_over and self._cluster.may_change(first.node) and self._reserve_ids()
 
     def _start_move(self, shard: ShardDocument, source: str, target: str) -> None:
         """Start to replace the copy on `source`, which may be down, if that is due."""
@@ -131,6 +132,8 @@ class JobTxn:
             self._on_started([shard], shard.node, target)
 
     def _hand_over(self, shard: ShardDocument, follower: str) -> None:
+        if shard.successor and len(self._cluster.in_sync(shard)) < shard.min_isr:
+            self._wait_for(shard.node, *shard.holders)
         if shard.successor or not self._may_start(shard):
             return
         if follower in self._cluster.in_sync(shard):

@@ -105,7 +105,7 @@ def adjust_replicas(
     layout, problem = layout or layout_of(cluster), ""
     filling = Counter(shard.node for shard in shards if any(map(cluster.is_up, {*shard.holders} - {*shard.isr})))
     for shard in shards:
-        if shard.id in cluster.reserved or shard.successor:
+        if shard.id in cluster.reserved or (shard.successor and len(cluster.in_sync(shard)) >= shard.min_isr):
             continue
         if len(shard.holders) > replicas:
             removed = _removals(cluster, layout, shard, replicas)

@@ -38,3 +38,14 @@ def test_a_repair_skips_the_shards_of_a_dropped_keyspace():
     world.ask("drop_keyspace", name="default")
     world.finish()
     assert world.jobs[0].skipped
+
+
+def test_jobs_name_the_node_that_blocks_a_handover():
+    world = ReplicaWorld("abc", shards=1)
+    world.fail("n1", "n3")
+    world.ask("move_shard", shard=1, node="n2")
+    world.tick()
+    world.ask("split_shard", shard=1)
+    world.ask("set_replicas", keyspace="default", replicas=1)
+    world.tick(2)
+    assert [job.problem for job in world.jobs] == ["Waiting for node n1, which is not running."] * 3
