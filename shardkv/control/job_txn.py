@@ -71,6 +71,8 @@ class JobTxn:
         if attempt is None:
             return True
         if self._wall_ms < attempt.next_ms <= self._wall_ms + self._settings.backoff_most_ms:
+            if shard.problem:
+                self._set(problem=f"Shard {shard.id} will be tried again. {shard.problem}")
             return False
         if attempt.count >= self._settings.attempts_max:
             reason = shard.problem or "The reason is unknown."

@@ -2,6 +2,7 @@
 
 import pytest
 
+from shardkv.control import changes
 from tests.shardkv.control.replica_world import ReplicaWorld
 
 
@@ -49,3 +50,13 @@ def test_jobs_name_the_node_that_blocks_a_handover():
     world.ask("set_replicas", keyspace="default", replicas=1)
     world.tick(2)
     assert [job.problem for job in world.jobs] == ["Waiting for node n1, which is not running."] * 3
+
+
+def test_a_job_says_why_its_last_attempt_failed():
+    world = ReplicaWorld("abcd")
+    world.ask("move_shard", shard=1, node="n4")
+    world.tick()
+    world.apply(changes.abort(world.book.topology, 1, world.book.shard(1).change.id, "The disk is full."))
+    world.tick(step_ms=1)
+    assert "The disk is full." in world.jobs[0].problem
+    world.finish()
