@@ -16,6 +16,7 @@ from shardkv.control.jobs import ACTIVE, new_job
 from shardkv.control.keyspaces import active_nodes
 from shardkv.control.placement import check_replicas, upgrade_problem
 from shardkv.control.planner import Layout
+from shardkv.control.replica_status import room_problem
 from shardkv.control.replicas import copies_of, majority, with_learners, without_followers
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import KEYSPACES, NODES, WANTED, PlannedMove, ShardDocument
@@ -123,7 +124,7 @@ def adjust_replicas(
                 break
         elif not problem and (absent := next(filter(cluster.is_unreachable, shard.holders), None)):
             problem = f"Waiting for node {absent}, which is not running."
-    return problem
+    return problem or room_problem(cluster, shards)
 
 
 def layout_of(cluster: ClusterState) -> Layout:

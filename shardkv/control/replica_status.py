@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import msgspec
 
@@ -11,6 +11,9 @@ from shardkv.control.jobs import ACTIVE
 from shardkv.control.replicas import copies_of
 from shardkv.topology.documents import ShardDocument
 from shardkv.units import counted
+
+DISK_RESERVE_BYTES = 256 << 20
+"""The default of `disk_reserve_bytes`, which a snapshot must leave free. Nodes do not report their own value."""
 
 
 class ReplicaStatus(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -72,8 +75,26 @@ def hosts_of(cluster: ClusterState, shard: ShardDocument) -> int:
     return len({cluster.hosts.get(node) for node in shard.holders})
 
 
+def room_problem(cluster: ClusterState, shards: Iterable[ShardDocument]) -> str:
+    """Name a node that may have no room for a replica that it must fetch; empty if there is none.
+
+    This is an estimate, since sizes are reported before compression.
+    """
+    for shard in shards:
+        for node in (each.node for each in shard.replicas if not each.in_sync and cluster.is_up(each.node)):
+            report = cluster.last_reports[node].report
+            free = report.free_bytes if report is not None else None
+            if free is not None and free < cluster.bytes_of(shard.id) + DISK_RESERVE_BYTES:
+                return (
+                    f"Node {node} may have no room for its replica of shard {shard.id}. Free space on its disk, or "
+                    "replace the node."
+                )
+    return ""
+
+
 def replica_advice(cluster: ClusterState) -> list[str]:
-    return [*_outage_advice(cluster), *_drift_advice(cluster), *_keyspace_advice(cluster)]
+    no_room = room_problem(cluster, (shard for shard in cluster.topology.shards.values() if not shard.dropped))
+    return [*_outage_advice(cluster), *filter(None, [no_room]), *_drift_advice(cluster), *_keyspace_advice(cluster)]
 
 
 def _outage_advice(cluster: ClusterState) -> Iterator[str]:

@@ -3,7 +3,8 @@
 import pytest
 
 from shardkv.control import changes
-from tests.shardkv.control.replica_world import ReplicaWorld
+from shardkv.control.status import describe_status
+from tests.shardkv.control.replica_world import SHARD_BYTES, ReplicaWorld
 
 
 def test_adding_a_node_fails_if_it_is_removed_before_it_joins():
@@ -60,3 +61,16 @@ def test_a_job_says_why_its_last_attempt_failed():
     world.tick(step_ms=1)
     assert "The disk is full." in world.jobs[0].problem
     world.finish()
+
+
+def test_a_node_without_room_for_a_new_replica_is_named(monkeypatch):
+    world = ReplicaWorld("abc", shards=1, replicas=1)
+    monkeypatch.setattr(world, "_run_nodes", lambda: None)  # no replica catches up
+    world.reported = {"n2": {"free_bytes": 100 * SHARD_BYTES}, "n3": {"free_bytes": SHARD_BYTES}}
+    world.ask("set_replicas", keyspace="default", replicas=3)
+    world.tick(2)
+    assert "n3 may have no room" in world.jobs[0].problem
+    assert world.jobs[0].problem in describe_status(world.state()).advice
+    world.reported.clear()
+    world.tick()
+    assert not world.jobs[0].problem
