@@ -15,7 +15,7 @@ from shardkv.control.changes import TransactionBuilder, carriers
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.replicas import next_epoch
 from shardkv.errors import InvalidArgument
-from shardkv.topology.documents import CLUSTER_KEY, NODES, WANTED, Replica, ShardDocument
+from shardkv.topology.documents import CLUSTER_KEY, NODES, SHARDS, WANTED, Replica, ShardDocument
 from shardkv.wire.messages import MetaTxn
 
 TERM_GAP = 1_000
@@ -75,6 +75,11 @@ def choose_survivor(cluster: ClusterState, shard: ShardDocument, lost: Collectio
                 hint="Start it. If its data is lost too, name it in `shardkv cluster recover --accept-data-loss`.",
             )
     running = [replica for replica in shard.replicas if cluster.is_up(replica.node)]
+    for replica in running:
+        if replica.node not in lost and not _has_reported(cluster, shard, replica.node):
+            raise InvalidArgument(
+                f"Node {replica.node} has not reported its copy of shard {shard.id} yet.", hint="Retry in a moment."
+            )
     positions = [(position, each.node) for each in running if (position := _position(cluster, shard, each))]
     if positions:
         return Recovered(shard.id, shard.keyspace, max(positions)[1], "older")
@@ -87,6 +92,12 @@ def choose_survivor(cluster: ClusterState, shard: ShardDocument, lost: Collectio
             f"No running node can take shard {shard.id}.", hint="Add one with `shardkv cluster add-node`."
         )
     return Recovered(shard.id, shard.keyspace, candidates[shard.id % len(candidates)], "empty")
+
+
+def _has_reported(cluster: ClusterState, shard: ShardDocument, node: str) -> bool:
+    """Whether a node has reported its position, or knows the shard's document and so has no copy."""
+    report, revision = cluster.last_reports[node].report, cluster.topology.revision_of(f"{SHARDS}{shard.id}")
+    return report is not None and (shard.id in report.replication.positions or report.revision >= revision)
 
 
 def _position(cluster: ClusterState, shard: ShardDocument, replica: Replica) -> tuple[int, int] | None:

@@ -3,7 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
+from shardkv.control.cluster_state import LastReport
 from shardkv.control.node_report import LagReport, NodeReport, ReplicationReport
+from shardkv.control.recovery import plan_recovery
 from shardkv.control.replica_status import Behind
 from shardkv.control.status import describe_status
 from shardkv.errors import InvalidArgument
@@ -109,3 +111,11 @@ def test_an_empty_directory_that_never_registered_does_not_hide_the_real_node():
     world.ask("move_shard", shard=1, node="n2")
     world.finish()
     assert world.book.shard(1).node == "n2"
+
+
+def test_the_copy_of_a_node_that_is_still_starting_is_not_taken_for_empty():
+    cluster = without_isr(shards=1).state()
+    starting = NodeReport("n3", cluster.topology.nodes["n3"].incarnation, revision=0)
+    cluster.last_reports["n3"] = LastReport(starting, cluster.now_ms)
+    with pytest.raises(InvalidArgument, match="n3 has not reported its copy of shard 1"):
+        plan_recovery(cluster, ["n1", "n2"])
