@@ -173,6 +173,10 @@ class JobRun(JobTxn):
         if sole and self._job.args.get("accept_data_loss") == node:
             self._abandon(node, [shard for shard in sole if shard.id not in self._cluster.reserved])
         elif sole:
+            if replaceable := {shard.id: shard for shard in owned if shard.isr != [node]}:
+                self._drain(node, replaceable)  # no repair does that for a node that is being removed
+            if self._job.state in ENDED:
+                return
             self._set(
                 problem=f"Node {node} is not running and has the only copy of {len(sole)} shards. Start it again, or "
                 f"accept the loss of its data: `shardkv cluster remove-node {node} --force --accept-data-loss {node}`."

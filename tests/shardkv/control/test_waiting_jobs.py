@@ -74,3 +74,16 @@ def test_a_node_without_room_for_a_new_replica_is_named(monkeypatch):
     world.reported.clear()
     world.tick()
     assert not world.jobs[0].problem
+
+
+def test_a_removal_that_waits_for_an_only_copy_replaces_the_other_replicas():
+    world = ReplicaWorld("abcd")
+    world.ask("create_keyspace", name="cache", replicas=1)
+    world.fail("n1")
+    world.ask("remove_node", name="n1")
+    world.tick(30, step_ms=60_000)
+    assert {shard.keyspace for shard in world.shards if "n1" in shard.holders} == {"cache"}
+    assert "has the only copy" in world.jobs[0].problem
+    world.down.clear()
+    world.finish()
+    assert not world.held()["n1"]
