@@ -137,7 +137,7 @@ def _appoint(builder: TransactionBuilder, shard: ShardDocument, choice: Recovere
     replicas = [
         Replica(primary.name, primary.disk, since, in_sync=True)
         if each.node == replaced
-        else Replica(each.node, nodes[each.node].disk, epoch)
+        else Replica(each.node, nodes[each.node].disk if each.node in nodes else each.disk, epoch)
         for each in shard.replicas
     ]
     builder.put_shard(replace(shard, node=primary.name, incarnation=primary.incarnation, replicas=replicas))

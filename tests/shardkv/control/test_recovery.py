@@ -119,3 +119,18 @@ def test_the_copy_of_a_node_that_is_still_starting_is_not_taken_for_empty():
     cluster.last_reports["n3"] = LastReport(starting, cluster.now_ms)
     with pytest.raises(InvalidArgument, match="n3 has not reported its copy of shard 1"):
         plan_recovery(cluster, ["n1", "n2"])
+
+
+def test_a_loss_is_accepted_for_a_node_that_has_not_started_since_a_rebuild():
+    world = without_isr(shards=1)
+    world.ask("recover", lost=["n1", "n2"])
+    world.book.join("n4", "d")
+    world.down = {"n3"}
+    report(world, "n1", positions={1: (world.book.shard(1).replica_on("n1").since, 1, 900)})
+    for each in world.reports():
+        world.controller.on_report(each, world.now_ms)
+    world.ask("remove_node", name="n3", force=True, accept_data_loss="n3")
+    world.book.put(**{"nodes/n3": None})
+    for txn in world.controller.tick(world.book.topology, world.now_ms, world.now_ms):
+        world.apply(txn)
+    assert world.book.shard(1).node == "n1"
