@@ -141,13 +141,15 @@ def rebuild(
         puts = [MetaPut(REBUILD_COUNTER, encode_document(CounterDocument(rebuilds(newest.view()) + 1)))]
         followers = {name for shard in newest.view().shards.values() if copies_of(shard) > 1 for name in shard.holders}
         replaced = {REBUILD_COUNTER, *(f"{NODES}{name}" for name in present | ({*accepted} - followers))}
+        removed = {name for name, wanted in newest.view().wanted.items() if wanted.state == "removed"}
+        members = [node for node in nodes if node.name not in removed] or nodes  # a removed node never starts again
         for key, value, _ in newest.entries:
             document = decode_document(key, value)
             if isinstance(document, ShardDocument):
                 if document.replicas:
-                    document = _with_primary(document, nodes, set(accepted), report)
+                    document = _with_primary(document, members, set(accepted), report)
                 else:
-                    document = _with_owner(document, nodes, absent_nodes, set(accepted), report)
+                    document = _with_owner(document, members, absent_nodes, set(accepted), report)
                 report.shards += 1
                 value = msgspec.msgpack.encode(document)
             # Nodes that are present register again; lost ones are removed, unless they stay listed as learners.

@@ -15,6 +15,7 @@ from shardkv.topology.documents import (
     CLUSTER_KEY,
     Change,
     ClusterDocument,
+    DesiredNodeDocument,
     KeyspaceDocument,
     NodeDocument,
     Replica,
@@ -109,6 +110,16 @@ def test_a_shard_whose_newest_owner_is_lost_goes_to_nobody_unless_that_is_accept
     report = rebuild(str(tmp_path), ["node-2"])
     assert (report.missing, report.given) == ({}, {"node-2": [1, 2]})
     assert Path(report.kept).is_dir()
+    assert {each.node for each in made(tmp_path).shards.values()} == {"node-1"}
+
+
+@pytest.mark.parametrize("replicas", [[], [Replica("node-2", "32" * 16, 1, in_sync=True)]])
+def test_a_removed_node_gets_no_lost_shard(tmp_path, replicas):
+    removed = ("wanted/node-3", encode_document(DesiredNodeDocument("node-3", state="removed")))
+    known = topology([shard(number, "node-2", replicas=replicas) for number in (1, 2)])
+    for name in ("node-1", "node-3"):
+        make_node(tmp_path, name, [], known.with_entries(REVISION + 1, [removed]))
+    rebuild(str(tmp_path), ["node-2"])
     assert {each.node for each in made(tmp_path).shards.values()} == {"node-1"}
 
 
