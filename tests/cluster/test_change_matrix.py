@@ -103,6 +103,7 @@ class Case:
     def _halves(self) -> tuple:  # type: ignore[type-arg]
         made = self.admin.wait_job(self.admin.split_shard(self.shard.id).id)
         assert made.state == "done", made
+        until(lambda: not left_over(self.world), what="the split's fence is removed")  # or the node stops for that
         left, right = (next(one for one in self.admin.shards() if one.id == each) for each in made.done)
         return left, right
 

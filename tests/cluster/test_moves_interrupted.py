@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv import Client
+from shardkv import Admin, Client
 from shardkv.topology.documents import ShardDocument
 from shardkv_node.changes.failpoints import VARIABLE
 from tests.worlds.changes import SMALL, Meta, check_owners, status_of, still_rows
@@ -69,6 +69,8 @@ class Interrupted:
         self.world.kill(name)
         self.world.restart(name, **{VARIABLE: f"{step}:{how}" if how else step})
         self.world.wait_serving()
+        with Admin(self.world.addresses, timeout=30) as admin:  # without a recent report, a change is aborted
+            until(lambda: all(node.state == "serving" for node in admin.nodes()), what="the nodes report")
         return name
 
     def begin(self) -> None:
