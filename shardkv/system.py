@@ -294,6 +294,12 @@ def memory_of(process: psutil.Process) -> int:
     return int(process.memory_info().rss)
 
 
+def pin_to_cores(cores: Sequence[int]) -> None:
+    """Run this process only on these cores. Does nothing on systems other than Linux."""
+    if sys.platform == "linux":
+        os.sched_setaffinity(0, cores)
+
+
 def open_pidfd(pid: int) -> int | None:
     """Open a pidfd; None if the system, the sandbox or Python does not support it. Raises OSError."""
     if hasattr(os, "pidfd_open"):

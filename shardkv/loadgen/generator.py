@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Callable
 from contextlib import closing
@@ -12,6 +11,7 @@ from shardkv.loadgen.cpu import cpu_s_of
 from shardkv.loadgen.driver import Driver, clock, connect
 from shardkv.loadgen.exchange import Exchange, WrongReply
 from shardkv.loadgen.load import Figures, Load
+from shardkv.system import pin_to_cores
 from shardkv.transport.address import format_address, problem_of
 
 SHARES = (0.5, 0.99, 0.999)
@@ -20,7 +20,7 @@ SHARES = (0.5, 0.99, 0.999)
 def generate(load: Load) -> Figures:
     """What came of the load; a server that cannot be reached or answers wrongly is told as the figures' `problem`."""
     if load.cores is not None:
-        os.sched_setaffinity(0, load.cores)
+        pin_to_cores(load.cores)
     exchanges = list(load.exchanges())
     server, dialect = load.server, load.server.dialect()
     lanes = []
