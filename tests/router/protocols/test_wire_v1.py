@@ -26,7 +26,7 @@ class OldPeer(Peer):
         return self.read()[2]
 
     def read(self):
-        _, (reply,) = msgpack.unpackb(self.stream.read(int.from_bytes(self.stream.read(4))))
+        _, (reply,) = msgpack.unpackb(self.stream.read(int.from_bytes(self.stream.read(4))), strict_map_key=False)
         return reply
 
 
