@@ -99,6 +99,7 @@ REMOVALS: dict[str, Removal] = {
     "fence-durable with abort-after-restart": Removal(
         frozenset(("fence-durable",)), _NO_ABORT_AFTER_RESTART, _AFTER_THE_FENCE
     ),
+    "abort-after-restart": Removal(patches=_NO_ABORT_AFTER_RESTART, tilt=_AFTER_THE_FENCE),
     "fence-drains": _named("fence-drains", tilt=Tilt(slow_disk_s=0.3, fury=0.2)),
     "whole-data": _named("whole-data", tilt=Tilt(often="ack cut", fury=0.5)),
     "synced-first": _named("synced-first"),
@@ -108,7 +109,6 @@ REMOVALS: dict[str, Removal] = {
 
 BACKED_UP: dict[str, Removal] = {
     "fence-durable": _named("fence-durable", tilt=_AFTER_THE_FENCE),
-    "abort-after-restart": Removal(patches=_NO_ABORT_AFTER_RESTART, tilt=_AFTER_THE_FENCE),
 }
 """Rules that another one backs up: nothing happens without one of them."""
 
@@ -122,6 +122,7 @@ NOTICED_AT: dict[str, tuple[int, ...]] = {
     "fence-reads": (6, 10),
     "fence-stays": (1, 0),
     "fence-durable with abort-after-restart": (3,),
+    "abort-after-restart": (47,),
     "fence-drains": (2, 1),
     "whole-data": (7,),
     "synced-first": (2, 3),
