@@ -13,10 +13,11 @@ from pathlib import Path
 
 import msgspec
 
-from shardkv.errors import StoreMismatch
+from shardkv.errors import StorageError, StoreMismatch
 from shardkv.topology.history import OUTDATED_HINT, lost_change
 from shardkv.topology.view import Topology
 from shardkv_node.changes.node_context import NodeContext
+from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.state_files import read_topology
 
 log = logging.getLogger(__name__)
@@ -27,7 +28,7 @@ class MetadataGuard:
 
     def __init__(self, context: NodeContext, directory: Path) -> None:
         self._context = context
-        self._known = _saved_topology(directory)
+        self._known = _saved_topology(context.vfs, directory)
         """The last view that passed."""
         self._revision = max(self._known.revision, context.fences.revision)
         self._started = False
@@ -76,10 +77,10 @@ class MetadataGuard:
             await register()
 
 
-def _saved_topology(directory: Path) -> Topology:
+def _saved_topology(vfs: Vfs, directory: Path) -> Topology:
     try:
-        saved = read_topology(directory)
+        saved = read_topology(directory, vfs)
         return Topology() if saved is None else saved.view()
-    except (msgspec.MsgspecError, ValueError, OSError) as error:
+    except (msgspec.MsgspecError, ValueError, StorageError) as error:
         log.warning("saved_topology_unreadable reason=%r", str(error))
         return Topology()

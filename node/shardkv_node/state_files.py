@@ -24,7 +24,7 @@ from shardkv.errors import StoreMismatch
 from shardkv.names import check_name
 from shardkv.topology.documents import METAS, ROUTERS, encode_document
 from shardkv.topology.view import Topology
-from shardkv_node.engine.files.vfs import OsVfs, WritableFile
+from shardkv_node.engine.files.vfs import OsVfs, Vfs, WritableFile
 
 IDENTITY_FILE, FENCES_FILE = "node.json", "fences.json"
 TOPOLOGY_FILE, TOPOLOGY_CHANGES_FILE = "topology.msgpack", "topology.changes"
@@ -38,7 +38,7 @@ STARTS_KEPT = 100
 T = TypeVar("T")
 
 
-def _read(vfs: OsVfs, path: str, kind: type[T], format_max: int = FORMAT) -> T | None:
+def _read(vfs: Vfs, path: str, kind: type[T], format_max: int = FORMAT) -> T | None:
     """Read a JSON file. None: it does not exist."""
     return decode_state(vfs.read_all(path), path, kind, format_max=format_max) if vfs.exists(path) else None
 
@@ -57,9 +57,9 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
     """How often `store repair` has changed the store. Each time, the node's replicas count as lost."""
 
 
-def needs_replication_log(directory: str) -> bool:
+def needs_replication_log(vfs: Vfs, directory: str) -> bool:
     """Return whether a directory is that of a node with a replication log."""
-    file = _read(OsVfs(), os.path.join(directory, IDENTITY_FILE), NodeFile, FORMAT_WITH_LOG)
+    file = _read(vfs, os.path.join(directory, IDENTITY_FILE), NodeFile, FORMAT_WITH_LOG)
     return file is not None and file.format >= FORMAT_WITH_LOG
 
 
@@ -72,9 +72,9 @@ class NodeIdentity:
     directory.
     """
 
-    def __init__(self, directory: str, name: str) -> None:
+    def __init__(self, directory: str, name: str, vfs: Vfs | None = None) -> None:
         self._path = os.path.join(directory, IDENTITY_FILE)
-        self._vfs = OsVfs()
+        self._vfs = vfs or OsVfs()
         self.file = self._load(name)
         """Its contents."""
 
@@ -142,9 +142,9 @@ class FenceFile:
     time. `holds` includes fences that are still being written, so that a shard that may be fenced is never served.
     """
 
-    def __init__(self, directory: str) -> None:
+    def __init__(self, directory: str, vfs: Vfs | None = None) -> None:
         self._path = os.path.join(directory, FENCES_FILE)
-        self._vfs = OsVfs()
+        self._vfs = vfs or OsVfs()
         contents = _read(self._vfs, self._path, _Fences) or _Fences(format=FORMAT, revision=0, fences=[])
         self.revision = self._saved_revision = contents.revision
         """Highest revision that the node has acted on since the metadata store was last restored."""
@@ -239,10 +239,10 @@ class TopologyFile:
     replaced. So a save costs about as much as the change, however large the cluster is.
     """
 
-    def __init__(self, directory: str) -> None:
+    def __init__(self, directory: str, vfs: Vfs | None = None) -> None:
         self._path = os.path.join(directory, TOPOLOGY_FILE)
         self._changes_path = os.path.join(directory, TOPOLOGY_CHANGES_FILE)
-        self._vfs = OsVfs()
+        self._vfs = vfs or OsVfs()
         self.saved: Topology | None = None
         """The topology on disk. None: not saved since the start, or the last save failed."""
         self._base = 0
@@ -276,17 +276,18 @@ class TopologyFile:
         file.sync()
 
 
-def read_topology(directory: Path) -> SavedTopology | None:
+def read_topology(directory: Path, vfs: Vfs | None = None) -> SavedTopology | None:
     """Return the newest topology that a node has saved; None if there is none.
 
-    Raises `msgspec.MsgspecError` if the file is invalid or has a newer format.
+    Raises `msgspec.MsgspecError` if the file is invalid or has a newer format; StorageError.
     """
-    if not (directory / TOPOLOGY_FILE).exists():
+    vfs = vfs or OsVfs()
+    if not vfs.exists(str(directory / TOPOLOGY_FILE)):
         return None
-    saved = decode_topology((directory / TOPOLOGY_FILE).read_bytes())
+    saved = decode_topology(vfs.read_all(str(directory / TOPOLOGY_FILE)))
     entries: dict[str, tuple[str, bytes, int]] = {entry[0]: entry for entry in saved.entries}
-    revision, path = saved.revision, directory / TOPOLOGY_CHANGES_FILE
-    for changes in _decode_changes(path.read_bytes()) if path.exists() else ():
+    revision, path = saved.revision, str(directory / TOPOLOGY_CHANGES_FILE)
+    for changes in _decode_changes(vfs.read_all(path)) if vfs.exists(path) else ():
         if changes.base == saved.revision:
             revision = changes.revision
             for key, document, written in changes.entries:

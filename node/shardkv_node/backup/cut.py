@@ -21,7 +21,7 @@ from shardkv.wire.frames import encode, shard_of
 from shardkv_node.backup.dump_file import DumpFile
 from shardkv_node.changes.failpoints import failpoint
 from shardkv_node.changes.node_context import NodeContext, called_back
-from shardkv_node.engine.files.vfs import OsVfs
+from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.tables.meta import TableMeta
 from shardkv_node.engine.transfer.outgoing import TabletPin
 
@@ -95,7 +95,8 @@ class Cut:
             if meta is None:
                 raise InvalidArgument(f"File {request.name!r} is not part of shard {request.shard}.")
             failpoint("backup.table")
-            return await self._context.in_thread(partial(_read, pin.path(request.name), meta, request.offset, size))
+            read = partial(_read, self._context.vfs, pin.path(request.name), meta, request.offset, size)
+            return await self._context.in_thread(read)
         finally:
             self._check_open()  # the dump of a closed pin ends early
 
@@ -131,7 +132,7 @@ class Cut:
             pin.close()
 
 
-def _read(path: str, meta: TableMeta, offset: int, size: int) -> BackupPiece:
-    with closing(OsVfs().open_read(path)) as file:
+def _read(vfs: Vfs, path: str, meta: TableMeta, offset: int, size: int) -> BackupPiece:
+    with closing(vfs.open_read(path)) as file:
         data = file.pread(offset, size)
     return BackupPiece(data, meta.crc32c if offset + size >= meta.size or len(data) < size else None)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from contextlib import closing
 
 import google_crc32c
 import zstandard
@@ -11,7 +12,7 @@ import zstandard
 from shardkv.errors import InvalidArgument
 from shardkv.wire.backup import BackupPiece
 from shardkv.wire.frames import encode
-from shardkv_node.engine.files.vfs import reported
+from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.transfer.memtable_dump import DumpSlice, decode_slice
 from shardkv_node.engine.transfer.outgoing import TabletPin
 
@@ -42,11 +43,14 @@ class DumpFile:
         return BackupPiece(data, None if self._unread else self._crc32c)
 
 
-def read_slices(path: str) -> Iterator[DumpSlice]:
+def read_slices(vfs: Vfs, path: str) -> Iterator[DumpSlice]:
     """Yield the slices of a file. Raises InvalidArgument, StorageError."""
-    with reported("read", path), open(path, "rb") as file:
-        while length := file.read(LENGTH_BYTES):
+    with closing(vfs.open_read(path)) as file:
+        offset = 0
+        while length := file.pread(offset, LENGTH_BYTES):
+            data = file.pread(offset + LENGTH_BYTES, int.from_bytes(length, "big"))
+            offset += LENGTH_BYTES + len(data)
             try:
-                yield decode_slice(zstandard.decompress(file.read(int.from_bytes(length, "big"))))
+                yield decode_slice(zstandard.decompress(data))
             except zstandard.ZstdError as error:
                 raise InvalidArgument(f"Invalid slice of a dump: {error}.") from error

@@ -6,20 +6,16 @@ Invariant: the tablet is created complete, by one manifest edit, and only for a 
 from __future__ import annotations
 
 import os
-import shutil
 from functools import partial
 
 import google_crc32c
 
 from shardkv.control.node_steps import label_on
-from shardkv.data_directory import open_private
 from shardkv.errors import DiskFull, InvalidArgument, ShardUnavailable
-from shardkv.system import sync_file
 from shardkv.wire.backup import DUMP, RestoreBegin, RestoreWrite
 from shardkv_node.backup.dump_file import read_slices
 from shardkv_node.changes.failpoints import failpoint
 from shardkv_node.changes.node_context import NodeContext
-from shardkv_node.engine.files.vfs import OsVfs, reported
 from shardkv_node.engine.transfer.outgoing import decode_manifest
 from shardkv_node.engine.transfer.staging import StagingImport
 
@@ -36,6 +32,8 @@ class Upload:
         self._unwritten = {DUMP, *self._manifest.files}
         self._directory = os.path.join(context.incoming, f"{request.shard}-{os.urandom(4).hex()}")
         self._crc32c = 0
+        self._offsets: dict[str, int] = {}
+        """Bytes received, by file."""
 
     def _missing_label(self) -> bytes | None:
         """Return the label of the tablet to create. None: it exists."""
@@ -53,14 +51,14 @@ class Upload:
         return True
 
     def _make_directory(self) -> None:
-        room = OsVfs().free_bytes(self._store.directory) - self._store.options.disk_reserve_bytes
+        room = self._context.vfs.free_bytes(self._store.directory) - self._store.options.disk_reserve_bytes
         if self._size > room:
             raise DiskFull(
                 f"Node {self._node} has room for {max(room, 0):,} bytes, but shard {self._shard} needs {self._size:,}.",
                 hint="Free some space, and run the restore again.",
             )
         for directory in (self._context.incoming, self._directory):
-            OsVfs().make_dirs(directory)
+            self._context.vfs.make_dirs(directory)
 
     async def write(self, request: RestoreWrite) -> None:
         if request.name not in self._unwritten:
@@ -72,16 +70,16 @@ class Upload:
     def _append(self, request: RestoreWrite) -> None:
         path, piece = os.path.join(self._directory, request.name), request.piece
         self._crc32c = google_crc32c.extend(self._crc32c, piece.data)
-        with reported("write", path), open(open_private(path, os.O_WRONLY | os.O_APPEND), "ab") as file:
-            file.write(piece.data)
-            if piece.crc32c is not None:
-                if piece.crc32c != self._crc32c:
-                    raise ShardUnavailable(f"File {request.name} was damaged on its way to node {self._node}.")
-                file.flush()
-                if request.name != DUMP:
-                    sync_file(file.fileno())
-                self._unwritten.remove(request.name)
-                self._crc32c = 0
+        offset = self._offsets.get(request.name, 0)
+        self._context.vfs.write_at(path, offset, piece.data)
+        self._offsets[request.name] = offset + len(piece.data)
+        if piece.crc32c is not None:
+            if piece.crc32c != self._crc32c:
+                raise ShardUnavailable(f"File {request.name} was damaged on its way to node {self._node}.")
+            if request.name != DUMP:
+                self._context.vfs.sync_file(path)
+            self._unwritten.remove(request.name)
+            self._crc32c = 0
 
     async def install(self) -> None:
         if self._unwritten:
@@ -106,11 +104,11 @@ class Upload:
         failpoint("restore.installed")
 
     def _fetch(self, found: StagingImport) -> None:
-        for each in read_slices(os.path.join(self._directory, DUMP)):
+        for each in read_slices(self._context.vfs, os.path.join(self._directory, DUMP)):
             found.add_slice(each)
             if found.dump_bytes > self._store.options.memtable_bytes_max // 2:
                 found.write_dump()
         found.fetch()
 
     async def remove_files(self) -> None:
-        await self._context.after_threads(partial(shutil.rmtree, self._directory, ignore_errors=True))
+        await self._context.after_threads(partial(self._context.vfs.remove_tree, self._directory))

@@ -14,6 +14,8 @@ from shardkv.limits import Limits
 from shardkv.wire.hello import Identity
 from shardkv_node.changes.resolver import ChangeResolver, TopologyWatch
 from shardkv_node.committer import Committer
+from shardkv_node.engine.files.vfs import NodeVfs
+from shardkv_node.engine.log.syncer import ThreadSyncer
 from shardkv_node.engine.store import Store
 from shardkv_node.ownership import Ownership
 from shardkv_node.state_files import FenceFile
@@ -28,6 +30,9 @@ class NodeContext:
     """The shared objects of one node. Used on its event loop only."""
 
     me: Callable[[], Identity]
+    vfs: NodeVfs
+    """The only way to the files of the node."""
+    new_syncer: type[ThreadSyncer]
     store: Store
     ownership: Ownership
     committer: Committer

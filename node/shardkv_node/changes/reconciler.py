@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import shutil
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -77,7 +76,7 @@ class Reconciler:
         self._carried_out: Topology | None = None
         self._finished = asyncio.Event()
         """Set, and then replaced, when a view has been carried out."""
-        self._file = TopologyFile(os.path.dirname(context.incoming))
+        self._file = TopologyFile(os.path.dirname(context.incoming), context.vfs)
         """The topology on disk, from which a lost metadata store can be rebuilt."""
         self._saving = asyncio.Lock()
         self.orphaned: dict[int, str] = {}
@@ -90,7 +89,7 @@ class Reconciler:
 
     async def run(self) -> None:
         """Carry out each new view until cancelled. Raises StorageError."""
-        await self._context.in_thread(partial(shutil.rmtree, self._context.incoming, ignore_errors=True))
+        await self._context.in_thread(partial(self._context.vfs.remove_tree, self._context.incoming))
         saving = asyncio.get_running_loop().create_task(self._save_regularly())
         try:
             while True:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -17,7 +16,7 @@ from typing import Any
 
 from shardkv import __version__
 from shardkv.control.node_report import NodeReport, ShardReport
-from shardkv.errors import ShardKVError
+from shardkv.errors import ShardKVError, StorageError
 from shardkv.metrics import Latency
 from shardkv.topology.documents import TopologyBound
 from shardkv.transport.loop import Tasks
@@ -27,6 +26,7 @@ from shardkv.wire.frames import Call
 from shardkv.wire.messages import ReportRequest
 from shardkv_node.changes.node_context import NodeContext
 from shardkv_node.changes.reconciler import Reconciler
+from shardkv_node.engine.files.vfs import Vfs
 
 log = logging.getLogger(__name__)
 
@@ -136,7 +136,7 @@ class ShardReporter:
             kept=sorted(self._reconciler.orphaned),
             fenced=self._reconciler.fenced,
             missing=sorted(self._reconciler.missing),
-            free_bytes=_free_bytes(self._store.directory),
+            free_bytes=_free_bytes(self._context.vfs, self._store.directory),
             wall_ms=time_ns() // 1_000_000,
             only=only,
             latency=self.latency(),
@@ -153,7 +153,7 @@ class ShardReporter:
         return {"report": self.report(), "missing": self._reconciler.missing, "replication": self._replication()}
 
 
-def _free_bytes(directory: str) -> int | None:
-    with suppress(OSError):
-        return shutil.disk_usage(directory).free
+def _free_bytes(vfs: Vfs, directory: str) -> int | None:
+    with suppress(StorageError):
+        return vfs.free_bytes(directory)
     return None

@@ -11,16 +11,14 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
-from shardkv.data_directory import open_private
 from shardkv.errors import DiskFull
-from shardkv.system import sync_file
 from shardkv.transport.channel import Channel
 from shardkv.wire.messages import Op, decode_any
 from shardkv_node.changes.clock_shift import measure_shift
 from shardkv_node.changes.failpoints import failpoint
 from shardkv_node.changes.node_context import NodeContext
 from shardkv_node.changes.pacing import Pacing
-from shardkv_node.engine.files.vfs import OsVfs, reported
+from shardkv_node.engine.files.vfs import NodeVfs
 from shardkv_node.engine.tables.meta import TableMeta
 from shardkv_node.engine.transfer.memtable_dump import decode_slice
 from shardkv_node.engine.transfer.outgoing import decode_manifest
@@ -95,9 +93,9 @@ class Download:
         if not absent:
             return
         for directory in (os.path.dirname(self._directory), self._directory):
-            await self._context.in_thread(partial(OsVfs().make_dirs, directory))
+            await self._context.in_thread(partial(self._context.vfs.make_dirs, directory))
         absent.sort(key=lambda meta: -meta.size)  # so that the last pieces are of several files and arrive in parallel
-        files = [_File(self._directory, meta) for meta in absent]
+        files = [_File(self._context.vfs, self._directory, meta) for meta in absent]
         step = piece_bytes(self._context.limits)
         pieces = ((file, offset) for file in files for offset in range(0, file.meta.size, step))
         try:
@@ -110,7 +108,7 @@ class Download:
     def _require_room(self, size: int) -> None:
         """Leave the disk's reserve alone: a log that cannot be written ends the node, with all its other shards."""
         directory = os.path.dirname(self._context.incoming)
-        room = max(0, OsVfs().free_bytes(directory) - self._context.store.options.disk_reserve_bytes)
+        room = max(0, self._context.vfs.free_bytes(directory) - self._context.store.options.disk_reserve_bytes)
         if size > room:
             raise DiskFull(f"A snapshot needs {size:,} more bytes in {directory}, which has room for {room:,}.")
 
@@ -130,18 +128,15 @@ class Download:
 class _File:
     """A file that is assembled from pieces. `put` and `finish` run in threads."""
 
-    def __init__(self, directory: str, meta: TableMeta) -> None:
+    def __init__(self, vfs: NodeVfs, directory: str, meta: TableMeta) -> None:
+        self._vfs = vfs
         self.meta = meta
         self._path = os.path.join(directory, meta.file_name)
         self.remaining_bytes = meta.size
 
     def put(self, offset: int, piece: Piece) -> None:
-        with reported("write", self._path), open(open_private(self._path + _PART, os.O_WRONLY), "wb") as file:
-            file.seek(offset)
-            file.write(piece.verified())
+        self._vfs.write_at(self._path + _PART, offset, piece.verified())
 
     def finish(self) -> None:
-        with reported("finish", self._path):
-            with open(self._path + _PART, "rb") as file:
-                sync_file(file.fileno())
-            os.rename(self._path + _PART, self._path)
+        self._vfs.sync_file(self._path + _PART)
+        self._vfs.rename(self._path + _PART, self._path)

@@ -26,7 +26,7 @@ from shardkv_node.state_files import needs_replication_log
 def _has_log(vfs: Vfs, node: str) -> bool:
     """Whether a node needs a log. If its `node.json` is damaged, the directory of the log decides."""
     try:
-        return needs_replication_log(node)
+        return needs_replication_log(vfs, node)
     except UnsupportedFormat:
         raise
     except StorageError:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import shutil
 from contextlib import nullcontext, suppress
 from functools import partial
 
@@ -99,7 +98,7 @@ class Refill:
                     log.info("snapshot_interrupted shard=%d reason=%r", replica.document.id, error.message)
                 await backoff.pause()
         finally:
-            self._removing.start(self._context.after_threads(partial(shutil.rmtree, directory, ignore_errors=True)))
+            self._removing.start(self._context.after_threads(partial(self._context.vfs.remove_tree, directory)))
 
     def _turn_of(self, replica: LocalReplica) -> asyncio.Semaphore:
         """A shard that cannot be served without this replica does not wait behind the others."""

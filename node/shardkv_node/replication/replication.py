@@ -26,8 +26,6 @@ from shardkv.wire.frames import Call
 from shardkv.wire.messages import Op
 from shardkv_node.changes.failpoints import failpoint
 from shardkv_node.changes.node_context import NodeContext, called_back
-from shardkv_node.engine.files.vfs import OsVfs
-from shardkv_node.engine.log.syncer import ThreadSyncer
 from shardkv_node.engine.rows.columns import make_version
 from shardkv_node.replication.comparing import Comparer
 from shardkv_node.replication.core.state import TICK_S, LocalReplica
@@ -87,7 +85,8 @@ class Replication:
             loop.call_soon_threadsafe(work)
 
         directory = os.path.join(os.path.dirname(self._context.incoming), DIRECTORY)
-        segments = Segments(OsVfs(), directory, store.store_id, ThreadSyncer(post, store.log.sync_times))
+        syncer = self._context.new_syncer(post, store.log.sync_times)
+        segments = Segments(self._context.vfs, directory, store.store_id, syncer)
         mark = os.path.join(store.directory, REPAIR_MARK)
         if segments.vfs.exists(mark):
             self._identity.note_repair()

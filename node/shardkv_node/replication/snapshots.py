@@ -27,7 +27,7 @@ from shardkv.wire.frames import Call, Message, encode
 from shardkv.wire.messages import PIECE_BYTES_MAX, Name, Natural, Op
 from shardkv_node.changes.failpoints import failpoint
 from shardkv_node.changes.node_context import NodeContext
-from shardkv_node.engine.files.vfs import OsVfs
+from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.transfer.outgoing import TabletPin
 from shardkv_node.replication.core.state import NodeState
 from shardkv_node.replication.links import Piece, peer_name, piece_bytes
@@ -177,12 +177,13 @@ class SnapshotSource:
         pin, request = self._pinned(connection), SnapshotFile.decode(call.payload)
         if request.name not in pin.manifest.files:
             raise ShardUnavailable(f"File {request.name!r} is not part of this snapshot.")
-        return await self._context.in_thread(partial(_read, pin.path(request.name), request.offset, request.size))
+        read = partial(_read, self._context.vfs, pin.path(request.name), request.offset, request.size)
+        return await self._context.in_thread(read)
 
     async def _clock(self, connection: ServerConnection, call: Call) -> int:
         return self._context.store.time_ms()
 
 
-def _read(path: str, offset: int, size: int) -> Piece:
-    with closing(OsVfs().open_read(path)) as file:
+def _read(vfs: Vfs, path: str, offset: int, size: int) -> Piece:
+    with closing(vfs.open_read(path)) as file:
         return Piece.of(file.pread(offset, size))
