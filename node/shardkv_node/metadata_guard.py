@@ -15,6 +15,7 @@ import msgspec
 
 from shardkv.errors import StorageError, StoreMismatch
 from shardkv.topology.history import OUTDATED_HINT, lost_change
+from shardkv.topology.remedies import refusal
 from shardkv.topology.view import Topology
 from shardkv_node.changes.node_context import NodeContext
 from shardkv_node.engine.files.vfs import Vfs
@@ -46,9 +47,9 @@ class MetadataGuard:
         if self._known.cluster is None and topology.revision < self._revision:  # there is nothing else to compare
             problem = f"It is at revision {topology.revision}, and this node has seen {self._revision}."
         if problem and not self._started:
-            raise StoreMismatch(f"The metadata store is outdated. {problem}", hint=OUTDATED_HINT)
+            raise refusal(StoreMismatch, f"The metadata store is outdated. {problem}", OUTDATED_HINT)
         if problem and problem != views.outdated:
-            log.error("metadata_outdated reason=%r hint=%r", problem, OUTDATED_HINT)
+            log.error("metadata_outdated reason=%r hint=%r", problem, OUTDATED_HINT.text)
         views.outdated = problem
         if problem:
             return

@@ -23,6 +23,7 @@ from shardkv.data_directory import decode_state
 from shardkv.errors import StoreMismatch
 from shardkv.names import check_name
 from shardkv.topology.documents import METAS, ROUTERS, encode_document
+from shardkv.topology.remedies import Step, refusal
 from shardkv.topology.view import Topology
 from shardkv_node.engine.files.vfs import OsVfs, Vfs, WritableFile
 
@@ -114,10 +115,13 @@ class NodeIdentity:
     def join(self, cluster_id: str, incarnation: int) -> None:
         """Record the cluster and the incarnation. Raises StoreMismatch if the directory belongs to another cluster."""
         if self.file.cluster_id not in (None, cluster_id):
-            raise StoreMismatch(
+            raise refusal(
+                StoreMismatch,
                 f"The data directory of {self._path} belongs to cluster {self.file.cluster_id}, "
                 f"the metadata store to cluster {cluster_id}.",
-                hint="Check --data-dir and --meta. If the metadata was lost, rebuild it: `shardkv meta rebuild`.",
+                "Check --data-dir and --meta. If the metadata was lost, ",
+                Step("rebuild"),
+                ".",
             )
         self._store(msgspec.structs.replace(self.file, cluster_id=cluster_id, incarnation=incarnation))
 

@@ -10,11 +10,13 @@ from shardkv.control.status import Compaction, Job, Keyspace, Node, Process, Set
 from shardkv.control.users import User
 from shardkv.metrics import Latency, SlowRequest, SlowRequests
 from shardkv.topology.documents import PlannedMove
+from shardkv.topology.remedies import Advice, Step, advice_of
 from shardkv.topology.users import Grant
 
 __all__ = [
     "Added",
     "Admin",
+    "Advice",
     "Behind",
     "ChangeReport",
     "Compaction",
@@ -35,5 +37,7 @@ __all__ = [
     "SlowRequest",
     "SlowRequests",
     "Status",
+    "Step",
     "User",
+    "advice_of",
 ]

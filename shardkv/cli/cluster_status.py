@@ -63,15 +63,18 @@ def seen_by_router(address: str) -> dict[str, Any]:
 
 def _by_router_alone(router_status: dict[str, Any], problem: str) -> dict[str, Any]:
     """Convert a router's own status to the format of `Admin.status`."""
-    from shardkv.admin import Node, Status
+    from shardkv.admin import Node, Status, Step
+    from shardkv.topology.remedies import advice
 
     owners = [shard["node"] for keyspace in router_status["keyspaces"].values() for shard in keyspace["shards"]]
     # The router does not know their desired state.
     nodes = [Node(each, "serving", "-", shards=owners.count(each)) for each in router_status["nodes"]]  # type: ignore[arg-type]
     name = router_status["router"]["name"]
-    advice = (
+    remedy = advice(
         f"No metadata process answers {name}: {problem} Keys and values are still served, but no node can start and no "
-        "shard can move. Start the metadata processes; those that run wait for their store: see that etcd serves."
+        "shard can move. ",
+        Step("start"),
+        " the metadata processes; those that run wait for their store: see that etcd serves.",
     )
     status = Status(
         router_status["cluster_id"],
@@ -79,7 +82,8 @@ def _by_router_alone(router_status: dict[str, Any], problem: str) -> dict[str, A
         nodes,
         keyspaces=[],
         jobs=[],
-        advice=[advice],
+        advice=[remedy.text],
+        remedies=[remedy],
         seen_by=name,
         store_problem=problem,
     )
@@ -88,15 +92,21 @@ def _by_router_alone(router_status: dict[str, Any], problem: str) -> dict[str, A
 
 def _with_unreached(status: dict[str, Any], router_status: dict[str, Any]) -> dict[str, Any]:
     """Mark nodes that a router cannot reach, although others may reach them."""
+    from shardkv.topology.remedies import Step, advice
+
     name = router_status["router"]["name"]
     for node in status["nodes"]:
         seen = router_status["nodes"].get(node["name"], {"up": True})
         if node["state"] == SERVING and not seen["up"]:
             node["state"] = f"not reached by {name}"
-            status["advice"].append(
+            remedy = advice(
                 f"Node {node['name']} is not reached by {name}: {seen['problem']} Clients of {name} do not reach its "
-                "shards: see that it runs, and that the network between the two works."
+                "shards: see that it runs, and ",
+                Step("connect", [node["name"]]),
+                ".",
             )
+            status["advice"].append(remedy.text)
+            status["remedies"].append(plain(remedy))
     return status
 
 

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from shardkv.control.cluster_state import ClusterState
-from shardkv.control.placement import upgrade_problem
+from shardkv.control.placement import upgrade_hint, upgrade_problem
 from shardkv.control.replica_status import listed, replica_advice
 from shardkv.control.restore import stagings
 from shardkv.topology.history import OUTDATED_HINT
+from shardkv.topology.remedies import Advice, Step, advice
 from shardkv.units import counted
 
 if TYPE_CHECKING:
@@ -18,75 +19,91 @@ if TYPE_CHECKING:
 
 def advise(
     cluster: ClusterState, nodes: list[Node], jobs: list[Job], processes: Sequence[Process], store_problem: str
-) -> list[str]:
+) -> list[Advice]:
     return [
         *_store_advice(store_problem, processes),
-        *sorted({process.alarm for process in processes if process.alarm}),
+        *map(Advice, sorted({process.alarm for process in processes if process.alarm})),
         *_outdated_advice(nodes),
         *(_process_advice(process) for process in processes if process.problem),
         *_placement_advice(cluster),
         *_clock_advice(cluster),
         *replica_advice(cluster),
         *_restore_advice(cluster),
-        *_advice(nodes, jobs),
+        *(each for node in nodes for each in _node_advice(node)),
+        *_job_advice(jobs),
     ]
 
 
-def _restore_advice(cluster: ClusterState) -> list[str]:
+def _restore_advice(cluster: ClusterState) -> list[Advice]:
     return [
-        f"Keyspace {restoring.target} is being restored. If that was interrupted, run the restore again, or discard it "
-        f"with `shardkv keyspace drop {staging.name}`."
+        advice(
+            f"Keyspace {restoring.target} is being restored. If that was interrupted, ",
+            (Step("restore", keyspace=restoring.target), " again. To discard it, "),
+            (Step("drop_keyspace", keyspace=staging.name), "."),
+        )
         for staging, restoring in stagings(cluster.topology)
+        if restoring.phase == "loading"  # the controller finishes the later phases
     ]
 
 
-def _outdated_advice(nodes: list[Node]) -> list[str]:
+def _outdated_advice(nodes: list[Node]) -> list[Advice]:
     return [
-        f"The metadata store is outdated, says {node.name}, so no shard can move. {node.outdated} {OUTDATED_HINT}"
+        advice(
+            f"The metadata store is outdated, says {node.name}, so no shard can move. {node.outdated} ", OUTDATED_HINT
+        )
         for node in nodes
         if node.outdated
     ][:1]
 
 
-def _store_advice(problem: str, processes: Sequence[Process]) -> list[str]:
+def _store_advice(problem: str, processes: Sequence[Process]) -> list[Advice]:
     if not problem:
         return []
-    if any(process.role == "etcd" and process.state == "serving" for process in processes):
-        return [f"{problem} Keys and values are still served, but no node can start and no shard can move."]
+    effect = "Keys and values are still served, but no node can start and no shard can move."
+    members = [process for process in processes if process.role == "etcd"]
+    if any(member.state == "serving" for member in members):
+        return [advice(f"{problem} {effect}")]
+    stopped = [member.name for member in members if member.state == "not answering"]
     return [
-        f"The metadata store cannot be reached: {problem} Keys and values are still served, but no node can start and "
-        "no shard can move. Start the members of etcd; more than half of them must run."
+        advice(
+            f"The metadata store cannot be reached: {problem} {effect} ",
+            Step("start", stopped) if stopped else "Start etcd",
+            ": more than half of the members of etcd must run.",
+        )
     ]
 
 
-def _process_advice(process: Process) -> str:
+def _process_advice(process: Process) -> Advice:
+    names, silent = [process.name], f"does not answer at {process.address}: "
+    start = Step("start", names)
     if process.role == "etcd":
-        return f"Member {process.name} of etcd does not answer at {process.address}: start it. {process.problem}"
-    kind = "Router" if process.role == "router" else "Metadata process"
-    return (
-        f"{kind} {process.name} does not answer at {process.address}: start it or, if it is gone permanently, run "
-        f"`shardkv cluster forget {process.name}`. {process.problem}"
+        return advice(f"Member {process.name} of etcd {silent}", start, f". {process.problem}")
+    return advice(
+        f"{'Router' if process.role == 'router' else 'Metadata process'} {process.name} {silent}",
+        start,
+        (". If it hangs, ", Step("restart", names), ". If it is gone permanently, ", Step("forget", names)),
+        f". {process.problem}",
     )
 
 
-def _placement_advice(cluster: ClusterState) -> list[str]:
+def _placement_advice(cluster: ClusterState) -> list[Advice]:
     """What a new cluster is waiting for."""
     document, joined = cluster.topology.cluster, len(cluster.topology.members)
     if document is None or cluster.topology.keyspace_documents:
         return []
-    if joined >= document.nodes_wanted:
-        problem = upgrade_problem(cluster.topology) if document.replicas > 1 else ""
-        return [f"{problem} Shards are placed once they are upgraded."] if problem else []
-    return [
-        f"Shards are placed once {document.nodes_wanted} nodes have joined; {joined} have so far. Start the others."
-    ]
+    if joined < document.nodes_wanted:
+        problem = f"Shards are placed once {document.nodes_wanted} nodes have joined; {joined} have so far. "
+        return [advice(problem, Step("start"), " the others.")]
+    if document.replicas > 1 and (problem := upgrade_problem(cluster.topology)):
+        return [advice(f"{problem} Shards are placed once they are upgraded. ", upgrade_hint(cluster.topology))]
+    return []
 
 
 CLOCK_DIFFERENCE_MAX_MS = 1000
 """Warn about larger clock differences. With NTP they are smaller."""
 
 
-def _clock_advice(cluster: ClusterState) -> list[str]:
+def _clock_advice(cluster: ClusterState) -> list[Advice]:
     """Advice if the clocks of two machines differ."""
     ahead_ms = {
         name: last.report.wall_ms - last.at_ms  # relative to the clock of this process
@@ -100,50 +117,63 @@ def _clock_advice(cluster: ClusterState) -> list[str]:
     hosts = {cluster.topology.nodes[name].host for name in (ahead, behind)}
     if difference_ms < CLOCK_DIFFERENCE_MAX_MS or len(hosts) == 1:  # on one machine, only the reports were slow
         return []
-    return [
-        f"The clock of node {ahead} is {difference_ms / 1000:,.1f} s ahead of that of node {behind}. Synchronize both "
-        "machines with NTP."
-    ]
+    problem = f"The clock of node {ahead} is {difference_ms / 1000:,.1f} s ahead of that of node {behind}. "
+    return [advice(problem, Step("correct_clock", [ahead, behind]), " with NTP.")]
 
 
-def _advice(nodes: list[Node], jobs: list[Job]) -> list[str]:
-    """Advice about nodes and jobs that need attention."""
-    advice = []
-    for node in nodes:
-        if node.state == "not joined":
-            where = f" on host {node.host}" if node.host else ""
-            advice.append(f"Node {node.name} has not joined yet: start it{where}, or remove it.")
-        elif node.state == "not answering" and node.sole_copies:
-            advice.append(
-                f"Node {node.name} does not answer, and has the only copy of {counted(node.sole_copies, 'shard')}: "
-                f"{_restart_hint(node)} If its data is lost, use `shardkv backup restore` or `cluster remove-node`."
-            )
-        elif node.state == "not answering" and node.replicas:
-            advice.append(
-                f"Node {node.name} does not answer, and has a replica of {counted(node.replicas, 'shard')}: "
-                f"{_restart_hint(node)}"
-            )
-        if node.missing:
-            advice.append(
-                f"Node {node.name} has no data for {listed(node.missing)}, which it owns. Restart it with its "
-                "original data directory."
-            )
-        if node.kept and node.state == "serving":
-            advice.append(
-                f"Node {node.name} keeps data of {listed(node.kept)}, which it does not own. It is deleted "
-                "automatically once the metadata store confirms the new owner. If you restored the metadata from a "
-                "backup, check before deleting anything."
-            )
-    advice += [f"Job {job.id} ({job.title}) is waiting: {job.problem}" for job in jobs if job.problem]
-    advice += [
-        f"Job {job.id} is paused; resume it with `shardkv job resume {job.id}`."
-        for job in jobs
-        if job.state == "paused"
-    ]
-    return advice
+def _node_advice(node: Node) -> Iterator[Advice]:
+    names = [node.name]
+    if node.state == "not joined":
+        where = f" on host {node.host}" if node.host else ""
+        problem = f"Node {node.name} has not joined yet: "
+        yield advice(problem, Step("start", names), f"{where}, or ", Step("remove_node", names), ".")
+    elif node.state == "not answering":
+        yield _absent_advice(node)
+    if node.missing:
+        yield advice(
+            f"Node {node.name} has no data for {listed(node.missing)}, which it owns. ",
+            (Step("restart", names), " with its original data directory."),
+        )
+    if node.kept and node.state == "serving":
+        yield advice(
+            f"Node {node.name} keeps data of {listed(node.kept)}, which it does not own. It is deleted "
+            "automatically once the metadata store confirms the new owner. If you restored the metadata from a "
+            "backup, check before deleting anything."
+        )
 
 
-def _restart_hint(node: Node) -> str:
+def _absent_advice(node: Node) -> Advice:
+    names = [node.name]
+    if node.sole_copies:
+        has = f", and has the only copy of {counted(node.sole_copies, 'shard')}"
+        recover = Step("recover", names, destroys_only_copy=True)
+        lost = advice("If its data is lost, ", recover, ", and ", Step("restore"), " if you have a backup.")
+    elif node.replicas:
+        has = f", and has a replica of {counted(node.replicas, 'shard')}"
+        wipe, remove = Step("wipe_directory", names), Step("remove_node", names)
+        lost = advice("If its data is lost, ", wipe, ", or ", remove, ".")
+    else:
+        has, lost = "", advice("If it is gone permanently, ", Step("remove_node", names), ".")
+    return advice(f"Node {node.name} does not answer{has}. ", _restart_hint(node), lost)
+
+
+def _restart_hint(node: Node) -> Advice:
+    names = [node.name]
     if node.started_by == "launcher":
-        return f"start it again. See `shardkv cluster logs {node.name}` for the cause, or `journalctl` with systemd."
-    return f"check on {node.host or node.address} that it runs on its original data directory and is reachable."
+        return advice(
+            Step("restart", names),
+            f" with `shardkv cluster restart {node.name}`; `shardkv cluster logs {node.name}` shows the cause. With "
+            "systemd, use `systemctl` and `journalctl`. ",
+        )
+    return advice(
+        (Step("start", names), f" on {node.host or node.address}, with its original data directory. "),
+        ("If it runs, ", Step("connect", names), ", or ", Step("restart", names), ". "),
+    )
+
+
+def _job_advice(jobs: list[Job]) -> Iterator[Advice]:
+    for job in jobs:
+        if job.state == "paused":
+            yield advice(f"Job {job.id} is paused. To resume it, ", Step("resume_job", job=job.id), ".")
+        elif job.problem:
+            yield advice(f"Job {job.id} ({job.title}) is waiting: ", Advice(job.problem, job.steps))

@@ -20,6 +20,7 @@ from shardkv.control.jobs import next_node_name
 from shardkv.control.planner import Plan, after_moves, plan_drain, plan_rebalance, preview
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import CONTROLLER_SETTINGS, ControllerSettings, PlannedMove
+from shardkv.topology.remedies import Step, refusal
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaTxn
 
@@ -83,10 +84,12 @@ def remove_node(
 ) -> MetaTxn:
     owned = [shard for shard in cluster.topology.shards.values() if shard.isr == [name] and not shard.dropped]
     if force and owned and not accept_data_loss and not cluster.is_up(name):
-        raise InvalidArgument(
+        raise refusal(
+            InvalidArgument,
             f"Node {name} does not answer and has the only copy of {len(owned)} shards: removing it now loses their "
             "data.",
-            hint=f"Restart it and remove it without force, or accept the loss: --accept-data-loss {name}.",
+            (Step("start", [name], then=Step("remove_node", [name])), ". If its data is lost, "),
+            (Step("remove_node", [name], destroys_only_copy=True), "."),
             detail={"node": name, "shards": sorted(shard.id for shard in owned)[:1000]},
         )
     return jobs.submit_remove(

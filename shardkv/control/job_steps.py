@@ -26,6 +26,7 @@ from shardkv.control.planner import after_moves, plan_drain
 from shardkv.control.recovery import add_recoveries, choose_survivor, safe_term
 from shardkv.control.replica_backlog import ReplicaBacklog
 from shardkv.control.replica_count import adjust_replicas
+from shardkv.control.replica_status import more_nodes
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import (
     HASH_TOKENS,
@@ -38,6 +39,7 @@ from shardkv.topology.documents import (
     ShardDocument,
     TopologyBound,
 )
+from shardkv.topology.remedies import Step, advice_of
 from shardkv.wire.messages import MetaTxn
 
 LIST_MAX = 1_000
@@ -97,7 +99,10 @@ class JobRun(JobTxn):
             if desired_state(self._topology, node) != "active":
                 self._end("failed", f"Node {node} is {desired_state(self._topology, node)}: it takes no shards.")
             elif not self._cluster.is_up(node):
-                self._set(problem=f"Node {node} has not joined yet.")
+                self._explain(
+                    (f"Node {node} has not joined yet. ", Step("start", [node]), ", or "),
+                    (Step("remove_node", [node]), "."),
+                )
             elif not self._needs_reports() and not self._cluster.has_planned:
                 self._cluster.has_planned = True
                 self._start_stage(self._cluster.plan_rebalance(only_to=node, moves_max=self._moves_max()))
@@ -129,7 +134,7 @@ class JobRun(JobTxn):
         if unrecorded * PROGRESS_UPDATES >= len(self._topology.keyspaces[name].shards):
             self._set(done=sorted(backlog.complete))
         layout = backlog.layout(cluster)
-        self._set(problem=adjust_replicas(cluster, self._builder, shards, replicas, layout, backlog.since_ms))
+        self._explain(adjust_replicas(cluster, self._builder, shards, replicas, layout, backlog.since_ms) or "")
 
     def _moves_max(self) -> int | None:
         limit: int | None = self._job.args.get("moves_left", self._job.args.get("moves_max"))
@@ -142,7 +147,7 @@ class JobRun(JobTxn):
             name for name in owners if not self._cluster.is_up(name) and not self._cluster.is_unreachable(name)
         )
         if unreported:
-            self._set(problem=f"Waiting for shard reports from {', '.join(unreported)}.")
+            self._explain(f"Waiting for shard reports from {', '.join(unreported)}.")
         return bool(unreported)
 
     def _move(self) -> None:
@@ -177,9 +182,10 @@ class JobRun(JobTxn):
                 self._drain(node, replaceable)  # no repair does that for a node that is being removed
             if self._job.state in ENDED:
                 return
-            self._set(
-                problem=f"Node {node} is not running and has the only copy of {len(sole)} shards. Start it again, or "
-                f"accept the loss of its data: `shardkv cluster remove-node {node} --force --accept-data-loss {node}`."
+            self._explain(
+                f"Node {node} is not running and has the only copy of {len(sole)} shards. ",
+                (Step("start", [node]), ". If its data is lost, "),
+                (Step("remove_node", [node], destroys_only_copy=True), "."),
             )
         else:
             self._drain(node, {shard.id: shard for shard in owned})
@@ -197,7 +203,7 @@ class JobRun(JobTxn):
         """Plan moves for shards without a usable target, and start the moves that are due."""
         available = [name for name in self._cluster.available_nodes() if name != node]
         if not available:
-            self._set(problem="No other node can take shards now.")
+            self._explain("No other node can take shards now. ", more_nodes(self._cluster))
             return
 
         def usable(move: PlannedMove) -> bool:
@@ -213,7 +219,8 @@ class JobRun(JobTxn):
             kept = [move for move in self._job.moves if move.shard in owned and move.shard not in unplanned]
             self._set(moves=[*finished, *kept, *moves[: LIST_MAX - len(kept)]][-LIST_MAX:])
             if not moves:
-                self._set(problem=f"Every other running node already has a copy of shard {min(unplanned)}.")
+                problem = f"Every other running node already has a copy of shard {min(unplanned)}. "
+                self._explain(problem, more_nodes(self._cluster))
         for move in filter(usable, self._job.moves):
             self._start_move(owned[move.shard], node, move.target)
 
@@ -231,7 +238,7 @@ class JobRun(JobTxn):
         try:
             plan = [choose_survivor(self._cluster, shard, [node]) for shard in lost[:STARTS_MAX]]
         except InvalidArgument as error:
-            self._set(problem=str(error))
+            self._explain(advice_of(error))
             return
         if plan:
             self._set(args={"term": safe_term(self._cluster)} | self._job.args)
@@ -269,7 +276,7 @@ class JobRun(JobTxn):
             stop = shard.stop if isinstance(shard.stop, int) else HASH_TOKENS
             at = shard.start + (stop - shard.start) // 2
         if at is None:
-            self._set(problem=f"Waiting for node {shard.node} to report the middle key of shard {shard.id}.")
+            self._explain(f"Waiting for node {shard.node} to report the middle key of shard {shard.id}.")
             return None
         try:
             check_split_at(shard, at)
@@ -304,7 +311,8 @@ class JobRun(JobTxn):
             self._end("failed", error.message)
             return
         if moves is None:
-            self._set(problem=f"Neither the nodes of shard {left.id} nor those of shard {right.id} take shards now.")
+            problem = f"Neither the nodes of shard {left.id} nor those of shard {right.id} take shards now. "
+            self._explain(problem, Step("wait"), ", or ", Step("cancel_job", job=self._job.id), ".")
             return
         if left.replicated and not left.problem and not right.problem:
             self._set(attempts={})  # the steps so far have succeeded

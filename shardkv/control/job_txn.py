@@ -13,7 +13,8 @@ from shardkv.control.changes import (
 )
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.jobs import ENDED
-from shardkv.control.placement import upgrade_problem
+from shardkv.control.placement import upgrade_hint, upgrade_problem
+from shardkv.control.replica_status import waiting_for
 from shardkv.control.replicas import appointed
 from shardkv.topology.documents import (
     NODES,
@@ -22,6 +23,7 @@ from shardkv.topology.documents import (
     PlannedMove,
     ShardDocument,
 )
+from shardkv.topology.remedies import Part, Step, advice
 
 STARTS_MAX = 20
 """Changes started per transaction."""
@@ -45,8 +47,14 @@ class JobTxn:
     def _set(self, **fields: Any) -> None:
         self._job = msgspec.structs.replace(self._job, **fields)
 
-    def _end(self, state: str, problem: str = "", **fields: Any) -> None:
-        self._set(state=state, problem=problem, ended_ms=self._wall_ms, attempts={}, **fields)
+    def _explain(self, *parts: Part) -> None:
+        """Say why the job waits or has failed; without parts, that nothing is wrong."""
+        problem = advice(*parts)
+        self._set(problem=problem.text, steps=problem.steps)
+
+    def _end(self, state: str, *problem: Part, **fields: Any) -> None:
+        self._explain(*problem)
+        self._set(state=state, ended_ms=self._wall_ms, attempts={}, **fields)
 
     def _start(self, moves: list[PlannedMove]) -> None:
         self._set(state="running", moves=moves, started_ms=self._wall_ms)
@@ -65,19 +73,24 @@ class JobTxn:
         if shard.successor and len(self._cluster.in_sync(shard)) >= shard.min_isr:  # with fewer, no handover ends
             return False
         if shard.restoring:
-            self._set(problem=f"Waiting for the restore that fills keyspace {shard.keyspace}.")
+            self._explain(
+                f"Waiting for the restore that fills keyspace {shard.keyspace}. If it was interrupted, ",
+                (Step("restore"), " again, or ", Step("drop_keyspace", keyspace=shard.keyspace), "."),
+            )
             return False
         attempt = self._job.attempts.get(shard.id)
         if attempt is None:
             return True
         if self._wall_ms < attempt.next_ms <= self._wall_ms + self._settings.backoff_most_ms:
             if shard.problem:
-                self._set(problem=f"Shard {shard.id} will be tried again. {shard.problem}")
+                self._explain(f"Shard {shard.id} will be tried again. {shard.problem}")
             return False
         if attempt.count >= self._settings.attempts_max:
             reason = shard.problem or "The reason is unknown."
             self._builder = TransactionBuilder(self._topology)
-            self._end("failed", f"Shard {shard.id} was tried {attempt.count} times. {reason}")
+            self._end(
+                "failed", f"Shard {shard.id} was tried {attempt.count} times. {reason} ", Step("retry"), " later."
+            )
             return False
         return True
 
@@ -95,12 +108,13 @@ class JobTxn:
         count = self._job.attempts[number].count + 1 if number in self._job.attempts else 1
         pause_ms = min(self._settings.backoff_ms << min(count - 1, 20), self._settings.backoff_most_ms)
         attempts = self._job.attempts | {number: Attempt(count, self._wall_ms + pause_ms)}
-        self._set(attempts=attempts, problem="")
+        self._set(attempts=attempts)
+        self._explain()
 
     def _wait_for(self, *nodes: str) -> None:
         unreachable = next(filter(self._cluster.is_unreachable, nodes), None)
         if unreachable is not None:
-            self._set(problem=f"Waiting for node {unreachable}, which is not running.")
+            self._explain(waiting_for(unreachable))
 
     def _may_rewrite(self, *shards: ShardDocument) -> bool:
         """Whether a split or merge of these shards, which have the same primary, can start now."""
@@ -126,7 +140,7 @@ class JobTxn:
         elif not cluster.may_change(shard.node, target):
             self._wait_for(shard.node, target)
         elif problem := upgrade_problem(self._topology):
-            self._set(problem=f"{problem} Shards move once they are upgraded.")
+            self._explain(f"{problem} Shards move once they are upgraded. ", upgrade_hint(self._topology))
         else:
             begin_move(
                 self._builder, shard, target, leaving=source, change=self._new_change_id(), **self._change_fields()
@@ -142,4 +156,4 @@ class JobTxn:
             self._builder.put_shard(msgspec.structs.replace(shard, successor=follower))
             self._on_started([shard])
         else:
-            self._set(problem=f"Waiting for the replica of shard {shard.id} on node {follower} to be in sync.")
+            self._explain(f"Waiting for the replica of shard {shard.id} on node {follower} to be in sync.")

@@ -25,6 +25,7 @@ from shardkv.names import check_name
 from shardkv.topology.documents import (
     JOB_ID_COUNTER,
     JOBS,
+    REPLICA_COUNTS,
     WANTED,
     CounterDocument,
     DesiredNodeDocument,
@@ -34,6 +35,7 @@ from shardkv.topology.documents import (
     PlannedMove,
     ShardDocument,
 )
+from shardkv.topology.remedies import Step, refusal
 from shardkv.topology.view import Topology
 from shardkv.units import counted
 from shardkv.wire.messages import MetaTxn
@@ -139,15 +141,21 @@ def check_removable(topology: Topology, node: str, *, added: int = 0, removed: S
         raise InvalidArgument(f"Node {node} has already been removed.")
     remaining = len({*active_nodes(topology)} - {node, *removed}) + added
     if not remaining:
-        raise InvalidArgument(
-            f"Node {node} is the last one; no other node could take its shards.", hint="Add a node first."
+        raise refusal(
+            InvalidArgument,
+            f"Node {node} is the last one; no other node could take its shards.",
+            Step("add_node"),
+            " first.",
         )
     for name, keyspace in sorted(topology.keyspace_documents.items()):
         copies = max([keyspace.replicas, *map(copies_of, topology.shards.by_keyspace.get(name, {}).values())])
         if remaining < copies and not keyspace.dropped:
-            raise InvalidArgument(
+            fewer = max(count for count in REPLICA_COUNTS if count <= remaining)
+            lower = Step("set_replicas", keyspace=name, replicas=fewer)
+            raise refusal(
+                InvalidArgument,
                 f"Keyspace {name!r} has {copies} replicas, but only {counted(remaining, 'node')} would remain.",
-                hint=f"Add a node first, or lower the number with `shardkv keyspace set {name} --replicas N`.",
+                ("First ", Step("add_node"), ", or ", lower, "."),
             )
 
 

@@ -11,11 +11,10 @@ from msgspec.structs import asdict
 from shardkv.control.replicas import placed
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import REPLICA_COUNTS, REPLICATION, KeyspaceDocument, PendingPlacement, ShardDocument
+from shardkv.topology.remedies import Advice, Step, advice, refusal
 from shardkv.topology.tokens import place_keyspace
 from shardkv.topology.view import Topology
 from shardkv.units import counted
-
-UPGRADE_HINT = "Upgrade and restart them. If one is gone permanently, use `shardkv cluster forget` or `remove-node`."
 
 
 def upgrade_problem(topology: Topology) -> str:
@@ -23,9 +22,20 @@ def upgrade_problem(topology: Topology) -> str:
 
     An older program drops the fields that it does not know, and an older node would serve a replicated shard alone.
     """
-    tables = (topology.members, topology.routers, topology.metas)
-    outdated = sorted(name for table in tables for name, each in table.items() if not each.features & REPLICATION)
+    outdated = _outdated(topology)
     return f"These processes run a version without replication: {', '.join(outdated)}." if outdated else ""
+
+
+def upgrade_hint(topology: Topology) -> Advice:
+    """Return what to do about an `upgrade_problem`."""
+    names = _outdated(topology)
+    gone = Step("remove_node" if names[0] in topology.members else "forget", names[:1])
+    return advice(Step("upgrade", names), f". If {names[0]} is gone permanently, ", gone, ".")
+
+
+def _outdated(topology: Topology) -> list[str]:
+    tables = (topology.members, topology.routers, topology.metas)
+    return sorted(name for table in tables for name, each in table.items() if not each.features & REPLICATION)
 
 
 def check_replicas(topology: Topology, copies: int, nodes: int) -> None:
@@ -33,12 +43,14 @@ def check_replicas(topology: Topology, copies: int, nodes: int) -> None:
     if copies not in REPLICA_COUNTS:
         raise InvalidArgument(f"A keyspace can have 1, 3 or 5 replicas, not {copies}.")
     if copies > nodes:
-        raise InvalidArgument(
+        raise refusal(
+            InvalidArgument,
             f"{copies} replicas need {copies} nodes, but the cluster has {counted(nodes, 'active node')}.",
-            hint="Add nodes with `shardkv cluster add-node`, or choose fewer replicas.",
+            Step("add_node"),
+            ", or choose fewer replicas.",
         )
     if copies > 1 and (problem := upgrade_problem(topology)):
-        raise InvalidArgument(problem, hint=UPGRADE_HINT)
+        raise refusal(InvalidArgument, problem, upgrade_hint(topology))
 
 
 def missing_shards(

@@ -16,6 +16,7 @@ from shardkv.control.cluster_state import ClusterState
 from shardkv.control.replicas import next_epoch
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import CLUSTER_KEY, NODES, SHARDS, WANTED, Replica, ShardDocument
+from shardkv.topology.remedies import Step, refusal
 from shardkv.wire.messages import MetaTxn
 
 TERM_GAP = 1_000
@@ -70,15 +71,20 @@ def choose_survivor(cluster: ClusterState, shard: ShardDocument, lost: Collectio
     nodes, shard = cluster.topology.nodes, next_epoch(shard, ABORTED)
     for name in shard.holders:
         if name not in lost and not cluster.is_up(name):
-            raise InvalidArgument(
+            raise refusal(
+                InvalidArgument,
                 f"Node {name} does not answer, and may have the newest remaining copy of shard {shard.id}.",
-                hint="Start it. If its data is lost too, name it in `shardkv cluster recover --accept-data-loss`.",
+                (Step("start", [name]), ". If its data is lost too, "),
+                (Step("recover", sorted([*lost, name]), destroys_only_copy=True), "."),
             )
     running = [replica for replica in shard.replicas if cluster.is_up(replica.node)]
     for replica in running:
         if replica.node not in lost and not _has_reported(cluster, shard, replica.node):
-            raise InvalidArgument(
-                f"Node {replica.node} has not reported its copy of shard {shard.id} yet.", hint="Retry in a moment."
+            raise refusal(
+                InvalidArgument,
+                f"Node {replica.node} has not reported its copy of shard {shard.id} yet.",
+                Step("retry"),
+                " in a moment.",
             )
     positions = [(position, each.node) for each in running if (position := _position(cluster, shard, each))]
     if positions:
@@ -88,9 +94,7 @@ def choose_survivor(cluster: ClusterState, shard: ShardDocument, lost: Collectio
             return Recovered(shard.id, shard.keyspace, replica.node, "repaired")
     candidates = [replica.node for replica in running] or cluster.available_nodes()
     if not candidates:
-        raise InvalidArgument(
-            f"No running node can take shard {shard.id}.", hint="Add one with `shardkv cluster add-node`."
-        )
+        raise refusal(InvalidArgument, f"No running node can take shard {shard.id}.", Step("add_node"), ".")
     return Recovered(shard.id, shard.keyspace, candidates[shard.id % len(candidates)], "empty")
 
 

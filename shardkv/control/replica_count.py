@@ -14,12 +14,13 @@ from shardkv.control.changes import TransactionBuilder
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.jobs import ACTIVE, new_job
 from shardkv.control.keyspaces import active_nodes
-from shardkv.control.placement import check_replicas, upgrade_problem
+from shardkv.control.placement import check_replicas, upgrade_hint, upgrade_problem
 from shardkv.control.planner import Layout
-from shardkv.control.replica_status import room_problem
+from shardkv.control.replica_status import more_nodes, room_problem, waiting_for
 from shardkv.control.replicas import copies_of, majority, with_learners, without_followers
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import KEYSPACES, NODES, WANTED, PlannedMove, ShardDocument
+from shardkv.topology.remedies import Advice, Step, advice, refusal
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaTxn
 
@@ -50,9 +51,11 @@ def _check(topology: Topology, keyspace: str, replicas: int) -> None:
     check_replicas(topology, replicas, len(active_nodes(topology)))
     for job in topology.jobs.values():
         if job.state in ACTIVE and job.args.get("keyspace") == keyspace:
-            raise InvalidArgument(
+            finish = Step("resume_job", job=job.id) if job.state == "paused" else Step("wait", job=job.id)
+            raise refusal(
+                InvalidArgument,
                 f"Job {job.id} is already changing the replicas of keyspace {keyspace!r}.",
-                hint=f"Wait for it, or run `shardkv job cancel {job.id}`.",
+                (finish, ", or ", Step("cancel_job", job=job.id), "."),
             )
 
 
@@ -96,14 +99,14 @@ def adjust_replicas(
     replicas: int,
     layout: Layout | None = None,
     since_ms: int = 0,
-) -> str:
+) -> Advice | None:
     """Add or remove the copies that are due, of these incomplete shards. Return what the job waits for, if anything.
 
     `since_ms`: remove copies only if those that stay have reported since this time.
     """
-    if replicas > 1 and (problem := upgrade_problem(cluster.topology)):
-        return problem
-    layout, problem = layout or layout_of(cluster), ""
+    if replicas > 1 and (outdated := upgrade_problem(cluster.topology)):
+        return advice(f"{outdated} ", upgrade_hint(cluster.topology))
+    layout, problem = layout or layout_of(cluster), None
     filling = Counter(shard.node for shard in shards if any(map(cluster.is_up, {*shard.holders} - {*shard.isr})))
     for shard in shards:
         if shard.id in cluster.reserved or (shard.successor and len(cluster.in_sync(shard)) >= shard.min_isr):
@@ -115,7 +118,7 @@ def adjust_replicas(
                 layout.count(cluster.load_of(shard), node, 1)
         elif len(shard.holders) < replicas and filling[shard.node] < cluster.settings.changes_per_node:
             if len({*layout.weights, *shard.holders}) < replicas:
-                return f"Waiting for {replicas} nodes that can take shards."
+                return advice(f"Waiting for {replicas} nodes that can take shards. ", more_nodes(cluster))
             filling[shard.node] += 1
             if shard.node in cluster.in_sync(shard):
                 _grow(cluster, builder, shard, _additions(cluster, layout, shard, replicas))
@@ -123,7 +126,7 @@ def adjust_replicas(
             if builder.is_full:
                 break
         elif not problem and (absent := next(filter(cluster.is_unreachable, shard.holders), None)):
-            problem = f"Waiting for node {absent}, which is not running."
+            problem = waiting_for(absent)
     return problem or room_problem(cluster, shards)
 
 

@@ -8,8 +8,10 @@ import msgspec
 
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.jobs import ACTIVE
+from shardkv.control.keyspaces import active_nodes
 from shardkv.control.replicas import copies_of
 from shardkv.topology.documents import ShardDocument
+from shardkv.topology.remedies import Advice, Step, advice
 from shardkv.units import counted
 
 DISK_RESERVE_BYTES = 256 << 20
@@ -75,8 +77,19 @@ def hosts_of(cluster: ClusterState, shard: ShardDocument) -> int:
     return len({cluster.hosts.get(node) for node in shard.holders})
 
 
-def room_problem(cluster: ClusterState, shards: Iterable[ShardDocument]) -> str:
-    """Name a node that may have no room for a replica that it must fetch; empty if there is none.
+def waiting_for(node: str) -> Advice:
+    """Return the problem of a job that needs an unreachable node."""
+    return advice(f"Waiting for node {node}, which is not running. ", Step("start", [node]), ".")
+
+
+def more_nodes(cluster: ClusterState) -> Advice:
+    """Return how to get another node that can take shards."""
+    stopped = sorted(name for name in active_nodes(cluster.topology) if not cluster.is_up(name))
+    return advice(*((Step("start", stopped), ", or ") if stopped else ()), Step("add_node"), ".")
+
+
+def room_problem(cluster: ClusterState, shards: Iterable[ShardDocument]) -> Advice | None:
+    """Name a node that may have no room for a replica that it must fetch, if there is one.
 
     This is an estimate, since sizes are reported before compression.
     """
@@ -85,19 +98,17 @@ def room_problem(cluster: ClusterState, shards: Iterable[ShardDocument]) -> str:
             report = cluster.last_reports[node].report
             free = report.free_bytes if report is not None else None
             if free is not None and free < cluster.bytes_of(shard.id) + DISK_RESERVE_BYTES:
-                return (
-                    f"Node {node} may have no room for its replica of shard {shard.id}. Free space on its disk, or "
-                    "replace the node."
-                )
-    return ""
+                problem = f"Node {node} may have no room for its replica of shard {shard.id}. "
+                return advice(problem, Step("free_disk", [node]), ", or replace the node.")
+    return None
 
 
-def replica_advice(cluster: ClusterState) -> list[str]:
+def replica_advice(cluster: ClusterState) -> list[Advice]:
     no_room = room_problem(cluster, (shard for shard in cluster.topology.shards.values() if not shard.dropped))
     return [*_outage_advice(cluster), *filter(None, [no_room]), *_drift_advice(cluster), *_keyspace_advice(cluster)]
 
 
-def _outage_advice(cluster: ClusterState) -> Iterator[str]:
+def _outage_advice(cluster: ClusterState) -> Iterator[Advice]:
     """Advice about shards with too few replicas to be served, grouped by the nodes that they miss."""
     outages: dict[tuple[bool, tuple[str, ...]], list[int]] = {}
     for number, shard in sorted(cluster.topology.shards.items()):
@@ -107,43 +118,46 @@ def _outage_advice(cluster: ClusterState) -> Iterator[str]:
     for (survives, nodes), shards in sorted(outages.items()):
         names = ", ".join(nodes)
         if not survives:
-            yield (
-                f"All in-sync replicas of {listed(shards)} are missing: {names}. Start one of these nodes on its data "
-                f"directory. If they all lost it, run `shardkv cluster recover --accept-data-loss {' '.join(nodes)}`."
+            yield advice(
+                f"All in-sync replicas of {listed(shards)} are missing: {names}. ",
+                (Step("start", [*nodes]), "; one with its data directory is enough. If they all lost it, "),
+                (Step("recover", [*nodes], destroys_only_copy=True), "."),
             )
         elif any(map(cluster.is_up, nodes)):
-            yield f"Too few replicas of {listed(shards)} are in sync to serve. Wait for {names} to catch up."
+            problem = f"Too few replicas of {listed(shards)} are in sync to serve. "
+            yield advice(problem, Step("wait", [*nodes]), f" for {names} to catch up.")
         else:
-            yield (
-                f"Too few replicas of {listed(shards)} are left to serve; missing: {names}. Start these nodes, on "
-                "empty data directories if theirs are lost. The remaining replica has all the data."
+            yield advice(
+                f"Too few replicas of {listed(shards)} are left to serve; missing: {names}. ",
+                (Step("start", [*nodes]), ". If their data is lost, ", Step("wipe_directory", [*nodes])),
+                ". The remaining replica has all the data.",
             )
 
 
-def _drift_advice(cluster: ClusterState) -> Iterator[str]:
+def _drift_advice(cluster: ClusterState) -> Iterator[Advice]:
     reports = [last.report for last in cluster.last_reports.values() if last.report is not None]
     ahead = {peer: ms for report in reports for peer, ms in report.replication.clocks.items() if ms > 0}
     for peer, ms in sorted(ahead.items()):
-        yield (
-            f"The clock of node {peer} is {ms / 1000:,.0f} s ahead, so other replicas ignore it. If it is wrong, "
-            "correct it and start the node on an empty data directory. If it is right, run "
-            f"`shardkv cluster recover --accept-clock {peer}`."
+        yield advice(
+            f"The clock of node {peer} is {ms / 1000:,.0f} s ahead, so other replicas ignore it. If it is wrong, ",
+            Step("correct_clock", [peer], then=Step("wipe_directory", [peer])),
+            (". If it is right, ", Step("accept_clock", [peer]), "."),
         )
 
 
-def _keyspace_advice(cluster: ClusterState) -> Iterator[str]:
+def _keyspace_advice(cluster: ClusterState) -> Iterator[Advice]:
     topology = cluster.topology
     changing = {job.args.get("keyspace") for job in topology.jobs.values() if job.state in ACTIVE}
     hosts = len({cluster.hosts[name] for name in cluster.available_nodes()})
     for name, view in sorted(topology.keyspaces.items()):
         replicas = topology.keyspace_documents[name].replicas
         if name not in changing and (wrong := [each.id for each in view.shards if copies_of(each) != replicas]):
-            yield (
-                f"Keyspace {name} should have {counted(replicas, 'replica')}, but has another number of {listed(wrong)}"
-                f". Run `shardkv keyspace set {name} --replicas {replicas}`."
+            yield advice(
+                f"Keyspace {name} should have {counted(replicas, 'replica')}, but has another number of ",
+                (f"{listed(wrong)}. ", Step("set_replicas", keyspace=name, replicas=replicas), "."),
             )
         if crowded := [each.id for each in view.shards if hosts_of(cluster, each) < min(hosts, copies_of(each))]:
-            yield f"Replicas of {listed(crowded)} share a host. Run `shardkv cluster rebalance` to separate them."
+            yield advice(f"Replicas of {listed(crowded)} share a host. ", Step("rebalance"), " to separate them.")
 
 
 def listed(shards: list[int]) -> str:

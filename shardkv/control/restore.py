@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from shardkv.control.changes import TransactionBuilder, carriers, next_shard_id
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.keyspaces import active_nodes
-from shardkv.control.placement import UPGRADE_HINT, check_replicas, upgrade_problem
+from shardkv.control.placement import check_replicas, upgrade_hint, upgrade_problem
 from shardkv.control.recovery import TERM_MAX, safe_term
 from shardkv.control.replica_count import adjust_replicas, is_complete
 from shardkv.control.replicas import next_epoch
@@ -39,6 +39,7 @@ from shardkv.topology.documents import (
     ShardDocument,
     TopologyBound,
 )
+from shardkv.topology.remedies import Step, refusal
 from shardkv.topology.view import KeyspaceView, Topology
 from shardkv.wire.messages import MetaTxn
 
@@ -77,12 +78,14 @@ def begin(
     if check_name(staging, "keyspace") in topology.keyspace_documents or staging == target:
         raise InvalidArgument(f"Keyspace {staging!r} already exists.")
     if problem := upgrade_problem(topology):
-        raise InvalidArgument(problem, hint=UPGRADE_HINT)
+        raise refusal(InvalidArgument, problem, upgrade_hint(topology))
     check_replicas(topology, replicas, len(active_nodes(topology)))
     if (running := len(cluster.available_nodes())) < replicas:
-        raise ShardUnavailable(
+        raise refusal(
+            ShardUnavailable,
             f"Keyspace {target!r} needs {replicas} running nodes, but the cluster has {running}.",
-            hint="Start the others, or restore with fewer --replicas.",
+            Step("start", sorted({*active_nodes(topology)} - {*cluster.available_nodes()})),
+            ", or restore with fewer --replicas.",
         )
     builder = TransactionBuilder(topology)
     for earlier, restoring in stagings(topology):
@@ -138,9 +141,10 @@ def swap(
     for shard in shards:
         is_served = cluster.is_up(shard.node) and cluster.report_of(shard) is not None
         if shard.awaits_upload or not is_served or not is_complete(shard, keyspace.replicas):
-            raise ShardUnavailable(
+            raise refusal(
+                ShardUnavailable,
                 f"The restored shard {shard.id} is not ready on {', '.join(shard.holders)}.",
-                hint=f"Run the restore again. To start it over, first drop keyspace {staging}.",
+                (Step("restore"), " again. To start it over, first ", Step("drop_keyspace", keyspace=staging), "."),
             )
     if target is not None and target.restoring is not None:
         raise ShardUnavailable(f"Another restore is using keyspace {target.name!r}.")

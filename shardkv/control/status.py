@@ -42,6 +42,7 @@ from shardkv.topology.documents import (
     ShardDocument,
     TopologyBound,
 )
+from shardkv.topology.remedies import Advice, Step
 
 ProcessRole = Literal["meta", "router", "etcd"]
 NodeState = Literal["serving", "not answering", "not joined", "removed"]
@@ -78,6 +79,8 @@ class Job(msgspec.Struct, frozen=True, omit_defaults=True):
     """Estimated seconds until it is done; None: unknown."""
     shards_total: int = 0
     """Number of shards to move, or whose replicas change."""
+    steps: list[Step] = []
+    """The steps that `problem` advises."""
 
     @property
     def title(self) -> str:
@@ -239,6 +242,8 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the cluster is new, and still waits for the nodes of its first keyspace."""
     certificates: dict[str, int] = {}
     """For each process with TLS: the Unix time at which its certificate or its CA expires."""
+    remedies: list[Advice] = []
+    """The entries of `advice`, each with its steps as data."""
 
 
 Settings = ControllerSettings
@@ -437,15 +442,21 @@ def describe_status(
     nodes = describe_nodes(cluster)
     jobs = [describe_job(cluster, job) for _, job in sorted(topology.jobs.items()) if job.state not in ENDED]
     cluster_id = topology.cluster.cluster_id if topology.cluster else ""
-    return Status(
+    status = Status(
         cluster_id,
         topology.revision,
         nodes,
         describe_keyspaces(cluster),
         jobs,
-        advice=advise(cluster, nodes, jobs, processes, store_problem),
         processes=[*processes],
         seen_by=seen_by,
         placing=not topology.shards and SHARD_ID_COUNTER not in topology.counters,
         store_problem=store_problem,
     )
+    return with_advice(status, advise(cluster, nodes, jobs, processes, store_problem))
+
+
+def with_advice(status: Status, more: Sequence[Advice]) -> Status:
+    """Add advice to a status, as text and as data."""
+    texts = [*status.advice, *(each.text for each in more)]
+    return msgspec.structs.replace(status, advice=texts, remedies=[*status.remedies, *more])

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from shardkv.errors import LaunchError
 from shardkv.launcher.plan import META, ClusterPlan
 from shardkv.launcher.state import Layout, ProcessRecord
+from shardkv.topology.remedies import Step, refusal
 
 
 def check_metadata(plan: ClusterPlan, records: Iterable[ProcessRecord]) -> None:
@@ -24,10 +25,12 @@ def check_metadata(plan: ClusterPlan, records: Iterable[ProcessRecord]) -> None:
     files = layout.directory.glob("*/node.json")
     joined = sorted(path.parent.name for path in files if b'"cluster_id":"' in path.read_bytes())
     if joined:
-        raise LaunchError(
+        raise refusal(
+            LaunchError,
             f"The metadata store in {layout.data_of(META)} is lost, but there is data of {', '.join(joined)}.",
-            hint="Restore it from a backup, or rebuild it from the data of the nodes: "
-            f"`shardkv meta rebuild {shlex.quote(str(layout.directory))}`",
+            "Restore it from a backup, or ",
+            Step("rebuild"),
+            f", which reads the data of the nodes: `shardkv meta rebuild {shlex.quote(str(layout.directory))}`",
         )
     if any(record.role == "node" and record.address for record in records):
         raise LaunchError(

@@ -42,6 +42,7 @@ from shardkv.control.status import (
     describe_nodes,
     describe_shards,
     describe_status,
+    with_advice,
 )
 from shardkv.control.users import describe_users
 from shardkv.errors import InvalidArgument, MetadataUnavailable, ShardKVError, UnknownOperation
@@ -52,6 +53,7 @@ from shardkv.metadata.monitoring import last_backup, slow_requests
 from shardkv.metadata.report_poller import NodeReports
 from shardkv.metadata.store import steady_ms, wall_ms
 from shardkv.topology.documents import METAS, ROUTERS, USERS, NodeDocument
+from shardkv.topology.remedies import Advice
 from shardkv.transport.channel import Channel
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, Compact, CompactReply, MetaCompare, MetaPut, MetaTxn, Op
@@ -284,8 +286,8 @@ class AdminHandlers:
             seen_by=f"{me.name} at {metas.get(me.name, 'an unlisted address')}",
             store_problem=store_problem,
         )
-        advice = [*status.advice, *expiry_warnings(certificates, wall_ms() / 1000)]
-        status = msgspec.structs.replace(status, advice=advice, certificates=certificates)
+        status = with_advice(status, [Advice(text) for text in expiry_warnings(certificates, wall_ms() / 1000)])
+        status = msgspec.structs.replace(status, certificates=certificates)
         return {"status": msgspec.structs.replace(status, meta=[*metas.values()], last_backup=last_backup(self._view))}
 
     async def _check_processes(self) -> list[Process]:

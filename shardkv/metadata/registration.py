@@ -20,6 +20,7 @@ from shardkv.errors import DeadlineExceeded, OutcomeUnknown, StorageError, Store
 from shardkv.metadata.client import MetaClient
 from shardkv.metadata.replacement import check_replacement
 from shardkv.topology.documents import NODES, NodeDocument, decode_document, encode_document
+from shardkv.topology.remedies import Step, advice, refusal
 from shardkv.topology.view import Topology
 from shardkv.transport.loop import Backoff
 from shardkv.wire.hello import Identity
@@ -107,23 +108,29 @@ async def _registered(client: MetaClient, key: str) -> tuple[object, int]:
 
 
 def _check_same_directory(registered: NodeDocument, document: NodeDocument, start_ids: Sequence[str]) -> None:
+    start = advice(Step("start", [document.name]), " on the data directory that it last used.")
     if registered.store_id != document.store_id:
-        raise StoreMismatch(
+        raise refusal(
+            StoreMismatch,
             f"{document.name} is registered with store {registered.store_id}; this directory has store "
             f"{document.store_id}.",
-            hint="Start the node on its original data directory; an empty one cannot replace it.",
+            (start, " An empty one cannot replace it. If that is lost, "),
+            Step("recover", [document.name], destroys_only_copy=True),
+            ".",
         )
     if registered.incarnation >= document.incarnation:
-        raise StoreMismatch(
+        raise refusal(
+            StoreMismatch,
             f"This directory of {document.name} is an old copy: it is at start {document.incarnation}, but start "
             f"{registered.incarnation} is registered.",
-            hint="Start the node on the directory that it last used.",
+            start,
         )
     if not is_newest_directory(registered, document.store_id, start_ids):
-        raise StoreMismatch(
+        raise refusal(
+            StoreMismatch,
             f"The directory of {document.name} and the metadata store do not match: start {registered.incarnation}, "
             "the last one in the metadata store, is not among the latest starts in the directory. One of them is an "
             "old copy.",
-            hint="If it is the metadata store, stop the cluster and run `shardkv meta rebuild` on its data directory. "
-            "If it is the node's directory, start the node on the one that it last used.",
+            ("If it is the node's directory, ", Step("start", [document.name]), " on the one that it last used."),
+            (" If it is the metadata store, ", Step("rebuild"), " on its data directory."),
         )

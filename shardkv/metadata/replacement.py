@@ -12,6 +12,7 @@ from collections.abc import Callable
 from shardkv.control.replicas import intact_members, next_epoch
 from shardkv.errors import ShardKVError, StoreMismatch, UnavailableError
 from shardkv.topology.documents import NODES, NodeDocument, ShardDocument
+from shardkv.topology.remedies import Step, advice, refusal
 from shardkv.topology.view import Topology
 from shardkv.transport.channel import Channel
 from shardkv.wire.hello import Identity
@@ -33,11 +34,12 @@ async def check_replacement(topology: Topology, name: str, me: Callable[[], Iden
     others = {shard.id: _other_members(topology, shard, name) for shard in shards}
     only_copies = sorted(shard for shard, members in others.items() if not members)
     if only_copies:
-        raise StoreMismatch(
+        raise refusal(
+            StoreMismatch,
             f"{name} is registered with store {topology.nodes[name].store_id}, which has the last in-sync copy of "
             f"{len(only_copies)} shards, such as shard {only_copies[0]}. This directory is empty.",
-            hint="Start the node on its original data directory. If that is lost, accept the loss: "
-            f"`shardkv cluster recover --accept-data-loss {name}`.",
+            (Step("start", [name]), " on its original data directory. If that is lost, "),
+            (Step("recover", [name], destroys_only_copy=True), "."),
         )
     if await _serves(topology.nodes[name], me, OLD_NODE_TIMEOUT_S):
         raise StoreMismatch(f"{name} is running, on another directory.", hint="Check --name and --data-dir.")
@@ -46,11 +48,12 @@ async def check_replacement(topology: Topology, name: str, me: Callable[[], Iden
     answering = [each for each, serves in zip(names, answers, strict=True) if serves]
     for shard, members in others.items():
         if not any(member in answering for member in members):
-            raise UnavailableError(
-                f"This directory is empty, and no in-sync replica of shard {shard} answers. "
-                f"Start {' or '.join(members)}. If their data is lost too, run "
-                "`shardkv cluster recover --accept-data-loss` with all lost nodes."
+            waiting = advice(
+                f"This directory is empty, and no in-sync replica of shard {shard} answers. ",
+                (Step("start", members), "; one is enough. If their data is lost too, "),
+                (Step("recover", sorted([name, *members]), destroys_only_copy=True), "."),
             )
+            raise UnavailableError(waiting.text)
     keys = [f"{NODES}{each}" for each in answering[:WITNESSES_MAX]]
     return [MetaCompare(key, topology.revision_of(key)) for key in keys]
 

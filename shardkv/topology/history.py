@@ -12,10 +12,11 @@ from __future__ import annotations
 import msgspec
 
 from shardkv.topology.documents import SHARD_ID_COUNTER, SHARDS
+from shardkv.topology.remedies import Step, advice
 from shardkv.topology.view import Topology
 
 REBUILD_COUNTER = "counters/rebuild"
-OUTDATED_HINT = "It was probably restored from an old backup. Stop the cluster and run `shardkv meta rebuild`."
+OUTDATED_HINT = advice("It was probably restored from an old backup. ", Step("rebuild"), ".")
 
 
 def lost_change(known: Topology, offered: Topology) -> str:

@@ -69,7 +69,7 @@ ETCD_IS_AWAY = r"etcd(://| at http://).* (did not answer|cannot be reached)"
 def test_etcd_is_named_when_it_is_the_cause(world: Hosts) -> None:
     wait_well(world)
     world.kill("etcd-1", "etcd-2")
-    wait_advice(world, "metadata store cannot be reached", "Start the members of etcd")
+    wait_advice(world, "metadata store cannot be reached", "members of etcd must run")
     found = seen(world)[1]
     assert {node["name"] for node in found["nodes"]} == {"node-1", "node-2", "node-3"}
     assert {each["name"]: each["state"] for each in found["processes"] if each["role"] == "etcd"} == {

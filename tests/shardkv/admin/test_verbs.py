@@ -192,7 +192,7 @@ def test_nodes_that_are_not_as_they_should_be_come_with_advice() -> None:
     assert told.nodes[0].bytes is None
     assert told.nodes[1].bytes == 2 * SHARD_BYTES
     assert "has the only copy of 2 shards" in told.advice[0] and "backup restore" in told.advice[0]
-    assert "start it on host 10.0.0.3" in told.advice[1]
+    assert "start node-3 on host 10.0.0.3" in told.advice[1]
     assert describe_status(situation(made())).advice == []
 
 
@@ -213,7 +213,7 @@ def test_processes_without_shards_and_the_store_come_with_advice() -> None:
     store, router, etcd = told.advice
     assert store.startswith("The metadata store cannot be reached: etcd did not answer.")
     assert "`shardkv cluster forget router-2`" in router
-    assert etcd == "Member etcd-3 of etcd does not answer at 10.0.0.3:2379: start it. It has not started yet."
+    assert etcd == "Member etcd-3 of etcd does not answer at 10.0.0.3:2379: start etcd-3. It has not started yet."
 
 
 @pytest.mark.parametrize("ahead_ms", [-1000, -900, 900, 1000])

@@ -34,7 +34,7 @@ def test_status_says_who_is_behind_and_by_how_much():
     (keyspace,) = describe_status(world.state()).keyspaces
     assert (keyspace.fully_replicated, keyspace.behind) == (0, [Behind("n3", 2, 12, 3.0)])
     world.fail("n2")
-    assert "missing: n2, n3. Start these nodes" in describe_status(world.state()).advice[0]
+    assert "missing: n2, n3. Start n2, n3" in describe_status(world.state()).advice[0]
     assert "recover --accept-data-loss n1 n2" in describe_status(without_isr().state()).advice[0]
 
 

@@ -50,7 +50,7 @@ def test_jobs_name_the_node_that_blocks_a_handover():
     world.ask("split_shard", shard=1)
     world.ask("set_replicas", keyspace="default", replicas=1)
     world.tick(2)
-    assert [job.problem for job in world.jobs] == ["Waiting for node n1, which is not running."] * 3
+    assert [job.problem for job in world.jobs] == ["Waiting for node n1, which is not running. Start n1."] * 3
 
 
 def test_a_job_says_why_its_last_attempt_failed():

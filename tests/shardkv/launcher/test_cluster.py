@@ -275,7 +275,7 @@ def test_what_cannot_run_ends_the_start_with_its_own_sentence(tmp_path: Path) ->
     for detach in ([], ["--detach"]):
         done = command("cluster", "up", *options, *detach)
         assert done.returncode == 3
-        assert "Start the node on its original data directory; an empty one cannot replace it." in done.stderr
+        assert "on the data directory that it last used. An empty one cannot replace it." in done.stderr
     (data / "node-1").rename(tmp_path / "emptied")
     (tmp_path / "kept").rename(data / "node-1")
     assert command("cluster", "up", "--detach", *options).returncode == 0

@@ -1,0 +1,119 @@
+"""Advice for the operator, as text and as data: in the status, in jobs, and in the `detail` of errors.
+
+Invariant: the words of a step come from its fields, and an advice lists exactly the steps that its text contains.
+Both structs are sent and stored as maps, so new fields need a default.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
+
+import msgspec
+
+from shardkv.errors import ShardKVError
+
+_WORDS = {
+    "wait": "wait",
+    "retry": "try again",
+    "start": "start {names}",
+    "restart": "restart {names}",
+    "stop": "stop {names}",
+    "upgrade": "upgrade and restart {names}",
+    "connect": "check the network to {names}",
+    "free_disk": "free space on the disk of {names}",
+    "wipe_directory": "start {names} on an empty data directory",
+    "correct_clock": "correct the clock of {names}",
+    "accept_clock": "run `shardkv cluster recover --accept-clock {words}`",
+    "recover": "run `shardkv cluster recover --accept-data-loss {words}`",
+    "add_node": "run `shardkv cluster add-node`",
+    "remove_node": "run `shardkv cluster remove-node {words}`",
+    "forget": "run `shardkv cluster forget {words}`",
+    "rebalance": "run `shardkv cluster rebalance`",
+    "move_shard": "run `shardkv shard move {shard} {words}`",
+    "set_replicas": "run `shardkv keyspace set {keyspace} --replicas {replicas}`",
+    "drop_keyspace": "run `shardkv keyspace drop {keyspace}`",
+    "resume_job": "run `shardkv job resume {job}`",
+    "cancel_job": "run `shardkv job cancel {job}`",
+    "restore": "run `shardkv backup restore`",
+    "rebuild": "stop the cluster and run `shardkv meta rebuild`",
+}
+ACTIONS = frozenset(_WORDS)
+_FORCED_REMOVAL = "run `shardkv cluster remove-node {words} --force --accept-data-loss {words}`"
+_WARNING = " (this gives up the only copy of some data)"
+
+if TYPE_CHECKING:
+    Action = Literal[
+        "wait", "retry", "start", "restart", "stop", "upgrade", "connect", "free_disk", "wipe_directory",
+        "correct_clock", "accept_clock", "recover", "add_node", "remove_node", "forget", "rebalance", "move_shard",
+        "set_replicas", "drop_keyspace", "resume_job", "cancel_job", "restore", "rebuild",
+    ]  # fmt: skip
+else:
+    Action = str  # a program must be able to read the actions of a later version
+
+E = TypeVar("E", bound=ShardKVError)
+
+
+class Step(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Something that the operator can do. `str(step)` is the instruction."""
+
+    action: Action
+    """docs/operations.md lists the actions."""
+    names: list[str] = []
+    """The nodes or other processes that it concerns."""
+    keyspace: str = ""
+    shard: int = 0
+    job: int = 0
+    replicas: int = 0
+    destroys_only_copy: bool = False
+    """Whether it gives up data that the cluster has nowhere else."""
+    then: Step | None = None
+    """A step that must follow this one."""
+
+    def __str__(self) -> str:
+        is_forced = self.action == "remove_node" and self.destroys_only_copy
+        template = _FORCED_REMOVAL if is_forced else _WORDS.get(self.action, self.action)
+        fields = msgspec.structs.asdict(self) | {"names": ", ".join(self.names), "words": " ".join(self.names)}
+        text = template.format_map(fields).rstrip() + (_WARNING if self.destroys_only_copy else "")
+        return f"{text}, then {self.then}" if self.then else text
+
+
+class Advice(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A problem, and what to do about it."""
+
+    text: str
+    steps: list[Step] = []
+    """The steps in the text. They are alternatives: take the first that is possible, then check again."""
+
+
+Part = str | Step | Advice | tuple["Part", ...]
+
+
+def advice(*parts: Part) -> Advice:
+    """Join text, steps, other advice and tuples of these. A step that starts a sentence gets a capital letter."""
+    text, steps = "", list[Step]()
+    for part in _flattened(parts):
+        if isinstance(part, Step):
+            words = str(part)
+            text += words[0].upper() + words[1:] if not text or text.endswith(". ") else words
+            steps.append(part)
+        elif isinstance(part, Advice):
+            text += part.text
+            steps += part.steps
+        else:
+            text += part
+    return Advice(text, steps)
+
+
+def _flattened(part: Part) -> list[str | Step | Advice]:
+    return [each for inner in part for each in _flattened(inner)] if isinstance(part, tuple) else [part]
+
+
+def refusal(kind: type[E], message: str, *hint: Part, detail: dict[str, Any] | None = None) -> E:
+    """Return an error with a hint of these parts, and their steps in `detail["steps"]`."""
+    joined = advice(*hint)
+    return kind(message, hint=joined.text, detail={**(detail or {}), "steps": msgspec.to_builtins(joined.steps)})
+
+
+def advice_of(error: ShardKVError) -> Advice:
+    """Return the text of an error, and the steps that it advises."""
+    return Advice(str(error), msgspec.convert(error.detail.get("steps", []), list[Step]))
