@@ -18,9 +18,9 @@ from shardkv.backup.repository import Location, Repository, open_objects
 from shardkv.backup.results import Progress, Restored, RestoredKeyspace
 from shardkv.backup.upload import Uploader
 from shardkv.control.keyspaces import active_nodes
-from shardkv.control.recovery import TERM_GAP
 from shardkv.control.replica_count import is_complete
 from shardkv.control.restore import AT_ONCE_MAX, loading, shards_of, stagings
+from shardkv.control.terms import TERM_GAP
 from shardkv.errors import DeadlineExceeded, InvalidArgument, ShardKVError
 from shardkv.names import check_name
 from shardkv.topology.documents import CONTROLLER_SETTINGS, REPLICA_COUNTS, USERS

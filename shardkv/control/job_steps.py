@@ -23,10 +23,11 @@ from shardkv.control.job_txn import STARTS_MAX, JobTxn
 from shardkv.control.jobs import ENDED
 from shardkv.control.keyspaces import desired_state
 from shardkv.control.planner import after_moves, plan_drain
-from shardkv.control.recovery import add_recoveries, choose_survivor, safe_term
+from shardkv.control.recovery import add_recoveries, choose_survivor
 from shardkv.control.replica_backlog import ReplicaBacklog
 from shardkv.control.replica_count import adjust_replicas
 from shardkv.control.replica_status import more_nodes
+from shardkv.control.terms import safe_term
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import (
     HASH_TOKENS,
@@ -241,7 +242,7 @@ class JobRun(JobTxn):
             self._explain(advice_of(error))
             return
         if plan:
-            self._set(args={"term": safe_term(self._cluster)} | self._job.args)
+            self._set(args=self._job.args | {"term": safe_term(self._cluster)})
             done = lost[: len(add_recoveries(self._builder, plan, self._job.args["term"]))]
             self._cluster.reserve(done)
             self._set(skipped=[*self._job.skipped, *(shard.id for shard in done if not shard.replicated)][-LIST_MAX:])

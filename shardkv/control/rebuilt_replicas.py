@@ -13,8 +13,8 @@ from collections.abc import Collection, Mapping
 import msgspec
 from msgspec.structs import replace
 
-from shardkv.control.recovery import TERM_GAP
 from shardkv.control.replicas import next_epoch
+from shardkv.control.terms import TERM_GAP
 from shardkv.topology.documents import Replica, ShardDocument
 
 EPOCH_GAP = 1_000

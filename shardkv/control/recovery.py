@@ -14,14 +14,12 @@ from msgspec.structs import replace
 from shardkv.control.changes import TransactionBuilder, carriers
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.replicas import next_epoch
+from shardkv.control.terms import TERM_MAX, grant_term, granted_term, safe_term
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import CLUSTER_KEY, NODES, SHARDS, WANTED, Replica, ShardDocument
 from shardkv.topology.remedies import Step, refusal
 from shardkv.wire.messages import MetaTxn
 
-TERM_GAP = 1_000
-"""Store terms to skip, since the lost nodes may have used later ones than any other node has seen."""
-TERM_MAX = 2**24 - 1
 ABORTED = "A loss of data was accepted during the change."
 
 
@@ -52,18 +50,12 @@ def recover(cluster: ClusterState, *, lost: list[str], term: int = 0) -> tuple[M
     """Recover as many shards as fit into a transaction. While there are `more`, repeat it with the reply's `term`."""
     if not 0 <= term <= TERM_MAX:
         raise InvalidArgument(f"{term} is not a store term.")
-    builder, term = TransactionBuilder(cluster.topology), term or safe_term(cluster)
+    if not term or term != granted_term(cluster.topology):  # the lost nodes may have used a later grant
+        term = safe_term(cluster)
+    builder = TransactionBuilder(cluster.topology)
     plan = plan_recovery(cluster, lost)
     done = add_recoveries(builder, plan, term)
     return builder.txn(), {"shards": done, "term": term, "more": len(done) < len(plan)}
-
-
-def safe_term(cluster: ClusterState) -> int:
-    """Return a store term above every version that the cluster has issued. Each start of a node can add a term."""
-    topology = cluster.topology
-    reported = [last.report.replication.term for last in cluster.last_reports.values() if last.report is not None]
-    starts = [node.incarnation for node in topology.nodes.values()]
-    return max([0, *reported, *starts, *(shard.term_min for shard in topology.shards.values())]) + TERM_GAP
 
 
 def choose_survivor(cluster: ClusterState, shard: ShardDocument, lost: Collection[str]) -> Recovered:
@@ -116,6 +108,8 @@ def add_recoveries(builder: TransactionBuilder, plan: list[Recovered], term: int
     """Add the first recoveries of a plan to a transaction, and return them."""
     topology = builder.topology
     done: dict[int, Recovered] = {}
+    if plan:
+        grant_term(builder, term)
     for choice in plan:
         if builder.is_full:
             break

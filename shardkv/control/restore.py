@@ -21,9 +21,9 @@ from shardkv.control.changes import TransactionBuilder, carriers, next_shard_id
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.keyspaces import active_nodes
 from shardkv.control.placement import check_replicas, upgrade_hint, upgrade_problem
-from shardkv.control.recovery import TERM_MAX, safe_term
 from shardkv.control.replica_count import adjust_replicas, is_complete
 from shardkv.control.replicas import next_epoch
+from shardkv.control.terms import TERM_MAX, grant_term, safe_term
 from shardkv.errors import InvalidArgument, ShardUnavailable
 from shardkv.names import check_name
 from shardkv.topology.documents import (
@@ -154,6 +154,7 @@ def swap(
         raise InvalidArgument("There are no versions left above those of this backup and this cluster.")
     builder = TransactionBuilder(topology)
     if not only_check:
+        grant_term(builder, term)
         _swap_some(builder, keyspace, replace(restoring, phase="clearing", term=term))
     return builder.txn(), {"term": term}
 

@@ -1,0 +1,51 @@
+"""A term that is granted after a loss lies above every term that any node has used."""
+
+import pytest
+from msgspec.structs import replace
+
+from shardkv.control.changes import TransactionBuilder
+from shardkv.control.terms import TERM_MAX, grant_term, granted_term
+from shardkv.errors import InvalidArgument
+from tests.shardkv.control.replica_world import ReplicaWorld
+
+
+def granting(world, term):
+    builder = TransactionBuilder(world.book.topology)
+    grant_term(builder, term)
+    return builder.txn()
+
+
+def recovered_term(world, node, **arguments):
+    world.down.add(node)
+    reply = world.ask("recover", lost=[node], **arguments)
+    assert granted_term(world.book.topology) == reply["term"]
+    return min(world.book.shard(each.shard).term_min for each in reply["shards"])
+
+
+def test_a_grant_counts_after_its_shards_are_gone():
+    world = ReplicaWorld("abc", replicas=1)
+    world.apply(granting(world, 70_000))
+    assert recovered_term(world, "n1") > 70_000
+
+
+def test_the_starts_of_a_lost_node_count_on_top_of_a_grant():
+    world = ReplicaWorld("abc", replicas=1)
+    world.apply(granting(world, 70_000))
+    world.book.put(**{"nodes/n1": replace(world.book.topology.nodes["n1"], term=75_000)})
+    assert recovered_term(world, "n1") > 75_000
+
+
+def test_a_recovery_does_not_continue_with_a_term_that_was_overtaken():
+    world = ReplicaWorld("abc", replicas=1)
+    first = recovered_term(world, "n1")
+    world.apply(granting(world, 70_000))
+    assert recovered_term(world, "n2", term=first) > 70_000
+
+
+def test_the_counter_never_goes_back():
+    world = ReplicaWorld("abc")
+    late = granting(world, 5)
+    assert world.apply(granting(world, 9)) and not world.apply(late)
+    assert world.apply(granting(world, 5)) and granted_term(world.book.topology) == 9
+    with pytest.raises(InvalidArgument, match="no versions left"):
+        granting(world, TERM_MAX)
