@@ -17,8 +17,8 @@ from shardkv.errors import StorageError, StoreMismatch
 from shardkv.topology.history import OUTDATED_HINT, lost_change
 from shardkv.topology.remedies import refusal
 from shardkv.topology.view import Topology
-from shardkv_node.changes.node_context import NodeContext
 from shardkv_node.engine.files.vfs import Vfs
+from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.state_files import read_topology
 
 log = logging.getLogger(__name__)

@@ -27,7 +27,7 @@ from shardkv import Admin
 from shardkv.admin import Shard
 from shardkv.errors import InvalidArgument
 from shardkv.topology.tokens import hash_token
-from shardkv_node.changes.failpoints import VARIABLE
+from shardkv_node.runtime.failpoints import VARIABLE
 from tests.worlds.changes import Meta
 from tests.worlds.cluster import until
 from tests.worlds.history import Writer

@@ -12,7 +12,7 @@ import pytest
 
 from shardkv import Admin, Client
 from shardkv.topology.documents import ShardDocument
-from shardkv_node.changes.failpoints import VARIABLE
+from shardkv_node.runtime.failpoints import VARIABLE
 from tests.worlds.changes import SMALL, Meta, check_owners, status_of, still_rows
 from tests.worlds.cluster import until
 from tests.worlds.history import Writer

@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from shardkv import Admin
-from shardkv_node.changes.failpoints import VARIABLE
+from shardkv_node.runtime.failpoints import VARIABLE
 from tests.cluster.test_replica_operations import ROWS, finish, in_sync, working
 from tests.worlds.changes import SMALL, Meta
 from tests.worlds.cluster import until

@@ -106,7 +106,7 @@ class Hosts:
 
     def start(self, *, stop_at: Mapping[str, str] | None = None) -> None:
         """etcd first, then the others in any order: they wait for each other. `stop_at`: the step at which a node
-        stops by itself (shardkv_node.changes.failpoints), by name."""
+        stops by itself (shardkv_node.runtime.failpoints), by name."""
         self._stop_at = dict(stop_at or {})
         for name in self.etcds:
             self.start_etcd(name)

@@ -17,9 +17,9 @@ from pathlib import Path
 
 import shardkv_node.process  # noqa: F401 - loads all modules with failpoints
 from shardkv_node.__main__ import node
-from shardkv_node.changes import failpoints
-from shardkv_node.changes.resolver import ChangeResolver
 from shardkv_node.replication.host import NodeHost
+from shardkv_node.runtime import failpoints
+from shardkv_node.runtime.resolver import ChangeResolver
 
 
 def install(directory, name):

@@ -19,11 +19,11 @@ from shardkv.errors import DiskFull, InvalidArgument, ShardUnavailable
 from shardkv.wire.backup import DUMP, BackupPiece, BackupPinned, BackupRead, PinnedShard
 from shardkv.wire.frames import encode, shard_of
 from shardkv_node.backup.dump_file import DumpFile
-from shardkv_node.changes.failpoints import failpoint
-from shardkv_node.changes.node_context import NodeContext, called_back
 from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.tables.meta import TableMeta
 from shardkv_node.engine.transfer.outgoing import TabletPin
+from shardkv_node.runtime.failpoints import failpoint
+from shardkv_node.runtime.node_context import NodeContext, called_back
 
 HOLD_S = 0.5
 DISK_CHECK_INTERVAL_S = 1.0

@@ -22,7 +22,7 @@ from shardkv.wire.messages import Op
 from shardkv_node.backup.cut import Cut
 from shardkv_node.backup.prepare import prepare
 from shardkv_node.backup.upload import Upload
-from shardkv_node.changes.node_context import NodeContext
+from shardkv_node.runtime.node_context import NodeContext
 
 _Answer = Callable[[ServerConnection, Call], Awaitable[Any]]
 T = TypeVar("T", Cut, Upload)

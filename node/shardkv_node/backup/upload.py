@@ -14,10 +14,10 @@ from shardkv.control.node_steps import label_on
 from shardkv.errors import DiskFull, InvalidArgument, ShardUnavailable
 from shardkv.wire.backup import DUMP, RestoreBegin, RestoreWrite
 from shardkv_node.backup.dump_file import read_slices
-from shardkv_node.changes.failpoints import failpoint
-from shardkv_node.changes.node_context import NodeContext
 from shardkv_node.engine.transfer.outgoing import decode_manifest
 from shardkv_node.engine.transfer.staging import StagingImport
+from shardkv_node.runtime.failpoints import failpoint
+from shardkv_node.runtime.node_context import NodeContext
 
 
 class Upload:

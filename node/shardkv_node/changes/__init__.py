@@ -4,8 +4,6 @@
     change_task        what all tasks share: progress, rate limit, fence, and the abort after an error; the task that
                        splits a shard, or merges two, on the node that owns them
     replica_changes    the tasks of a move, which adds a replica and removes one; and of splits and merges with replicas
-    clock_shift        compares the clocks of two nodes, so that the TTLs of an only copy survive its move
-    node_context       what all changes share; sends commits and aborts until their outcome is known
     shard_reporter     reports shards and changes to the controller
 
 `shardkv.control` decides what to do; its rules are in shardkv/control/SHARD_CHANGES.md.

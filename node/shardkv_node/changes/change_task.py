@@ -19,10 +19,10 @@ from shardkv.control.node_report import ChangeReport
 from shardkv.control.node_steps import Fence, JoinChange, ends_fence
 from shardkv.errors import ShardKVError, ShardUnavailable
 from shardkv.topology.documents import TopologyBound
-from shardkv_node.changes.failpoints import failpoint
-from shardkv_node.changes.node_context import NodeContext
-from shardkv_node.changes.pacing import ChangeProgress, Pacing
 from shardkv_node.engine.split_merge.rewrite import TabletRewrite
+from shardkv_node.runtime.failpoints import failpoint
+from shardkv_node.runtime.node_context import NodeContext
+from shardkv_node.runtime.pacing import ChangeProgress, Pacing
 
 log = logging.getLogger(__name__)
 

@@ -41,13 +41,13 @@ from shardkv.transport.server import reply_with
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call
 from shardkv_node.changes.change_task import ChangeTask, SplitMergeTask
-from shardkv_node.changes.failpoints import failpoint
-from shardkv_node.changes.node_context import NodeContext
 from shardkv_node.changes.replica_changes import ChangeReady, ChangeStep, ReplicaChange, ReplicaMove, ReplicaSplitMerge
 from shardkv_node.changes.tablet_index import TabletIndex
 from shardkv_node.changes.topology_diff import TopologyDiff, diff_topology, full_diff
 from shardkv_node.replication.links import peer_name
 from shardkv_node.replication.replication import Replication
+from shardkv_node.runtime.failpoints import failpoint
+from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.state_files import TopologyFile
 
 log = logging.getLogger(__name__)

@@ -24,13 +24,13 @@ from shardkv.topology.documents import ShardDocument
 from shardkv.wire.frames import Message
 from shardkv.wire.messages import Name, Op
 from shardkv_node.changes.change_task import STORE_POLL_INTERVAL_S, ChangeTask, SplitMergeTask
-from shardkv_node.changes.failpoints import failpoint
-from shardkv_node.changes.node_context import NodeContext, called_back
 from shardkv_node.engine.rows.columns import SEQNO_MAX
 from shardkv_node.replication.core.state import LocalReplica
 from shardkv_node.replication.log.chain import Chain
 from shardkv_node.replication.log.records import Position
 from shardkv_node.replication.replication import POLL_INTERVAL_S, Replication
+from shardkv_node.runtime.failpoints import failpoint
+from shardkv_node.runtime.node_context import NodeContext, called_back
 
 log = logging.getLogger(__name__)
 

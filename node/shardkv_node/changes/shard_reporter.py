@@ -24,9 +24,9 @@ from shardkv.transport.server import reply_with
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call
 from shardkv.wire.messages import ReportRequest
-from shardkv_node.changes.node_context import NodeContext
 from shardkv_node.changes.reconciler import Reconciler
 from shardkv_node.engine.files.vfs import Vfs
+from shardkv_node.runtime.node_context import NodeContext
 
 log = logging.getLogger(__name__)
 

@@ -14,10 +14,6 @@ from typing import Any
 from shardkv.errors import DiskFull
 from shardkv.transport.channel import Channel
 from shardkv.wire.messages import Op, decode_any
-from shardkv_node.changes.clock_shift import measure_shift
-from shardkv_node.changes.failpoints import failpoint
-from shardkv_node.changes.node_context import NodeContext
-from shardkv_node.changes.pacing import Pacing
 from shardkv_node.engine.files.vfs import NodeVfs
 from shardkv_node.engine.tables.meta import TableMeta
 from shardkv_node.engine.transfer.memtable_dump import decode_slice
@@ -26,6 +22,10 @@ from shardkv_node.engine.transfer.staging import StagingImport
 from shardkv_node.replication.links import Piece, piece_bytes
 from shardkv_node.replication.log.records import Position
 from shardkv_node.replication.snapshots import SnapshotBegin, SnapshotBegun, SnapshotDump, SnapshotFile
+from shardkv_node.runtime.clock_shift import measure_shift
+from shardkv_node.runtime.failpoints import failpoint
+from shardkv_node.runtime.node_context import NodeContext
+from shardkv_node.runtime.pacing import Pacing
 
 CALL_TIMEOUT_S = 10.0
 PIECES_IN_FLIGHT = 6

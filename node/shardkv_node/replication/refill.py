@@ -26,15 +26,15 @@ from shardkv.errors import (
 from shardkv.transport.channel import Channel
 from shardkv.transport.loop import Backoff, Tasks
 from shardkv.wire.hello import Identity
-from shardkv_node.changes.failpoints import failpoint
-from shardkv_node.changes.node_context import NodeContext, called_back
-from shardkv_node.changes.pacing import ChangeProgress, Pacing
 from shardkv_node.engine.transfer.staging import StagingImport
 from shardkv_node.replication.core.replicator import Replicator
 from shardkv_node.replication.core.state import LocalReplica
 from shardkv_node.replication.download import Download
 from shardkv_node.replication.log.records import Position
 from shardkv_node.replication.snapshots import SnapshotBegin
+from shardkv_node.runtime.failpoints import failpoint
+from shardkv_node.runtime.node_context import NodeContext, called_back
+from shardkv_node.runtime.pacing import ChangeProgress, Pacing
 
 log = logging.getLogger(__name__)
 

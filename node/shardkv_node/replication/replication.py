@@ -24,8 +24,6 @@ from shardkv.transport.server import Handler
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call
 from shardkv.wire.messages import Op
-from shardkv_node.changes.failpoints import failpoint
-from shardkv_node.changes.node_context import NodeContext, called_back
 from shardkv_node.engine.rows.columns import make_version
 from shardkv_node.replication.comparing import Comparer
 from shardkv_node.replication.core.state import TICK_S, LocalReplica
@@ -37,6 +35,8 @@ from shardkv_node.replication.log.recovery import DIRECTORY, REPAIR_MARK
 from shardkv_node.replication.log.segments import Segments
 from shardkv_node.replication.log.storage import Storage
 from shardkv_node.replication.snapshots import SnapshotSource
+from shardkv_node.runtime.failpoints import failpoint
+from shardkv_node.runtime.node_context import NodeContext, called_back
 from shardkv_node.state_files import NodeIdentity
 
 log = logging.getLogger(__name__)

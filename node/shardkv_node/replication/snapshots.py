@@ -25,14 +25,14 @@ from shardkv.transport.server import Handler, reply_with
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call, Message, encode
 from shardkv.wire.messages import PIECE_BYTES_MAX, Name, Natural, Op
-from shardkv_node.changes.failpoints import failpoint
-from shardkv_node.changes.node_context import NodeContext
 from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.transfer.outgoing import TabletPin
 from shardkv_node.replication.core.state import NodeState
 from shardkv_node.replication.links import Piece, peer_name, piece_bytes
 from shardkv_node.replication.log.chain import Chain
 from shardkv_node.replication.log.records import Position
+from shardkv_node.runtime.failpoints import failpoint
+from shardkv_node.runtime.node_context import NodeContext
 
 log = logging.getLogger(__name__)
 

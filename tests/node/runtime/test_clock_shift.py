@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardkv_node.changes.clock_shift import measure_shift
+from shardkv_node.runtime.clock_shift import measure_shift
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from shardkv.topology.documents import SHARDS
 from shardkv.topology.view import Topology
 from shardkv.transport.loop import Backoff
 from shardkv.wire.messages import MetaTxn
-from shardkv_node.changes.failpoints import failpoint
+from shardkv_node.runtime.failpoints import failpoint
 
 
 class TopologyWatch:

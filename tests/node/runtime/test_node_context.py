@@ -10,7 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from shardkv_node.changes.node_context import NodeContext
+from shardkv_node.runtime.node_context import NodeContext
 
 
 def site() -> NodeContext:
