@@ -86,6 +86,11 @@ class Rights:
             return AuthError(message, hint=f"A range must lie within one prefix. {hint}")
         return AuthError(f"User {self.user!r} may not {right} keyspace {keyspace!r}.", hint=hint)
 
+    def denial_of_shard(self) -> AuthError:
+        """Return the error for a request for a shard whose keyspace this peer may not know."""
+        message = f"User {self.user!r} may not read or write the keyspace of this shard."
+        return AuthError(message, hint="See `shardkv user grant --help`.")
+
 
 def not_owner() -> AuthError:
     return AuthError(

@@ -60,7 +60,7 @@ def event(name: str, /, **fields: object) -> str:
 
 def _quoted(value: object) -> str:
     text = str(value)
-    plain = text and not any(character.isspace() or character in "\"'=" for character in text)
+    plain = text and text.isprintable() and not any(character.isspace() or character in "\"'=" for character in text)
     return text if plain else repr(text)
 
 

@@ -18,12 +18,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-from shardkv.errors import InvalidArgument, LocalProtocolError, ShardKVError
+from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.limits import Limits
+from shardkv.topology.view import Topology
 from shardkv.transport.loop import Tasks
+from shardkv.transport.server import internal_error
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.checks import check_range
-from shardkv.wire.frames import Call
+from shardkv.wire.frames import Call, shard_of
 from shardkv.wire.messages import Compact, CompactReply, Count, CountReply, DeleteRange, DeleteRangeReply
 from shardkv_node.committer import Committer
 from shardkv_node.engine.rows.columns import DELETE
@@ -92,7 +94,7 @@ def _run_step(
         connection.fail(request_id, error)
     except Exception as error:
         log.exception("step_failed")
-        connection.fail(request_id, LocalProtocolError(f"The request failed inside the node: {error!r}."))
+        connection.fail(request_id, internal_error(error))
     return False
 
 
@@ -109,8 +111,16 @@ class RangeSteps:
     """
 
     def __init__(
-        self, store: Store, ownership: Ownership, committer: Committer, limits: Limits, steps: Steps, gate: ReadGate
+        self,
+        store: Store,
+        ownership: Ownership,
+        committer: Committer,
+        limits: Limits,
+        steps: Steps,
+        gate: ReadGate,
+        topology: Callable[[], Topology],
     ) -> None:
+        self._topology = topology
         self._gate = gate
         self._store = store
         self._ownership = ownership
@@ -172,7 +182,10 @@ class RangeSteps:
         tablet = self._ownership.tablet_at(route)
         if not self._store.ready_to_scan([tablet]):
             return None
-        page = self._store.scan_page([tablet], start, stop, limit=limit, bytes_max=STEP_BYTES, keys_only=True)
+        shards = [self._topology().shards.get(shard_of(route or 0))]
+        page = self._store.scan_page(
+            [tablet], start, stop, limit=limit, bytes_max=STEP_BYTES, keys_only=True, shards=shards
+        )
         return None if self._gate.is_too_early([tablet]) else page
 
 

@@ -16,13 +16,14 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Any
 
 from shardkv.errors import InvalidArgument, RemoteProtocolError, ShardKVError, ShardUnavailable
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.scatter import DISPENSABLE, missing_shard
 from shardkv.topology.view import KeyspaceView
 from shardkv.wire.frames import SESSION_ID_BYTES
-from shardkv.wire.messages import Count, CountReply, DeleteRange, DeleteRangeReply, Op
+from shardkv.wire.messages import Count, CountReply, CountSoFar, DeleteRange, DeleteRangeReply, Op
 from shardkv_router.forwarding import Forwarder
 from shardkv_router.node_calls import NodeCalls, ShardReplaced
 from shardkv_router.scanner import gather_all
@@ -55,17 +56,18 @@ class Ranges:
             with suppress(ShardReplaced):
                 return await self._count(view(), request, deadline, is_cancelled)
             if request.so_far is not None:
-                request = Count(request.start, request.stop, request.partial, CountReply(0, None))
+                request = Count(request.start, request.stop, request.partial, CountSoFar(0, None))
 
     async def _count(
         self, view: KeyspaceView, request: Count, deadline: float | None, is_cancelled: Callable[[], bool]
     ) -> CountReply:
-        so_far = request.so_far or CountReply(0, None)
+        so_far = request.so_far or CountSoFar(0, None)
         shards = {shard.id: shard for shard in view.shards_in(request.start, request.stop)}
-        starts = so_far.left or [(number, request.start) for number in shards]
-        if not shards.keys() >= {number for number, _ in starts}:
+        starts = dict(so_far.left) or dict.fromkeys(shards, request.start)
+        if not shards.keys() >= starts.keys():
             raise ShardReplaced("A shard was split or merged while it was counted.")
-        waiting, remaining, problems = iter(starts), list[tuple[int, bytes]](), list(so_far.problems)
+        waiting, remaining = iter(starts.items()), list[tuple[int, bytes]]()
+        problems: list[Any] = [*so_far.problems]  # these are still encoded
         is_due = self._answer_timer(deadline) if request.so_far is not None else lambda: False
         finished = 0
 

@@ -137,6 +137,8 @@ class RouterService:
         view = self._view_getter(connection, request)
         args = Count.decode(request.payload)
         check_range(args.start, args.stop, self._limits)
+        if args.so_far is not None and args.so_far.left:
+            check_range(max((start for _, start in args.so_far.left), key=len), None, self._limits)
         counting = self._ranges.count(view, args, deadline, lambda: connection.closed)
         self._reply_with(connection, request.id, counting)
 

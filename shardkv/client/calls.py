@@ -31,7 +31,7 @@ from shardkv.errors import (
 )
 from shardkv.wire import frames
 from shardkv.wire.frames import Message, Problem, RawAnswer, Read, Refused, Reply, Request, Rows, Values, Write, Written
-from shardkv.wire.messages import Count, CountReply, Op, Page, ScanRequest
+from shardkv.wire.messages import Count, CountReply, CountSoFar, Op, Page, ScanRequest
 from shardkv.wire.rows import Gathered, answer_to, fits, mask_of, split
 
 _NONE: frozenset[int] = frozenset()
@@ -253,13 +253,13 @@ class CountCall(ClientCall):
     that answer. `result` is the last one."""
 
     def __init__(self, start: bytes, stop: bytes | None, *, partial: bool) -> None:
-        super().__init__(Op.COUNT, Count(start, stop, partial, CountReply(0, None)), CountReply.decode)
+        super().__init__(Op.COUNT, Count(start, stop, partial, CountSoFar(0, None)), CountReply.decode)
         self.range = start, stop
         self._partial = partial
 
     def on_result(self, result: CountReply) -> None:
         if result.left:
-            self._message, self.error = Count(*self.range, self._partial, result), None
+            self._message, self.error = Count(*self.range, self._partial, CountSoFar.of(result)), None
         else:
             super().on_result(result)
 

@@ -146,12 +146,15 @@ class Topology(msgspec.Struct, frozen=True):
         return {name: node for name, node in self.nodes.items() if name not in removed}
 
     def keyspace(self, name: str) -> KeyspaceView:
-        """Return the view of a keyspace. Raises UnknownKeyspace, with the names of the existing ones."""
+        """Return the view of a keyspace. Raises UnknownKeyspace.
+
+        The error names the existing ones only in a cluster without users: their list needs the right `monitor`.
+        """
         view = self.keyspaces.get(name)
         if view is None:
-            known = ", ".join(sorted(self.keyspaces)) or "none yet"
+            known = "" if self.users else f"; known keyspaces: {', '.join(sorted(self.keyspaces)) or 'none yet'}"
             raise UnknownKeyspace(
-                f"There is no keyspace {name!r}; known keyspaces: {known}.",
+                f"There is no keyspace {name!r}{known}.",
                 hint="Check the name, or run `shardkv keyspace create`.",
             )
         return view

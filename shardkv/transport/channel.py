@@ -49,6 +49,7 @@ from shardkv.transport.address import (
 from shardkv.transport.dial import dial
 from shardkv.transport.loop import PAUSE_MAX_S, Backoff
 from shardkv.transport.outbox import set_socket_options, write_frame
+from shardkv.transport.refusal_log import TEXT_LENGTH_MAX
 from shardkv.wire.frames import (
     HEADER_BYTES,
     UNDECODABLE,
@@ -315,7 +316,7 @@ class Channel:
         """Record why a handshake failed. Servers wait for a certificate to be replaced; clients try all addresses."""
         if isinstance(error, ProtocolError | AuthError):
             if error.message != self.last_problem.message:
-                log.warning("peer_refused peer=%r reason=%r", self.label, error.message)
+                log.warning("peer_refused peer=%r reason=%r", self.label, error.message[:TEXT_LENGTH_MAX])
             self._changed.set()
         if isinstance(error, TlsError):
             self._unverified.add(address)
@@ -452,7 +453,7 @@ class _ChannelProtocol(asyncio.Protocol):
 
     def _break_off(self, error: ShardKVError) -> None:
         self.problem = error
-        log.warning("connection_broken_off peer=%r reason=%r", self._peer.label, error.message)
+        log.warning("connection_broken_off peer=%r reason=%r", self._peer.label, error.message[:TEXT_LENGTH_MAX])
         self.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:

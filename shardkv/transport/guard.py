@@ -18,6 +18,7 @@ from shardkv.access import OPEN_RIGHTS, OPERATION_RIGHTS, OWNER, Rights, range_o
 from shardkv.errors import AuthError, InvalidArgument, ShardKVError, StaleEpoch, UnavailableError
 from shardkv.topology.users import ANONYMOUS, CLUSTER_RIGHTS, DATA_RIGHTS, Credential
 from shardkv.topology.view import Topology
+from shardkv.wire.checks import check_keys
 from shardkv.wire.frames import Call, Read, Request, route_of, shard_of
 from shardkv.wire.hello import login_required, password_needs_tls, tls_required
 from shardkv.wire.messages import AccessState, Login, Op, ScanRequest
@@ -168,7 +169,9 @@ class Guard:
         if not isinstance(request, Call):
             right = "read" if type(request) is Read else "write"
             if right not in rights.everywhere and self._role != "meta":  # which refuses all rows itself
-                for keyspace in self._keyspaces(connection, request, request.routes):
+                if len(request.keys) > self._server.limits.operations_max:  # each key is compared with each grant
+                    check_keys(request.keys, self._server.limits)
+                for keyspace in self._keyspaces(connection, request, request.routes, rights):
                     rights.check_keys(right, keyspace, request.keys)
         elif rights is not _ALL and request.op in _OPERATIONS:  # no service has a handler for another number
             self._check_call(connection, request, rights)
@@ -180,20 +183,25 @@ class Guard:
         if right not in DATA_RIGHTS or not rights.user:
             raise rights.denial(right)
         routes = [] if call.route is None else [call.route]
-        if call.op == Op.SCAN:
+        if call.op == Op.SCAN and self._role == "node":
             routes = [route_of(*shard) for shard in ScanRequest.decode(call.payload).shards or ()]
-        for keyspace in self._keyspaces(connection, call, routes):
-            if call.op == Op.ROUTES:
-                rights.check_keys(right, keyspace, ())
-            else:
+        for keyspace in self._keyspaces(connection, call, routes, rights):
+            rights.check_keys(right, keyspace, ())  # before the payload is decoded
+            if call.op != Op.ROUTES:
                 rights.check_range(right, keyspace, *range_of(call))
 
-    def _keyspaces(self, connection: ServerConnection, request: Request, routes: list[int] | None) -> Iterable[str]:
+    def _keyspaces(
+        self, connection: ServerConnection, request: Request, routes: list[int] | None, rights: Rights
+    ) -> Iterable[str]:
         """Return the keyspaces that the service will use for a request: at least one."""
         if self._role == "node":
             if not routes:
                 raise InvalidArgument("A request to a node must name its shards.", hint="Send it to a router.")
-            return set(map(self._route_keyspaces.__getitem__, routes))
+            keyspaces = set(map(self._route_keyspaces.__getitem__, routes))
+            for keyspace in keyspaces:
+                if not rights.prefixes("read", keyspace):  # the peer named only a shard, and must not learn more
+                    raise rights.denial_of_shard()
+            return keyspaces
         context = connection.contexts.get(request.ctx)
         if request.ctx == 0 and (context is None or isinstance(request, Call)):
             return ("default",)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import hmac
-import logging
 import os
 from collections import Counter
 from collections.abc import Sequence
@@ -18,16 +17,14 @@ from time import monotonic
 from shardkv.credentials import find_credential, is_token
 from shardkv.errors import AuthError, Overloaded
 from shardkv.topology.users import Credential
+from shardkv.transport.refusal_log import RefusalLog
 from shardkv.wire.frames import encode
 from shardkv.wire.messages import Login
-
-log = logging.getLogger(__name__)
 
 WAITING_MAX = 16
 REMEMBERED_MAX = 4096
 FAILURE_DELAY_S = 0.1
 WRONG_HASH_INTERVAL_S = 0.5
-LOG_INTERVAL_S = 1.0
 
 
 @dataclass
@@ -51,7 +48,7 @@ class Passwords:
         self._attempts: Counter[str | tuple[str, str]] = Counter()
         """By host, and by host and name, since no attempt was waiting."""
         self._worker: asyncio.Task[None] | None = None
-        self._failures, self._log_at = 0, 0.0
+        self._refusals = RefusalLog()
 
     async def check(self, login: Login, credentials: Sequence[Credential], host: str) -> Credential:
         """Return the credential that matches a login from `host`. Raises AuthError, Overloaded."""
@@ -65,7 +62,7 @@ class Passwords:
             found, is_decided = self._right.get(key), key in self._wrong
         if found is not None:
             return found
-        self._log_failure(host)
+        self._refusals.add("login_failed", host)  # without the name, which may be a password in the wrong place
         await asyncio.sleep(FAILURE_DELAY_S)
         if not is_decided:
             raise Overloaded("Too many passwords are waiting to be checked.", hint="Retry, or use a token.")
@@ -107,10 +104,3 @@ class Passwords:
                 self._wrong.add(key)
                 await asyncio.sleep(started_at + WRONG_HASH_INTERVAL_S - monotonic())
         self._attempts.clear()
-
-    def _log_failure(self, host: str) -> None:
-        """Log without the name, which may be a password that was typed in the wrong place."""
-        self._failures += 1
-        if monotonic() >= self._log_at:
-            self._log_at = monotonic() + LOG_INTERVAL_S
-            log.warning("login_failed host=%s total=%d", host or "local", self._failures)

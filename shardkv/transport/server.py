@@ -24,6 +24,7 @@ from shardkv.transport.guard import Guard
 from shardkv.transport.loop import Tasks, tick_of
 from shardkv.transport.meter import Meter
 from shardkv.transport.outbox import LingeringClose
+from shardkv.transport.refusal_log import RefusalLog
 from shardkv.transport.server_connection import Incoming, ServerConnection
 from shardkv.transport.socket_file import SocketFile
 from shardkv.wire.frames import Call
@@ -68,7 +69,7 @@ def handle_each(batch: list[Incoming], handler: Handler) -> None:
             connection.fail(request.id, error)
         except Exception as error:
             log.exception("request_failed op=%s", getattr(request, "op", None))
-            connection.fail(request.id, LocalProtocolError(f"The request failed inside the server: {error!r}."))
+            connection.fail(request.id, internal_error(error))
 
 
 async def reply_with(connection: ServerConnection, request_id: int, answer: Awaitable[Any]) -> None:
@@ -81,7 +82,7 @@ async def reply_with(connection: ServerConnection, request_id: int, answer: Awai
         connection.fail(request_id, UnavailableError("The request was cancelled."))
     except Exception as error:
         log.exception("request_failed")
-        connection.fail(request_id, LocalProtocolError(f"The request failed inside the server: {error!r}."))
+        connection.fail(request_id, internal_error(error))
 
 
 class Server:
@@ -104,6 +105,7 @@ class Server:
         self.service_unready: Callable[[], str] = lambda: ""
         """Returns why the service is not ready, or "". Any peer may read it."""
         self.connections: set[ServerConnection] = set()
+        self.refusals = RefusalLog()
         self.guard = Guard(self, requires_users=requires_users)
         self.arrivals: dict[Arrival, None] = {}
         """Connections before or in their TLS handshake, the oldest first."""
@@ -244,9 +246,8 @@ class Server:
                 self.service.handle(self.guard.admit(batch) if self.guard.checks_all else batch)
             except Exception as error:
                 log.exception("requests_failed count=%d", len(batch))
-                internal_error = LocalProtocolError(f"The request failed inside the server: {error!r}.")
                 for connection, request, _ in batch:
-                    connection.fail(request.id, internal_error)
+                    connection.fail(request.id, internal_error(error))
         if ready:
             self.loop.call_soon(self.process_ready)  # after reading what was received in the meantime
 
@@ -308,3 +309,8 @@ def handler_of(op: int, handlers: Mapping[Op, Handler], counts: dict[str, int]) 
 def unknown_operation(op: int) -> UnknownOperation:
     """Return the error for an operation that a service does not support."""
     return UnknownOperation(f"Operation {op} is not known here.", hint="Is the client newer than the server?")
+
+
+def internal_error(error: Exception) -> LocalProtocolError:
+    """Return the answer to a request that raised an unexpected exception, whose text may have another user's data."""
+    return LocalProtocolError(f"The request failed inside the server: {type(error).__name__}.", hint="See its log.")

@@ -7,7 +7,6 @@ unanswered requests or unread replies, no more requests are started, so memory i
 from __future__ import annotations
 
 import asyncio
-import logging
 from abc import ABC, abstractmethod
 from collections import deque
 from typing import TYPE_CHECKING, Any, cast
@@ -35,8 +34,6 @@ from shardkv.wire.messages import Context, Hello
 
 if TYPE_CHECKING:
     from shardkv.transport.server import Server
-
-log = logging.getLogger(__name__)
 
 ROWS_PER_TURN = 1024
 """Number of rows after which a connection's frames wait until the other connections had their turn."""
@@ -226,7 +223,7 @@ class ServerConnection(asyncio.Protocol, ABC):
 
     def _reject_peer(self, error: ShardKVError) -> None:
         """Send an error to a peer that violates the protocol or a limit, and close the connection."""
-        log.warning("peer_refused code=%s reason=%r", error.code, error.message)
+        self._server.refusals.add(f"peer_refused code={error.code}", self.handshake.link.host, reason=error.message)
         transport = self._transport
         if transport is None or transport.is_closing():
             return
@@ -287,7 +284,7 @@ class ServerConnection(asyncio.Protocol, ABC):
 
     def abort(self, event: str) -> None:
         """Close the connection immediately; unsent replies are lost. `event`: the name to log."""
-        log.warning("%s peer=%s", event, self.peer and self.peer.name)
+        self._server.refusals.add(event, self.handshake.link.host, peer=self.peer.name if self.peer else "")
         if self._transport is not None:
             self._transport.abort()
 

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import socket
 from typing import TYPE_CHECKING
@@ -21,8 +20,6 @@ from shardkv.wire.messages import Hello, Op
 
 if TYPE_CHECKING:
     from shardkv.transport.server import Server
-
-log = logging.getLogger(__name__)
 
 
 class ServerHandshake:
@@ -99,7 +96,7 @@ class ServerHandshake:
             return reply
         expected, self._expected_proof = self._expected_proof, None
         if not is_proof(hello.proof, expected):
-            log.warning("secret_refused peer=%r", hello.name)
+            self._server.refusals.add("secret_refused", self.link.host, peer=hello.name)
             raise AuthError(
                 f"The {hello.role} {hello.name!r} did not prove that it has the secret of this cluster.",
                 hint="Copy the secret of the cluster to all its machines.",

@@ -13,7 +13,7 @@ structure is built. Kinds are never renumbered.
 from __future__ import annotations
 
 from functools import cache
-from typing import Annotated, Any, Self, TypeAlias, final
+from typing import Annotated, Any, ClassVar, Self, TypeAlias, final
 
 import msgspec
 
@@ -44,9 +44,14 @@ OptionalNumbers = Annotated[list[int | None], msgspec.Meta(max_length=COLUMN_LEN
 class Message(msgspec.Struct, array_like=True, gc=False):
     """Base of all wire structures: arrays on the wire, so a later version may add fields at the end."""
 
+    BYTES_MAX: ClassVar[int | None] = None
+    """Maximum size as a payload. None: that of a frame."""
+
     @classmethod
     def decode(cls, payload: msgspec.Raw | bytes) -> Self:
         """Decode the payload of a call. Raises InvalidArgument, with the location and the reason."""
+        if cls.BYTES_MAX is not None and len(payload) > cls.BYTES_MAX:
+            raise InvalidArgument(f"A {cls.__name__} message has {len(payload)} bytes; the limit is {cls.BYTES_MAX}.")
         try:
             return _decoder(cls).decode(payload)  # type: ignore[no-any-return]  # `cache` hides the type
         except UNDECODABLE as error:

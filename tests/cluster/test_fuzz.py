@@ -122,6 +122,11 @@ def writes(draw: st.DrawFn) -> list[Any]:
     ]
 
 
+counts_so_far = st.builds(
+    lambda problems, left: [3, None, problems, left],
+    st.lists(st.just([SHARD, "code", "message", {"start": [[]]}, ""]), max_size=2),
+    st.lists(st.builds(lambda shard, key: [shard, key], st.sampled_from([SHARD, 2, 99]), keys), max_size=3),
+)
 operations = st.one_of(
     st.builds(
         lambda start, stop, flags, limit: (Op.SCAN, [start, stop, *flags, limit, 1000, [[SHARD, EPOCH]]]),
@@ -130,7 +135,11 @@ operations = st.one_of(
         st.tuples(st.booleans(), st.booleans()),
         st.integers(0, 5),
     ),
-    st.builds(lambda start, stop, partial: (Op.COUNT, [start, stop, partial]), keys, st.none() | keys, st.booleans()),
+    st.builds(lambda *fields: (Op.COUNT, [*fields]), keys, st.none() | keys, st.booleans(), st.none() | counts_so_far),
+    st.tuples(st.just(Op.STATUS), st.just([0, 0, [SHARD]])),
+    st.builds(
+        lambda name: (Op.HELLO, [*HELLO[:3], name, None, 0, False, None, b"proof"]), texts | st.just("\n" * 70_000)
+    ),
     st.builds(lambda start, stop, limit: (Op.DELETE_RANGE, [start, stop, limit]), keys, keys, st.none() | st.just(2)),
     st.builds(lambda cluster, revision: (Op.ROUTES, [cluster, revision]), st.none() | texts, st.integers(0, 9)),
     st.tuples(st.just(Op.CONTEXT), st.just([1, "default", None, None])),
@@ -361,6 +370,7 @@ def corpus() -> dict[str, bytes]:
 
     call_head = b"\x97\x0c\x05\x00\x00\xc0\x02"
     read_head = b"\x96\x0a\x05\x00\x00\xc0"
+    count_head = b"\x97\x0c\x05\x00\x00\xc0\x0d\x94\xc4\x00\xc0\xc2\x94\x00\xc0"
     greeting = GREETING[4:]
     keys = [b"fuzz"]
     return {
@@ -423,6 +433,9 @@ def corpus() -> dict[str, bytes]:
         "then-scan-of-a-shard-twice": one(
             CALL, 5, 0, 0, None, Op.SCAN, [b"", None, False, False, 1, 1000, [[SHARD, EPOCH]] * 2]
         ),
+        "then-count-with-problems-of-any-form": framed(count_head + encode([None, 7, [[]] * 99]) + b"\x90"),
+        "then-count-with-a-shard-left-100-times": framed(count_head + b"\x90" + encode([[SHARD, b""]] * 100)),
+        "then-write-to-the-shard-of-other-keys": write(1, [b"zz"], [b"v"]),
         "then-frame-that-never-ends": struct.pack(">I", 1 << 20) + bytes(100),
         "then-length-just-over-the-limit": struct.pack(">I", 32 * MIB + 1),
     }

@@ -104,10 +104,10 @@ class World:
             return replies
 
     @contextlib.asynccontextmanager
-    async def peer(self) -> AsyncIterator[Channel]:
+    async def peer(self, role: str = "router") -> AsyncIterator[Channel]:
         """A connection to the node, as a router has one."""
         port = self.node._server._listeners[0].sockets[0].getsockname()[1]
-        peer = Channel([f"127.0.0.1:{port}"], me=lambda: Identity("router", "r"))
+        peer = Channel([f"127.0.0.1:{port}"], me=lambda: Identity(role, "r"))
         peer.start()
         try:
             await peer.wait_connected(5)

@@ -282,6 +282,12 @@ async def test_others_are_served_while_many_rows_apart_are_judged(tmp_path: Path
         assert served >= 5
 
 
+def tag_in(world: World, shard: int) -> bytes:
+    """A tag that puts keys into this shard."""
+    view = world.node._views.newest.keyspace("default")
+    return next(tag for number in range(1000) if view.shard_for(tag := b"{%d}" % number).id == shard)
+
+
 async def steps(world: World, op: Op, stop: bytes | None, limit: int | None = None) -> list[int]:
     """What each step over [start, stop) said, to the end."""
     told: list[int] = []
@@ -301,7 +307,7 @@ async def steps(world: World, op: Op, stop: bytes | None, limit: int | None = No
 
 async def test_ranges_are_counted_and_deleted_in_bounded_steps(tmp_path: Path) -> None:
     async with serving(tmp_path) as world:
-        keys = [b"%06d" % number for number in range(20_000)]
+        keys = [b"%06d" % number + tag_in(world, 1) for number in range(20_000)]
         for first in range(0, len(keys), 10_000):
             assert isinstance(await write(world, *keys[first : first + 10_000]), Written)
         assert sum(await steps(world, Op.COUNT, None)) == 20_000
@@ -322,12 +328,13 @@ async def test_ranges_are_counted_and_deleted_in_bounded_steps(tmp_path: Path) -
 )
 async def test_others_are_served_while_many_rows_are_gone_over(tmp_path: Path, op: Op, message: object) -> None:
     async with serving(tmp_path) as world:
-        assert isinstance(await write(world, *[b"%06d" % number for number in range(10_000)]), Written)
+        tag = tag_in(world, 1)
+        assert isinstance(await write(world, *[b"%06d" % number + tag for number in range(10_000)]), Written)
         async with world.peer() as heavy, world.peer() as other:
             going_over = sent(heavy, call(op, message, shard=1))
             served = 0
             while not going_over.done():
-                assert (await sent(other, read(b"000007"))).values == [b"v"]
+                assert (await sent(other, read(b"000007" + tag))).values == [b"v"]
                 served += 1
         assert error_of(going_over.result()) is None
         assert served >= 5
@@ -353,7 +360,7 @@ async def test_a_range_that_makes_no_sense_is_refused(
 
 async def test_ranges_of_other_shards_and_epochs_are_refused(tmp_path: Path) -> None:
     async with serving(tmp_path) as world:
-        await write(world, b"k")
+        await write(world, tag_in(world, 1))
         for op, message in ((Op.COUNT, Count(b"", None)), (Op.DELETE_RANGE, DeleteRange(b"", None, None))):
             for shard, epoch, error in ((1, 2, StaleEpoch), (9, 1, WrongShard), (None, 1, WrongShard)):
                 assert isinstance(error_of(await world.ask(call(op, message, shard=shard, epoch=epoch))), error)

@@ -245,3 +245,13 @@ def test_a_context_cannot_lend_its_rights_to_another_keyspace(world, route):
             call(Op.SCAN, ScanRequest(b"", None, False, False, 1, 9, [divmod(route, 1 << 24)]), route=own)
         )
         assert router.denies(call(Op.COUNT, Count(b"", None)))
+
+
+def test_errors_name_no_keyspace_that_the_user_was_not_granted(world):
+    login = world.new_user("read", keyspace="not-created-yet")
+    with Peer(world).greet(login) as router, Peer(world, "node-1").greet(login) as node:
+        router.frame(call(Op.CONTEXT, Context(1, "not-created-yet", None, None)))
+        unknown = router.frame(Read(0, 0, 1, None, [b"k"]))
+        denied = node.frame(Read(0, 0, 0, None, [b"k"], [route_on(world, "node-1", "other")]))
+    assert b"unknown_keyspace" in unknown and b"auth" in denied
+    assert b"other" not in unknown + denied

@@ -14,11 +14,13 @@ from the others only up to the last of these rows. Usually one round is enough f
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import accumulate, compress, pairwise
 from operator import add, itemgetter
 
 from shardkv.errors import InvalidArgument
+from shardkv.topology.bounds import own_rows
+from shardkv.topology.documents import ShardDocument
 from shardkv_node.engine.rows.columns import (
     DELETE,
     EMPTY,
@@ -173,13 +175,15 @@ def merge_page(
     with_expiries: bool = False,
     now_ms: Callable[[], int] = int,
     tablets: int = 1,
+    shards: Mapping[int, ShardDocument] | None = None,
 ) -> ScanPage:
     """Return the next live rows of [start, stop), and the frontier up to which the page is complete (see `ScanPage`).
 
     `sources`: oldest first. `limit`: maximum number of rows; None: unlimited. `bytes_max`: maximum size of keys and
     values, but a page has at least one row. It also ends after `ROWS_EXAMINED_MAX` rows, and may then be empty. With
     `keys_only`, values are neither returned nor counted. In a reverse page, keys are descending. `now_ms`: returns
-    the time that expiries are compared with. `tablets`: number of tablets that the sources belong to.
+    the time that expiries are compared with. `tablets`: number of tablets that the sources belong to. `shards`: by the
+    `id` of a source, the shard outside of which its rows are skipped.
     """
     page = ScanPage([], [], None, expiries=[] if with_expiries else None)
     if limit is not None and limit < 1:
@@ -190,7 +194,7 @@ def merge_page(
     while True:
         missing = ROWS_EXAMINED_MAX if limit is None else limit - len(page.keys)
         rows = max(2 * rows, missing)  # more after a round with few live rows
-        parts, edge = _read_round(sources, start, stop, reverse, rows, -(-rows // tablets), room_bytes)
+        parts, edge = _read_round(sources, start, stop, reverse, rows, -(-rows // tablets), room_bytes, shards, page)
         keys, values = _live_rows(parts, now_ms, keys_only=keys_only)
         if keys and edge is not None and (keys[0] < edge if reverse else keys[-1] >= edge):
             place = bisect_left(keys, edge)  # the sources were not read equally far
@@ -245,6 +249,8 @@ def _read_round(
     rows: int,
     rows_each: int,
     bytes_max: int,
+    shards: Mapping[int, ShardDocument] | None,
+    page: ScanPage,
 ) -> tuple[list[Part], bytes | None]:
     """Return the rows of the first part of [start, stop), oldest source first, and the end of this part; see `Span`.
 
@@ -255,16 +261,30 @@ def _read_round(
     if rows < len(sources):
         sources, low_edge, high_edge = _nearest(sources, start, stop, reverse=reverse, rows=rows)
     parts: list[Part] = []
+    part_shards: list[ShardDocument | None] = []
     for source in sources:
         found, end = source.read(low_edge, high_edge, reverse=reverse, rows=rows_each, bytes_max=bytes_max)
         parts += found
+        if shards:
+            part_shards += [shards.get(id(source))] * len(found)
         if end is not None:
             if reverse:
                 low_edge = end
             else:
                 high_edge = end
     edge, last = (low_edge, start) if reverse else (high_edge, stop)
-    return parts, None if edge == last else edge
+    return _without_strays(parts, part_shards, page) if part_shards else parts, None if edge == last else edge
+
+
+def _without_strays(parts: list[Part], shards: list[ShardDocument | None], page: ScanPage) -> list[Part]:
+    """Remove the rows that are outside the shard of their part, and count them in `page`."""
+    kept = own_rows(shards, [columns.keys[low:high] for columns, low, high in parts])
+    for index in sorted(kept, reverse=True):
+        (columns, low, high), rows = parts[index], kept[index]
+        parts[index : index + 1] = [(take(columns.slice(low, high), rows), 0, len(rows))] if rows else []
+        page.has_strays = True
+        page.examined += high - low - len(rows)
+    return parts
 
 
 def _nearest(

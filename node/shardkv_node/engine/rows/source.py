@@ -82,3 +82,5 @@ class ScanPage(msgspec.Struct):
     """Number of rows that were read, live or not."""
     expiries: list[int] | None = None
     """Expiry of each key in milliseconds since 1970, or NO_EXPIRY. None unless requested."""
+    has_strays: bool = False
+    """Whether rows were skipped because they are outside the shard of their tablet."""
