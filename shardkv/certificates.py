@@ -26,6 +26,8 @@ except ImportError as missing:
     ) from missing
 
 VALID_DAYS = 3650
+AUTHORITY_DAYS = 5 * VALID_DAYS
+"""Clients check the dates of the whole chain, so a CA must outlast its certificates and their renewals."""
 CLOCK_MARGIN = timedelta(days=1)
 """A certificate is valid from this long before it was issued, for machines whose clocks are behind."""
 COMMON_NAME_LENGTH_MAX = 64
@@ -49,7 +51,7 @@ class KeyPair:
         _replace(cert_file, self.certificate, 0o644)
 
 
-def create_authority(name: str = "shardkv", *, days: float = VALID_DAYS) -> KeyPair:
+def create_authority(name: str = "shardkv", *, days: float = AUTHORITY_DAYS) -> KeyPair:
     """Create a CA. Its name gets a random suffix, so that one file can hold the CAs of several clusters."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = _subject(f"{name[:40]} CA {os.urandom(4).hex()}")

@@ -139,3 +139,10 @@ groups:
         annotations:
           summary: "The last backup is {{ $value | humanizeDuration }} old."
           description: "Check the command that takes the daily backup."
+
+      - alert: ShardkvCertificateExpiring
+        expr: min by (job, process) (shardkv_certificate_expiry_timestamp_seconds) - time() < 30 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The TLS certificate of {{ $labels.process }}, or a CA in its chain, expires within 30 days."
+          description: "Replace the files; see docs/security.md. `shardkv cluster status` says if they were refused."

@@ -16,3 +16,7 @@ scrape_configs:
     # params: {local: ["1"]}
     static_configs:
       - targets: ["127.0.0.1:7480"]
+    # With TLS and users, as in Kubernetes and after `shardkv host up`, log in as a user with the right `monitor`:
+    # scheme: https
+    # tls_config: {ca_file: ca.pem}
+    # basic_auth: {username: prometheus, password_file: token}

@@ -1,4 +1,4 @@
-"""The warning about certificates that are about to expire."""
+"""The warnings about certificates that are about to expire, or that could not be replaced."""
 
 from __future__ import annotations
 
@@ -8,6 +8,17 @@ from shardkv.units import counted
 
 DAY_S = 86_400
 WARNING_DAYS = 30
+
+
+def reload_warnings(problems: Mapping[str, str]) -> list[str]:
+    """Return a sentence for each group of processes that have not loaded their changed TLS files for one reason."""
+    groups: dict[str, list[str]] = {}
+    for name, problem in sorted(problems.items()):
+        groups.setdefault(" ".join(problem.split()), []).append(name)
+    return [
+        f"The previous TLS certificate of {', '.join(names)} is still in use. {problem} Correct the files."
+        for problem, names in groups.items()
+    ]
 
 
 def expiry_warnings(expiries: Mapping[str, int], now_s: float) -> list[str]:

@@ -244,6 +244,8 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     """For each process with TLS: the Unix time at which its certificate or its CA expires."""
     remedies: list[Advice] = []
     """The entries of `advice`, each with its steps as data."""
+    certificate_problems: dict[str, str] = {}
+    """For each process that has not loaded its changed TLS files: the reason."""
 
 
 Settings = ControllerSettings

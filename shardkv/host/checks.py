@@ -46,6 +46,12 @@ def bind_address(host: Host) -> str:
     return "0.0.0.0"
 
 
+def etcd_version() -> tuple[int, ...]:
+    """Return the major and minor version of the installed etcd; empty if it reports none."""
+    found = re.search(r"etcd Version: (\d+)\.(\d+)", output_of("etcd", "--version"))
+    return tuple(map(int, found.groups())) if found else ()
+
+
 def _system_problems() -> Iterator[str]:
     if os.geteuid() != 0:
         yield "Only root can install services. Run the command with sudo."
@@ -65,8 +71,7 @@ def _etcd_problems() -> Iterator[str]:
     if shutil.which("etcd") is None:
         yield "The program etcd is missing. On Debian and Ubuntu, run `apt install etcd-server`."
         return
-    version = re.search(r"etcd Version: (\d+)\.(\d+)", output_of("etcd", "--version"))
-    if version is None or tuple(map(int, version.groups())) < ETCD_VERSION_MIN:
+    if etcd_version() < ETCD_VERSION_MIN:
         yield "`etcd --version` does not report 3.4 or later. Install a newer etcd."
 
 

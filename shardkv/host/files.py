@@ -85,7 +85,8 @@ export SHARDKV_SECRET_FILE={ETC}/secret
 """
 
 
-def etcd_variables(host: Host, bind: str) -> str:
+def etcd_variables(host: Host, bind: str, etcd_version: tuple[int, ...]) -> str:
+    stage = "EXPERIMENTAL_" if etcd_version < (3, 6) else ""  # 3.7 ignores the old name
     members = ",".join(f"{name}={url_of(address, ETCD_PEER_PORT)}" for address, name in host.founders.items())
     variables = {
         "NAME": host.member,
@@ -101,7 +102,7 @@ def etcd_variables(host: Host, bind: str) -> str:
         "PRE_VOTE": "true",  # otherwise a member that was cut off forces an election when it returns
         "LOGGER": "zap",
         "LOG_LEVEL": "error",  # with client certificates, etcd 3.4 logs a warning for every HTTP request
-        "EXPERIMENTAL_PEER_SKIP_CLIENT_SAN_VERIFICATION": "true",  # a peer may connect from another of its addresses
+        f"{stage}PEER_SKIP_CLIENT_SAN_VERIFICATION": "true",  # a peer may connect from another of its addresses
     }
     for side in ("", "PEER_"):
         variables[f"{side}TRUSTED_CA_FILE"] = f"{ETC}/etcd-ca.pem"

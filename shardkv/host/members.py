@@ -57,6 +57,7 @@ class Members:
     def __init__(self, directory: Path) -> None:
         try:
             self._context = ssl.create_default_context(cafile=directory / "etcd-ca.pem")
+            self._context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
             self._context.load_cert_chain(directory / "etcd-cert.pem", directory / "etcd-key.pem")
         except OSError as error:
             raise InvalidArgument(

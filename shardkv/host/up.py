@@ -20,7 +20,7 @@ from shardkv.admin import Admin, Node
 from shardkv.data_directory import decode_state
 from shardkv.errors import InvalidArgument, LaunchError
 from shardkv.host import files, layout
-from shardkv.host.checks import bind_address, find_problems
+from shardkv.host.checks import bind_address, etcd_version, find_problems
 from shardkv.host.credentials import PRIVATE, PUBLIC, credentials_for
 from shardkv.host.join_file import SHARDS, JoinFile, new_join_file, read_join_file
 from shardkv.host.layout import DATA, ETC, ETCD_DATA, HOST_FILE, USER, Host, unit_of, with_port
@@ -164,7 +164,7 @@ class _Setup:
             machine.write(layout.CONFIG_FILE, files.configuration(host))
         machine.write(layout.ADMIN_FILE, files.admin_variables(host))
         if host.member:
-            machine.write(files.ETCD_FILE, files.etcd_variables(host, bind))
+            machine.write(files.ETCD_FILE, files.etcd_variables(host, bind, etcd_version()))
         units = {role: files.unit(host, role, bind, shutil.which("etcd") or "etcd") for role in host.roles}
         return [role for role, text in units.items() if machine.write(layout.unit_file(role), text)]
 

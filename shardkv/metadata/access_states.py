@@ -25,6 +25,8 @@ class AccessStates:
         self._view = view
         self._me = me
         self._expiries: dict[str, int] = {}
+        self.certificate_problems: dict[str, str] = {}
+        """Why processes have not loaded their changed TLS files, as of the last `certificates`."""
         self._fresh_until = 0.0
 
     async def wait_for_users(self) -> None:
@@ -41,6 +43,11 @@ class AccessStates:
                 process.name: expiry
                 for process, state in zip(processes, states, strict=True)
                 if (expiry := state.certificate_expires_s if state else self._expiries.get(process.name)) is not None
+            }
+            self.certificate_problems = {
+                process.name: state.certificate_problem
+                for process, state in zip(processes, states, strict=True)
+                if state and state.certificate_problem
             }
             self._fresh_until = monotonic() + CERTIFICATES_CACHE_S
         return self._expiries

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from shardkv.control.certificate_expiry import expiry_warnings
+from shardkv.control.certificate_expiry import expiry_warnings, reload_warnings
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.commands import (
     ADMIN_COMMANDS,
@@ -286,8 +286,10 @@ class AdminHandlers:
             seen_by=f"{me.name} at {metas.get(me.name, 'an unlisted address')}",
             store_problem=store_problem,
         )
-        status = with_advice(status, [Advice(text) for text in expiry_warnings(certificates, wall_ms() / 1000)])
-        status = msgspec.structs.replace(status, certificates=certificates)
+        problems = self._access.certificate_problems
+        warnings = [*reload_warnings(problems), *expiry_warnings(certificates, wall_ms() / 1000)]
+        status = with_advice(status, [Advice(text) for text in warnings])
+        status = msgspec.structs.replace(status, certificates=certificates, certificate_problems=problems)
         return {"status": msgspec.structs.replace(status, meta=[*metas.values()], last_backup=last_backup(self._view))}
 
     async def _check_processes(self) -> list[Process]:

@@ -144,7 +144,9 @@ class Guard:
                 while self._topology.revision < revision:
                     await self._updated.wait()
         tls = self._server.me().tls
-        return AccessState(self._topology.revision, None if tls is None else tls.contexts().expires_s)
+        if tls is None:
+            return AccessState(self._topology.revision)
+        return AccessState(self._topology.revision, tls.contexts().expires_s, tls.problem)
 
     # Requests
 

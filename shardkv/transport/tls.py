@@ -3,7 +3,8 @@
 `tls_transport.py` runs a `TlsStream` on an event loop, and `client/tls_socket.py` on a blocking socket. `ssl` takes
 time and memory to load, so import these modules only when TLS is on.
 
-Invariants: a peer's certificate is always verified. Files that cannot be loaded never replace those in use.
+Invariants: a peer's certificate is always verified. Files that cannot be loaded never replace those in use, and neither
+does a certificate that clients would refuse while they accept the current one.
 """
 
 from __future__ import annotations
@@ -12,14 +13,15 @@ import hashlib
 import logging
 import re
 import ssl
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime
 from time import monotonic
 
 from shardkv.errors import ConfigError
 from shardkv.limits import KIB, MIB
 from shardkv.transport.address import is_socket
+from shardkv.transport.chains import chain_expiry, new_context, refusal
 from shardkv.wire.hello import TlsError
 from shardkv.wire.messages import Hello
 
@@ -31,9 +33,7 @@ RELOAD_INTERVAL_S = 0.5
 FILE_BYTES_MAX = 4 * MIB
 
 _CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[\w+/=\s]*-----END CERTIFICATE-----")
-_VALIDITY = re.compile(rb"\x30[\x1e\x20\x22]" + 2 * rb"(?:\x17\x0d|\x18\x0f)(\d{12,14}Z)")
-"""The two times in the DER form of a certificate. `ssl` reports them only for the certificate of a peer."""
-_NOT_YET_VALID, _EXPIRED, _WRONG_HOST, _WRONG_IP = 9, 10, 62, 64
+_NOT_YET_VALID, _EXPIRED, _WRONG_PURPOSE, _WRONG_HOST, _WRONG_IP = 9, 10, 26, 62, 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +44,10 @@ class Contexts:
     server: ssl.SSLContext | None = None
     fingerprint: bytes = b""
     expires_s: int | None = None
-    """Unix time at which the certificate or its CA expires."""
+    """Unix time at which the first certificate of the chain that clients use expires."""
+    certificate: bytes = b""
+    authorities: Sequence[bytes] = ()
+    """These two are in DER form."""
 
 
 class Tls:
@@ -64,7 +67,8 @@ class Tls:
         self._contents = tuple(map(_read, self._paths))
         self._contexts = _load(self._paths, self._contents)
         self._checked_at = monotonic()
-        self._problem = ""
+        self.problem = ""
+        """Why the files were not loaded at the last check; empty if they are in use."""
 
     def contexts(self) -> Contexts:
         """Return the contexts for a new connection, after loading files that have changed."""
@@ -73,26 +77,45 @@ class Tls:
             try:
                 contents = tuple(map(_read, self._paths))
                 if contents != self._contents:
-                    self._contexts, self._contents, self._problem = _load(self._paths, contents), contents, ""
+                    loaded = _load(self._paths, contents)
+                    self._check_replacement(loaded)
+                    self._contexts, self._contents = loaded, contents
                     log.info("certificates_reloaded")
+                self.problem = ""
             except ConfigError as error:
-                if error.message != self._problem:
+                if error.message != self.problem:
                     log.warning("certificates_not_reloaded reason=%r", error.message)
-                self._problem = error.message
+                self.problem = error.message
         return self._contexts
+
+    def _check_replacement(self, new: Contexts) -> None:
+        """Raise ConfigError if `new` fails the strictest test that the certificate in use passes.
+
+        That need not be the first test: on one machine, a public certificate works without the cluster's name or CA.
+        """
+        old = self._contexts
+        if not self._is_member or old.server is None or new.server is None:
+            return
+        for old_trusted, new_trusted, name in (
+            (old.authorities, new.authorities, self.name),
+            (old.authorities, new.authorities, None),
+            ([old.certificate], [new.certificate], None),
+        ):
+            if old_trusted and refusal(old.server, old_trusted, name) is None:
+                if (error := refusal(new.server, new_trusted, name)) is None:
+                    return
+                problem = (
+                    _problem_of(error, self.name)[0]
+                    if isinstance(error, ssl.SSLCertVerificationError)
+                    else "is unusable"
+                )
+                raise ConfigError([f"Clients would refuse this certificate: it {problem}."], where=self._paths[1])
 
     def accept(self) -> TlsStream:
         """Start the server's side of a connection."""
         contexts = self.contexts()
         assert contexts.server is not None
         return TlsStream(contexts.server, None, contexts.fingerprint)
-
-    def reloading_context(self) -> ssl.SSLContext:
-        """Return a context for the server of another library. Each handshake switches to the newest certificate."""
-        context = self.contexts().server
-        assert context is not None
-        context.sni_callback = lambda connection, *_: setattr(connection, "context", self.contexts().server)
-        return context
 
     def connect(self, host: str, *, is_entry: bool) -> TlsStream | None:
         """Start the client's side of a connection; None: it is plain. Raises OSError.
@@ -120,6 +143,7 @@ class TlsStream:
     """Encrypts and decrypts one connection. Its methods raise ssl.SSLError, which is an OSError."""
 
     def __init__(self, context: ssl.SSLContext, peer_name: str | None, fingerprint: bytes = b"") -> None:
+        self.context = context
         self._received, self._to_send = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._received, self._to_send, peer_name is None, peer_name)
         self.fingerprint = fingerprint
@@ -180,18 +204,24 @@ class TlsStream:
 def explain(error: ssl.SSLError, peer: str, name: str) -> TlsError:
     """Return the error for a failed handshake with `peer`, whose certificate had to have `name`."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        unknown_ca = f"was not issued by a trusted CA ({error.verify_message})"
-        wrong_name = f"is not valid for the host name {name!r}", "Use a name that it has, or add this one to it."
-        problem, hint = {
-            _NOT_YET_VALID: ("is not valid yet", "Check the clocks of both machines."),
-            _EXPIRED: ("has expired", "Renew it, or its CA, and check the clock of this machine."),
-            _WRONG_HOST: wrong_name,
-            _WRONG_IP: wrong_name,
-        }.get(error.verify_code, (unknown_ca, "Pass the cluster's CA as ca_file, or in SHARDKV_CA_FILE."))
+        problem, hint = _problem_of(error, name)
         return TlsError(f"The TLS certificate of {peer} {problem}.", hint=hint)
     if error.reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG"):
         return TlsError(f"The port of {peer} does not use TLS.", hint="Turn TLS on there, or connect without it.")
     return TlsError(f"The TLS handshake with {peer} failed: {_reason(error)}.")
+
+
+def _problem_of(error: ssl.SSLCertVerificationError, name: str) -> tuple[str, str]:
+    """Return what is wrong with a certificate, as the predicate of a sentence, and a hint."""
+    unknown_ca = f"was not issued by a trusted CA ({error.verify_message})"
+    wrong_name = f"is not valid for the host name {name!r}", "Use a name that it has, or add this one to it."
+    return {
+        _NOT_YET_VALID: ("is not valid yet", "Check the clocks of both machines."),
+        _EXPIRED: ("has expired", "Renew it, or its CA, and check the clock of this machine."),
+        _WRONG_PURPOSE: ("is not valid for a server", "Issue it with the extended key usage serverAuth."),
+        _WRONG_HOST: wrong_name,
+        _WRONG_IP: wrong_name,
+    }.get(error.verify_code, (unknown_ca, "Pass the cluster's CA as ca_file, or in SHARDKV_CA_FILE."))
 
 
 def _reason(error: Exception) -> str:
@@ -219,14 +249,14 @@ def _certificates(content: bytes, path: str) -> list[bytes]:
 def _load(paths: tuple[str, ...], contents: tuple[bytes, ...]) -> Contexts:
     ca_file, cert_file, key_file = paths
     authorities = _certificates(contents[0], ca_file) if ca_file else []
-    client = _context(ssl.PROTOCOL_TLS_CLIENT)
+    client = new_context(ssl.PROTOCOL_TLS_CLIENT)
     try:
         client.load_verify_locations(cadata=b"".join(authorities)) if ca_file else client.load_default_certs()
     except (ssl.SSLError, ValueError) as error:
         raise ConfigError([f"The certificate of the CA is damaged: {_reason(error)}."], where=ca_file) from error
     if not cert_file:
         return Contexts(client)
-    chain, server = _certificates(contents[1], cert_file), _context(ssl.PROTOCOL_TLS_SERVER)
+    chain, server = _certificates(contents[1], cert_file), new_context(ssl.PROTOCOL_TLS_SERVER)
     server.num_tickets = 0  # a client takes any data on an idle connection for its end
     try:
         for context in (client, server):
@@ -234,21 +264,5 @@ def _load(paths: tuple[str, ...], contents: tuple[bytes, ...]) -> Contexts:
     except OSError as error:
         problem = f"This is not the key of {cert_file} as PEM without a passphrase: {_reason(error)}."
         raise ConfigError([problem], where=key_file) from error
-    expires_s = min(*map(_expiry, chain), max(map(_expiry, authorities or chain)))
-    return Contexts(client, server, hashlib.sha256(chain[0]).digest(), expires_s)
-
-
-def _context(protocol: int) -> ssl.SSLContext:
-    context = ssl.SSLContext(protocol)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
-    return context
-
-
-def _expiry(certificate: bytes) -> int:
-    found = _VALIDITY.search(certificate)
-    text = found[2].decode() if found else ""
-    try:
-        return int(datetime.strptime(text, f"{'%y' if len(text) == 13 else '%Y'}%m%d%H%M%S%z").timestamp())
-    except ValueError:
-        return 0  # no peer accepts such a certificate
+    expires_s = chain_expiry(server, chain[0], authorities)
+    return Contexts(client, server, hashlib.sha256(chain[0]).digest(), expires_s, chain[0], authorities)

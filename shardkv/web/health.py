@@ -8,7 +8,7 @@ from typing import Literal
 
 import msgspec
 
-from shardkv.control.certificate_expiry import expiry_warnings
+from shardkv.control.certificate_expiry import expiry_warnings, reload_warnings
 from shardkv.control.slow_nodes import slow_nodes
 from shardkv.units import counted
 from shardkv.web.collector import ProcessState, Snapshot
@@ -65,6 +65,8 @@ def health_of(snapshot: Snapshot) -> Health:
     findings += _cluster_findings(snapshot, snapshot.problem or snapshot.status.store_problem)
     expiring = expiry_warnings(snapshot.status.certificates, snapshot.at_ms / 1000)
     findings += [Finding("warn", "A certificate must be renewed.", text) for text in expiring]
+    refused = reload_warnings(snapshot.status.certificate_problems)
+    findings += [Finding("warn", "A new certificate was not loaded.", text) for text in refused]
     if findings:
         findings.sort(key=lambda finding: finding.level != "bad")
         return Health(findings[0].level, "Degraded", findings)

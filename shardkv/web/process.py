@@ -7,6 +7,7 @@ import logging
 import socket
 from collections.abc import Generator
 from contextlib import contextmanager
+from typing import Any, cast
 
 import uvicorn
 
@@ -19,11 +20,11 @@ from shardkv.transport.address import format_address, is_loopback
 from shardkv.transport.loop import until_first
 from shardkv.web.app import create_app
 from shardkv.web.collector import Collector
+from shardkv.web.connections import WebConnections
 from shardkv.web.login import WebLogin
 
 log = logging.getLogger(__name__)
 
-CONNECTIONS_MAX = 256
 DRAIN_GRACE_S = 2
 
 
@@ -73,13 +74,10 @@ class WebProcess:
                 ws="none",
                 server_header=False,
                 proxy_headers=False,
-                limit_concurrency=CONNECTIONS_MAX,
+                http=cast(Any, WebConnections(self._https)),
                 timeout_graceful_shutdown=DRAIN_GRACE_S,
             )
         )
-        if self._https is not None:
-            server.config.load()
-            server.config.ssl = self._https.reloading_context()
         log.info("web_serving url=%s", self.url)
         serving = asyncio.create_task(server.serve([self._socket]))
         try:

@@ -93,6 +93,7 @@ async def test_new_files_are_used_once_they_match_and_connections_stay_open(pki,
         with pytest.raises(ConfigError, match="not the key"):
             pki.tls()
         pki.cert.write_bytes(new.cert.read_bytes())
+        pki.ca.write_bytes(pki.ca.read_bytes() + new.ca.read_bytes())
         assert await echo(Client, server.address, ca_file=new.ca) == await db.get("k") == b"k"
         assert not first.closed
     assert "within 10 days" in expiry_warnings({"r": tls.contexts().expires_s}, time.time())[0]

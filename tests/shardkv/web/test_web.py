@@ -90,6 +90,16 @@ def test_promtool_accepts_the_metrics_and_the_rules(world):
     subprocess.run(["promtool", "check", "config", CONFIGS / "prometheus.yml"], check=True)
 
 
+@needs_prometheus
+def test_the_alert_for_certificates_fires_30_days_before(tmp_path):
+    metric = "shardkv_certificate_expiry_timestamp_seconds"
+    series = [{"series": f'{metric}{{process="{days}"}}', "values": str(days * 86400)} for days in (29, 31)]
+    firing = {"expr": "count by (process) (ALERTS)", "exp_samples": [{"labels": '{process="29"}', "value": 1}]}
+    tests = [{"interval": "1m", "input_series": series, "promql_expr_test": [firing]}]
+    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(CONFIGS / "alerts.yml")], "tests": tests}))
+    subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
+
+
 @pytest.fixture
 def prometheus(world, tmp_path):
     """The API of a Prometheus with the shipped configuration, at a faster pace."""
@@ -122,7 +132,8 @@ def test_prometheus_has_data_for_every_query_of_the_dashboard_and_the_alerts(wor
     queries = [target["expr"] for panel in panels for target in panel.get("targets", ())]
     for rule in prometheus("rules")["groups"][0]["rules"]:
         prometheus("query", query=rule["query"])
-        queries += re.sub(r" (>|<|==) ", r" \1 bool ", rule["query"]).split(" or ")  # a result even if all is well
+        if "certificate" not in rule["query"]:  # this cluster has no TLS
+            queries += re.sub(r" (>|<|==) ", r" \1 bool ", rule["query"]).split(" or ")  # a result even if all is well
     assert len(queries) > 40
     for query in queries:
         query = query.replace("$job", "shardkv").replace("$__rate_interval", "1m")
