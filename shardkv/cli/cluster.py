@@ -226,32 +226,40 @@ def _status(ctx: click.Context, data_dir: str | None, config_file: str | None, r
     return report
 
 
-@cluster.command(short_help="Restart the processes one at a time.")
-@click.option("--rolling", is_flag=True, help="Restart one process at a time. Required.")
+@cluster.command(short_help="Restart one process, or all of them one at a time.")
+@click.argument("name", required=False)
+@click.option("--rolling", is_flag=True, help="Restart all processes, one at a time.")
 @_data_dir
 @config_option
 @click.option("--timeout", type=float, default=60.0, help="Seconds to wait for each process to restart.")
 @json_option()
-def restart(*, rolling: bool, data_dir: str | None, config_file: str | None, timeout: float) -> None:
-    """Restart the processes of the cluster on this machine one at a time: nodes, routers, then the metadata process.
+def restart(*, name: str | None, rolling: bool, data_dir: str | None, config_file: str | None, timeout: float) -> None:
+    """Restart the process NAME of the cluster on this machine. It is killed if it hangs.
 
-    Calls wait, within their timeout. To apply new options or a new configuration, restart the launcher instead:
-    `shardkv cluster down`, then `up`.
+    --rolling restarts all of them one at a time: nodes, routers, then the metadata process. Calls wait, within their
+    timeout. To apply new options or a new configuration, restart the launcher instead: `shardkv cluster down`, then
+    `up`.
 
     \b
     Example:
+      shardkv cluster restart node-2
       shardkv cluster restart --rolling
     """
-    if not rolling:
+    if rolling == (name is not None):
         raise click.UsageError(
-            "Pass --rolling to restart one process at a time. To restart all at once, run `shardkv cluster down`, "
-            "then `up`."
+            "Pass --rolling to restart one process at a time, or the name of one process. To restart all at once, "
+            "run `shardkv cluster down`, then `up`."
         )
-    from shardkv.launcher.running_cluster import restart_rolling
+    from shardkv.launcher.running_cluster import restart_one, restart_rolling
 
-    layout, rows = _layout(data_dir, config_file)[1], []
-    with message_when_slow(f"Restarting the cluster in {layout.directory} ..."):
-        for one in restart_rolling(layout, timeout_s=timeout):
+    (config, layout), rows = _layout(data_dir, config_file), []
+    grace_s = config.launcher.stop_grace_ms / 1000
+    with message_when_slow(f"Restarting {name or 'the cluster'} in {layout.directory} ..."):
+        for one in (
+            restart_rolling(layout, timeout_s=timeout)
+            if name is None
+            else [restart_one(layout, name, timeout_s=timeout, grace_s=grace_s)]
+        ):
             rows.append({"name": one.name, "pid": one.pid, "seconds": round(one.seconds, 3)})
             if not wants_json():
                 cancel_slow_message()

@@ -6,8 +6,9 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from shardkv.control.cluster_state import ClusterState
+from shardkv.control.jobs import removals
 from shardkv.control.placement import upgrade_hint, upgrade_problem
-from shardkv.control.replica_status import listed, replica_advice
+from shardkv.control.replica_status import has_user_data, listed, only_copies, replica_advice
 from shardkv.control.restore import stagings
 from shardkv.topology.history import OUTDATED_HINT
 from shardkv.topology.remedies import Advice, Step, advice
@@ -29,7 +30,7 @@ def advise(
         *_clock_advice(cluster),
         *replica_advice(cluster),
         *_restore_advice(cluster),
-        *(each for node in nodes for each in _node_advice(node)),
+        *(each for node in nodes for each in _node_advice(cluster, node)),
         *_job_advice(jobs),
     ]
 
@@ -121,14 +122,17 @@ def _clock_advice(cluster: ClusterState) -> list[Advice]:
     return [advice(problem, Step("correct_clock", [ahead, behind]), " with NTP.")]
 
 
-def _node_advice(node: Node) -> Iterator[Advice]:
+def _node_advice(cluster: ClusterState, node: Node) -> Iterator[Advice]:
     names = [node.name]
     if node.state == "not joined":
         where = f" on host {node.host}" if node.host else ""
         problem = f"Node {node.name} has not joined yet: "
         yield advice(problem, Step("start", names), f"{where}, or ", Step("remove_node", names), ".")
     elif node.state == "not answering":
-        yield _absent_advice(node)
+        yield _absent_advice(cluster, node)
+    if node.wish == "draining" and not removals(cluster.topology, node.name):
+        problem = f"The removal of node {node.name} has failed, and it takes no new shards. To finish it, "
+        yield advice(problem, Step("remove_node", names), ".")
     if node.missing:
         yield advice(
             f"Node {node.name} has no data for {listed(node.missing)}, which it owns. ",
@@ -142,15 +146,16 @@ def _node_advice(node: Node) -> Iterator[Advice]:
         )
 
 
-def _absent_advice(node: Node) -> Advice:
-    names = [node.name]
-    if node.sole_copies:
-        has = f", and has the only copy of {counted(node.sole_copies, 'shard')}"
+def _absent_advice(cluster: ClusterState, node: Node) -> Advice:
+    names, held = [node.name], [*filter(has_user_data, cluster.topology.shards.held_by(node.name))]
+    if sole := sum(shard.isr == names for shard in held):
+        has = f", and has the only copy of {counted(sole, 'shard')}"
         recover = Step("recover", names, destroys_only_copy=True)
         lost = advice("If its data is lost, ", recover, ", and ", Step("restore"), " if you have a backup.")
-    elif node.replicas:
-        has = f", and has a replica of {counted(node.replicas, 'shard')}"
-        wipe, remove = Step("wipe_directory", names), Step("remove_node", names)
+    elif held:
+        has = f", and has a replica of {counted(len(held), 'shard')}"
+        wipe = Step("wipe_directory", names, destroys_only_copy=bool(only_copies(cluster, node.name)))
+        remove = Step("remove_node", names)
         lost = advice("If its data is lost, ", wipe, ", or ", remove, ".")
     else:
         has, lost = "", advice("If it is gone permanently, ", Step("remove_node", names), ".")

@@ -7,7 +7,7 @@ that plan the jobs later.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Literal, TypeVar, get_type_hints
 
 import msgspec
@@ -18,8 +18,9 @@ from shardkv.control.cluster_state import ClusterState
 from shardkv.control.colocation import plan_colocation
 from shardkv.control.jobs import next_node_name
 from shardkv.control.planner import Plan, after_moves, plan_drain, plan_rebalance, preview
+from shardkv.control.replica_status import has_user_data
 from shardkv.errors import InvalidArgument
-from shardkv.topology.documents import CONTROLLER_SETTINGS, ControllerSettings, PlannedMove
+from shardkv.topology.documents import CONTROLLER_SETTINGS, ControllerSettings, Partition, PlannedMove
 from shardkv.topology.remedies import Step, refusal
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaTxn
@@ -82,7 +83,7 @@ def remove_node(
     accept_data_loss: str = "",
     rate_bytes_s: int = 0,
 ) -> MetaTxn:
-    owned = [shard for shard in cluster.topology.shards.values() if shard.isr == [name] and not shard.dropped]
+    owned = [shard for shard in cluster.topology.shards.values() if shard.isr == [name] and has_user_data(shard)]
     if force and owned and not accept_data_loss and not cluster.is_up(name):
         raise refusal(
             InvalidArgument,
@@ -94,6 +95,24 @@ def remove_node(
         )
     return jobs.submit_remove(
         cluster.topology, name, now_ms, accept_data_loss=accept_data_loss, rate_bytes_s=rate_bytes_s
+    )
+
+
+# Keyspaces
+
+
+def create_keyspace(
+    cluster: ClusterState,
+    *,
+    name: str,
+    partition: Partition = "hash",
+    shards: int = 16,
+    split_at: Sequence[bytes] = (),
+    replicas: int | None = None,
+) -> MetaTxn:
+    topology, running = cluster.topology, cluster.available_nodes()
+    return keyspaces.create_keyspace(
+        topology, name, partition, shards=shards, split_at=split_at, replicas=replicas, running=running
     )
 
 
@@ -273,7 +292,7 @@ ADMIN_COMMANDS: dict[str, AdminCommand] = {
     "move_shard": _new_job(jobs.submit_move),
     "split_shard": _new_job(jobs.submit_split),
     "merge_shards": _new_job(jobs.submit_merge),
-    "create_keyspace": _change_of("name", keyspaces.create_keyspace),
+    "create_keyspace": _change_of("name", create_keyspace),
     "drop_keyspace": _change_of("name", keyspaces.drop_keyspace),
     "set_replicas": _new_job(replica_count.submit_replicas),
     "recover": _change_of("lost", recovery.recover),
@@ -292,6 +311,7 @@ ADMIN_COMMANDS: dict[str, AdminCommand] = {
 NEED_REPORTS = frozenset(
     ADMIN_COMMANDS[name]
     for name in (
+        "create_keyspace",
         "set_replicas",
         "recover",
         "accept_clock",

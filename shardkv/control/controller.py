@@ -9,7 +9,8 @@ when a change has made no progress and since when adjacent shards have been quie
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import logging
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import pairwise
 from operator import attrgetter
@@ -28,6 +29,8 @@ from shardkv.control.replica_count import is_complete
 from shardkv.topology.documents import HASH_TOKENS, JOBS, SHARDS, Change, JobDocument, ShardDocument
 from shardkv.topology.view import KeyspaceView, Topology
 from shardkv.wire.messages import MetaTxn
+
+log = logging.getLogger(__name__)
 
 JOBS_MAX = 2
 """Automatic jobs at the same time."""
@@ -205,19 +208,26 @@ class Controller:
         jobs = sorted(topology.jobs.values(), key=lambda each: each.id)
         active = {job.id for job in jobs if job.state in ("planned", "running")}
         self._backlogs = {number: backlog for number, backlog in self._backlogs.items() if number in active}
-        txns = [
-            keyspaces.place_default(topology),
-            keyspaces.place_piece(topology),
-            keyspaces.drop_piece(topology, is_held=cluster.is_held, unreported=cluster.unreported),
-            restore.next_txn(cluster),
-            _remove_parents(cluster),
-            *self._check_changes(cluster),
-            *(JobRun(cluster, job, wall_ms, self.new_change_id).txn(self._backlogs) for job in jobs),
-            *self._healer.txns(cluster, wall_ms),
-            self._auto_split_merge.txn(cluster, wall_ms),
-            _delete_old_jobs(topology),
+        steps: list[Callable[[], Iterable[MetaTxn | None]]] = [
+            lambda: [keyspaces.place_default(topology)],
+            lambda: [keyspaces.place_piece(topology)],
+            lambda: [keyspaces.drop_piece(topology, is_held=cluster.is_held, unreported=cluster.unreported)],
+            lambda: [restore.next_txn(cluster)],
+            lambda: [_remove_parents(cluster)],
+            lambda: self._check_changes(cluster),
+            lambda: [self._run_job(cluster, job, wall_ms) for job in jobs],
+            lambda: self._healer.txns(cluster, wall_ms),
+            lambda: [self._auto_split_merge.txn(cluster, wall_ms)],
+            lambda: [_delete_old_jobs(topology)],
         ]
-        return [txn for txn in txns if txn is not None]
+        return [txn for step in steps for txn in _isolated(step) if txn is not None]
+
+    def _run_job(self, cluster: ClusterState, job: JobDocument, wall_ms: int) -> MetaTxn | None:
+        try:
+            return JobRun(cluster, job, wall_ms, self.new_change_id).txn(self._backlogs)
+        except Exception as error:
+            log.exception("job_failed job=%d", job.id)
+            return JobRun(cluster, job, wall_ms, self.new_change_id).failure(error)
 
     def _cluster_state(self, topology: Topology, now_ms: int) -> ClusterState:
         for name in topology.nodes:
@@ -265,6 +275,15 @@ class Controller:
         current = (change.paused, reported)
         previous = self._progress.get(change.id)
         return previous if previous is not None and previous[0] == current else (current, cluster.now_ms)
+
+
+def _isolated(step: Callable[[], Iterable[MetaTxn | None]]) -> Iterable[MetaTxn | None]:
+    """Return the transactions of one duty of the controller. If it fails, the others still get their turn."""
+    try:
+        return step()
+    except Exception:
+        log.exception("controller_failed")
+        return []
 
 
 def abort_reason(cluster: ClusterState, shard: ShardDocument, unchanged_since_ms: int) -> str:

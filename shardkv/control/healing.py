@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from shardkv.control.changes import FULL_COMPARES, TransactionBuilder
 from shardkv.control.cluster_state import ClusterState
-from shardkv.control.jobs import ENDED, submit_job
+from shardkv.control.jobs import ENDED, removals, submit_job
 from shardkv.control.planner import plan_drain
 from shardkv.topology.documents import JobDocument, PlannedMove, ShardDocument
 from shardkv.wire.messages import MetaTxn
@@ -98,14 +98,20 @@ def _is_recent(job: JobDocument, wall_ms: int) -> bool:
 
 
 def _absent_nodes(cluster: ClusterState, wall_ms: int) -> set[str]:
-    """The active nodes that have been absent for long enough, and that no job takes care of."""
+    """The nodes that have been absent for long enough, and that no job takes care of."""
     settings, jobs = cluster.settings, cluster.topology.jobs.values()
     if not settings.auto_replace:
         return set()
     limit_ms = max(settings.replace_after_ms, settings.away_ms)
     absent = {name for name, last in cluster.last_reports.items() if cluster.now_ms - last.at_ms > limit_ms}
     handled = {job.args.get("repair") for job in jobs if job.state != "done" and _is_recent(job, wall_ms)}
-    return {name for name in absent if cluster.accepts_shards(name) and name not in handled}
+    return {name for name in absent - handled if not is_drained(cluster, name)}
+
+
+def is_drained(cluster: ClusterState, node: str) -> bool:
+    """Whether a node is removed, or a job is moving its shards away. One that has failed or is paused does not."""
+    is_running = any(job.state != "paused" for job in removals(cluster.topology, node))
+    return is_running or node not in cluster.topology.members
 
 
 def needs_repair(cluster: ClusterState, shard: ShardDocument, node: str) -> bool:

@@ -40,7 +40,7 @@ from shardkv.topology.documents import (
     ShardDocument,
     TopologyBound,
 )
-from shardkv.topology.remedies import Step, advice_of
+from shardkv.topology.remedies import Step, advice, advice_of
 from shardkv.wire.messages import MetaTxn
 
 LIST_MAX = 1_000
@@ -65,25 +65,43 @@ class JobRun(JobTxn):
         if self._job.state in ENDED or self._job.state == "paused":
             return None
         if self._job.state == "cancelling":
-            changing = self._topology.shards.changing.values()
-            if not any(shard.change and shard.change.job == self._job.id for shard in changing):
-                self._end("cancelled", self._job.problem)  # the controller has aborted all of its changes
-        elif "replicas" in self._job.args:
+            if not self._is_changing():  # the controller has aborted all of its changes
+                self._end("cancelled", self._job.problem)
+            return self._txn()
+        self._explain()  # the step finds out again
+        steps = {
+            "add": self._add,
+            "remove": self._remove,
+            "rebalance": self._rebalance,
+            "move": self._move,
+            "split": self._split,
+            "merge": self._merge,
+        }
+        if "replicas" in self._job.args:
             self._set_replicas(backlogs)
         else:
-            steps = {
-                "add": self._add,
-                "remove": self._remove,
-                "rebalance": self._rebalance,
-                "move": self._move,
-                "split": self._split,
-                "merge": self._merge,
-            }
             steps[self._job.kind]()
+        is_idle = self._job.state not in ENDED and not (self._job.problem or self._builder or self._is_changing())
+        if is_idle and self._blocked is not None:
+            self._explain(self._blocked)
+        return self._txn()
+
+    def failure(self, error: Exception) -> MetaTxn | None:
+        """Return the transaction that ends the job, because its step has raised this error."""
+        self._end(
+            "failed", f"Internal error: {error!r}. See the log of the metadata process, then ", Step("retry"), "."
+        )
+        return self._txn()
+
+    def _txn(self) -> MetaTxn | None:
         self._builder.require_unchanged(f"{JOBS}{self._job.id}")
         if self._job != self._original:
             self._builder.put(f"{JOBS}{self._job.id}", self._job)
         return self._builder.txn() if self._builder else None
+
+    def _is_changing(self) -> bool:
+        changing = self._topology.shards.changing.values()
+        return any(shard.change and shard.change.job == self._job.id for shard in changing)
 
     def _start_stage(self, moves: list[PlannedMove]) -> None:
         """Start a plan. Of one that is too large to store, start a part; the rest is planned again after it."""
@@ -100,10 +118,7 @@ class JobRun(JobTxn):
             if desired_state(self._topology, node) != "active":
                 self._end("failed", f"Node {node} is {desired_state(self._topology, node)}: it takes no shards.")
             elif not self._cluster.is_up(node):
-                self._explain(
-                    (f"Node {node} has not joined yet. ", Step("start", [node]), ", or "),
-                    (Step("remove_node", [node]), "."),
-                )
+                self._explain(f"Node {node} has not joined yet.")  # the status has advice for the node
             elif not self._needs_reports() and not self._cluster.has_planned:
                 self._cluster.has_planned = True
                 self._start_stage(self._cluster.plan_rebalance(only_to=node, moves_max=self._moves_max()))
@@ -136,6 +151,9 @@ class JobRun(JobTxn):
             self._set(done=sorted(backlog.complete))
         layout = backlog.layout(cluster)
         self._explain(adjust_replicas(cluster, self._builder, shards, replicas, layout, backlog.since_ms) or "")
+        for shard in shards:
+            if shard.change is not None or shard.successor:
+                self._note_blocked(shard)
 
     def _moves_max(self) -> int | None:
         limit: int | None = self._job.args.get("moves_left", self._job.args.get("moves_max"))
@@ -175,6 +193,12 @@ class JobRun(JobTxn):
         if not owned and not incoming:
             self._stop_node(node)
             return
+        for shard in [*incoming, *(each for each in changing if node in each.holders)]:
+            self._note_blocked(shard)
+        if is_deleting:
+            self._blocked = self._blocked or advice(
+                f"Waiting for node {node} to delete the shards of dropped keyspaces."
+            )
         sole = [shard for shard in owned if shard.isr == [node]] if unreachable else []
         if sole and self._job.args.get("accept_data_loss") == node:
             self._abandon(node, [shard for shard in sole if shard.id not in self._cluster.reserved])
@@ -278,6 +302,7 @@ class JobRun(JobTxn):
             at = shard.start + (stop - shard.start) // 2
         if at is None:
             self._explain(f"Waiting for node {shard.node} to report the middle key of shard {shard.id}.")
+            self._wait_for(shard, shard.node)
             return None
         try:
             check_split_at(shard, at)
@@ -303,6 +328,8 @@ class JobRun(JobTxn):
             self._end("failed", f"Keyspace {left.keyspace!r} was dropped.")
         elif left.change is None and right.change is None:
             self._merge_or_colocate(left, right)
+        else:
+            self._note_blocked(left if left.change else right)
 
     def _merge_or_colocate(self, left: ShardDocument, right: ShardDocument) -> None:
         try:

@@ -12,6 +12,7 @@ from shardkv.control.changes import (
     begin_move,
 )
 from shardkv.control.cluster_state import ClusterState
+from shardkv.control.job_waits import why_waiting
 from shardkv.control.jobs import ENDED
 from shardkv.control.placement import upgrade_hint, upgrade_problem
 from shardkv.control.replica_status import waiting_for
@@ -23,7 +24,7 @@ from shardkv.topology.documents import (
     PlannedMove,
     ShardDocument,
 )
-from shardkv.topology.remedies import Part, Step, advice
+from shardkv.topology.remedies import Advice, Part, Step, advice
 
 STARTS_MAX = 20
 """Changes started per transaction."""
@@ -41,6 +42,8 @@ class JobTxn:
         self._new_change_id = new_change_id
         self._builder = TransactionBuilder(cluster.topology)
         self._started = 0
+        self._blocked: Advice | None = None
+        """The first reason why a change could not start. It is only shown while the job has no change in progress."""
 
     # The job's document
 
@@ -68,9 +71,11 @@ class JobTxn:
         """Whether a change of this shard is due. Fails the job after too many attempts."""
         if self._job.state in ENDED or self._started >= STARTS_MAX or self._builder.is_full:
             return False
-        if shard.id in self._cluster.reserved or shard.dropped:
+        if shard.dropped:
             return False
-        if shard.successor and len(self._cluster.in_sync(shard)) >= shard.min_isr:  # with fewer, no handover ends
+        is_handed_over = shard.successor and len(self._cluster.in_sync(shard)) >= shard.min_isr  # with fewer, none ends
+        if shard.id in self._cluster.reserved or is_handed_over:
+            self._note_blocked(shard)
             return False
         if shard.restoring:
             self._explain(
@@ -109,23 +114,35 @@ class JobTxn:
         pause_ms = min(self._settings.backoff_ms << min(count - 1, 20), self._settings.backoff_most_ms)
         attempts = self._job.attempts | {number: Attempt(count, self._wall_ms + pause_ms)}
         self._set(attempts=attempts)
-        self._explain()
 
-    def _wait_for(self, *nodes: str) -> None:
+    def _note_blocked(self, shard: ShardDocument, *nodes: str) -> None:
+        attempt = self._job.attempts.get(shard.id)
+        is_own_handover = shard.successor and attempt is not None and self._wall_ms < attempt.next_ms
+        if self._blocked is None and not is_own_handover:
+            self._blocked = why_waiting(self._cluster, self._job, shard, *nodes)
+
+    def _wait_for(self, shard: ShardDocument, *nodes: str) -> None:
         unreachable = next(filter(self._cluster.is_unreachable, nodes), None)
         if unreachable is not None:
             self._explain(waiting_for(unreachable))
+        else:
+            self._note_blocked(shard, *nodes)
 
     def _may_rewrite(self, *shards: ShardDocument) -> bool:
         """Whether a split or merge of these shards, which have the same primary, can start now."""
         first = shards[0]
-        if not self._may_start(first) or any(each.id in self._cluster.reserved for each in shards):
+        if not self._may_start(first):
+            return False
+        if busy := [each for each in shards if each.id in self._cluster.reserved]:
+            self._note_blocked(busy[0])
             return False
         if len({*first.holders}.intersection(*map(self._cluster.in_sync, shards))) < first.min_isr:
-            self._wait_for(*first.holders)
+            self._wait_for(first, *first.holders)
             return False
-        is_handed_over = any(each.successor for each in shards)
-        return not is_handed_over and self._cluster.may_change(first.node) and self._reserve_ids()
+        if any(each.successor for each in shards) or not self._cluster.may_change(first.node):
+            self._wait_for(max(shards, key=lambda each: each.successor), first.node)
+            return False
+        return self._reserve_ids()
 
     def _start_move(self, shard: ShardDocument, source: str, target: str) -> None:
         """Start to replace the copy on `source`, which may be down, if that is due."""
@@ -138,7 +155,7 @@ class JobTxn:
             self._builder.put_shard(appointed(shard, self._topology.nodes[survivors[0]]))
             cluster.reserve([shard])
         elif not cluster.may_change(shard.node, target):
-            self._wait_for(shard.node, target)
+            self._wait_for(shard, shard.node, target)
         elif problem := upgrade_problem(self._topology):
             self._explain(f"{problem} Shards move once they are upgraded. ", upgrade_hint(self._topology))
         else:
@@ -149,11 +166,13 @@ class JobTxn:
 
     def _hand_over(self, shard: ShardDocument, follower: str) -> None:
         if shard.successor and len(self._cluster.in_sync(shard)) < shard.min_isr:
-            self._wait_for(shard.node, *shard.holders)
-        if shard.successor or not self._may_start(shard):
+            self._wait_for(shard, shard.node, *shard.holders)
+        elif not self._may_start(shard):
             return
-        if follower in self._cluster.in_sync(shard):
+        elif follower in self._cluster.in_sync(shard):
             self._builder.put_shard(msgspec.structs.replace(shard, successor=follower))
             self._on_started([shard])
+        elif self._cluster.is_unreachable(follower):
+            self._explain(waiting_for(follower))
         else:
             self._explain(f"Waiting for the replica of shard {shard.id} on node {follower} to be in sync.")

@@ -120,9 +120,10 @@ def submit_remove(
     if accept_data_loss not in ("", node):
         raise InvalidArgument(f"accept_data_loss is {accept_data_loss!r}, but the node to remove is {node!r}.")
     args: dict[str, Any] = {"node": node} | ({"accept_data_loss": node} if accept_data_loss else {})
-    for job in _removals(topology, node):
+    for job in removals(topology, node):
         if job.args.items() >= args.items():
-            raise InvalidArgument(f"Job {job.id} is already removing node {node}.")
+            finish = Step("resume_job" if job.state == "paused" else "wait", job=job.id)
+            raise refusal(InvalidArgument, f"Job {job.id} is already removing node {node}.", finish, ".")
     builder = TransactionBuilder(topology)
     node_document = topology.wanted.get(node) or DesiredNodeDocument(node, started_by=starter_of(topology, node))
     builder.put(f"{WANTED}{node}", msgspec.structs.replace(node_document, state="draining"))
@@ -152,6 +153,8 @@ def check_removable(topology: Topology, node: str, *, added: int = 0, removed: S
         if remaining < copies and not keyspace.dropped:
             fewer = max(count for count in REPLICA_COUNTS if count <= remaining)
             lower = Step("set_replicas", keyspace=name, replicas=fewer)
+            if keyspace.restoring is not None:
+                lower = Step("drop_keyspace", keyspace=name) if keyspace.restoring.phase == "loading" else Step("wait")
             raise refusal(
                 InvalidArgument,
                 f"Keyspace {name!r} has {copies} replicas, but only {counted(remaining, 'node')} would remain.",
@@ -159,7 +162,7 @@ def check_removable(topology: Topology, node: str, *, added: int = 0, removed: S
             )
 
 
-def _removals(topology: Topology, node: str) -> list[JobDocument]:
+def removals(topology: Topology, node: str) -> list[JobDocument]:
     """The active jobs that remove a node. There can be two: the second one accepts the loss of its data."""
     jobs = topology.jobs.values()
     return [job for job in jobs if job.kind == "remove" and job.state in ACTIVE and job.args.get("node") == node]
@@ -282,6 +285,6 @@ def _change_job(topology: Topology, job_id: int, states: Collection[JobState], *
 def _reactivate(builder: TransactionBuilder, job: JobDocument) -> None:
     """Make the node of a cancelled removal active again."""
     wanted = builder.topology.wanted.get(job.args["node"])
-    others = [each for each in _removals(builder.topology, job.args["node"]) if each.id != job.id]
+    others = [each for each in removals(builder.topology, job.args["node"]) if each.id != job.id]
     if wanted is not None and wanted.state == "draining" and not others:
         builder.put(f"{WANTED}{wanted.name}", msgspec.structs.replace(wanted, state="active"))

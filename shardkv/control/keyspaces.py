@@ -6,14 +6,14 @@ so one that arrives late, after shards were split, merged or dropped, changes no
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import islice
 from typing import Literal
 
 import msgspec
 
 from shardkv.control.changes import TransactionBuilder, carriers, next_shard_id
-from shardkv.control.placement import check_replicas, missing_shards, upgrade_problem
+from shardkv.control.placement import check_replicas, missing_shards, running_first, upgrade_problem
 from shardkv.errors import InvalidArgument
 from shardkv.limits import SHARDS_MAX
 from shardkv.names import check_name
@@ -45,10 +45,12 @@ def create_keyspace(
     shards: int = 16,
     split_at: Sequence[bytes] = (),
     replicas: int | None = None,
+    running: Collection[str] | None = None,
 ) -> MetaTxn:
     """Return the first transaction of a new keyspace; `place_piece` returns the others.
 
-    Raises InvalidArgument if the keyspace exists, its name or shape is invalid, or there are too few active nodes.
+    `running`: the nodes that can take shards now; by default all active ones. Raises ShardUnavailable if they are too
+    few, and InvalidArgument if the keyspace exists, its name or shape is invalid, or there are too few active nodes.
     """
     if name in topology.keyspace_documents:
         dropping = topology.keyspace_documents[name].dropped
@@ -64,7 +66,8 @@ def create_keyspace(
     if replicas is None:
         replicas = topology.cluster.replicas if topology.cluster is not None else 1
     check_replicas(topology, replicas, len(active_nodes(topology)))
-    return _first_piece(topology, name, partition, shards, split_at, replicas)
+    nodes = active_nodes(topology) if running is None else running_first(active_nodes(topology), running, replicas)
+    return _first_piece(topology, name, partition, shards, split_at, replicas, nodes)
 
 
 def active_nodes(topology: Topology) -> list[str]:
@@ -88,12 +91,18 @@ def starter_of(topology: Topology, node: str) -> Literal["launcher", "operator"]
 
 
 def _first_piece(
-    topology: Topology, name: str, partition: Partition, shards: int, split_at: Sequence[bytes], replicas: int
+    topology: Topology,
+    name: str,
+    partition: Partition,
+    shards: int,
+    split_at: Sequence[bytes],
+    replicas: int,
+    nodes: list[str],
 ) -> MetaTxn:
     """Reserve shard ids, and place the first shards."""
     split_keys = sorted(set(split_at) - {b""})
     count = len(split_keys) + 1 if split_keys else shards
-    placing = PendingPlacement(count, split_keys, next_shard_id(topology), active_nodes(topology))
+    placing = PendingPlacement(count, split_keys, next_shard_id(topology), nodes)
     builder = TransactionBuilder(topology)
     builder.put(SHARD_ID_COUNTER, CounterDocument(placing.first_id + count))
     keyspace = KeyspaceDocument(name, partition, shards=count, placing=placing, replicas=replicas)
@@ -141,7 +150,15 @@ def place_default(topology: Topology) -> MetaTxn | None:
     if len(active_nodes(topology)) < cluster.replicas or (cluster.replicas > 1 and upgrade_problem(topology)):
         return None
     split_keys = cluster.split_at if cluster.partition == "range" else []
-    return _first_piece(topology, DEFAULT_KEYSPACE, cluster.partition, cluster.shards, split_keys, cluster.replicas)
+    return _first_piece(
+        topology,
+        DEFAULT_KEYSPACE,
+        cluster.partition,
+        cluster.shards,
+        split_keys,
+        cluster.replicas,
+        active_nodes(topology),
+    )
 
 
 def place_piece(topology: Topology) -> MetaTxn | None:

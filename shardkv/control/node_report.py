@@ -59,6 +59,8 @@ class ReplicationReport(msgspec.Struct, frozen=True):
     """Peers whose expiry clock is beyond the drift limit, and by how many milliseconds it is ahead."""
     positions: dict[int, tuple[int, int, int]] = {}
     """By shard, for its replicas outside the ISR: `since`, and the epoch and version at the end of the log."""
+    checked: dict[int, bool] | None = None
+    """By shard that is to lose replicas: whether its replica was read and is intact. None: 0.2.0 does not check."""
 
 
 class NodeReport(msgspec.Struct, frozen=True):

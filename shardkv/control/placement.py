@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 from msgspec.structs import asdict
 
-from shardkv.control.replicas import placed
-from shardkv.errors import InvalidArgument
+from shardkv.control.replicas import majority, placed
+from shardkv.errors import InvalidArgument, ShardUnavailable
 from shardkv.topology.documents import REPLICA_COUNTS, REPLICATION, KeyspaceDocument, PendingPlacement, ShardDocument
 from shardkv.topology.remedies import Advice, Step, advice, refusal
 from shardkv.topology.tokens import place_keyspace
@@ -51,6 +51,18 @@ def check_replicas(topology: Topology, copies: int, nodes: int) -> None:
         )
     if copies > 1 and (problem := upgrade_problem(topology)):
         raise refusal(InvalidArgument, problem, upgrade_hint(topology))
+
+
+def running_first(active: list[str], running: Collection[str], copies: int) -> list[str]:
+    """Return the nodes for a new keyspace: those that run, and others only as far as its copies need them.
+
+    Raises ShardUnavailable if too few run to serve it.
+    """
+    nodes, stopped = [name for name in active if name in running], [name for name in active if name not in running]
+    if len(nodes) < majority(copies):
+        problem = f"The keyspace needs {counted(majority(copies), 'running node')}, but the cluster has {len(nodes)}."
+        raise refusal(ShardUnavailable, problem, Step("start", sorted(stopped)), ".")
+    return [*nodes, *stopped][: max(copies, len(nodes))]
 
 
 def missing_shards(

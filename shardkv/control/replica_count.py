@@ -17,7 +17,7 @@ from shardkv.control.keyspaces import active_nodes
 from shardkv.control.placement import check_replicas, upgrade_hint, upgrade_problem
 from shardkv.control.planner import Layout
 from shardkv.control.replica_status import more_nodes, room_problem, waiting_for
-from shardkv.control.replicas import copies_of, majority, with_learners, without_followers
+from shardkv.control.replicas import appointed, copies_of, majority, with_learners, without_followers
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import KEYSPACES, NODES, WANTED, PlannedMove, ShardDocument
 from shardkv.topology.remedies import Advice, Step, advice, refusal
@@ -35,10 +35,11 @@ def submit_replicas(
     topology = cluster.topology
     _check(topology, keyspace, replicas)
     if not accept_clocks and (cut_ms := ttl_cut_ms(cluster, keyspace, replicas)):
-        raise InvalidArgument(
+        raise refusal(
+            InvalidArgument,
             f"The clocks of the nodes differ by {cut_ms / 1000:,.1f} s. Replicas follow the clock that is ahead, so "
             "running TTLs would end up to that much earlier.",
-            hint="Pass accept_clocks=True to accept that.",
+            ("To accept that, ", Step("retry", option="accept_clocks"), "."),
         )
     builder = TransactionBuilder(topology)
     builder.put(f"{KEYSPACES}{keyspace}", replace(topology.keyspace_documents[keyspace], replicas=replicas))
@@ -106,14 +107,15 @@ def adjust_replicas(
     """
     if replicas > 1 and (outdated := upgrade_problem(cluster.topology)):
         return advice(f"{outdated} ", upgrade_hint(cluster.topology))
-    layout, problem = layout or layout_of(cluster), None
+    layout, problem, unchecked = layout or layout_of(cluster), None, None
     filling = Counter(shard.node for shard in shards if any(map(cluster.is_up, {*shard.holders} - {*shard.isr})))
     for shard in shards:
         if shard.id in cluster.reserved or (shard.successor and len(cluster.in_sync(shard)) >= shard.min_isr):
             continue
         if len(shard.holders) > replicas:
             removed = _removals(cluster, layout, shard, replicas)
-            _shrink(cluster, builder, shard, removed, since_ms)
+            waiting = _shrink(cluster, builder, shard, removed, since_ms)
+            unchecked = unchecked or waiting
             for node in removed if shard.id not in cluster.reserved else ():  # they stay for now
                 layout.count(cluster.load_of(shard), node, 1)
         elif len(shard.holders) < replicas and filling[shard.node] < cluster.settings.changes_per_node:
@@ -127,7 +129,7 @@ def adjust_replicas(
                 break
         elif not problem and (absent := next(filter(cluster.is_unreachable, shard.holders), None)):
             problem = waiting_for(absent)
-    return problem or room_problem(cluster, shards)
+    return problem or unchecked or room_problem(cluster, shards)
 
 
 def layout_of(cluster: ClusterState) -> Layout:
@@ -148,7 +150,8 @@ def _additions(cluster: ClusterState, layout: Layout, shard: ShardDocument, repl
 
 def _removals(cluster: ClusterState, layout: Layout, shard: ShardDocument, replicas: int) -> list[str]:
     """The followers to remove. Those that stay are in sync and on different hosts, as far as possible."""
-    load, in_sync = cluster.load_of(shard), cluster.in_sync(shard)
+    load = cluster.load_of(shard)
+    in_sync = [node for node in cluster.in_sync(shard) if not _is_damaged(cluster, shard, node)]
     kept = [load.node]
     while len(kept) < min(replicas, len(load.holders)):
         others = [node for node in load.holders if node not in kept]
@@ -170,13 +173,35 @@ def _grow(cluster: ClusterState, builder: TransactionBuilder, shard: ShardDocume
 
 def _shrink(
     cluster: ClusterState, builder: TransactionBuilder, shard: ShardDocument, removed: list[str], since_ms: int
-) -> None:
-    """Remove followers, but only while the copies that stay are known to be intact."""
+) -> Advice | None:
+    """Remove followers once the copies that stay are checked. Return why that cannot happen, if it cannot."""
+    checked = [name for name in cluster.in_sync(shard) if is_checked(cluster, shard, name, since_ms)]
     after = without_followers(shard, removed)
-    if after is None or cluster.report_of(shard) is None:
-        return
-    intact = [name for name in cluster.in_sync(after) if cluster.last_reports[name].at_ms >= since_ms]
-    if shard.node in intact and len(intact) >= majority(len(after.holders)):
-        builder.require_unchanged(*(f"{NODES}{name}" for name in intact))
+    if checked and (cluster.is_unreachable(shard.node) or _is_damaged(cluster, shard, shard.node)):
+        # The primary always stays. With too few replicas left, no follower takes over by itself.
+        builder.require_unchanged(f"{NODES}{checked[0]}")
+        builder.put_shard(appointed(shard, cluster.topology.nodes[checked[0]]))
+    elif after is not None and shard.node in checked and len({*checked} - {*removed}) >= majority(len(after.holders)):
+        builder.require_unchanged(*(f"{NODES}{name}" for name in checked if name not in removed))
         builder.put_shard(after)
-        cluster.reserve([shard])
+    elif damaged := [name for name in shard.holders if name not in removed and _is_damaged(cluster, shard, name)]:
+        return advice(f"The copy of shard {shard.id} on node {damaged[0]} is damaged, so the others are kept.")
+    else:
+        return None
+    cluster.reserve([shard])
+    return None
+
+
+def is_checked(cluster: ClusterState, shard: ShardDocument, node: str, since_ms: int) -> bool:
+    """Whether a running member of the ISR has reported since this time that it has read its copy, without damage."""
+    last = cluster.last_reports[node]
+    if last.report is None or last.at_ms < since_ms:
+        return False
+    if last.report.replication.checked is None:  # it cannot check, but at least the shard is served
+        return cluster.is_up(shard.node) and cluster.report_of(shard) is not None
+    return last.report.replication.checked.get(shard.id, False)
+
+
+def _is_damaged(cluster: ClusterState, shard: ShardDocument, node: str) -> bool:
+    report = cluster.last_reports[node].report if cluster.is_up(node) else None
+    return report is not None and (report.replication.checked or {}).get(shard.id) is False

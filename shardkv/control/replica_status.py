@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from functools import partial
 
 import msgspec
 
@@ -11,7 +12,7 @@ from shardkv.control.jobs import ACTIVE
 from shardkv.control.keyspaces import active_nodes
 from shardkv.control.replicas import copies_of
 from shardkv.topology.documents import ShardDocument
-from shardkv.topology.remedies import Advice, Step, advice
+from shardkv.topology.remedies import Advice, Part, Step, advice
 from shardkv.units import counted
 
 DISK_RESERVE_BYTES = 256 << 20
@@ -77,6 +78,17 @@ def hosts_of(cluster: ClusterState, shard: ShardDocument) -> int:
     return len({cluster.hosts.get(node) for node in shard.holders})
 
 
+def has_user_data(shard: ShardDocument) -> bool:
+    """Whether the loss of a shard loses data: it is neither dropped, nor being filled from a backup."""
+    return not shard.dropped and not shard.restoring
+
+
+def only_copies(cluster: ClusterState, node: str) -> list[ShardDocument]:
+    """Return the shards whose data is lost with the directory of a node, as far as the running nodes can tell."""
+    held = (shard for shard in cluster.topology.shards.held_by(node) if has_user_data(shard) and node in shard.isr)
+    return sorted((shard for shard in held if {*cluster.in_sync(shard)} <= {node}), key=lambda shard: shard.id)
+
+
 def waiting_for(node: str) -> Advice:
     """Return the problem of a job that needs an unreachable node."""
     return advice(f"Waiting for node {node}, which is not running. ", Step("start", [node]), ".")
@@ -112,7 +124,7 @@ def _outage_advice(cluster: ClusterState) -> Iterator[Advice]:
     """Advice about shards with too few replicas to be served, grouped by the nodes that they miss."""
     outages: dict[tuple[bool, tuple[str, ...]], list[int]] = {}
     for number, shard in sorted(cluster.topology.shards.items()):
-        if copies_of(shard) > 1 and not shard.dropped and len(in_sync := cluster.in_sync(shard)) < shard.min_isr:
+        if copies_of(shard) > 1 and has_user_data(shard) and len(in_sync := cluster.in_sync(shard)) < shard.min_isr:
             missing = {*shard.holders} - {*in_sync} if in_sync else {*shard.isr}
             outages.setdefault((bool(in_sync), tuple(sorted(missing))), []).append(number)
     for (survives, nodes), shards in sorted(outages.items()):
@@ -140,9 +152,28 @@ def _drift_advice(cluster: ClusterState) -> Iterator[Advice]:
     for peer, ms in sorted(ahead.items()):
         yield advice(
             f"The clock of node {peer} is {ms / 1000:,.0f} s ahead, so other replicas ignore it. If it is wrong, ",
-            Step("correct_clock", [peer], then=Step("wipe_directory", [peer])),
+            _clock_remedy(cluster, peer),
             (". If it is right, ", Step("accept_clock", [peer]), "."),
         )
+
+
+def _clock_remedy(cluster: ClusterState, node: str) -> Part:
+    """Only an empty directory sets the expiry clock of a node back, so its data must be safe elsewhere first."""
+    correct, needed = partial(Step, "correct_clock", [node]), only_copies(cluster, node)
+    if not needed:
+        return correct(then=Step("wipe_directory", [node]))
+    first, others = needed[0], [name for name in cluster.available_nodes() if name != node]
+    if stopped := [name for name in first.holders if not cluster.is_up(name)]:
+        step = Step("start", stopped)
+    elif first.replicated:
+        step = Step("wait")
+    else:
+        step = Step("move_shard", [others[first.id % len(others)]], shard=first.id) if others else Step("add_node")
+    return (
+        correct(then=step),
+        f". It has the only copy of {listed([shard.id for shard in needed])}: move these away or let their replicas "
+        "catch up before you start it on an empty data directory",
+    )
 
 
 def _keyspace_advice(cluster: ClusterState) -> Iterator[Advice]:

@@ -15,7 +15,7 @@ from typing import Any
 
 from shardkv.client.arguments import local_address
 from shardkv.data_directory import holds_lock, is_locked, lock_holder
-from shardkv.errors import LaunchError, ShardKVError, StorageError
+from shardkv.errors import InvalidArgument, LaunchError, ShardKVError, StorageError
 from shardkv.launcher.plan import META, address_of
 from shardkv.launcher.processes import RunningProcess, find_running, is_running, take_over, wait_for_end
 from shardkv.launcher.sockets import remove_folder
@@ -27,6 +27,7 @@ RESTART_ORDER = ("node", "router", "meta")
 """A cluster needs at least one process of each of these roles to serve."""
 POLL_INTERVAL_S = 0.05
 REPLICAS_TIMEOUT_S = 5.0
+HUNG_GRACE_S = 2.0
 SERVING, DEGRADED, ENDED, STOPPED = "serving", "degraded", "ended", "stopped"
 
 
@@ -166,6 +167,52 @@ def restart_rolling(layout: Layout, *, timeout_s: float) -> Iterator[Restarted]:
 
     Raises LaunchError if a process does not serve in time; the rest is then not restarted.
     """
+    _check_launcher(layout)
+    _wait_serving(layout, time.monotonic() + timeout_s, "Nothing was restarted, because the cluster is not healthy")
+    for role in (*RESTART_ORDER, "web"):
+        for record in [record for record in _records(layout) if record.role == role and record.state != "stopped"]:
+            started = time.monotonic()
+            _end(record, layout, grace_s=0)
+            pid = _wait_restarted(layout, record, started + timeout_s, timeout_s)
+            _wait_serving(layout, started + timeout_s, f"{record.name} was restarted, but the cluster is not healthy")
+            yield Restarted(record.name, pid, time.monotonic() - started)
+
+
+def restart_one(layout: Layout, name: str, *, timeout_s: float, grace_s: float) -> Restarted:
+    """Restart one process, whatever state it and the others are in, and wait until it serves.
+
+    It is killed if it does not stop within `grace_s`, or within HUNG_GRACE_S if it does not answer. Raises LaunchError.
+    """
+    _files(layout)
+    _check_launcher(layout)
+    started, records = time.monotonic(), {record.name: record for record in _records(layout)}
+    if name not in records:
+        raise InvalidArgument(
+            f"The cluster in {layout.directory} has no process {name!r}. Valid: {', '.join(records)}.",
+            hint="Restart a process of another machine there.",
+        )
+    is_serving = _status_of(layout, name)["state"] == SERVING
+    _end(records[name], layout, grace_s=max(grace_s if is_serving else min(grace_s, HUNG_GRACE_S), POLL_INTERVAL_S))
+    end = time.monotonic() + timeout_s
+    _wait_restarted(layout, records[name], end, timeout_s)
+    while (status := _status_of(layout, name))["state"] != SERVING:
+        if time.monotonic() > end or (status["state"] == "failed" and not status["pid"]):
+            raise LaunchError(
+                f"{name} was restarted, but its state is {status['state']!r}. {status['problem'] or ''}".rstrip(),
+                hint=f"See `shardkv cluster logs {name}`.",
+            )
+        time.sleep(POLL_INTERVAL_S)
+    return Restarted(name, status["pid"], time.monotonic() - started)
+
+
+def _status_of(layout: Layout, name: str) -> dict[str, Any]:
+    for process in cluster_status(layout, memory=False)["processes"]:
+        if process["name"] == name:
+            return dict(process)
+    raise LaunchError(f"{name} was removed from the cluster.")
+
+
+def _check_launcher(layout: Layout) -> None:
     if reachable_launcher(layout) is None:
         raise LaunchError(
             f"The cluster in {layout.directory} has no running launcher to restart its processes.",
@@ -176,31 +223,32 @@ def restart_rolling(layout: Layout, *, timeout_s: float) -> Iterator[Restarted]:
             "Nothing was restarted: this cluster was started by the first release, and its upgrade needs a full stop.",
             hint="Run `shardkv cluster down`, then `shardkv cluster up`.",
         )
-    _wait_serving(layout, time.monotonic() + timeout_s, "Nothing was restarted, because the cluster is not healthy")
-    for role in (*RESTART_ORDER, "web"):
-        for record in [record for record in _records(layout) if record.role == role and record.state != "stopped"]:
-            yield _restart(layout, record, timeout_s)
 
 
-def _restart(layout: Layout, record: ProcessRecord, timeout_s: float) -> Restarted:
-    started = time.monotonic()
+def _end(record: ProcessRecord, layout: Layout, *, grace_s: float) -> None:
+    """Send SIGTERM to a process, if it runs. With `grace_s`, kill it if it still runs after that time."""
     process = take_over(record, layout)
-    if process is not None:
+    if process is None:
+        return
+    if grace_s:
+        stop_in_order([(record, process)], grace_s)
+    else:
         process.send(signal.SIGTERM)
         process.release()
-    end = started + timeout_s
+
+
+def _wait_restarted(layout: Layout, record: ProcessRecord, end: float, timeout_s: float) -> int:
+    """Wait until the launcher has started a process again, and return its pid."""
     while True:
         current = next((other for other in _records(layout) if other.name == record.name), None)
         if current is None or (current.pid and (current.pid, current.birth) != (record.pid, record.birth)):
-            break
+            return current.pid if current is not None else 0
         if time.monotonic() > end:
             raise LaunchError(
                 f"{record.name} was stopped, but not restarted within {timeout_s:g} s. {current.problem}",
                 hint="See `shardkv cluster status`, and the logs.",
             )
         time.sleep(POLL_INTERVAL_S)
-    _wait_serving(layout, end, f"{record.name} was restarted, but the cluster is not healthy")
-    return Restarted(record.name, current.pid if current is not None else 0, time.monotonic() - started)
 
 
 def _wait_serving(layout: Layout, end: float, complaint: str) -> None:

@@ -234,7 +234,11 @@ class ControlLoop:
                 return False
             try:
                 reply = await self._store.txn([*txn.compares, term.compare], txn.puts)
-            except (UnavailableError, OutcomeUnknown, DiskFull, InvalidArgument) as error:
+            except InvalidArgument as error:  # it would be refused in every round, so the others must not wait for it
+                log.warning("transaction_failed reason=%r", error.message)
+                succeeded = False
+                continue
+            except (UnavailableError, OutcomeUnknown, DiskFull) as error:
                 log.warning("transaction_failed reason=%r", error.message)
                 return False
             if reply.applied:

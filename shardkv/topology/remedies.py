@@ -64,6 +64,8 @@ class Step(msgspec.Struct, frozen=True, omit_defaults=True):
     shard: int = 0
     job: int = 0
     replicas: int = 0
+    option: str = ""
+    """An argument that must be true when the call is repeated."""
     destroys_only_copy: bool = False
     """Whether it gives up data that the cluster has nowhere else."""
     then: Step | None = None
@@ -73,7 +75,8 @@ class Step(msgspec.Struct, frozen=True, omit_defaults=True):
         is_forced = self.action == "remove_node" and self.destroys_only_copy
         template = _FORCED_REMOVAL if is_forced else _WORDS.get(self.action, self.action)
         fields = msgspec.structs.asdict(self) | {"names": ", ".join(self.names), "words": " ".join(self.names)}
-        text = template.format_map(fields).rstrip() + (_WARNING if self.destroys_only_copy else "")
+        text = template.format_map(fields).rstrip() + (f" with {self.option}=True" if self.option else "")
+        text += _WARNING if self.destroys_only_copy else ""
         return f"{text}, then {self.then}" if self.then else text
 
 

@@ -115,3 +115,19 @@ def test_a_rebuild_after_a_failover_loses_nothing_with_one_directory_missing(tmp
         assert in_sync(admin).total() == 18
         with world.client(timeout=30) as db:
             assert all(db.put(b"late:" + key, "w", if_version=was) > was for key, was in versions.items())
+
+
+@pytest.mark.long
+def test_fewer_replicas_keep_no_copy_whose_damage_was_unknown(tmp_path):
+    with filled(tmp_path) as (world, admin):
+        admin.verify()  # the followers apply the last writes
+        admin.compact()
+        world.stop()
+        for table in (world.data_dir / "node-1" / "store" / "tables").iterdir():
+            flip(table, 40)
+        world.start()
+        admin.wait_ready()
+        job = admin.set_replicas("default", 1)
+        until(lambda: admin.job(job.id).state == "done", timeout_s=60)
+        with world.client(timeout=30) as db:
+            assert dict(db.scan()) == ROWS

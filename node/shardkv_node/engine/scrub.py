@@ -5,7 +5,7 @@ only needs the list of tables, changes nothing, and nothing waits for it, so a s
 Damage is logged as `table_corrupt` and listed in `findings`.
 
 Invariants: a damaged table is reported only if it is still in use after the check, not if a compaction has removed it;
-only the thread writes `findings`, and any thread may read it.
+any thread may read `findings`.
 """
 
 from __future__ import annotations
@@ -81,6 +81,14 @@ class Scrub:
             if name not in self.findings and any(meta.file_name == name for meta in self._tables()):
                 self.findings[name] = error
 
+    def check(self, meta: TableMeta) -> bool:
+        """Re-read one table now, at full speed, in any thread. Returns False if it is damaged and still in use."""
+        try:
+            self._read(meta, paced=False)
+        except StorageError as error:
+            self._add_finding(meta, error)
+        return meta.file_name not in self.findings
+
     def forget_replaced(self) -> None:
         """Drop the findings of tables that are no longer in use."""
         for name in set(self.findings) - {meta.file_name for meta in self._tables()}:
@@ -122,7 +130,7 @@ class Scrub:
         self.forget_replaced()
         return True
 
-    def _read(self, meta: TableMeta) -> bool:
+    def _read(self, meta: TableMeta, *, paced: bool = True) -> bool:
         """Re-read one table at the configured rate. Returns False if the store was closed. Raises `StorageError`."""
         path = filenames.table_path(self._directory, meta.file_name)
         file = self._vfs.open_read(path)
@@ -132,7 +140,7 @@ class Scrub:
                 crc = google_crc32c.extend(crc, data)
                 offset += len(data)
                 self._bytes += len(data)
-                if self._closed.wait(len(data) / self._bytes_per_s):
+                if paced and self._closed.wait(len(data) / self._bytes_per_s):
                     return False
         finally:
             file.close()

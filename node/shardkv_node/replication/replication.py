@@ -26,6 +26,7 @@ from shardkv.wire.frames import Call
 from shardkv.wire.messages import Op
 from shardkv_node.engine.rows.columns import make_version
 from shardkv_node.replication.comparing import Comparer
+from shardkv_node.replication.copy_check import CopyCheck
 from shardkv_node.replication.core.state import TICK_S, LocalReplica
 from shardkv_node.replication.host import NodeHost
 from shardkv_node.replication.links import Assembler, peer_name
@@ -71,6 +72,7 @@ class Replication:
         self._snapshots = SnapshotSource(context, self._node)
         self._assembler = Assembler()
         self._has_replicas = asyncio.Event()
+        self._copy_check = CopyCheck(context, self._node.replicas)
         self._comparer = Comparer(context.store, self.host, self.apply_through)
         self.handlers: dict[Op, Handler] = {
             Op.REPLICATE: self._on_replicate,
@@ -146,6 +148,7 @@ class Replication:
             await asyncio.sleep(TICK_S / 4)
 
     async def close(self) -> None:
+        self._copy_check.close()
         await self._snapshots.close()
         await self.host.close()
         self.storage.segments.close()
@@ -170,6 +173,7 @@ class Replication:
             **self.core.status(),
             "snapshots": self.host.refill.installed,
             "log_bytes": self.storage.segments.size,
+            "checked": self._copy_check.results(),
             "term": self._context.store.catalog.state.term,
         }
 

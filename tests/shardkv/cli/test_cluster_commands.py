@@ -6,6 +6,7 @@ import json
 import os
 import re
 import shlex
+import signal
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -217,6 +218,21 @@ def test_a_rolling_restart(world: ClusterWorld, commands: Commands) -> None:
     assert [each["name"] for each in done] == ["node-1", "node-2", "router-1", "meta"]
     assert "Pass --rolling" in commands("cluster", "restart", code=2).err
     everything_is_there(world)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["node-2", "meta"])
+def test_a_hung_process_is_restarted_as_the_status_advises(world: ClusterWorld, commands: Commands, name) -> None:
+    where = ("--data-dir", str(world.data_dir))
+    before = {each["name"]: each["pid"] for each in commands.json("cluster", "status", *where)["processes"]}
+    os.kill(before[name], signal.SIGSTOP)
+    until(lambda: f"`shardkv cluster restart {name}`" in commands("cluster", "status", *where, code=3).text)
+    (done,) = commands.json("cluster", "restart", name, *where)["restarted"]
+    assert done["name"] == name and done["pid"] != before[name]
+    everything_is_there(world)
+    after = {each["name"]: each["pid"] for each in commands.json("cluster", "status", *where)["processes"]}
+    assert after == before | {name: done["pid"]}
+    assert "Valid: " in commands("cluster", "restart", "node-9", *where, code=2).err
 
 
 def test_the_data_directory_names_the_router(

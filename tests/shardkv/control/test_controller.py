@@ -157,7 +157,7 @@ def test_what_fails_is_tried_again_after_growing_pauses_and_then_said() -> None:
             begun.append(play.now_ms)
     assert [later - earlier for earlier, later in pairwise(begun)] == [4000, 8000]
     assert play.job().state == "failed"
-    assert play.job().problem == "Shard 1 was tried 3 times. The disk of n2 is full."
+    assert play.job().problem == "Shard 1 was tried 3 times. The disk of n2 is full. Try again later."
 
 
 def test_a_cancelled_job_aborts_what_is_under_way_and_begins_nothing() -> None:

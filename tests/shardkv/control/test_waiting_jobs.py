@@ -1,9 +1,12 @@
 """A job that cannot continue ends, or says what it is waiting for."""
 
 import pytest
+from msgspec.structs import replace
 
-from shardkv.control import changes
+from shardkv.control import changes, keyspaces
+from shardkv.control.job_steps import JobRun
 from shardkv.control.status import describe_status
+from shardkv.topology.remedies import Step
 from tests.shardkv.control.replica_world import SHARD_BYTES, ReplicaWorld
 
 
@@ -87,3 +90,42 @@ def test_a_removal_that_waits_for_an_only_copy_replaces_the_other_replicas():
     world.down.clear()
     world.finish()
     assert not world.held()["n1"]
+
+
+@pytest.mark.parametrize(
+    ("verb", "arguments"),
+    [
+        ("split_shard", {"shard": 1}),
+        ("split_shard", {"shard": 2}),
+        ("merge_shards", {"left": 1, "right": 2}),
+        ("move_shard", {"shard": 2, "node": "n2"}),
+        ("remove_node", {"name": "n1"}),
+        ("set_replicas", {"keyspace": "default", "replicas": 3}),
+    ],
+)
+def test_a_job_names_the_paused_job_that_it_waits_for(verb, arguments, monkeypatch):
+    world = ReplicaWorld("a", shards=2, replicas=1)
+    for name in ("n2", "n3", "n4"):
+        world.book.put(**{f"nodes/{name}": replace(world.book.topology.nodes["n1"], name=name)})
+    world.ask("change_settings", changed={"changes_per_node": 1})
+    world.ask("move_shard", shard=1, node="n2")
+    with monkeypatch.context() as patch:
+        patch.setattr(world, "_run_nodes", lambda: None)
+        world.tick()
+        world.ask("pause_job", job=1)
+        world.ask(verb, **arguments)
+        world.tick(3)
+    assert world.jobs[1].steps[0] == Step("resume_job", job=1)
+    world.ask("resume_job", job=1)
+    world.finish()
+
+
+def test_an_exception_in_a_job_or_another_duty_stops_nothing_else(monkeypatch, caplog):
+    world = ReplicaWorld("abcd")
+    monkeypatch.setattr(JobRun, "_split", lambda run: 1 / 0)
+    monkeypatch.setattr(keyspaces, "place_piece", lambda *arguments: 1 / 0)
+    world.ask("split_shard", shard=2)
+    world.ask("move_shard", shard=1, node="n4")
+    world.tick(5)
+    assert [job.state for job in world.jobs] == ["failed", "done"]
+    assert "ZeroDivisionError" in world.jobs[0].problem and "job_failed job=1" in caplog.text

@@ -1,0 +1,75 @@
+"""`CopyCheck`: reads this node's replicas of a keyspace that is to have fewer, before the others are deleted.
+
+Invariant: a replica counts as intact only if all its tables were read since the job began, and no damage is known.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from functools import partial
+
+from shardkv.control.jobs import ACTIVE
+from shardkv.control.replicas import copies_of
+from shardkv.transport.loop import Tasks
+from shardkv_node.engine.store_tablets import with_dedupe_tablet
+from shardkv_node.replication.core.state import LocalReplica
+from shardkv_node.replication.log.chain import Chain
+from shardkv_node.runtime.node_context import NodeContext
+
+
+class CopyCheck:
+    """The checks of one node. They start when a report asks for their results."""
+
+    def __init__(self, context: NodeContext, replicas: Mapping[int, LocalReplica]) -> None:
+        self._context = context
+        self._replicas = replicas
+        self._results: dict[tuple[int, Chain], bool] = {}
+        """By job and tablet: whether the tables are intact."""
+        self._tasks = Tasks()
+        self._is_reading = False
+
+    def results(self) -> dict[int, bool]:
+        """Return by shard whether its replica is intact, as far as that is known. Starts the checks that are due."""
+        due = self._due()
+        self._results = {key: self._results[key] for key in due if key in self._results}
+        if not self._is_reading and (unread := [key for key in due if key not in self._results]):
+            self._is_reading = True
+            self._tasks.start(self._read(unread))
+        return {key[1].shard: intact and not due[key].damaged for key, intact in self._results.items()}
+
+    def close(self) -> None:
+        self._tasks.cancel()
+
+    def _due(self) -> dict[tuple[int, Chain], LocalReplica]:
+        jobs = self._context.views.newest.jobs.values()
+        return {
+            (job.id, replica.chain): replica
+            for job in jobs
+            if job.state in ACTIVE and "replicas" in job.args
+            for replica in self._replicas.values()
+            if replica.document.keyspace == job.args["keyspace"] and copies_of(replica.document) > job.args["replicas"]
+            if replica.chain is not None and not replica.lost
+        }
+
+    async def _read(self, unread: list[tuple[int, Chain]]) -> None:
+        try:
+            for job, chain in unread:
+                replica = self._replicas.get(chain.shard)
+                if replica is not None and replica.chain is chain and job in self._context.views.newest.jobs:
+                    self._results[job, chain] = await self._is_intact(chain.tablet)
+        finally:
+            self._is_reading = False
+
+    async def _is_intact(self, number: int) -> bool:
+        """A table that a compaction replaces in the meantime is skipped: the compaction has read it."""
+        store = self._context.store
+        if number not in store.catalog.tablets:
+            return False
+        parts = with_dedupe_tablet(store.tablets.find(number))
+        for meta in [meta for part in parts for level in store.catalog.levels_of(part) for meta in level]:
+            if not await self._context.in_thread(partial(store.scrub.check, meta)):
+                return False
+            if rate := self._context.views.newest.settings.refill_bytes_s:
+                await asyncio.sleep(meta.size / rate)
+        return True
