@@ -146,12 +146,12 @@ def rebuild(
         for key, value, _ in newest.entries:
             document = decode_document(key, value)
             if isinstance(document, ShardDocument):
-                if document.replicas:
+                if document.replicas[0].disk:
                     document = _with_primary(document, members, set(accepted), report)
                 else:
                     document = _with_owner(document, members, absent_nodes, set(accepted), report)
                 report.shards += 1
-                value = msgspec.msgpack.encode(document)
+                value = encode_document(document)
             # Nodes that are present register again; lost ones are removed, unless they stay listed as learners.
             if key not in replaced:
                 puts.append(MetaPut(key, value))
@@ -241,7 +241,7 @@ def _with_owner(
     holder = max(nodes, key=lambda node: node.since(shard.id))
     since = holder.since(shard.id)
     if since > shard.owned_since:  # it moved there after the newest topology was saved
-        return msgspec.structs.replace(shard, node=holder.name, owned_since=since, last_change="rebuild")
+        return msgspec.structs.replace(shard, replicas=[], node=holder.name, owned_since=since, last_change="rebuild")
     if shard.dropped:
         return shard
     if since == shard.owned_since and holder.name == shard.node:
@@ -250,7 +250,9 @@ def _with_owner(
             return shard
         possible_owner = min(possible_owners)  # the shard may have moved there just before
         report.missing.setdefault(possible_owner, []).append(shard.id)
-        return msgspec.structs.replace(shard, node=possible_owner, owned_since=epoch, last_change="rebuild")
+        return msgspec.structs.replace(
+            shard, replicas=[], node=possible_owner, owned_since=epoch, last_change="rebuild"
+        )
     if any(_has_complete_staging(node, shard) for node in nodes):
         return shard  # its staging tablet is complete, and becomes the shard at the next start
     lost_node = shard.node
@@ -260,9 +262,11 @@ def _with_owner(
         return msgspec.structs.replace(shard, last_change=shard.last_change or "rebuild")
     report.given.setdefault(lost_node, []).append(shard.id)
     if since:
-        return msgspec.structs.replace(shard, node=holder.name, owned_since=since, last_change="rebuild")
+        return msgspec.structs.replace(shard, replicas=[], node=holder.name, owned_since=since, last_change="rebuild")
     new_owner = nodes[shard.id % len(nodes)].name
-    return msgspec.structs.replace(shard, node=new_owner, owned_since=epoch, last_change="", source=lost_node)
+    return msgspec.structs.replace(
+        shard, replicas=[], node=new_owner, owned_since=epoch, last_change="", source=lost_node
+    )
 
 
 def _has_complete_staging(node: _Node, shard: ShardDocument) -> bool:

@@ -227,7 +227,7 @@ class _StepBuilder:
             staging = self._staging_for(shard.id, shard.last_change)  # filled by the change that made us the owner
             if staging is not None:
                 steps.append(Adopt(staging, label))
-            elif shard.replicas and not self._is_initial_replica(shard):
+            elif not self._is_initial_replica(shard):
                 steps.append(ReportMissing(shard.id, f"Node {self._node} has lost its replica of shard {shard.id}."))
             elif not shard.last_change:  # no change ever moved data to it
                 steps.append(Create(label))
@@ -282,13 +282,9 @@ class _StepBuilder:
             return [ReportOrphan(label, f"Shard {tablet.shard} is not in the topology.")]
         if shard.dropped:
             return [Drop(label, f"Keyspace {shard.keyspace} is being dropped.")]
-        if shard.replicas and tablet.since <= shard.epoch:
+        if tablet.since <= shard.epoch:
             is_listed = self._node in shard.holders and label == label_on(self._node, shard)
             return [] if is_listed else [Drop(label, f"Epoch {shard.epoch} no longer lists this replica.")]
-        if is_superseded(tablet, shard):
-            return [Drop(label, f"Node {shard.node} has owned the shard since epoch {shard.owned_since}.")]
-        if shard.node == self._node and tablet.since == shard.owned_since:
-            return []
         return [
             ReportOrphan(label, f"It is newer than the topology: node {shard.node} since epoch {shard.owned_since}.")
         ]
@@ -404,11 +400,6 @@ def is_newest_directory(known: NodeDocument | None, store_id: str, start_ids: Co
     if known is None:
         return True
     return known.store_id == store_id and (not known.start_id or known.start_id in start_ids)
-
-
-def is_superseded(tablet: Label, shard: ShardDocument) -> bool:
-    """Return whether a tablet belongs to an earlier ownership of the shard."""
-    return tablet.since < shard.owned_since
 
 
 def ends_fence(fence: Fence, shard: ShardDocument) -> bool:

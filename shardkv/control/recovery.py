@@ -98,7 +98,7 @@ def _has_reported(cluster: ClusterState, shard: ShardDocument, node: str) -> boo
 
 def _position(cluster: ClusterState, shard: ShardDocument, replica: Replica) -> tuple[int, int] | None:
     report = cluster.last_reports[replica.node].report
-    if report is None or replica.disk != cluster.topology.nodes[replica.node].disk:
+    if report is None or not replica.is_on(cluster.topology.nodes[replica.node].disk):
         return None
     since, epoch, version = report.replication.positions.get(shard.id, (0, 0, 0))
     return (epoch, version) if since == replica.since else None

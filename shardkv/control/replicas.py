@@ -28,7 +28,7 @@ def copies_of(shard: ShardDocument) -> int:
 def intact_members(shard: ShardDocument, nodes: Mapping[str, NodeDocument]) -> list[str]:
     """Return the members of the ISR that are still registered with the disk that has their replica."""
     members = [replica for replica in shard.replicas if replica.in_sync and replica.node in nodes]
-    return [replica.node for replica in members if nodes[replica.node].disk == replica.disk]
+    return [replica.node for replica in members if replica.is_on(nodes[replica.node].disk)]
 
 
 def placed(shard: ShardDocument, nodes: Sequence[NodeDocument]) -> ShardDocument:

@@ -264,7 +264,7 @@ class Reconciler:
         return any(
             shard.id not in saved or _replica_ids(saved[shard.id]) != _replica_ids(shard)
             for shard in diff.topology.shards.values()
-            if shard.replica_on(self._node) is not None
+            if (entry := shard.replica_on(self._node)) is not None and entry.disk
         )
 
     async def _drop(self, step: Drop, number: int) -> None:
@@ -301,7 +301,7 @@ class Reconciler:
         """Take shards that are back to one copy off the replication log. Returns the shards that may be served."""
         tablets, chains = self._tablets, self._replication.storage.chains
         logged = {step.shard: number for step in serves if (number := tablets.number_of(step.label)) in chains}
-        unlisted = {shard for shard in logged if not topology.shards[shard].replicas}
+        unlisted = {shard for shard in logged if not topology.shards[shard].replicas[0].disk}
         for shard in unlisted:
             del logged[shard]
             self._report_missing(shard, f"An earlier version of shardkv has erased the replicas of shard {shard}.")
@@ -362,4 +362,4 @@ class Reconciler:
 
 
 def _replica_ids(shard: ShardDocument) -> list[tuple[str, int]]:
-    return [(replica.node, replica.since) for replica in shard.replicas] or [(shard.node, shard.owned_since)]
+    return [(replica.node, replica.since) for replica in shard.replicas]

@@ -95,7 +95,9 @@ def test_an_abort_drops_the_replica_of_the_target() -> None:
 
 def test_a_move_that_an_earlier_version_committed_is_adopted() -> None:
     book, staging = Book("n1", "n2", shards=1), staging_label(1, CHANGE, 2)
-    moved = msgspec.structs.replace(book.shard(1), node="n2", epoch=2, owned_since=2, last_change=CHANGE, source="n1")
+    moved = msgspec.structs.replace(
+        book.shard(1), replicas=[], node="n2", epoch=2, owned_since=2, last_change=CHANGE, source="n1"
+    )
     book.put(**{"shards/1": moved})
     assert steps(book, "n2", [staging]) == [Adopt(staging, b"1@2"), Serve(1, 2, b"1@2")]
     assert [type(step) for step in steps(book, "n1", [b"1"], Fence(1, 1, CHANGE))] == [Drop, Unfence]
