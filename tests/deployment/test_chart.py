@@ -7,12 +7,15 @@ import json
 import re
 import shutil
 import ssl
+import subprocess
 import urllib.request
 from pathlib import Path
 
 import pytest
 
 from shardkv import Client
+from shardkv.host.files import etcd_variables
+from shardkv.host.layout import Host
 from tests.deployment.load import checked_load
 from tests.worlds.cluster import until
 from tests.worlds.commands import forked_command
@@ -103,6 +106,66 @@ def replace_an_etcd_member(world):
     world.run_pod("kv-meta-2", "kv-meta-2")
     world.wait_ready("kv-meta-2")
     shardkv(world, "cluster wait --timeout 120")
+
+
+def pod_ids(world):
+    pods = [pod["metadata"] for pod in world.api(f"{CORE}/pods")["items"]]
+    return {pod["name"]: pod["uid"] for pod in pods if pod["name"] in PODS and not pod.get("deletionTimestamp")}
+
+
+def mark(world, pods, *, ready):
+    """Report for the kubelet."""
+    status = {"phase": "Running", "conditions": [{"type": "Ready", "status": str(ready)}]}
+    for pod in pods:
+        world.api(f"{CORE}/pods/{pod}/status", json.dumps({"status": status}), method="PATCH")
+
+
+def test_an_upgrade_stops_no_pod_while_another_is_missing(tmp_path):
+    def helm_upgrade(values, code=0):
+        return world.helm("upgrade", "kv", CHART, "--reuse-values", "--no-hooks", "--set", values, code=code)
+
+    def wait_restarted(before, *pods):
+        until(lambda: all(pod_ids(world).get(pod, before[pod]) != before[pod] for pod in pods), timeout_s=120)
+        return pod_ids(world)
+
+    with kubernetes_world(tmp_path, []) as world:
+        world.helm("install", "kv", CHART, "--set", "image=shardkv:1")
+        until(lambda: len(pod_ids(world)) == len(PODS), timeout_s=120)
+        mark(world, PODS, ready=True)
+        first = pod_ids(world)
+        for missing in ("kv-node-0", "kv-meta-1"):
+            mark(world, [missing], ready=False)
+            assert f"not ready: {missing}." in helm_upgrade("image=shardkv:2", code=1)
+            helm_upgrade("meta.etcdState=existing")  # it restarts nothing
+            mark(world, [missing], ready=True)
+        assert pod_ids(world) == first
+
+        helm_upgrade("image=shardkv:bad")
+        stuck = wait_restarted(first, "kv-node-2", "kv-meta-2")
+        helm_upgrade("image=shardkv:2")  # only pods that are down anyway are stopped
+        repaired = wait_restarted(stuck, "kv-node-2", "kv-meta-2")
+        assert all(repaired[pod] == first[pod] for pod in ("kv-node-0", "kv-node-1", "kv-meta-0", "kv-meta-1"))
+
+        mark(world, ["kv-node-2"], ready=True)
+        halfway = wait_restarted(first, "kv-node-1")
+        force = re.search(r"--set (forceRevision=\d+)", helm_upgrade("image=shardkv:3", code=1))[1]
+        helm_upgrade(f"image=shardkv:3,{force}")
+        wait_restarted(halfway, "kv-node-2")
+        assert "not ready: kv-node-1." in helm_upgrade("image=shardkv:4", code=1)  # --reuse-values keeps no force
+
+
+@pytest.mark.parametrize(("version", "stage"), [("3.4.23", "experimental-"), ("3.5.9", "experimental-"), ("3.7.0", "")])
+def test_the_flag_for_addresses_of_peers_has_the_name_that_etcd_knows(tmp_path, version, stage):
+    (etcd := tmp_path / "etcd").write_text(f'#!/bin/sh\necho "etcd Version: {version}" "$@"\n')
+    etcd.chmod(0o700)
+    script = re.search(r"- \|\n(.*\n.*)", Path(CHART, "templates", "meta.yaml").read_text())[1]
+    printed = subprocess.check_output(
+        ["/bin/sh", "-c", script, "etcd", "--name=a"], env={"PATH": str(tmp_path)}, text=True
+    )
+    assert printed.endswith(f" --name=a --{stage}peer-skip-client-san-verification\n")
+    host = Host(cluster="c", shards=1, address="a", founders={"a": "etcd-1"})
+    variables = etcd_variables(host, "::", tuple(map(int, version.split(".")[:2])))
+    assert f"\nETCD_{stage.upper().replace('-', '_')}PEER_SKIP_CLIENT_SAN_VERIFICATION=true" in variables
 
 
 def test_the_life_of_a_release(tmp_path):

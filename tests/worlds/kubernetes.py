@@ -72,18 +72,21 @@ class Kubernetes:
         """Get an object, or send one as YAML or JSON."""
         context = ssl.create_default_context(cafile=self.directory / "ca.pem")
         with contextlib.closing(http.client.HTTPSConnection("127.0.0.1", 6443, context=context, timeout=60)) as server:
-            headers = {"Authorization": "Bearer test", "Content-Type": "application/yaml"}
+            headers = {
+                "Authorization": "Bearer test",
+                "Content-Type": "application/merge-patch+json" if method == "PATCH" else "application/yaml",
+            }
             server.request(method if body else "GET", path, body, headers)
             response = server.getresponse()
             assert response.status < 300, response.read()
             return json.load(response)
 
-    def helm(self, *arguments):
+    def helm(self, *arguments, code=0):
         variables = {"PATH": os.environ["PATH"], "HOME": str(self.directory)}
         command = self.net.command("desk", "helm", f"--kubeconfig={self.directory}/kubeconfig", *arguments)
         done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=180, check=False)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+        assert done.returncode == code, done.stderr
+        return done.stderr if code else done.stdout
 
     def pod(self, prefix):
         """Wait until the controllers have created a pod."""

@@ -15,6 +15,8 @@ bind: 0.0.0.0
 config: ""
 nodeSelector: {}
 tolerations: []
+# Lets the upgrade to this revision of the release restart pods while others are missing. A refusal names the number.
+forceRevision: 0
 
 nodes:
   count: 3

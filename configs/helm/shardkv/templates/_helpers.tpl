@@ -70,6 +70,8 @@ ports:
 readinessProbe:
   httpGet: {path: /ready, port: {{ last . }}}
   periodSeconds: 2
+  # In place of minReadySeconds, which some versions of Kubernetes ignore in a parallel StatefulSet.
+  successThreshold: 3
   timeoutSeconds: 5
 {{ include "shardkv.container" (first .) }}
 {{- end }}
@@ -81,7 +83,7 @@ readinessProbe:
 - {name: SHARDKV_SECRET_FILE, value: /etc/shardkv/credentials/secret}
 {{- end }}
 
-{{/* The Service, disruption budget and start of a StatefulSet, up to its containers. */}}
+{{/* The Service, disruption budget and start of a StatefulSet, up to its number of replicas. */}}
 {{- define "shardkv.statefulSet" -}}
 {{- $root := first . }}
 {{- $name := printf "%s-%s" $root.Release.Name (last .) }}
@@ -103,26 +105,37 @@ spec:
 ---
 apiVersion: apps/v1
 kind: StatefulSet
-metadata: {name: {{ $name }}, labels: {{ $labels }}}
+metadata:
+  name: {{ $name }}
+  labels: {{ $labels }}
+  # Tells upgrade-check.yaml whether an upgrade restarts the pods.
+  annotations: {checksum/pod: {{ include "shardkv.podTemplate" . | sha256sum | quote }}}
 spec:
   serviceName: {{ $name }}
   podManagementPolicy: Parallel
-  minReadySeconds: 5
   selector: {matchLabels: {{ $labels }}}
   template:
-    metadata:
-      labels: {{ $labels }}
-      annotations: {checksum/config: {{ sha256sum $root.Values.config | quote }}}
-    spec:
-      affinity:
-        podAntiAffinity:
-          {{- $term := printf "{topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: %s}}" $labels }}
-          {{- if and (eq $root.Values.antiAffinity "required") (ne (last .) "router") }}
-          requiredDuringSchedulingIgnoredDuringExecution: [{{ $term }}]
-          {{- else }}
-          preferredDuringSchedulingIgnoredDuringExecution: [{weight: 100, podAffinityTerm: {{ $term }}}]
-          {{- end }}
-      {{- include "shardkv.pod" $root | nindent 6 }}
+    {{- include "shardkv.podTemplate" . | nindent 4 }}
+{{- end }}
+
+{{- define "shardkv.podTemplate" -}}
+{{- $root := first . }}
+{{- $labels := include "shardkv.labels" . -}}
+metadata:
+  labels: {{ $labels }}
+  annotations: {checksum/config: {{ sha256sum $root.Values.config | quote }}}
+spec:
+  affinity:
+    podAntiAffinity:
+      {{- $term := printf "{topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: %s}}" $labels }}
+      {{- if and (eq $root.Values.antiAffinity "required") (ne (last .) "router") }}
+      requiredDuringSchedulingIgnoredDuringExecution: [{{ $term }}]
+      {{- else }}
+      preferredDuringSchedulingIgnoredDuringExecution: [{weight: 100, podAffinityTerm: {{ $term }}}]
+      {{- end }}
+  {{- include "shardkv.pod" $root | nindent 2 }}
+  containers:
+    {{- include (printf "shardkv.%sContainers" (last .)) $root | nindent 4 }}
 {{- end }}
 
 {{- define "shardkv.claim" -}}

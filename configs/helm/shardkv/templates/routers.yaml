@@ -1,10 +1,5 @@
 {{- /* Not a Deployment: the cluster expects a router to return under its name. */ -}}
 {{ include "shardkv.statefulSet" (list . "router") }}
-      containers:
-        - name: router
-          command: [shardkv, router, run, "--meta={{ include "shardkv.metaPods" (list . 7401) }}"]
-          resources: {{ toJson .Values.routers.resources }}
-          {{- include "shardkv.server" (list . 7400) | nindent 10 }}
   replicas: {{ int .Values.routers.count }}
 ---
 apiVersion: v1
@@ -15,3 +10,10 @@ spec:
   selector: {{ include "shardkv.labels" (list . "router") }}
   ports:
     - {name: shardkv, port: 7400}
+
+{{- define "shardkv.routerContainers" -}}
+- name: router
+  command: [shardkv, router, run, "--meta={{ include "shardkv.metaPods" (list . 7401) }}"]
+  resources: {{ toJson .Values.routers.resources }}
+  {{- include "shardkv.server" (list . 7400) | nindent 2 }}
+{{- end }}
