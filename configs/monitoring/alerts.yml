@@ -118,6 +118,14 @@ groups:
           summary: "The disk of {{ $labels.process }} has {{ $value | humanizePercentage }} left."
           description: "Free some space, or add a node."
 
+      - alert: ShardkvDiskProblem
+        expr: shardkv_node_disk_problem > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.process }} is full or slow."
+          description: "Replicated shards continue without it where they can. See `shardkv cluster status`."
+
       - alert: ShardkvStoreDamaged
         expr: shardkv_corrupt_tables > 0 or shardkv_store_failed > 0
         labels: {severity: critical}

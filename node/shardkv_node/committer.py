@@ -36,11 +36,14 @@ THROTTLE_S = 0.02
 
 
 class Replicas(Protocol):
-    """The followers of the shards that a node serves. Neither method calls `done` before it returns."""
+    """The followers of the shards that a node serves. No method calls `done` before it returns."""
 
     @property
     def throttled(self) -> bool:
         """Whether writers should slow down."""
+
+    def refusal(self, write: WriteRequest) -> ShardKVError | None:
+        """Return why a write to a `restricted` tablet is refused, if it is."""
 
     def propose(self, tablets: set[int], rows: list[RowsEntry], done: Callable[[set[int]], None]) -> None:
         """Replicate and apply the rows that were just sequenced. `done` gets the tablets with an unknown outcome."""
@@ -71,6 +74,8 @@ class Committer:
         store.maintenance.on_progress = self._schedule
         self.replicated: set[int] = set()
         """The served tablets that have followers."""
+        self.restricted: set[int] = set()
+        """Those of them that a full disk keeps from taking all writes."""
         self.read_limits: dict[int, int] = {}
         """`WriteGroup.read_limits` of the group in progress."""
         self._after_group: list[Callable[[], None]] = []
@@ -116,6 +121,7 @@ class Committer:
     def withdraw(self, tablet: int) -> None:
         """Sequence none of the writes to a tablet that were submitted so far. They fail with ShardFenced."""
         self.replicated.discard(tablet)
+        self.restricted.discard(tablet)
         self._queue.withdraw(tablet)
 
     def after_group(self, call: Callable[[], None]) -> None:
@@ -168,6 +174,9 @@ class Committer:
 
     def _commit(self, writes: list[WriteRequest | PlainWrites], *, is_ready: bool = False) -> None:
         """Log these writes as one group, then sync and apply it. `is_ready`: the store is known to be ready."""
+        if self.restricted and not (writes := self._unrestricted(writes)):
+            self._schedule()
+            return
         try:
             local = group = self._store.writer.sequence_group(writes, is_ready=is_ready)
             replicated = self.replicated & (tablets := group.tablets()) if self.replicated else None
@@ -191,6 +200,21 @@ class Committer:
             self._store.log.start_sync(partial(self._apply, local), may_block=True)
         elif local.rows or not replicated:
             self._apply(local)
+
+    def _unrestricted(self, writes: list[WriteRequest | PlainWrites]) -> list[WriteRequest | PlainWrites]:
+        """Refuse the writes for which a replica has no room, and return the others."""
+        kept: list[WriteRequest | PlainWrites] = []
+        for batch in writes:
+            if isinstance(batch, PlainWrites) and self.restricted.isdisjoint(batch.tablets):
+                kept.append(batch)
+                continue
+            for write in batch.apart() if isinstance(batch, PlainWrites) else (batch,):
+                error = self.replicas.refusal(write) if write.tablet in self.restricted else None
+                if error is None:
+                    kept.append(write)
+                else:
+                    self._tick.defer(partial(complete, write, error))  # its callback may submit the next one
+        return kept
 
     def _split_off(self, group: WriteGroup, local: set[int], replicated: set[int]) -> WriteGroup:
         """Move the rows of the `local` tablets into a group without writes. Those are reported with the others."""

@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 
 from shardkv.errors import StorageError, StoreMismatch
-from shardkv.topology.history import OUTDATED_HINT, lost_change
+from shardkv.topology.history import OUTDATED_HINT, disputed_shards, lost_change, stays_outdated
 from shardkv.topology.remedies import refusal
 from shardkv.topology.view import Topology
 from shardkv_node.engine.files.vfs import Vfs
@@ -32,6 +32,8 @@ class MetadataGuard:
         self._known = _saved_topology(context.vfs, directory)
         """The last view that passed."""
         self._revision = max(self._known.revision, context.fences.revision)
+        self._disputed: set[int] = set()
+        """While the store is outdated: the shards that showed it."""
         self._started = False
         self._unregistered = asyncio.Event()
 
@@ -44,6 +46,10 @@ class MetadataGuard:
             self._unregistered.set()
             return
         views, problem = self._context.views, lost_change(self._known, topology)
+        if problem and not views.outdated:
+            self._disputed = disputed_shards(self._known, topology)
+        if views.outdated and stays_outdated(self._known, topology, self._disputed):
+            problem = problem or views.outdated
         if self._known.cluster is None and topology.revision < self._revision:  # there is nothing else to compare
             problem = f"It is at revision {topology.revision}, and this node has seen {self._revision}."
         if problem and not self._started:

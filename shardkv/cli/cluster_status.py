@@ -119,7 +119,7 @@ def serves(status: dict[str, Any]) -> bool:
     return (
         {process["role"] for process in cluster["processes"]} >= ROLES
         and all(process["state"] == SERVING for process in [*cluster["processes"], *nodes])
-        and not any(node["missing"] or node.get("outdated") for node in nodes)
+        and not any(node["missing"] or node.get("outdated") or node.get("disk_problem") for node in nodes)
         and all(each["fully_replicated"] == each["shards"] for each in _replicated(cluster))
         and not any(process.get("alarm") for process in cluster["processes"])
     )
@@ -206,6 +206,8 @@ def _node(node: dict[str, Any]) -> tuple[str, ...]:
     problems = [f"{len(node[name])} {name}" for name in ("fenced", "missing", "kept") if node[name]]
     if node["slow"]:
         problems.insert(0, "slow")
+    if node.get("disk_problem"):
+        problems.insert(0, "disk")
     latency = node["latency"] or {}
     return (
         node["name"],

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from shardkv.control.cluster_state import ClusterState
+from shardkv.control.copy_advice import copy_advice
 from shardkv.control.jobs import removals
 from shardkv.control.placement import upgrade_hint, upgrade_problem
 from shardkv.control.replica_status import has_user_data, listed, only_copies, replica_advice
@@ -28,6 +29,7 @@ def advise(
         *(_process_advice(process) for process in processes if process.problem),
         *_placement_advice(cluster),
         *_clock_advice(cluster),
+        *copy_advice(cluster),
         *replica_advice(cluster),
         *_restore_advice(cluster),
         *(each for node in nodes for each in _node_advice(cluster, node)),

@@ -40,6 +40,11 @@ class LastReport:
         return shards | {each.shard: each for each in self.report.shards}
 
     @cached_property
+    def lost(self) -> set[int]:
+        """The shards that list a replica of which the node has lost data."""
+        return {*self.report.replication.lost} if self.report is not None else set()
+
+    @cached_property
     def lags(self) -> dict[tuple[int, str], tuple[int | None, float | None]]:
         """By shard and node: the batches and seconds that a replica is behind this primary."""
         lags = self.report.replication.lag if self.report is not None else []
@@ -152,7 +157,8 @@ class ClusterState:
         if not shard.replicated:
             return [shard.node] if self.is_up(shard.node) else []
         running = (each for each in shard.replicas if each.in_sync and self.is_up(each.node))
-        return [each.node for each in running if each.disk == self.topology.nodes[each.node].disk]
+        intact = [each.node for each in running if each.disk == self.topology.nodes[each.node].disk]
+        return [node for node in intact if shard.id not in self.last_reports[node].lost]
 
     def load_of(self, shard: ShardDocument) -> ShardLoad:
         """Return the size and load of a shard; a moving copy counts for its target."""

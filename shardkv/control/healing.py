@@ -84,7 +84,10 @@ class Healer:
             shards = (shard for shard in topology.shards.values() if shard.change is None and not shard.dropped)
             behind = {each.node for shard in shards for each in shard.replicas if not each.in_sync}
             self._behind = topology.revision, behind
-        names = {*cluster.available_nodes()} - self._behind[1]
+        reports = (last.report for last in cluster.last_reports.values() if last.report is not None)
+        names = (
+            {*cluster.available_nodes()} - self._behind[1] - {each.name for each in reports if each.replication.sick}
+        )
         starts = [(name, topology.nodes[name].incarnation) for name in names]
         self._steady_since = {start: self._steady_since.get(start, now_ms) for start in starts}
         return {name for (name, _), since_ms in self._steady_since.items() if now_ms - since_ms >= STEADY_MS}

@@ -61,6 +61,16 @@ class ReplicationReport(msgspec.Struct, frozen=True):
     """By shard, for its replicas outside the ISR: `since`, and the epoch and version at the end of the log."""
     checked: dict[int, bool] | None = None
     """By shard that is to lose replicas: whether its replica was read and is intact. None: 0.2.0 does not check."""
+    sick: str = ""
+    """Why it gives way to other replicas: what is wrong with its disk, or was a moment ago."""
+    slow_sync_s: float = 0.0
+    """How long its syncs take if they are slow, even if those of other nodes are too."""
+    lost: list[int] = []
+    """Shards that still list a replica of which it has lost data."""
+    awaited: dict[str, list[int]] = {}
+    """By node: the shards that it leads, and does not continue with learners before it has heard that member."""
+    forked: dict[str, list[int]] = {}
+    """By node: the shards that it leads, and that have continued without writes that this node has."""
 
 
 class NodeReport(msgspec.Struct, frozen=True):
@@ -91,3 +101,5 @@ class NodeReport(msgspec.Struct, frozen=True):
     version: str = "0.1.0"
     """Its version of shardkv. 0.1.0 does not send it."""
     latency: Latency | None = None
+    disk_full: str = ""
+    """Why its store refuses writes, if it does."""

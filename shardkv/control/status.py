@@ -13,6 +13,7 @@ import msgspec
 
 from shardkv.control.advice import advise
 from shardkv.control.cluster_state import ClusterState
+from shardkv.control.copy_advice import disk_problem
 from shardkv.control.jobs import ENDED
 from shardkv.control.keyspaces import desired_state, starter_of
 from shardkv.control.node_report import ChangeReport, ReplicationReport, ShardReport
@@ -184,6 +185,8 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     """Shards that it has taken over from a failed primary since it started."""
     isr_changes: int = 0
     """How often it has marked a follower as behind or in sync since it started."""
+    disk_problem: str = ""
+    """How its disk is full or slow; empty if it is neither."""
 
 
 class Compaction(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -422,6 +425,7 @@ def _describe_node(cluster: ClusterState, name: str, held: list[ShardDocument]) 
         latency=report.latency if report else None,
         outdated=report.outdated if report else "",
         version=report.version if report else "",
+        disk_problem=disk_problem(report) if report else "",
     )
 
 

@@ -39,6 +39,21 @@ def lost_change(known: Topology, offered: Topology) -> str:
     return ""
 
 
+def disputed_shards(known: Topology, offered: Topology) -> set[int]:
+    """Return the shards whose documents in an outdated view cannot follow those in `known`."""
+    return {
+        number
+        for number in offered.shards.changed_since(known.shards)
+        if number not in known.shards or number not in offered.shards or not _shard_follows(known, offered, number)
+    }
+
+
+def stays_outdated(known: Topology, offered: Topology, disputed: set[int]) -> bool:
+    """Return whether a store that was outdated still is. New epochs in it would hide the change that it lacks."""
+    is_rebuilt = rebuilds(offered) > rebuilds(known)
+    return not is_rebuilt and any(offered.shards.get(number) != known.shards.get(number) for number in disputed)
+
+
 def rebuilds(topology: Topology) -> int:
     """Return how often the metadata has been rebuilt."""
     return _count(topology, REBUILD_COUNTER)

@@ -16,7 +16,7 @@ import logging
 import random
 from collections.abc import Callable, Iterator, Sequence
 from math import inf
-from time import time_ns
+from time import monotonic_ns
 from typing import Any, cast
 
 import msgspec
@@ -33,7 +33,7 @@ from shardkv.errors import (
     UnavailableError,
     VersionMismatch,
 )
-from shardkv.hybrid_clock import COUNTER_BITS
+from shardkv.hybrid_clock import COUNTER_BITS, EPOCH_NS
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.transport.address import (
     Address,
@@ -380,7 +380,7 @@ class _ChannelProtocol(asyncio.Protocol):
             raise UnavailableError(f"{self._peer.label} closed the connection during the hello.") from None
 
     def send(self, request_id: int, request: Request, on_reply: OnReply) -> int:
-        request.id, request.clock = request_id, time_ns() // 1_000_000 << COUNTER_BITS
+        request.id, request.clock = request_id, (monotonic_ns() + EPOCH_NS) // 1_000_000 << COUNTER_BITS
         body = encode(request)
         size, transport, peer = len(body), self._transport, self._peer
         if size > peer.limits.frame_bytes_max or size > peer.peer_frame_bytes_max:  # it would close the connection

@@ -12,10 +12,11 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
-from time import monotonic, time_ns
+from time import monotonic, monotonic_ns
 from typing import TYPE_CHECKING, Any, Protocol
 
 from shardkv.errors import LocalProtocolError, ShardKVError, UnavailableError, UnknownOperation
+from shardkv.hybrid_clock import EPOCH_NS
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.transport.address import resolvable
 from shardkv.transport.admission import LOAD_CHECK_INTERVAL_S, LOAD_CHECK_TIME_SHARE, Admission
@@ -231,7 +232,7 @@ class Server:
         """Collect the requests of all queued connections and pass them to the service as one list."""
         ready = self._ready
         batch: list[Incoming] = []
-        now, wall = self.loop.time(), time_ns() // 1_000_000
+        now, wall = self.loop.time(), (monotonic_ns() + EPOCH_NS) // 1_000_000
         rows, turns = 0, len(ready)
         while turns and rows <= ROWS_PER_TICK:
             turns -= 1

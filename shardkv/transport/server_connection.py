@@ -91,7 +91,7 @@ class ServerConnection(asyncio.Protocol, ABC):
     def collect(self, batch: list[Incoming], now: float, wall: int) -> int:
         """Add received requests to `batch`, up to the limits and ROWS_PER_TURN. Returns their cost in rows.
 
-        Leaves `is_queued` set if it needs another turn. `wall`: wall time in milliseconds.
+        Leaves `is_queued` set if it needs another turn. `wall`: the clock of frames, in milliseconds.
         """
 
     @abstractmethod

@@ -107,6 +107,7 @@ def exposition(snapshot: Snapshot, addresses: set[str] | None = None) -> bytes:
             _add_details(out, labels, process.metrics.details)
         if process.up and process.role == "node" and (node := nodes.get(process.name)) is not None:
             out.add("node_slow", "1 if the status of the cluster calls the node slow.", labels, bool(node.slow))
+            out.add("node_disk_problem", "1 if the disk of the node is full or slow.", labels, bool(node.disk_problem))
             out.add("node_shards", "Shards that the node serves.", labels, node.shards)
             out.add("node_data_bytes", "Keys and values in all its copies, before compression.", labels, node.bytes)
     if status is not None:

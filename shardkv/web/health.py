@@ -62,6 +62,8 @@ def health_of(snapshot: Snapshot) -> Health:
         return Health("bad", "Unreachable", [Finding("bad", "The cluster does not answer.", snapshot.problem)])
     findings = [finding for process in snapshot.processes for finding in _process_findings(process)]
     findings += [Finding("warn", f"{name} is slow.", reason) for name, reason in slow_nodes_of(snapshot).items()]
+    sick = [node for node in snapshot.status.nodes if node.disk_problem]
+    findings += [Finding("bad", f"The disk of {node.name} is full or slow.", node.disk_problem) for node in sick]
     findings += _cluster_findings(snapshot, snapshot.problem or snapshot.status.store_problem)
     expiring = expiry_warnings(snapshot.status.certificates, snapshot.at_ms / 1000)
     findings += [Finding("warn", "A certificate must be renewed.", text) for text in expiring]

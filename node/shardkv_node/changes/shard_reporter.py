@@ -142,7 +142,15 @@ class ShardReporter:
             latency=self.latency(),
             outdated=self._context.views.outdated,
             version=__version__,
+            disk_full=self._refusal(),
         )
+
+    def _refusal(self) -> str:
+        try:
+            error = self._store.admission.refusal()
+        except StorageError as failure:
+            error = failure
+        return "" if error is None else error.message
 
     def _describe(self, shard: int) -> ShardReport:
         stats = self._stats.get(shard) or _ShardStats()

@@ -40,6 +40,8 @@ class Download:
         self._channel = channel
         self._directory = directory
         self._pacing = pacing
+        self.size: int | None = None
+        """About how many bytes the snapshot takes, once that is known."""
 
     async def _call(self, op: Op, message: Any) -> Any:
         return await self._channel.call(op, message, timeout_s=CALL_TIMEOUT_S)
@@ -59,6 +61,8 @@ class Download:
         manifest = decode_manifest(begun.manifest)
         found = self._context.store.incoming.begin_staging(self._directory, manifest, shift_ms=shift_ms)
         try:
+            self.size = max(begun.size, sum(meta.size for meta in found.absent()))
+            self._require_room(1)
             await self._fetch_dump(found)
             await self._fetch_files(found)
             await self._context.in_thread(found.fetch, clean_up=found.abandon)
@@ -72,6 +76,7 @@ class Download:
         while data := await self._fetch_slice(index):
             found.add_slice(decode_slice(data))
             self._pacing.progress.add(len(data))
+            self._require_room(found.dump_bytes)
             index += 1
             if found.dump_bytes > self._context.store.options.memtable_bytes_max // 2:
                 await self._context.in_thread(found.write_dump, clean_up=found.abandon)
@@ -105,12 +110,17 @@ class Download:
         except ExceptionGroup as errors:  # the first one is the cause
             raise errors.exceptions[0] from None
 
+    def room(self) -> int:
+        """Return the free bytes beyond the disk's reserve; negative if it is below that."""
+        context = self._context
+        return context.vfs.free_bytes(os.path.dirname(context.incoming)) - context.store.options.disk_reserve_bytes
+
     def _require_room(self, size: int) -> None:
         """Leave the disk's reserve alone: a log that cannot be written ends the node, with all its other shards."""
-        directory = os.path.dirname(self._context.incoming)
-        room = max(0, self._context.vfs.free_bytes(directory) - self._context.store.options.disk_reserve_bytes)
+        directory, room = os.path.dirname(self._context.incoming), max(0, self.room())
         if size > room:
-            raise DiskFull(f"A snapshot needs {size:,} more bytes in {directory}, which has room for {room:,}.")
+            needed = f"{size:,} more bytes" if room else "room"
+            raise DiskFull(f"A snapshot needs {needed} in {directory}, which has {room:,} bytes beyond its reserve.")
 
     async def _fetch_pieces(self, pieces: Iterator[tuple[_File, int]]) -> None:
         for file, offset in pieces:

@@ -31,7 +31,7 @@ from shardkv_node.replication.core.replicator import Replicator
 from shardkv_node.replication.core.state import LocalReplica
 from shardkv_node.replication.download import Download
 from shardkv_node.replication.log.records import Position
-from shardkv_node.replication.snapshots import SnapshotBegin
+from shardkv_node.replication.snapshots import SnapshotBegin, room_taken
 from shardkv_node.runtime.failpoints import failpoint
 from shardkv_node.runtime.node_context import NodeContext, called_back
 from shardkv_node.runtime.pacing import ChangeProgress, Pacing
@@ -41,6 +41,8 @@ log = logging.getLogger(__name__)
 SNAPSHOTS_AT_ONCE = 2
 """In addition to those of moves, which the controller limits."""
 FAILURE_PAUSE_S = 5.0
+PAUSE_PER_REPLICA_S = 0.02
+"""Added for each replica of the node: on a full disk, all of them keep failing."""
 
 _RETRIED = (UnavailableError, OutcomeUnknown, DeadlineExceeded)
 
@@ -83,7 +85,8 @@ class Refill:
             await self._fetch(replica, self._pacing)
         except ShardKVError as error:
             log.error("snapshot_failed shard=%d reason=%r", replica.document.id, error.message)
-            await asyncio.sleep(FAILURE_PAUSE_S)  # a heartbeat then starts it again
+            pause_s = FAILURE_PAUSE_S + PAUSE_PER_REPLICA_S * len(self._core.node.replicas)
+            await asyncio.sleep(pause_s)  # a heartbeat then starts it again
 
     async def _fetch(self, replica: LocalReplica, pacing: Pacing) -> None:
         directory = os.path.join(self._context.incoming, f"{replica.document.id}-{os.urandom(4).hex()}")
@@ -129,13 +132,19 @@ class Refill:
             [source.address], me=context.me, expected=Identity("node", source.name), limits=context.limits
         )
         channel.start()
+        download = Download(context, channel, directory, pacing)
         try:
-            download = Download(context, channel, directory, pacing)
             shift_ms = await download.clock_shift_ms() if copies_of(document) == 1 else 0
             if shift_ms:
                 log.warning("clocks_differ source=%s ahead_ms=%d", source.name, -shift_ms)
             found, position = await download.run(SnapshotBegin(document.id, replica.since), shift_ms)
             await self._install(replica, found, position)
+        except DiskFull:
+            if replica.chain is not None and download.size is not None and not replica.damaged:
+                replica.damaged = is_in_the_way(
+                    room_taken(context.store, replica.chain.tablet), download.size, download.room()
+                )
+            raise
         finally:
             await channel.close()
 
@@ -163,3 +172,8 @@ class Refill:
                 found.abandon()
                 storage.end(number)
         failpoint("target.staged")
+
+
+def is_in_the_way(tablet_bytes: int, snapshot_bytes: int, room_bytes: int) -> bool:
+    """Return whether a learner without room for a snapshot should give up its old tablet first (S7)."""
+    return snapshot_bytes < tablet_bytes // 2 or snapshot_bytes < room_bytes + tablet_bytes

@@ -19,6 +19,7 @@ from typing import Any
 
 from shardkv.config import NodeSection
 from shardkv.errors import Corruption, ShardUnavailable, StorageError
+from shardkv.limits import KIB
 from shardkv.topology.view import Topology
 from shardkv.transport.server import Handler
 from shardkv.transport.server_connection import ServerConnection
@@ -27,6 +28,7 @@ from shardkv.wire.messages import Op
 from shardkv_node.engine.rows.columns import make_version
 from shardkv_node.replication.comparing import Comparer
 from shardkv_node.replication.copy_check import CopyCheck
+from shardkv_node.replication.core.messages import Room
 from shardkv_node.replication.core.state import TICK_S, LocalReplica
 from shardkv_node.replication.host import NodeHost
 from shardkv_node.replication.links import Assembler, peer_name
@@ -45,6 +47,8 @@ log = logging.getLogger(__name__)
 LEAVE_TIMEOUT_S = 3.0
 POLL_INTERVAL_S = 0.002
 RETENTION_INTERVAL_S = 1.0
+SEGMENT_KEPT_BYTES = 256 * KIB
+"""A smaller segment is not worth ending for its room."""
 _SWITCH = "log"
 """In place of a change: a shard starts or stops using the log. Its requests wait until the view is carried out."""
 MOVE_ASIDE_HINT = (
@@ -99,10 +103,16 @@ class Replication:
         try:
             if self._identity.has_replication_log and not segments.number:
                 raise Corruption("Missing replication log", path=directory, offset=0, expected="a file", got="no file")
-            return Storage(segments, store.committed, loop.call_soon)
+            return Storage(segments, store.committed, loop.call_soon, self._on_shortened)
         except Corruption as error:
             error.hint = MOVE_ASIDE_HINT
             raise
+
+    def _on_shortened(self) -> None:
+        log.error(
+            "replication_log_shortened hint=%r", "The replicas of this node count as lost, and are fetched again."
+        )
+        self._identity.note_repair()
 
     async def run(self) -> None:
         """Let time pass for the protocol, and delete old segments, until cancelled."""
@@ -112,13 +122,18 @@ class Replication:
                 self._has_replicas.clear()
                 await self._has_replicas.wait()
             await asyncio.sleep(TICK_S)
-            self._node.broken = self._context.store.health.poisoned
+            self._node.broken, problem = self._context.store.health.poisoned, self._node.disk.problem
             self.core.tick()
+            if self._node.disk.problem and not problem:
+                log.warning("disk_sick reason=%r", self._node.disk.problem)
+            elif problem and not self._node.disk.problem:
+                log.info("disk_well")
             if monotonic() - trimmed_at >= RETENTION_INTERVAL_S:
                 self._trim_log(monotonic() - trimmed_at)
                 self.host.close_unused_links()
                 self._comparer.drop_abandoned()
                 self._note_damage()
+                self._make_room()
                 trimmed_at = monotonic()
 
     def _note_damage(self) -> None:
@@ -128,6 +143,16 @@ class Replication:
             if replica is not None and replica.chain is chain and not replica.damaged:
                 log.error("replica_damaged shard=%d", chain.shard)
                 replica.damaged = True
+
+    def _make_room(self) -> None:
+        """At the disk's reserve, end the current segments of both logs, so that they can be deleted (S7)."""
+        store = self._context.store
+        if self._node.disk.room is Room.DELETES:
+            if self.storage.segments.end_early(SEGMENT_KEPT_BYTES):
+                self.storage.probe()
+            if store.log.segment.offset > SEGMENT_KEPT_BYTES:
+                with suppress(StorageError):
+                    store.freezer.flush_soon()
 
     def _trim_log(self, elapsed_s: float) -> None:
         """Delete segments beyond the limits. They give way before the disk reaches its reserve."""
@@ -156,6 +181,7 @@ class Replication:
     # Requests
 
     def _on_replicate(self, connection: ServerConnection, call: Call, deadline: float | None) -> None:
+        self._node.outdated = self._context.views.outdated != ""
         sender = peer_name(connection)
         connection.has_priority = True
         request = self._assembler.add(connection, call)

@@ -26,6 +26,7 @@ from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call, Message, encode
 from shardkv.wire.messages import PIECE_BYTES_MAX, Name, Natural, Op
 from shardkv_node.engine.files.vfs import Vfs
+from shardkv_node.engine.store import Store
 from shardkv_node.engine.transfer.outgoing import TabletPin
 from shardkv_node.replication.core.state import NodeState
 from shardkv_node.replication.links import Piece, peer_name, piece_bytes
@@ -52,6 +53,8 @@ class SnapshotBegun(Message):
     manifest: bytes
     """A `PinManifest`."""
     position: Position
+    size: int = 0
+    """Bytes of its tables and memtables. 0: unknown."""
 
 
 class SnapshotDump(Message):
@@ -110,7 +113,7 @@ class SnapshotSource:
 
     def _chain_for(self, connection: ServerConnection, request: SnapshotBegin) -> Chain | None:
         replica = self._node.replicas.get(request.shard)
-        if replica is None or replica.lost:
+        if replica is None or replica.lost or self._context.store.health.poisoned:  # it may lack an applied batch
             return None
         entry = replica.document.replica_on(peer_name(connection))
         return replica.chain if entry is not None and entry.since == request.since else None
@@ -155,7 +158,7 @@ class SnapshotSource:
             log.info("move_round_started change=%s shard=%d files=%d", change.id, request.shard, files)
         else:
             log.info("snapshot_started shard=%d node=%s files=%d", request.shard, learner, files)
-        return SnapshotBegun(encode(pin.manifest), chain.applied)
+        return SnapshotBegun(encode(pin.manifest), chain.applied, room_taken(self._context.store, chain.tablet))
 
     def _pinned(self, connection: ServerConnection) -> TabletPin:
         if connection not in self._pins:
@@ -182,6 +185,12 @@ class SnapshotSource:
 
     async def _clock(self, connection: ServerConnection, call: Call) -> int:
         return self._context.store.time_ms()
+
+
+def room_taken(store: Store, tablet: int) -> int:
+    """Return about how many bytes a tablet takes on disk."""
+    size = store.tablets.size(tablet)
+    return size.stored_bytes + size.memtable_bytes
 
 
 def _read(vfs: Vfs, path: str, offset: int, size: int) -> Piece:

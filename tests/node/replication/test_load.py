@@ -78,6 +78,7 @@ async def test_rows_from_other_primaries_do_not_delay_the_writers_of_a_slowed_st
 
 async def test_a_snapshot_that_does_not_fit_is_not_fetched(tmp_path):
     context = Mock(incoming=str(tmp_path / "incoming"), **{"store.options.disk_reserve_bytes": 0})
+    context.vfs.free_bytes.return_value = 1 << 30
     download = Download(context, Mock(), context.incoming, Mock())
     with pytest.raises(DiskFull, match="snapshot"):
         await download._fetch_files(Mock(absent=lambda: [Mock(size=1 << 60)]))

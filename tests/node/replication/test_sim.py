@@ -60,17 +60,6 @@ def test_a_follower_whose_engine_is_far_behind_delays_its_answers(monkeypatch):
     assert world.counts["writes"] == 3
 
 
-def test_a_full_follower_accepts_the_first_batch_of_an_epoch_but_no_rows():
-    world = Scenario()
-    world.c.disk.refusal = lambda: storage.StorageError("The disk is full.")
-    world.appoint(world.b)
-    assert world.b.served
-    assert world.shard.isr == ["A", "B", "C"]
-    world.write(world.b)
-    world.wait(2)
-    assert (world.shard.isr, world.counts["writes"]) == (["A", "B"], 2)
-
-
 def test_no_learner_joins_before_the_only_copy_has_synced_its_position():
     world = Scenario(copies=1)
     only, *added = (world.topology.nodes[name] for name in "ABC")

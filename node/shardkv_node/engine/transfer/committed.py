@@ -14,7 +14,7 @@ from shardkv.hybrid_clock import steady_ms
 from shardkv_node.engine.freezer import Freezer
 from shardkv_node.engine.log.entries import RowsEntry
 from shardkv_node.engine.log.syncer import Done
-from shardkv_node.engine.rows.columns import SEQNO_BITS
+from shardkv_node.engine.rows.columns import SEQNO_BITS, deletes_only
 from shardkv_node.engine.store_core import StoreCore, StorePart
 from shardkv_node.engine.write_admission import WriteAdmission
 from shardkv_node.engine.writes.apply import apply_rows
@@ -68,10 +68,18 @@ class CommittedRows(StorePart):
             self._admission.backpressure.note_group(size, catalog.most_level0_tables)
         for entry in rows:
             self._groups.active_bytes += apply_rows(entry, catalog.tablets)
+        if not self._health.space_until:  # the disk is at its reserve
+            self._note_deletes(rows)
         segment = self._log.segment
         if segment.offset - segment.synced_offset > UNSYNCED_BYTES_MAX and not self._log.syncing:
             self._log.sync_soon(lambda _: None)
         self._freezer.freeze_if_full()
+
+    def _note_deletes(self, rows: Sequence[RowsEntry]) -> None:
+        for entry in rows:
+            if deletes_only(entry.kinds):
+                numbers = entry.tablets
+                self._admission.tablets_with_deletes.update([numbers] if isinstance(numbers, int) else numbers)
 
     def sync(self, done: Done) -> None:
         """Call `done` once everything applied so far is on disk, or with the error."""
@@ -83,9 +91,9 @@ class CommittedRows(StorePart):
         self._groups.last_version = max(self._groups.last_version, above) + 1
         return self._groups.last_version
 
-    def refusal(self) -> StorageError | None:
-        """Return why the store should get no more rows. They may be deletes, so it uses their disk reserve."""
-        return self._admission.refusal(deletes_only=True)
+    def refusal(self, *, deletes_only: bool) -> StorageError | None:
+        """Return why the store should get no more rows. `deletes_only`: not even deletes, which may use the reserve."""
+        return self._admission.refusal(deletes_only=deletes_only)
 
     def time_ms(self) -> int:
         return self._clock.time_ms()

@@ -1,6 +1,6 @@
 """`Membership`: the transactions by which a node takes shards over, hands them over, and changes their ISR.
 
-Rules P3 and P8 to P10. Timeouts only decide what the node tries. Each transaction compares the documents that it
+Rules P3, P8 to P10, and S1. Timeouts only decide what the node tries. Each transaction compares the documents that it
 replaces, and the node acts on it only once its view shows the result.
 """
 
@@ -17,6 +17,8 @@ from shardkv.control import replicas as documents
 from shardkv.control.changes import TransactionBuilder
 from shardkv.control.keyspaces import PUTS_MAX
 from shardkv.topology.documents import ShardDocument
+from shardkv_node.replication.core import proof
+from shardkv_node.replication.core.messages import Room
 from shardkv_node.replication.core.primary import Primary
 from shardkv_node.replication.core.state import RECENT_S, WAIT_S, Leader, LocalReplica, NodeState, Peer, Phase, Progress
 
@@ -25,6 +27,8 @@ TAKEOVER_REFUSED_S = 0.25
 """Time without a heartbeat until a takeover; less if the primary refuses connections."""
 RANK_DELAY_S = 0.3
 """Each later follower waits this much longer, so that they rarely compete."""
+SICK_DELAY_S = 1.0
+"""A sick follower waits this much longer still."""
 START_GRACE_S = 3.0
 """A node takes nothing over this soon after its start, since the others may be starting too."""
 SILENT_S = 0.8
@@ -54,6 +58,7 @@ class Membership:
             leader.replica
             for leader in node.leaders.values()
             if leader in doubted
+            or node.disk.problem
             or leader.chain.pending
             or leader.phase is not serving
             or leader.shrinking_at < inf
@@ -73,7 +78,7 @@ class Membership:
         node, found, oldest = self._node, set[Leader](), self._node.now - WAIT_S
         for peer in node.peers.values():
             following = peer.following.values()
-            if node.leaving or self._is_down(peer):
+            if node.leaving or peer.disk.problem or self._is_down(peer):
                 found.update([each.leader for each in following if each.in_sync or each.joining is not None])
             else:
                 found.update([each.leader for each in following if not each.in_sync or each.heard <= oldest])
@@ -119,6 +124,8 @@ class Membership:
         node, document = self._node, replica.document
         if replica.lost:
             return self._disown(document)
+        if replica.leader is not None and replica.leader.ahead in document.isr:
+            return "handovers", documents.appointed(document, node.topology.nodes[replica.leader.ahead])
         if replica.leader is not None:
             return self._hand_over(replica.leader) or self._change_isr(replica.leader)
         if replica.damaged and len(self.healthy_members(document)) >= document.min_isr > 1:
@@ -138,6 +145,7 @@ class Membership:
         if node.name not in candidates or document.min_isr == 1 or node.now < START_GRACE_S:
             return None
         wait_s = TAKEOVER_REFUSED_S if node.host.refuses(document.node) else TAKEOVER_S
+        wait_s += SICK_DELAY_S if node.disk.problem else 0
         if node.now - replica.heard <= wait_s + RANK_DELAY_S * candidates.index(node.name):
             return None
         reachable = [name for name in document.holders if name != node.name and node.is_reachable(name)]
@@ -157,10 +165,12 @@ class Membership:
         return "", documents.disowned(document, nodes[node.name], nodes[primary])
 
     def _hand_over(self, leader: Leader) -> _Decision | None:
-        """Hold the requests, finish the last batch, then appoint a follower."""
+        """Hold the requests, finish the last batch, then appoint a follower. A sick disk may never finish it."""
         node, document = self._node, leader.replica.document
-        successor = self.successor_of(leader) if node.leaving or document.successor or leader.replica.damaged else None
-        if successor is None or node.now - leader.handover_at > HANDOVER_HOLD_S:
+        is_due = node.leaving or document.successor or leader.replica.damaged or node.disk.problem
+        successor = self.successor_of(leader) if is_due else None
+        is_late = node.now - leader.handover_at > HANDOVER_HOLD_S
+        if successor is None or is_late:
             if leader.holds:
                 self._primary.hold(leader, "handover", held=False)
         else:
@@ -169,7 +179,7 @@ class Membership:
         if successor is None:
             leader.handover_at = inf
             return ("", replace(document, successor="")) if document.successor else None
-        if leader.chain.pending:
+        if leader.chain.pending and not (is_late and node.disk.problem):
             return None
         return "handovers", documents.appointed(document, node.topology.nodes[successor])
 
@@ -177,12 +187,16 @@ class Membership:
         """Return the follower to hand a shard over to. None: no follower could serve it."""
         document = leader.replica.document
         healthy = self.healthy_members(document)
-        if self._node.leaving or leader.replica.damaged:
-            return healthy[0] if len(healthy) >= document.min_isr > 1 else None
+        is_replaceable = len(healthy) >= document.min_isr > 1
+        if self._node.leaving or leader.replica.damaged or (is_replaceable and gives_way(self._node)):
+            return healthy[0] if is_replaceable else None
         return document.successor if document.successor in healthy and document.change is None else None
 
     def healthy_members(self, document: ShardDocument) -> list[str]:
-        """Return the other members of the ISR that answer, and are not shutting down."""
+        """Return the other members of the ISR that answer, and are neither shutting down nor sick."""
+        return [name for name in self._answering_members(document) if not self._node.peers[name].disk.problem]
+
+    def _answering_members(self, document: ShardDocument) -> list[str]:
         node = self._node
         others = [name for name in document.isr if name != node.name]
         return [name for name in others if node.is_reachable(name) and not node.peers[name].leaving]
@@ -192,25 +206,43 @@ class Membership:
     def _change_isr(self, leader: Leader) -> _Decision | None:
         document = leader.replica.document
         failed = {progress.peer.name for progress in leader.followers if self._has_failed(progress)}
-        isr = {*document.isr}
-        if failed & isr and len({*self.healthy_members(document)} - failed) + 1 >= document.min_isr:
+        isr, answering = {*document.isr}, {*self._answering_members(document)} - failed
+        is_short = len(answering) + 1 < document.min_isr
+        removed = (failed & isr) | self._dispensable(document, answering)
+        if removed and not is_short:
             leader.shrinking_at = min(leader.shrinking_at, self._node.now)
-            return None if self._node.leaving else ("isr_shrinks", documents.with_isr(document, isr - failed))
+            return None if self._node.leaving else ("isr_shrinks", documents.with_isr(document, isr - removed))
         learners = [progress for progress in leader.followers if progress.peer.name not in isr]
-        added = {each.peer.name for each in learners if self._joins(each, failed=each.peer.name in failed)}
+        barred = failed | self._barred(leader, learners, is_short=is_short)
+        added = {each.peer.name for each in learners if self._joins(each, failed=each.peer.name in barred)}
         # A learner that fails while it is being added can be removed only after that.
         leader.shrinking_at = min(leader.shrinking_at, self._node.now) if added & failed else inf
         return ("isr_expands", documents.with_isr(document, isr | added)) if added else None
 
+    def _dispensable(self, document: ShardDocument, answering: set[str]) -> set[str]:
+        """The sick members, if enough others remain (S1)."""
+        node = self._node
+        sick = {name for name in answering if node.peers[name].disk.problem}
+        return sick if len(answering - sick) + (not node.disk.problem) >= document.min_isr else set()
+
+    def _barred(self, leader: Leader, learners: list[Progress], *, is_short: bool) -> set[str]:
+        """The learners that must not join yet (P18, S2). A slow one may if the shard cannot be served without it."""
+        if learners and proof.awaited_witnesses(self._node, leader):
+            return {each.peer.name for each in learners}
+        sick = [each.peer for each in learners if each.peer.disk.problem]
+        return {peer.name for peer in sick if peer.disk.room or not is_short}
+
     def _has_failed(self, progress: Progress) -> bool:
         now, peer, leader = self._node.now, progress.peer, progress.leader
-        lacks_batch = progress.match < leader.chain.end.version and now - leader.proposed_at >= OVERDUE_S
+        overdue_s = OVERDUE_S * self._node.wait_s / WAIT_S
+        lacks_batch = progress.match < leader.chain.end.version and now - leader.proposed_at >= overdue_s
         return lacks_batch or now - progress.heard >= OVERDUE_S or self._is_down(peer)
 
     def _is_down(self, peer: Peer) -> bool:
         now = self._node.now
         return (
             peer.leaving
+            or peer.disk.room is Room.FAILED
             or now - peer.refused_at <= RECENT_S
             or now - max(peer.heard, peer.known_since) > SILENT_S
             or self._node.host.refuses(peer.name)
@@ -230,3 +262,8 @@ class Membership:
         if learner.joining != before:
             self._primary.update_required(leader)
         return bool(learner.joining)
+
+
+def gives_way(node: NodeState) -> bool:
+    """Return whether a node hands over the shards that others could serve without it (S1)."""
+    return bool(node.disk.problem)

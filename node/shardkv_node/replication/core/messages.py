@@ -6,6 +6,8 @@ confirms reads.
 
 from __future__ import annotations
 
+from enum import IntEnum
+
 import msgspec
 
 from shardkv.wire.frames import Message
@@ -15,8 +17,35 @@ STALLED = 1
 """No heartbeat: the primary cannot reach the metadata store to remove a follower, or no peer can connect to it."""
 TOO_OLD = 2
 """The primary's log no longer has what the follower lacks: it must fetch a snapshot."""
+OWED = 4
+"""The follower must have the previous position: it has acknowledged it, or it is in the ISR and that is committed."""
+OPENING = 8
+"""The epoch has committed nothing yet, and the follower is in the ISR. It must answer AHEAD, not discard rows."""
 
-SYNCED, MISMATCH, HIGHER_EPOCH, NO_TABLET = range(1, 5)
+SYNCED, MISMATCH, HIGHER_EPOCH, NO_TABLET, AHEAD = range(1, 6)
+
+
+class Room(IntEnum):
+    """What a disk still takes, from best to worst."""
+
+    ENOUGH = 0
+    DELETES = 1
+    NOTHING = 2
+    FAILED = 3
+    """A write has failed. Until its next start, the node only confirms reads."""
+
+
+class DiskState(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """What a node says about its disk."""
+
+    room: Room = Room.ENOUGH
+    sync_s: float = 0.0
+    """The longest of its recent syncs, if that was slow."""
+    problem: str = ""
+    """Why the node is sick: shards should do without it where they can."""
+
+
+WELL = DiskState()
 
 
 class Append(msgspec.Struct, array_like=True, gc=False):
@@ -38,15 +67,18 @@ class Replicate(Message):
     shards: list[Append]
     groups: list[Group] = []
     leaving: bool = False
-    """The sender is shutting down."""
+    """The sender is shutting down, or sick: version 0.2.0 does not read `disk`."""
     following: list[int] = []
     """Shards for which the sender has a new tablet. Their primary need not wait for its next heartbeat."""
+    disk: DiskState = WELL
 
 
 class Replicated(Message):
     clock_ms: int
     shards: list[tuple[int, Position]]
-    """For each `Append`: SYNCED up to a position, MISMATCH with the applied one, HIGHER_EPOCH, or NO_TABLET."""
+    """For each `Append`: SYNCED up to a position, MISMATCH with the applied one, AHEAD with its last batch that has
+    rows, HIGHER_EPOCH, or NO_TABLET."""
     refusal: str = ""
     """Why the whole request was refused; then there are no shards."""
     leaving: bool = False
+    disk: DiskState = WELL

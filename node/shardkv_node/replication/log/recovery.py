@@ -81,3 +81,8 @@ def skip_applied(chain: Chain, last_version: int) -> None:
     while chain.pending and chain.pending[0].link.previous.version < last_version:
         chain.commit_through(chain.pending[0].position.version)
         chain.note_applied()
+
+
+def is_shortened(chain: Chain, last_version: int) -> bool:
+    """Return whether the engine has rows beyond the end of the log, which was synced before it got them (P20)."""
+    return last_version > chain.end.version

@@ -76,6 +76,12 @@ class Segments:
     def is_full(self) -> bool:
         return self.current is not None and self.current.offset >= self._full_at
 
+    def end_early(self, size: int) -> bool:
+        """Call the segment full if it has `size` bytes of new records. Returns whether it is."""
+        if self.current is not None and self.current.offset >= self._full_at - self._segment_bytes + size:
+            self._full_at = min(self._full_at, self.current.offset)
+        return self.is_full
+
     def start(self, first_records: Sequence[Record]) -> None:
         """Create a segment; durable on return. Requires: the engine is synced. Raises StorageError."""
         self._switch_to(self._create(self.number + 1, first_records))

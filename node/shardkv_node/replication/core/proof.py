@@ -1,0 +1,58 @@
+"""What a replica may have forgotten, and how others find out. Rules P15 to P19, one function each.
+
+A disk can return with less than it has acknowledged: from a snapshot, or with a shortened log. Its own files then look
+sound, so the evidence must come from the other replicas.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from shardkv.control.keyspaces import desired_state
+from shardkv.control.replicas import intact_members
+from shardkv_node.replication.core.messages import OWED, Append
+from shardkv_node.replication.core.state import Leader, LocalReplica, NodeState
+from shardkv_node.replication.log.chain import Chain
+from shardkv_node.replication.log.records import NO_ROWS, Position
+
+
+def has_forgotten(append: Append) -> bool:
+    """Return whether a follower that lacks the previous position of a request once had it (P15)."""
+    return bool(append.flags & OWED)
+
+
+def is_foreign(chain: Chain, position: Position) -> bool:
+    """Return whether a position that a follower reports is certainly not in the primary's history (P16)."""
+    if position.version > chain.applied.version:
+        return chain.count_through(position) is None
+    return not chain.has_applied(position) and position.epoch >= min(chain.epoch_ends)
+
+
+def rows_after(chain: Chain, previous: Position) -> Position | None:
+    """Return the last batch with rows that a batch after `previous` would supersede, if there is one (P17)."""
+    superseded = islice(chain.pending, chain.count_through(previous), None)
+    return max((batch.position for batch in superseded if batch.group.record.rows != NO_ROWS), default=None)
+
+
+def is_obsolete(chain: Chain, position: Position) -> bool:
+    """Return whether a later epoch has served without the batch at this position, so that it never committed."""
+    return position.epoch < (rows_after(chain, chain.applied) or chain.applied).epoch
+
+
+def awaited_witnesses(node: NodeState, leader: Leader) -> list[str]:
+    """Return the members that a primary must hear before it may go on with learners instead (P18)."""
+    document, topology = leader.replica.document, node.topology
+    if leader.replica.proven or node.now * 1000 > topology.settings.replace_after_ms:
+        return []
+    members = [progress for progress in leader.followers if progress.in_sync]
+    silent = [progress.peer.name for progress in members if progress.match < leader.first]
+    if len(members) - len(silent) >= document.min_isr - 1:
+        return []
+    expected = {*intact_members(document, topology.nodes)} - {document.change.leaving if document.change else ""}
+    return [name for name in silent if name in expected and desired_state(topology, name) == "active"]
+
+
+def is_usurper(node: NodeState, replica: LocalReplica, sender: str, epoch: int) -> bool:
+    """Return whether a primary may have been appointed by metadata that lacks a change (P19)."""
+    document = replica.document
+    return sender != document.node if epoch == document.epoch else node.outdated

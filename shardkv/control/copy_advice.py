@@ -1,0 +1,52 @@
+"""Advice about copies that the cluster does not rely on: their disk is full or slow, or they may lack writes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from shardkv.control.cluster_state import ClusterState
+from shardkv.control.node_report import NodeReport
+from shardkv.control.replica_status import listed
+from shardkv.topology.remedies import Advice, Step, advice
+
+SLOW_SYNC_S = 1.0
+"""Syncs that keep taking this long are a problem even if no other disk is faster."""
+
+
+def disk_problem(report: NodeReport) -> str:
+    """Return what is wrong with the disk of a node; empty if nothing is."""
+    sync_s = report.replication.slow_sync_s
+    slow = f"Its disk takes {sync_s:.2g} s for a sync." if sync_s >= SLOW_SYNC_S else ""
+    return report.disk_full or report.replication.sick or slow
+
+
+def copy_advice(cluster: ClusterState) -> Iterator[Advice]:
+    for name, last in sorted(cluster.last_reports.items()):
+        if last.report is not None and cluster.is_up(name):
+            yield from _disk_advice(last.report)
+            yield from _doubt_advice(last.report)
+
+
+def _disk_advice(report: NodeReport) -> Iterator[Advice]:
+    name, problem = report.name, disk_problem(report)
+    if report.disk_full:
+        yield advice(f"Node {name} has no room on its disk. {problem} ", Step("free_disk", [name]), ", or delete keys.")
+    elif problem and report.replication.slow_sync_s:
+        yield advice(f"Node {name} has a slow disk. {problem} Check the disk, and what else uses it.")
+    elif problem:
+        yield advice(f"Node {name} had a problem with its disk a moment ago. {problem} ", Step("wait", [name]), ".")
+
+
+def _doubt_advice(report: NodeReport) -> Iterator[Advice]:
+    for member, shards in sorted(report.replication.awaited.items()):
+        yield advice(
+            f"Node {report.name} has restarted, and only {member} can confirm that it still has every write of ",
+            (f"{listed(sorted(shards))}. ", Step("start", [member]), ". If its data is lost, "),
+            (Step("wipe_directory", [member]), "."),
+        )
+    for follower, shards in sorted(report.replication.forked.items()):
+        yield advice(
+            f"Node {follower} has writes of {listed(sorted(shards))} that the other replicas have lost and continued ",
+            "without. Keep a copy of its data directory if you need them, and ",
+            (Step("wipe_directory", [follower], destroys_only_copy=True), "."),
+        )
