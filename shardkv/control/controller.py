@@ -20,6 +20,7 @@ import msgspec
 from shardkv.control import keyspaces, restore
 from shardkv.control.changes import TransactionBuilder, add_abort, adjust, carriers
 from shardkv.control.cluster_state import ClusterState, LastReport, next_report
+from shardkv.control.deletion import retire
 from shardkv.control.healing import Healer
 from shardkv.control.job_steps import JobRun
 from shardkv.control.jobs import ACTIVE, ENDED, submit_job
@@ -310,13 +311,15 @@ def _remove_parents(cluster: ClusterState) -> MetaTxn | None:
     topology = cluster.topology
     with_parents = [shard for shard in topology.shards.with_parents.values() if shard.change is None]
     in_jobs = {number for job in topology.jobs.values() if job.state not in ENDED for number in _shards_of(job)}
-    builder = TransactionBuilder(topology)
+    builder, removed = TransactionBuilder(topology), set[int]()
     for shard in with_parents[:WRITES_MAX]:
         if builder.is_full:
             break
         parents = [parent for parent in shard.parents if parent in in_jobs or cluster.is_held(parent)]
         if parents != shard.parents and not cluster.unreported(topology.revision_of(f"{SHARDS}{shard.id}")):
             builder.put_shard(msgspec.structs.replace(shard, parents=parents))
+            removed |= {*shard.parents} - {*parents}
+    retire(builder, removed)
     return builder.txn() if builder else None
 
 

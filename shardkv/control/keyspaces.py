@@ -13,6 +13,7 @@ from typing import Literal
 import msgspec
 
 from shardkv.control.changes import TransactionBuilder, carriers, next_shard_id
+from shardkv.control.deletion import retire
 from shardkv.control.placement import check_replicas, missing_shards, running_first, upgrade_problem
 from shardkv.errors import InvalidArgument
 from shardkv.limits import SHARDS_MAX
@@ -182,7 +183,7 @@ def drop_piece(
 
     `is_held(shard)`: whether a node reports a tablet of a shard. `unreported(revision)`: nodes that may have any
     tablet, since they have not reported yet that they carried out this revision. The document of a shard is deleted
-    once no node can have a tablet of it.
+    once no node can have a tablet of it or of its parents.
     """
     for keyspace in topology.unfinished_keyspaces.values():
         if keyspace.dropped:
@@ -190,12 +191,14 @@ def drop_piece(
             shards = topology.shards.by_keyspace.get(keyspace.name, {}).values()
             _mark_dropped(builder, shards)
             if not builder:
-                unheld = (f"{SHARDS}{shard.id}" for shard in shards if not is_held(shard.id))
-                gone = [*islice(unheld, PUTS_MAX - 1)]
-                if gone and not unreported(max(map(topology.revision_of, gone))):
-                    for key in gone:
-                        builder.delete(key)
-                if len(builder) == len(shards):
+                unheld = (shard for shard in shards if not any(map(is_held, (shard.id, *shard.parents))))
+                gone = {f"{SHARDS}{shard.id}": shard for shard in islice(unheld, PUTS_MAX - 2)}
+                if gone and unreported(max(map(topology.revision_of, gone))):
+                    continue
+                for key in gone:
+                    builder.delete(key)
+                retire(builder, (number for shard in gone.values() for number in (shard.id, *shard.parents)))
+                if len(gone) == len(shards):
                     builder.delete(f"{KEYSPACES}{keyspace.name}")
             if builder:
                 return builder.txn()

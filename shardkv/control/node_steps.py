@@ -1,9 +1,8 @@
 """The steps of a node: which tablets to create, adopt, drop or keep, which shards to serve, which changes to join.
 
 Invariants: only the owner serves a shard, from the tablet of its current ownership, unfenced, and never while the shard
-is in a change that started before the node's last restart. A tablet is dropped only if the topology proves that it is
-obsolete; otherwise it is kept and reported. Steps are ordered: a tablet is adopted before its parents are dropped, and
-a tablet is dropped before its fence.
+is in a change that started before the node's last restart. A tablet is dropped only by the rule of deletion.py;
+otherwise it is kept and reported. Steps are ordered: a tablet is adopted before its parents are dropped.
 
 The node carries out the steps, each durably before the next, and computes them again for every newer view. It is safe
 to repeat a step, or to crash in the middle of one: the next steps continue from the current state.
@@ -23,6 +22,7 @@ from collections.abc import Collection, Iterable, Sequence
 
 import msgspec
 
+from shardkv.control import deletion
 from shardkv.control.changes import carriers
 from shardkv.control.replicas import intact_members
 from shardkv.topology.documents import FIRST_EPOCH, Change, NodeDocument, ShardDocument
@@ -101,6 +101,8 @@ class Drop(msgspec.Struct, frozen=True):
 
     label: bytes
     why: str
+    awaits: tuple[int, ...] = ()
+    """Shards whose primaries must first confirm that they serve them. Other steps do not wait for that."""
 
 
 class Unfence(msgspec.Struct, frozen=True):
@@ -242,7 +244,7 @@ class _StepBuilder:
     def _is_initial_replica(self, shard: ShardDocument) -> bool:
         """Whether the shard was placed on this disk while it was empty."""
         is_initial = label_on(self._node, shard) == owned_label(shard.id, shard.owned_since)
-        return is_initial and self._node in intact_members(shard, self._topology.nodes)
+        return is_initial and self._is_member(shard)
 
     # Tablets to drop or keep
 
@@ -263,7 +265,7 @@ class _StepBuilder:
         unknown = {tablet.shard for tablet in self._tablets.values()} - self._topology.shards.keys()
         successors: dict[int, list[ShardDocument]] = defaultdict(list)
         if unknown:
-            for shard in self._topology.shards.values():
+            for _, shard in sorted(self._topology.shards.with_parents.items()):
                 for parent in shard.parents:
                     successors[parent].append(shard)
         return successors
@@ -272,22 +274,21 @@ class _StepBuilder:
         self, label: bytes, tablet: Label, successors: Sequence[ShardDocument], have: set[bytes]
     ) -> list[Step]:
         shard = self._topology.shards.get(tablet.shard)
-        if shard is None and successors:
-            if any(
-                self._node in successor.isr and label_on(self._node, successor) not in have for successor in successors
-            ):
-                return [ReportOrphan(label, "A successor of its shard has no tablet yet.")]
-            return [Drop(label, f"Shard {successors[0].id} replaced it.")]
-        if shard is None:
+        if shard is not None and not shard.dropped:
+            if self._node in shard.holders and label == label_on(self._node, shard):
+                return []
+            if tablet.since > shard.epoch:
+                return [ReportOrphan(label, f"It is newer than the topology, which is at epoch {shard.epoch}.")]
+        heirs = successors if shard is None else [shard]
+        if not heirs and not deletion.is_retired(self._topology, tablet.shard):
             return [ReportOrphan(label, f"Shard {tablet.shard} is not in the topology.")]
-        if shard.dropped:
-            return [Drop(label, f"Keyspace {shard.keyspace} is being dropped.")]
-        if tablet.since <= shard.epoch:
-            is_listed = self._node in shard.holders and label == label_on(self._node, shard)
-            return [] if is_listed else [Drop(label, f"Epoch {shard.epoch} no longer lists this replica.")]
-        return [
-            ReportOrphan(label, f"It is newer than the topology: node {shard.node} since epoch {shard.owned_since}.")
-        ]
+        here = (heir.id for heir in heirs if self._is_member(heir) and label_on(self._node, heir) in have)
+        copies = ", ".join(f"shard {heir.id} at epoch {heir.epoch}" for heir in heirs if not heir.dropped)
+        why = f"Its range is in {copies}." if copies else f"Shard {tablet.shard} was dropped or replaced."
+        return [Drop(label, why, deletion.unconfirmed_heirs(heirs, here))]
+
+    def _is_member(self, shard: ShardDocument) -> bool:
+        return self._node in intact_members(shard, self._topology.nodes)
 
     def _check_staging(self, label: bytes, staging: Label) -> Step:
         """For a staging that is not adopted and whose change is not in progress."""
@@ -301,9 +302,8 @@ class _StepBuilder:
         shard = self._topology.shards.get(fence.shard)
         if shard is not None:
             return ends_fence(fence, shard)
-        return not any(tablet.shard == fence.shard for tablet in self._tablets.values()) or bool(
-            self._successors().get(fence.shard)
-        )
+        is_replaced = fence.shard in self._successors() or deletion.is_retired(self._topology, fence.shard)
+        return is_replaced or not any(tablet.shard == fence.shard for tablet in self._tablets.values())
 
     # Serving
 

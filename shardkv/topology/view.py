@@ -25,6 +25,7 @@ from shardkv.topology.documents import (
     METAS,
     NODES,
     ROUTERS,
+    SHARD_IDS_KEY,
     SHARDS,
     USERS,
     WANTED,
@@ -39,6 +40,7 @@ from shardkv.topology.documents import (
     Partition,
     RouterDocument,
     ShardDocument,
+    ShardIdsDocument,
     TopologyBound,
     decode_document,
 )
@@ -48,6 +50,7 @@ from shardkv.topology.users import UserDocument
 from shardkv.wire.frames import route_of
 
 DEFAULT_SETTINGS = ControllerSettings()
+NO_SHARD_IDS = ShardIdsDocument()
 
 TABLES = {
     SHARDS: "shards",
@@ -136,6 +139,7 @@ class Topology(msgspec.Struct, frozen=True):
     revisions: SharedMap[str, int] = msgspec.field(default_factory=SharedMap)
     """Revision of each entry, by store key. Transactions based on this view compare it."""
     users: SharedMap[str, UserDocument] = msgspec.field(default_factory=SharedMap)
+    shard_ids: ShardIdsDocument = NO_SHARD_IDS
 
     @property
     def members(self) -> dict[str, NodeDocument]:
@@ -173,7 +177,7 @@ class Topology(msgspec.Struct, frozen=True):
         revisions: dict[str, int | None] = {}
         for key, value, *written in entries:
             family, name = _family_and_name(key)
-            if family in TABLES or family in (CLUSTER_KEY, CONTROLLER_SETTINGS):
+            if family in TABLES or family in (CLUSTER_KEY, CONTROLLER_SETTINGS, SHARD_IDS_KEY):
                 document = decode_document(key, value) if value is not None else None
                 changes.setdefault(family, {})[name] = document
                 revisions[key] = None if document is None else written[0] if written else revision
@@ -182,6 +186,8 @@ class Topology(msgspec.Struct, frozen=True):
             after["cluster"] = changes.pop(CLUSTER_KEY)[CLUSTER_KEY]
         if CONTROLLER_SETTINGS in changes:
             after["settings"] = changes.pop(CONTROLLER_SETTINGS)[CONTROLLER_SETTINGS] or DEFAULT_SETTINGS
+        if SHARD_IDS_KEY in changes:
+            after["shard_ids"] = changes.pop(SHARD_IDS_KEY)[SHARD_IDS_KEY] or NO_SHARD_IDS
         for family, documents in changes.items():
             after[TABLES[family]] = getattr(self, TABLES[family]).with_changes(documents)
         topology = msgspec.structs.replace(self, **after)
@@ -204,6 +210,8 @@ class Topology(msgspec.Struct, frozen=True):
             changed[CLUSTER_KEY] = self.cluster
         if self.settings is not before.settings:
             changed[CONTROLLER_SETTINGS] = self.settings if self.revision_of(CONTROLLER_SETTINGS) else None
+        if self.shard_ids is not before.shard_ids:
+            changed[SHARD_IDS_KEY] = self.shard_ids if self.revision_of(SHARD_IDS_KEY) else None
         return changed
 
     def _with_keyspace_views(self, changed: Iterable[str]) -> Topology:

@@ -4,6 +4,7 @@
     change_task        what all tasks share: progress, rate limit, fence, and the abort after an error; the task that
                        splits a shard, or merges two, on the node that owns them
     replica_changes    the tasks of a move, which adds a replica and removes one; and of splits and merges with replicas
+    sweeper            drops a tablet that is no longer listed, once other nodes confirm their copies
     shard_reporter     reports shards and changes to the controller
 
 `shardkv.control` decides what to do; its rules are in shardkv/control/SHARD_CHANGES.md.

@@ -36,12 +36,13 @@ from shardkv.control.node_steps import (
 from shardkv.errors import DiskFull, StorageError
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.view import Topology
-from shardkv.transport.loop import Tasks
+from shardkv.transport.loop import Tasks, until_first
 from shardkv.transport.server import reply_with
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call
 from shardkv_node.changes.change_task import ChangeTask, SplitMergeTask
 from shardkv_node.changes.replica_changes import ChangeReady, ChangeStep, ReplicaChange, ReplicaMove, ReplicaSplitMerge
+from shardkv_node.changes.sweeper import Sweeper
 from shardkv_node.changes.tablet_index import TabletIndex
 from shardkv_node.changes.topology_diff import TopologyDiff, diff_topology, full_diff
 from shardkv_node.replication.links import peer_name
@@ -79,6 +80,7 @@ class Reconciler:
         self._file = TopologyFile(os.path.dirname(context.incoming), context.vfs)
         """The topology on disk, from which a lost metadata store can be rebuilt."""
         self._saving = asyncio.Lock()
+        self._sweeper = Sweeper(context, self._drop)
         self.orphaned: dict[int, str] = {}
         """Shards with a tablet that is neither served nor safe to drop, and why. Without staging tablets."""
         self.missing: dict[int, str] = {}
@@ -90,24 +92,24 @@ class Reconciler:
     async def run(self) -> None:
         """Carry out each new view until cancelled. Raises StorageError."""
         await self._context.in_thread(partial(self._context.vfs.remove_tree, self._context.incoming))
-        saving = asyncio.get_running_loop().create_task(self._save_regularly())
-        try:
-            while True:
-                topology = self._context.views.newest
-                if self._may_act_on(topology):
-                    try:
-                        async with self._context.changing_tablets:
-                            await self._carry_out(topology)
-                    except DiskFull as error:
-                        log.warning("steps_postponed reason=%r", error.message)
-                        self._abort_new_moves(topology, error)
-                        with suppress(TimeoutError):
-                            await asyncio.wait_for(self._context.views.wait_newer(), DISK_FULL_RETRY_S)
-                        continue
-                if topology is self._context.views.newest:
-                    await self._context.views.wait_newer()
-        finally:
-            saving.cancel()
+        await until_first(self._follow_views(), self._sweeper.run(), self._save_regularly())
+
+    async def _follow_views(self) -> None:
+        views = self._context.views
+        while True:
+            topology, complete_revision = views.newest, views.complete_revision
+            if self._may_act_on(topology):
+                try:
+                    async with self._context.changing_tablets:
+                        await self._carry_out(topology, complete_revision)
+                except DiskFull as error:
+                    log.warning("steps_postponed reason=%r", error.message)
+                    self._abort_new_moves(topology, error)
+                    with suppress(TimeoutError):
+                        await asyncio.wait_for(views.wait_newer(), DISK_FULL_RETRY_S)
+                    continue
+            if topology is views.newest:
+                await views.wait_newer()
 
     def _abort_new_moves(self, topology: Topology, error: DiskFull) -> None:
         """A move starts an epoch that this node cannot serve without writing. It can serve the one after the abort."""
@@ -164,7 +166,8 @@ class Reconciler:
 
     # Steps
 
-    async def _carry_out(self, topology: Topology) -> None:
+    async def _carry_out(self, topology: Topology, complete_revision: int) -> None:
+        """`complete_revision`: up to which the view has every transaction. A predicted view may lack later ones."""
         self._slice_started = monotonic()
         diff = self._diff_topology(topology)
         steps = required_steps(
@@ -184,6 +187,7 @@ class Reconciler:
         await self._stop_tasks_except(joined)
         if any(isinstance(step, Create | Adopt | Drop | Unfence) for step in steps) or self._has_new_replicas(diff):
             await self._save()
+        self._sweeper.follow(topology, (step for step in steps if isinstance(step, Drop) and step.awaits))
         self._replication.follow(topology, topology.shards.keys() if diff.shards is None else diff.shards)
         await self._change_tablets(steps)
         self._note_reports(diff, steps)
@@ -196,14 +200,14 @@ class Reconciler:
         await self._serve(await self._bypass_log(topology, [step for step in steps if isinstance(step, Serve)]))
         self._context.ownership.settle(joined)
         self._start_or_update_tasks(topology, joined.values())
-        self._carried_out, self._context.ownership.revision = topology, topology.revision
+        self._carried_out, self._context.ownership.revision = topology, complete_revision
         finished, self._finished = self._finished, asyncio.Event()
         finished.set()
 
     def _diff_topology(self, topology: Topology) -> TopologyDiff:
         if self._carried_out is None:
             return full_diff(topology, self._context.store.tablets.labels.values())
-        fences, reported = self._context.fences.all, [*self.orphaned, *self.missing]
+        fences, reported = self._context.fences.all, [*self.kept, *self.missing]
         return diff_topology(topology, self._carried_out, self._node, self._tablets, fences, reported)
 
     @property
@@ -244,8 +248,8 @@ class Reconciler:
         for step in steps:
             if isinstance(step, Adopt):
                 await self._adopt(step, self._tablets.number_of(step.staging))
-            elif isinstance(step, Drop):
-                await self._drop(step, self._tablets.number_of(step.label))
+            elif isinstance(step, Drop) and not step.awaits:
+                await self._drop(step)
         obsolete_fences = [step.fence for step in steps if isinstance(step, Unfence)]
         if obsolete_fences:
             failpoint("owner.unfence")
@@ -267,8 +271,8 @@ class Reconciler:
             if (entry := shard.replica_on(self._node)) is not None and entry.disk
         )
 
-    async def _drop(self, step: Drop, number: int) -> None:
-        label = parse_label(step.label)
+    async def _drop(self, step: Drop) -> None:
+        label, number = parse_label(step.label), self._tablets.number_of(step.label)
         is_deleted = label is not None and label.shard not in self._context.views.newest.shards
         failpoint("owner.drop" if is_deleted else "source.drop")
         log.info("tablet_dropped label=%s why=%r", step.label.decode(), step.why)
@@ -347,6 +351,12 @@ class Reconciler:
             connection.reply(call.id, ChangeReady(ready=False))
 
     # Reports
+
+    @property
+    def kept(self) -> set[int]:
+        """Shards with a tablet that the topology does not list, and that may not be dropped yet."""
+        waiting = filter(None, map(parse_label, self._sweeper.waiting))
+        return {*self.orphaned, *(label.shard for label in waiting)}
 
     @property
     def fenced(self) -> list[int]:

@@ -133,7 +133,7 @@ class ShardReporter:
             revision=self._ownership.revision,
             shards=[self._describe(shard) for shard in served],
             changes=self._reconciler.change_reports(),
-            kept=sorted(self._reconciler.orphaned),
+            kept=sorted(self._reconciler.kept),
             fenced=self._reconciler.fenced,
             missing=sorted(self._reconciler.missing),
             free_bytes=_free_bytes(self._context.vfs, self._store.directory),

@@ -33,6 +33,8 @@ class TopologyWatch:
 
     def __init__(self) -> None:
         self.newest = Topology()
+        self.complete_revision = 0
+        """The revision of the confirmed view that `newest` is, or was predicted from."""
         self.outdated = ""
         """Why the node ignores the views of the metadata store; empty if it does not."""
         self._confirmed_revision = 0
@@ -44,11 +46,12 @@ class TopologyWatch:
         if topology.revision > self._confirmed_revision:
             self._confirmed_revision = topology.revision
             if topology.revision >= self.newest.revision:
+                self.complete_revision = topology.revision
                 self._replace(topology)
 
     def start_over(self, topology: Topology) -> None:
         """Publish a view from a store that was restored: it lacks no change of shards, whatever its revision."""
-        self._confirmed_revision = topology.revision
+        self._confirmed_revision = self.complete_revision = topology.revision
         self._replace(topology)
 
     def predict(self, txn: MetaTxn, revision: int) -> None:

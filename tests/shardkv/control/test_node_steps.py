@@ -129,7 +129,7 @@ def test_a_shard_that_came_back_is_never_served_from_what_was_left_of_its_first_
     book.apply(draft.txn())
     book.apply(commit(book.topology, 1, "beef"))
     found = steps(book, "n1", [b"1", b"1@4"])
-    assert found == [Drop(b"1", "Epoch 5 no longer lists this replica."), Serve(1, 5, b"1@4")]
+    assert found == [Drop(b"1", "Its range is in shard 1 at epoch 5."), Serve(1, 5, b"1@4")]
     assert isinstance(steps(book, "n1", [b"1"])[0], ReportMissing)
 
 
@@ -145,8 +145,7 @@ def test_a_split_leaves_the_parent_until_both_halves_have_a_tablet() -> None:
     lower, upper = work.stagings
     assert [type(step) for step in steps(book, "n1", [b"1", lower, upper])] == [Adopt, Adopt, Drop, Serve, Serve]
     half = steps(book, "n1", [b"1", lower])
-    assert [type(step) for step in half] == [Adopt, ReportMissing, ReportOrphan, Serve]
-    assert [type(step) for step in steps(book, "n9", [b"1"])] == [Drop], "an earlier owner has no use for it"
+    assert [type(step) for step in half] == [Adopt, ReportMissing, Drop, Serve] and half[2].awaits == (3,)
 
 
 def merging() -> Book:
