@@ -7,9 +7,11 @@ from typing import TYPE_CHECKING
 from shardkv.admin.admin_connection import AdminConnection
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from shardkv.backup.cluster import Cluster
     from shardkv.backup.repository import Location
-    from shardkv.backup.results import Backup, OnProgress, Restored
+    from shardkv.backup.results import Backup, OnProgress, Restored, RestorePlan
     from shardkv.client.sync import Client
 
 
@@ -48,18 +50,21 @@ class BackupCalls:
         settings: bool = False,
         rate_bytes_s: int = 0,
         on_progress: OnProgress | None = None,
+        on_plan: Callable[[RestorePlan], object] | None = None,
     ) -> Restored:
         """Restore backup `id`, by default the newest: all keyspaces, or one `keyspace`, optionally `as_name`.
 
         `replace`: delete the data of existing keyspaces; without it, they must be empty. `replicas`: by default those
         of the keyspace that is replaced, else of the backup. `users`: add the saved users that do not exist.
-        `settings`: apply the saved settings.
+        `settings`: apply the saved settings. `on_plan` is called before anything changes; raise an error in it to
+        cancel the restore.
 
-        Raises StorageError if the backup is damaged. After any error, the same call continues the restore.
+        Raises InvalidArgument without `id` if the newest backup is probably not the one that is meant, and StorageError
+        if the backup is damaged. After any error, the same call continues the restore.
         """
         from shardkv.backup.restore import Request, restore
 
-        request = Request(id, keyspace, as_name, replace, replicas, users, settings)
+        request = Request(id, keyspace, as_name, replace, replicas, users, settings, on_plan)
         return restore(self._for_backup(rate_bytes_s, on_progress), location, request, self._is_empty)
 
     def _for_backup(self, rate_bytes_s: int, on_progress: OnProgress | None) -> Cluster:

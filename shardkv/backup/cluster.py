@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
@@ -30,6 +32,7 @@ from shardkv.wire.messages import Op, raw
 
 RETRIED = (UnavailableError, RoutingError, DeadlineExceeded, OutcomeUnknown)
 CONNECT_TIMEOUT_S = 3.0
+KEEP_ALIVE_S = 20.0
 PAUSE_MIN_S, PAUSE_MAX_S = 0.02, 1.0
 UPGRADE_HINT = "Upgrade all processes of the cluster."
 
@@ -53,26 +56,41 @@ class NodeLink:
         self.name = name
         self._connection = connection
         self._timeout_s = timeout_s
+        self._lock = threading.RLock()
+        self._idle_since: float | None = time.monotonic()
+        """None: a call is unanswered, or the link is closed."""
 
     def send(self, op: Op, message: Any = None, *, timeout_s: float = 0) -> None:
+        with self._lock:
+            self._idle_since = None
         self._allowed_s = timeout_s or self._timeout_s
         self._connection.send([Call(0, 0, 0, None, op, raw(message))], time.monotonic() + self._allowed_s)
 
     def receive(self) -> msgspec.Raw:
-        """Return the answer, which must be decoded before the next one. Raises the node's error."""
+        """Return the answer. Raises the node's error."""
         [outcome] = self._connection.receive(time.monotonic() + self._allowed_s)
         if isinstance(outcome, ConnectionLost):
             raise ShardUnavailable(outcome.reason)
         try:
-            return payload_of(outcome)
+            answer = payload_of(outcome).copy()
         except UnknownOperation:
             raise UnknownOperation(f"Node {self.name} runs a version without backups.", hint=UPGRADE_HINT) from None
+        self._idle_since = time.monotonic()
+        return answer
 
     def call(self, op: Op, message: Any = None, *, timeout_s: float = 0) -> msgspec.Raw:
         self.send(op, message, timeout_s=timeout_s)
         return self.receive()
 
+    def keep_alive(self) -> None:
+        """Ping the node if the link's thread is waiting for a slow location. Another thread may call this."""
+        with self._lock, suppress(ShardKVError):  # the next call fails too
+            if self._idle_since is not None and time.monotonic() - self._idle_since > KEEP_ALIVE_S:
+                self.call(Op.PING)
+
     def close(self) -> None:
+        with self._lock:
+            self._idle_since = None
         self._connection.close()
 
 

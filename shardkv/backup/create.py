@@ -1,92 +1,182 @@
 """Takes a backup: a cut, then the dumps and the new tables of all nodes in parallel, then the manifest.
 
-Invariant: a file that an earlier backup uses is never deleted, and is replaced only by a checked copy of itself.
+Invariant: a table is never deleted here, and is replaced only by a checked copy of itself.
 """
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 import time
-from collections.abc import Iterable, Iterator
+from collections import ChainMap
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
+from dataclasses import replace
 from functools import partial
 
 import google_crc32c
+import msgspec
 
-from shardkv.backup import format
-from shardkv.backup.cluster import RETRIED, Cluster, NodeLink
+from shardkv.backup import format, records
+from shardkv.backup.cluster import PAUSE_MAX_S, RETRIED, Cluster, NodeLink
 from shardkv.backup.cut import Cut, PinnedNode, prepare, take_cut
 from shardkv.backup.format import Manifest, SavedFile, SavedKeyspace, SavedShard
-from shardkv.backup.repository import Location, Repository, describe, open_objects
+from shardkv.backup.new_location import concerns_about
+from shardkv.backup.objects import Outage, UploadCut
+from shardkv.backup.repository import Location, Repository, describe, open_objects, unless_outage
 from shardkv.backup.results import Backup, Progress
 from shardkv.backup.transfer import Transfer
-from shardkv.errors import ShardKVError, StorageError
+from shardkv.errors import ShardKVError, StorageError, StoreLocked
 from shardkv.wire.backup import DUMP, BackupPiece, BackupRead, BackupShard, PinnedShard
 from shardkv.wire.messages import Op
 
 CUTS_MAX = 5
-"""If a node fails during the copy, the backup starts over with a new cut, and keeps the tables that it has."""
+"""If the copy fails, the backup starts over with a new cut, and keeps the tables that it has."""
+
+
+class _DamagedSource(StorageError):
+    """A node cannot deliver a table intact."""
+
+    def __init__(self, node: str, shard: int, name: str, reason: str) -> None:
+        super().__init__(
+            f"File {name} of shard {shard} on node {node} is unusable, and no other replica took over. {reason}",
+            hint="See `shardkv cluster status`, and check the node with `shardkv store verify`.",
+        )
+        self.node, self.shard = node, shard
 
 
 def create(cluster: Cluster, location: Location, *, full: bool) -> Backup:
-    objects = open_objects(location)
+    warnings: list[str] = []
+    on_progress = cluster.on_progress
+
+    def report(progress: Progress) -> None:
+        warnings.extend(filter(None, [progress.warning]))
+        on_progress(progress)
+
+    cluster = replace(cluster, on_progress=report)
+    objects = open_objects(location, report)
     cluster.view()  # leave no trace if there is no cluster, or no permission
+    concerns = concerns_about(location)  # before the lock creates the directory
     with objects.locked() as check_lock:
-        run = _Run(cluster, Repository(objects), full=full)
-        try:
-            manifest = run.copy()
-        except BaseException:
-            with suppress(StorageError):
-                check_lock()
-                objects.delete(run.new_names)
-            raise
-        check_lock()
-        objects.write(format.name_in(manifest.id, format.MANIFEST), [format.encode_manifest(manifest)])
+        repository = Repository(objects)
+        if not repository.sizes and not repository.ids:
+            report(Progress("preparing", notice=f"Starting a new backup location in {objects.location}."))
+            for concern in concerns:
+                report(Progress("preparing", warning=concern))
+        manifest = _Run(cluster, repository, check_lock, full=full).run()
     with suppress(*RETRIED, StorageError):  # the backup is complete; only its reported age stays too high
         cluster.change("backup_done", id=manifest.id, taken_ms=manifest.taken_ms)
-    return describe(manifest, [])
-
-
-def _saved_tables(repository: Repository) -> dict[str, SavedFile]:
-    tables: dict[str, SavedFile] = {}
-    for id in repository.finished:
-        with suppress(StorageError):
-            tables |= repository.manifest(id).files
-    return {name: file for name, file in tables.items() if not repository.problem_of(file)}
+    return msgspec.structs.replace(describe(manifest, []), warnings=warnings)
 
 
 class _Run:
-    def __init__(self, cluster: Cluster, repository: Repository, *, full: bool) -> None:
+    def __init__(self, cluster: Cluster, repository: Repository, check_lock: Callable[[], None], *, full: bool) -> None:
         self._cluster = cluster
         self._repository = repository
-        number = 1 + max(map(format.number_of, repository.ids), default=0)
+        self._objects = repository.objects
+        self._check_lock = check_lock
+        number = 1 + max(
+            map(format.number_of, itertools.chain(repository.ids, *repository.records.values())), default=0
+        )
         self._id = f"{number:06d}-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
-        self._tables = {} if full else _saved_tables(repository)
-        self._written: dict[str, SavedFile] = {}
+        saved = {name: file for each in repository.readable_manifests().values() for name, file in each.files.items()}
+        self._shared = {} if full else {name: file for name, file in saved.items() if not repository.known_error(file)}
+        """The files of earlier backups that nothing speaks against."""
+        self._candidates = {} if full else repository.sizes
+        self._checked: dict[str, SavedFile] = {}
+        """The files that this run has written, or has compared with the node's."""
+        self._written: dict[str, int] = {}
 
-    @property
-    def new_names(self) -> list[str]:
-        """The objects that did not exist before."""
-        return [name for name in self._written if name not in self._repository.sizes]
+    def run(self) -> Manifest:
+        objects, opened = self._objects, format.record_of(self._id, format.OPEN)
+        records.open_backup(self._repository, self._id)
+        try:
+            manifest = self._copy()
+            data = format.encode_manifest(manifest)
+            if len(data) > format.MANIFEST_BYTES_MAX:
+                raise StorageError(f"The manifest of {len(manifest.files):,} files is too large to be restored.")
+            self._check_lock()
+        except StoreLocked:
+            with suppress(StorageError):  # the new holder may have pruned this run while it still wrote tables
+                objects.write(opened, [])
+            raise
+        except Outage:
+            raise
+        except Exception:
+            with suppress(StorageError):
+                self._tidy_up()
+            raise
+        objects.write(format.name_in(self._id, format.MANIFEST), [data])
+        self._check_lock()
+        objects.write(format.record_of(self._id, format.COMPLETE), [])
+        if self._written.keys() <= manifest.files.keys():
+            with suppress(StorageError):  # left for `prune`
+                objects.delete([opened])
+        return manifest
 
-    def copy(self) -> Manifest:
+    def _tidy_up(self) -> None:
+        """Delete what the next run cannot use. Without a table, that is every trace of this one."""
+        self._check_lock()
+        self._objects.delete([name for name in self._written if not name.startswith(format.TABLES)])
+        if not any(name.startswith(format.TABLES) for name in self._written):
+            self._objects.delete([format.name_in(self._id, format.STARTED)])
+            self._objects.delete([format.record_of(self._id, format.OPEN)])
+
+    def _copy(self) -> Manifest:
         cluster, cuts = self._cluster, 0
-        self._write(format.name_in(self._id, format.STARTED), [])
+        damaged: set[tuple[str, int]] = set()
         with suppress(*RETRIED):
             prepare(cluster)
         cluster.on_progress(Progress("pinning"))
         while True:
             cuts += 1
-            with closing(cluster.retrying(partial(take_cut, cluster), self._report)) as cut:
-                try:
-                    return self._copy_cut(cut)
-                except RETRIED as error:
-                    if cuts == CUTS_MAX:
-                        raise
-                    self._report(error)
+            try:
+                with closing(cluster.retrying(partial(take_cut, cluster), self._report)) as cut:
+                    try:
+                        manifest = self._copy_cut(cut)
+                        if (error := self._lost_file(manifest)) is None:
+                            return manifest
+                    except (*RETRIED, UploadCut) as failure:
+                        error = failure
+            except _DamagedSource as damage:
+                if (damage.node, damage.shard) in damaged or not self._wait_for_other_primary(damage):
+                    raise
+                cuts -= 1  # each shard of a bad disk may need a cut
+                damaged.add((damage.node, damage.shard))
+                continue
+            if cuts == CUTS_MAX:
+                raise error
+            self._report(error)
 
     def _report(self, error: ShardKVError) -> None:
         self._cluster.on_progress(Progress("pinning", problem=error.message))
+
+    def _wait_for_other_primary(self, damage: _DamagedSource) -> bool:
+        """A node that has noticed damage hands the shard over. Return whether it did."""
+        end = time.monotonic() + self._cluster.timeout_s
+        while (shard := self._cluster.topology().shards.get(damage.shard)) and shard.node == damage.node:
+            if len(shard.isr) < 2 or time.monotonic() > end:
+                return False
+            self._cluster.on_progress(Progress("pinning"))
+            time.sleep(PAUSE_MAX_S / 4)
+        warning = (
+            f"Node {damage.node} has a damaged table of shard {damage.shard}. Another replica is backed up instead."
+        )
+        self._cluster.on_progress(Progress("pinning", warning=warning))
+        return True
+
+    def _lost_file(self, manifest: Manifest) -> ShardKVError | None:
+        """Check for shared tables that were lost, or found damaged, during the copy. The next cut copies them."""
+        shared = [file for name, file in manifest.files.items() if name not in self._checked]
+        if not shared:
+            return None
+        now = Repository(self._objects)
+        errors = {file.name: error for file in shared if (error := now.known_error(file))}
+        for name in errors:
+            del self._shared[name]
+            self._candidates = {}
+        self._repository.marks |= now.marks
+        return next(iter(errors.values()), None)
 
     def _copy_cut(self, cut: Cut) -> Manifest:
         transfer, topology = Transfer("copying", self._cluster.on_progress, self._cluster.rate_bytes_s), cut.topology
@@ -103,53 +193,88 @@ class _Run:
             term=max((node.pinned.term for node in cut.nodes), default=0),
             keyspaces=keyspaces,
             documents=cut.documents,
-            copied_bytes=sum(file.size for file in self._written.values()),
+            copied_bytes=sum(self._written.values()),
             pause_ms=cut.pause_ms,
         )
 
     def _copy_node(self, node: PinnedNode, transfer: Transfer, saved: dict[int, SavedShard]) -> None:
         """Copy the dumps first, because they hold memory on the node."""
         link, prefix = node.link, f"{format.TABLES}/{node.pinned.store_id}/"
+        known = ChainMap(self._checked, self._shared)
+        transfer.keep_alive.append(link.keep_alive)
         pins = {each.id: PinnedShard.decode(link.call(Op.BACKUP_SHARD, BackupShard(each.id))) for each in node.shards}
         tables = {name: (shard, size) for shard, pin in pins.items() for name, size in pin.tables.items()}
-        missing = {name: found for name, found in tables.items() if prefix + name not in self._tables}
+        missing = {name: found for name, found in tables.items() if prefix + name not in known}
         transfer.expect(sum(size for _, size in missing.values()))
         dumps = {shard: self._copy_dump(link, shard, transfer) for shard in pins}
-        for name, (number, _) in missing.items():
-            self._tables[prefix + name] = self._write(prefix + name, _fetch(link, number, name, transfer))
+        for name, (number, size) in missing.items():
+            if not self._adopt(link, BackupRead(number, name, size), prefix + name, transfer):
+                self._write(prefix + name, self._fetch(link, number, name, transfer))
+            self._repository.unmark(prefix + name)
         link.close()
         for shard in node.shards:
-            files = [self._tables[prefix + name] for name in pins[shard.id].tables]
+            files = [known[prefix + name] for name in pins[shard.id].tables]
             saved[shard.id] = SavedShard(shard.start, shard.stop, pins[shard.id].layout, files, dumps[shard.id])
 
+    def _adopt(self, link: NodeLink, end: BackupRead, name: str, transfer: Transfer) -> bool:
+        """Use a table that is in the location, but in no manifest, if it matches the checksum that the node has."""
+        marks = self._repository.marks
+        if self._candidates.get(name) != end.offset or name + format.DAMAGED in marks or name + format.UNREAD in marks:
+            return False
+        link.send(Op.BACKUP_READ, end)
+        expected = _receive(link, end.shard, end.name).crc32c
+        digest, crc32c, size = hashlib.sha256(), 0, 0
+        with unless_outage():
+            for chunk in self._objects.read(name):
+                digest.update(chunk)
+                crc32c, size = google_crc32c.extend(crc32c, chunk), size + len(chunk)
+                transfer.count(len(chunk), is_limited=False)
+        if (size, crc32c) != (end.offset, expected):
+            transfer.expect(size)
+            return False
+        self._checked[name] = SavedFile(name, size, digest.hexdigest())
+        return True
+
     def _copy_dump(self, link: NodeLink, shard: int, transfer: Transfer) -> SavedFile | None:
-        chunks, name = _fetch(link, shard, DUMP, transfer), format.name_in(self._id, f"{shard}.dump")
+        chunks, name = self._fetch(link, shard, DUMP, transfer), format.name_in(self._id, f"{shard}.dump")
         first = next(chunks)
         return self._write(name, itertools.chain([first], chunks)) if first else None
 
     def _write(self, name: str, chunks: Iterable[bytes]) -> SavedFile:
-        self._written[name] = self._repository.write(name, chunks)
-        return self._written[name]
+        self._check_lock()
+        self._written.setdefault(name, 0)  # a write that fails may still have arrived
+        self._checked[name] = file = self._repository.write(name, chunks)
+        self._written[name] = file.size
+        return file
+
+    def _fetch(self, link: NodeLink, shard: int, name: str, transfer: Transfer) -> Iterator[bytes]:
+        """Yield the pieces of a file, at least one.
+
+        The node reads the next piece while the caller stores this one, unless that may take long: a node closes a
+        connection whose replies are not read.
+        """
+        offset = crc32c = 0
+        reads_ahead = not self._objects.may_stall
+        while True:
+            if not offset or not reads_ahead:
+                link.send(Op.BACKUP_READ, BackupRead(shard, name, offset))
+            piece = _receive(link, shard, name)
+            offset += len(piece.data)
+            if name == DUMP:
+                transfer.expect(len(piece.data))
+            transfer.count(len(piece.data))
+            if piece.crc32c is None and reads_ahead:
+                link.send(Op.BACKUP_READ, BackupRead(shard, name, offset))
+            crc32c = google_crc32c.extend(crc32c, piece.data)
+            if piece.crc32c not in (None, crc32c):
+                raise _DamagedSource(link.name, shard, name, "It does not match its checksum.")
+            yield piece.data
+            if piece.crc32c is not None:
+                return
 
 
-def _fetch(link: NodeLink, shard: int, name: str, transfer: Transfer) -> Iterator[bytes]:
-    """Yield the pieces of a file, at least one. The node reads the next piece while the caller stores this one."""
-    offset = crc32c = 0
-    link.send(Op.BACKUP_READ, BackupRead(shard, name, 0))
-    while True:
-        piece = BackupPiece.decode(link.receive())
-        offset += len(piece.data)
-        if name == DUMP:
-            transfer.expect(len(piece.data))
-        transfer.count(len(piece.data))
-        if piece.crc32c is None:
-            link.send(Op.BACKUP_READ, BackupRead(shard, name, offset))
-        crc32c = google_crc32c.extend(crc32c, piece.data)
-        if piece.crc32c not in (None, crc32c):
-            raise StorageError(
-                f"File {name} of shard {shard} on node {link.name} does not match its checksum.",
-                hint="Check the node with `shardkv store verify`.",
-            )
-        yield piece.data
-        if piece.crc32c is not None:
-            return
+def _receive(link: NodeLink, shard: int, name: str) -> BackupPiece:
+    try:
+        return BackupPiece.decode(link.receive())
+    except StorageError as error:
+        raise _DamagedSource(link.name, shard, name, error.message) from error

@@ -92,4 +92,4 @@ def _connect(cluster: Cluster, topology: Topology, stack: ExitStack) -> dict[Nod
 def _call_all(op: Op, messages: dict[NodeLink, Any]) -> dict[NodeLink, msgspec.Raw]:
     for link, message in messages.items():
         link.send(op, message, timeout_s=STEP_TIMEOUT_S)
-    return {link: link.receive().copy() for link in messages}
+    return {link: link.receive() for link in messages}

@@ -2,9 +2,19 @@
 
     lock                                taken by `create` and `prune`
     tables/<store id>/<file name>       a table of the engine, unchanged; shared between backups
-    backups/<id>/started                empty; written first
+    backups/<id>/started                written first; contains "records 1\\n", or nothing if it has no records
     backups/<id>/<shard>.dump           the rows of a shard that were only in memory, if any
     backups/<id>/manifest               written last: only then does the backup exist
+
+and these, of which a restore needs none. Version 0.2.0 neither writes nor reads them.
+
+    records/<id>.open                   empty; `create` may have left files that no manifest lists
+    records/<id>.complete               empty; the manifest was written, so it must be there
+    records/<id>.deleting               empty; `prune` is deleting the backup
+    records/<id>.strays                 empty; `create` found tables that nothing accounted for
+    <table or dump>.damaged             empty; the file did not match its checksum
+    <table or dump>.unread              empty; the file could not be read
+    readers/<id>.<token>                only on S3: the lease of a `restore` or `verify` (s3_lease.py)
 
     id       = number "-" time          000012-20270131T020000Z. The number orders backups, whatever clocks do
     manifest = "shardkv-backup " format " " sha256 "\\n" body
@@ -31,15 +41,24 @@ from shardkv.topology.documents import Partition, TopologyBound
 
 FORMAT = 1
 LOCK = "lock"
-TABLES, BACKUPS = "tables", "backups"
+TABLES, BACKUPS, RECORDS, READERS = "tables", "backups", "records", "readers"
 STARTED, MANIFEST = "started", "manifest"
+STARTED_TEXT = b"records 1\n"
+OPEN, COMPLETE, DELETING, STRAYS = "open", "complete", "deleting", "strays"
+DAMAGED, UNREAD = ".damaged", ".unread"
 PART = ".part"
 """Suffix of a file that is being written to a directory."""
 
 _TABLE = r"tables/[0-9a-f]+/[0-9]+-[0-9a-f]+\.sst"
-_OF_BACKUP = r"backups/(?P<id>[0-9]{6,18}-[0-9]{8}T[0-9]{6}Z)/(?:started|manifest|[0-9]+\.dump)"
+_ID = r"(?P<id>[0-9]{6,18}-[0-9]{8}T[0-9]{6}Z)"
+_OF_BACKUP = rf"backups/{_ID}/(?:started|manifest|[0-9]+\.dump)"
 OWN_NAME = re.compile(rf"(?:{_TABLE}|{_OF_BACKUP})(?:\.part)?")
+RECORD_NAME = re.compile(rf"records/{_ID}\.(?P<kind>open|complete|deleting|strays)")
+MARK_NAME = re.compile(rf"(?:{_TABLE}|{_OF_BACKUP})\.(?:damaged|unread)")
+READER_NAME = re.compile(rf"readers/(?:{_ID}|clock)\.[0-9a-f]+")
 """Objects with other names are never read or deleted."""
+MANIFEST_BYTES_MAX = 128 << 20
+"""Enough for some 400,000 tables."""
 _HEADER = re.compile(rb"shardkv-backup ([1-9][0-9]{0,5}) ([0-9a-f]{64})\n")
 
 
@@ -101,8 +120,16 @@ class Damage(StorageError):
     """An object of a backup is missing, or differs from what was written."""
 
 
+class Missing(Damage):
+    """The location answered that it has no such object."""
+
+
 def name_in(backup: str, name: str) -> str:
     return f"{BACKUPS}/{backup}/{name}"
+
+
+def record_of(backup: str, kind: str) -> str:
+    return f"{RECORDS}/{backup}.{kind}"
 
 
 def number_of(backup: str) -> int:

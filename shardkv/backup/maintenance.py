@@ -1,110 +1,101 @@
-"""Lists, verifies and prunes backups. None of this needs a cluster. All functions raise StorageError."""
+"""Lists and verifies backups, and removes locks. None of this needs a cluster. All functions raise StorageError."""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Iterable
-from contextlib import nullcontext, suppress
+from collections.abc import Callable
 from functools import partial
 
-from shardkv.backup.format import MANIFEST, STARTED, Damage, SavedFile, name_in
-from shardkv.backup.repository import Location, Repository, describe, open_objects
-from shardkv.backup.results import Backup, OnProgress, Pruned, Verified
+from msgspec.structs import replace
+
+from shardkv.backup.format import Damage, SavedFile
+from shardkv.backup.objects import Outage
+from shardkv.backup.repository import Location, Repository, describe, open_objects, unless_outage
+from shardkv.backup.results import Backup, OnProgress, Verified
 from shardkv.backup.transfer import Transfer, ignore
-from shardkv.errors import InvalidArgument, StorageError
+from shardkv.errors import StorageError
 
 READERS = 4
 
 
-def list_backups(location: Location) -> list[Backup]:
-    """Return the backups, oldest first. A `complete` one has a valid manifest, and files of the right sizes."""
-    repository = Repository(open_objects(location))
-    return [_check(repository, id, repository.problem_of) for id in repository.ids]
+def list_backups(location: Location, *, on_progress: OnProgress | None = None) -> list[Backup]:
+    """Return the backups, oldest first.
+
+    A `complete` one has a valid manifest, and files of the right sizes in which no command has found damage.
+    """
+    repository = Repository(open_objects(location, on_progress or ignore))
+    return [found for id in repository.ids if (found := _check(repository, id, repository.known_error))]
 
 
-def _check(repository: Repository, id: str, problem_of: Callable[[SavedFile], str]) -> Backup:
+def _check(repository: Repository, id: str, error_of: Callable[[SavedFile], StorageError | None]) -> Backup | None:
+    """None: `prune` has deleted the backup in the meantime."""
     if id not in repository.finished:
         return Backup(id, "incomplete")
     try:
         manifest = repository.manifest(id)
+    except Outage:
+        raise
     except StorageError as error:
-        return Backup(id, "damaged", problems=[str(error)])
-    return describe(manifest, [*filter(None, map(problem_of, manifest.files.values()))])
+        backup, errors = Backup(id, "complete"), [error]
+    else:
+        backup, errors = describe(manifest, []), [*filter(None, map(error_of, manifest.files.values()))]
+    if not errors:
+        return backup
+    if repository.is_pruned(id):
+        return None
+    is_damaged = any(isinstance(error, Damage) for error in errors)
+    return replace(backup, state="damaged" if is_damaged else "unreadable", problems=[*map(str, errors)])
 
 
 def verify_backups(
     location: Location, id: str | None = None, *, quick: bool = False, on_progress: OnProgress | None = None
 ) -> Verified:
-    """Read every file of all backups, or of backup `id`, and compare its SHA-256. `quick`: compare only sizes."""
-    repository = Repository(open_objects(location))
+    """Read every file of all backups, or of backup `id`, and compare its SHA-256. `quick`: compare only sizes.
+
+    The next backup copies the files again that are damaged or unreadable.
+    """
+    on_progress = on_progress or ignore
+    repository = Repository(open_objects(location, on_progress))
     ids = repository.ids if id is None else [repository.find(id)]
-    problems: dict[SavedFile, str] = {}
-    for each in ids:
-        with suppress(StorageError):  # reported below
-            problems |= {file: repository.problem_of(file) for file in repository.manifest(each).files.values()}
-    unread = [file for file, problem in problems.items() if not problem and not quick]
-    transfer = Transfer("verifying", on_progress or ignore)
+    errors = None if quick else _read_all(repository, ids, Transfer("verifying", on_progress))
+    repository.warn_of_unmarked(on_progress)
 
-    def read(files: list[SavedFile]) -> None:
-        for file in files:
-            try:
-                for chunk in repository.read(file):
-                    transfer.count(len(chunk))
-            except StorageError as error:
-                problems[file] = error.message
+    def error_of(file: SavedFile) -> StorageError | None:
+        if errors is None or repository.problem_of(file):
+            return repository.known_error(file)
+        return errors.get(file, StorageError(f"{repository.location}/{file.name} was not read."))
 
-    transfer.expect(sum(file.size for file in unread))
-    transfer.run([partial(read, unread[first::READERS]) for first in range(READERS)])
-    backups = [_check(repository, each, lambda file: problems.get(file, f"{file.name} was not read.")) for each in ids]
+    backups = [found for each in ids if (found := _check(repository, each, error_of))]
     return Verified({backup.state for backup in backups} - {"incomplete"} == {"complete"}, backups)
 
 
-def prune_backups(
-    location: Location, *, keep: int | None = None, ids: Iterable[str] = (), dry_run: bool = False
-) -> Pruned:
-    """Delete incomplete backups, those in `ids`, and all but the newest `keep` of each cluster; then unused files.
+def _read_all(repository: Repository, ids: list[str], transfer: Transfer) -> dict[SavedFile, StorageError | None]:
+    """Read one backup after another, and each file once."""
+    errors: dict[SavedFile, StorageError | None] = {}
+    files: dict[str, list[SavedFile]] = {}
 
-    Deletes nothing if a backup that would remain is damaged. Raises StoreLocked while a backup runs.
-    """
-    if keep is not None and keep < 1:
-        raise InvalidArgument(f"Cannot keep {keep} backups.", hint="Keep at least one, or name those to delete.")
-    objects = open_objects(location)
-    if not Repository(objects).sizes:
-        raise InvalidArgument(f"There are no backups in {objects.location}.")
-    with nullcontext(lambda: None) if dry_run else objects.locked() as check_lock:
-        repository = Repository(objects)
-        kept, needed = _choose(repository, keep, {*map(repository.find, [ids] if isinstance(ids, str) else ids)})
-        removed = [id for id in repository.ids if id not in kept]
-        unused = sorted(repository.sizes.keys() - needed)
-        manifests = {name_in(id, MANIFEST) for id in removed}
-        if not dry_run:
-            for first in (True, False):  # manifests first: none may outlive its files
-                check_lock()
-                objects.delete([name for name in unused if (name in manifests) is first])
-        return Pruned(removed, kept, sum(repository.sizes[name] for name in unused))
+    def read(share: list[SavedFile]) -> None:
+        for file in share:
+            errors[file] = None
+            try:
+                for chunk in repository.read(file):
+                    transfer.count(len(chunk))
+            except Outage:
+                raise
+            except StorageError as error:
+                errors[file] = error
 
-
-def _choose(repository: Repository, keep: int | None, unwanted: set[str]) -> tuple[list[str], set[str]]:
-    """Return the backups that remain, and their objects."""
-    kept: list[str] = []
-    needed: set[str] = set()
-    by_cluster = Counter[str]()
-    for id in [id for id in reversed(repository.finished) if id not in unwanted]:
-        try:
-            manifest = repository.manifest(id)
-            by_cluster[manifest.cluster_id] += 1
-            if keep is not None and by_cluster[manifest.cluster_id] > keep:
-                continue
-            for problem in filter(None, map(repository.problem_of, manifest.files.values())):
-                raise Damage(problem)
-        except Damage as error:
-            error.hint = f"Nothing was deleted. To delete the damaged backup too, add `--id {id}`."
-            raise
-        kept.insert(0, id)
-        needed |= {name_in(id, STARTED), name_in(id, MANIFEST), *manifest.files}
-    return kept, needed
+    for id in [id for id in ids if id in repository.finished]:
+        with unless_outage():  # reported by the caller
+            files[id] = [file for file in repository.manifest(id).files.values() if not repository.problem_of(file)]
+    transfer.expect(sum(file.size for file in set[SavedFile]().union(*files.values())))
+    for id, its_files in files.items():
+        if unread := [file for file in its_files if file not in errors]:
+            with repository.held(id) as exists:
+                if exists:
+                    transfer.run([partial(read, unread[first::READERS]) for first in range(READERS)])
+    return errors
 
 
-def unlock_backups(location: Location) -> bool:
+def unlock_backups(location: Location, *, on_progress: OnProgress | None = None) -> bool:
     """Remove the lock of a backup or prune that was killed on another machine. Return whether there was one."""
-    return open_objects(location).unlock()
+    return open_objects(location, on_progress or ignore).unlock()

@@ -4,29 +4,46 @@ from __future__ import annotations
 
 import errno
 import os
+import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Protocol
 
-from shardkv.backup.format import LOCK, PART
-from shardkv.data_directory import make_directory, open_private, sync_directory
+from shardkv.backup.format import BACKUPS, LOCK, MANIFEST, PART, RECORDS, TABLES, Missing, name_in
+from shardkv.data_directory import PRIVATE, check_directory, make_directory, open_private, sync_directory
 from shardkv.errors import DiskFull, StorageError, StoreLocked
 from shardkv.limits import MIB
-from shardkv.system import sync_file, try_lock
+from shardkv.system import sync_file, try_lock, user_id
 
 CHUNK_BYTES = MIB
+PROBE_WAIT_S = 1.0
+"""`being_read` locks a manifest only for an instant."""
+
+
+class Outage(StorageError):
+    """The location as a whole does not answer, so there is no point in trying its other objects."""
+
+
+class UploadCut(StorageError):
+    """An upload broke off, and its data cannot be replayed. A new one may succeed."""
 
 
 class Objects(Protocol):
     """Thread-safe. All methods raise StorageError."""
 
     location: str
+    may_stall: bool
+    """Whether a write can take minutes to accept its next chunk."""
 
     def sizes(self, prefix: str) -> dict[str, int]:
         """Return the size of each object under `prefix/`."""
 
-    def read(self, name: str) -> Iterator[bytes]: ...
+    def links(self) -> list[str]:
+        """Return the paths of the symbolic links that could hide a part of a backup."""
+
+    def read(self, name: str) -> Iterator[bytes]:
+        """Raises Missing if there is no such object."""
 
     def write(self, name: str, chunks: Iterable[bytes]) -> None:
         """Create or replace an object, durably. If `chunks` raises an error, nothing changes."""
@@ -40,9 +57,19 @@ class Objects(Protocol):
     def unlock(self) -> bool:
         """Remove a lock that was left behind. Return whether there was one."""
 
+    def reading(self, id: str) -> AbstractContextManager[None]:
+        """Make `being_read` report this backup, if the location allows that."""
+
+    def being_read(self, ids: list[str]) -> set[str]: ...
+
 
 class Directory:
-    """Objects as private files. The lock is the operating system's, so it ends with its holder."""
+    """Objects as private files. Locks are the operating system's, so they end with their holder.
+
+    A reader holds a shared lock on the manifest, which needs no right to write.
+    """
+
+    may_stall = False
 
     def __init__(self, path: str) -> None:
         self.location = os.path.abspath(path)
@@ -55,23 +82,44 @@ class Directory:
             for entry in entries:
                 name = f"{prefix}/{entry.name}"
                 with suppress(FileNotFoundError):  # another command has just renamed or deleted it
-                    if entry.is_dir(follow_symlinks=False):
+                    if "/" not in prefix and entry.is_dir():
                         found |= self.sizes(name)
                     elif entry.is_file():
                         found[name] = entry.stat().st_size
         return found
 
+    def links(self) -> list[str]:
+        with _reported("read", self._root):
+            paths = [self._root / BACKUPS, self._root / RECORDS]
+            paths += [
+                path
+                for top in (BACKUPS, TABLES)
+                for below in ("*", "*/*")
+                for path in self._root.glob(f"{top}/{below}")
+            ]
+            return sorted(str(path) for path in paths if path.is_symlink())
+
     def read(self, name: str) -> Iterator[bytes]:
-        with _reported("read", self._root / name), open(self._root / name, "rb") as file:
-            while chunk := file.read(CHUNK_BYTES):
-                yield chunk
+        path = self._root / name
+        with _reported("read", path):
+            try:
+                with open(path, "rb") as file:
+                    while chunk := file.read(CHUNK_BYTES):
+                        yield chunk
+            except FileNotFoundError:
+                raise Missing(f"{path} is missing.") from None
 
     def write(self, name: str, chunks: Iterable[bytes]) -> None:
         path, part = self._root / name, self._root / f"{name}{PART}"
         with _reported("write", path):
-            make_directory(path.parent)
+            self._make_parents(name)
+            if chunks == []:  # needs no temporary file, which a kill would leave behind
+                os.close(self._create(path, os.O_WRONLY))
+                sync_directory(path.parent)
+                return
             try:
-                with open(open_private(part, os.O_WRONLY | os.O_TRUNC), "wb") as file:
+                part.unlink(missing_ok=True)
+                with open(self._create(part, os.O_WRONLY | os.O_EXCL), "wb") as file:
                     file.writelines(chunks)
                     file.flush()
                     sync_file(file.fileno())
@@ -82,6 +130,36 @@ class Directory:
                 raise
             sync_directory(path.parent)
 
+    def _make_parents(self, name: str) -> None:
+        for parent in reversed(Path(name).parents[:-1]):
+            path = self._root / parent
+            with suppress(FileExistsError):
+                path.mkdir(PRIVATE)
+                sync_directory(path.parent)
+            if user_id() == 0:  # follows no user's link to what is not that user's
+                check_directory(path)
+                if (owner := self._owner()) and os.lstat(path).st_uid == 0:
+                    os.chown(path, *owner, follow_symlinks=False)
+
+    def _create(self, path: Path, flags: int) -> int:
+        descriptor = open_private(path, flags)
+        try:
+            found = os.fstat(descriptor)
+            if user_id() == found.st_uid == 0 and found.st_nlink == 1 and (owner := self._owner()):
+                os.fchown(descriptor, *owner)
+        except BaseException:
+            os.close(descriptor)
+            raise
+        return descriptor
+
+    def _owner(self) -> tuple[int, int] | None:
+        """Return who gets what root writes. A mount point may belong to root, unlike its contents."""
+        for path in (self._root, self._root / BACKUPS):
+            with suppress(FileNotFoundError):
+                if (found := path.stat()).st_uid:
+                    return found.st_uid, found.st_gid
+        return None
+
     def delete(self, names: list[str]) -> None:
         paths = [self._root / name for name in names]
         for path in paths:
@@ -90,8 +168,9 @@ class Directory:
         for directory in {path.parent for path in paths}:
             with _reported("sync", directory), suppress(FileNotFoundError):
                 sync_directory(directory)
-            with suppress(OSError):
-                directory.rmdir()
+            if directory.parent != self._root:
+                with suppress(OSError):
+                    directory.rmdir()
 
     @contextmanager
     def locked(self) -> Iterator[Callable[[], None]]:
@@ -104,7 +183,7 @@ class Directory:
 
         with _reported("write", self._root):
             make_directory(self._root)
-            descriptor = open_private(path, os.O_RDWR)
+            descriptor = self._create(path, os.O_RDWR)
         try:
             with _reported("lock", path):
                 if not try_lock(descriptor):
@@ -122,6 +201,26 @@ class Directory:
                 pass
         return False
 
+    @contextmanager
+    def reading(self, id: str) -> Iterator[None]:
+        with ExitStack() as stack:
+            with suppress(OSError):  # where this fails, the read or `prune` fails too
+                manifest = stack.enter_context(open(self._root / name_in(id, MANIFEST), "rb"))
+                end = time.monotonic() + PROBE_WAIT_S
+                while not try_lock(manifest.fileno(), shared=True) and time.monotonic() < end:
+                    time.sleep(0.01)
+            yield
+
+    def being_read(self, ids: list[str]) -> set[str]:
+        found = set()
+        for id in ids:
+            path = self._root / name_in(id, MANIFEST)
+            mode = "r+b" if os.access(path, os.W_OK) else "rb"  # NFS grants an exclusive lock only to a writer
+            with _reported("lock", path), suppress(FileNotFoundError, PermissionError), open(path, mode) as manifest:
+                if not try_lock(manifest.fileno()):
+                    found.add(id)
+        return found
+
 
 @contextmanager
 def _reported(action: str, path: Path) -> Iterator[None]:
@@ -131,4 +230,7 @@ def _reported(action: str, path: Path) -> Iterator[None]:
         message = f"Cannot {action} {path}: {error.strerror or error}."
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise DiskFull(message, hint="Free some space, for example with `shardkv backup prune`.") from error
+        if error.errno == errno.EACCES:
+            hint = "Run this as the owner of the location. If root has left files in it, `chown -R` them to that owner."
+            raise StorageError(message, hint=hint) from error
         raise StorageError(message) from error

@@ -5,21 +5,22 @@ from __future__ import annotations
 import hashlib
 import os
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 
 from shardkv.backup import format
-from shardkv.backup.format import Damage, Manifest, SavedFile
-from shardkv.backup.objects import Directory, Objects
-from shardkv.backup.results import Backup
-from shardkv.errors import InvalidArgument
+from shardkv.backup.format import Damage, Manifest, Missing, SavedFile
+from shardkv.backup.objects import Directory, Objects, Outage
+from shardkv.backup.results import Backup, OnProgress, Progress
+from shardkv.backup.transfer import ignore
+from shardkv.errors import InvalidArgument, StorageError
 from shardkv.extras import install_command
 
 Location = str | os.PathLike[str]
 
-MANIFEST_BYTES_MAX = 1 << 30
 
-
-def open_objects(location: Location) -> Objects:
+def open_objects(location: Location, on_progress: OnProgress = ignore) -> Objects:
     """Raises InvalidArgument if the location is neither a path nor an S3 address."""
     text = os.fspath(location)
     if address := re.fullmatch(r"s3://([\w.-]+)(?:/(.*))?", text, re.ASCII):
@@ -27,7 +28,7 @@ def open_objects(location: Location) -> Objects:
             from shardkv.backup.s3 import Bucket
         except ImportError as error:
             raise InvalidArgument("S3 needs the package obstore.", hint=f"Run `{install_command('s3')}`.") from error
-        return Bucket(address[1], (address[2] or "").strip("/"))
+        return Bucket(address[1], (address[2] or "").strip("/"), on_progress)
     if not text or "\0" in text or re.match(r"\w\w+:/", text):
         raise InvalidArgument(f"{text!r} is not a location for backups.", hint="Use a directory or s3://BUCKET/PREFIX.")
     return Directory(os.path.expanduser(text))
@@ -39,13 +40,49 @@ class Repository:
     def __init__(self, objects: Objects) -> None:
         self.objects = objects
         self.location = objects.location
-        listed = objects.sizes(format.BACKUPS) | objects.sizes(format.TABLES)  # a listed manifest has its tables
+        listed: dict[str, int] = {}
+        for prefix in (format.RECORDS, format.BACKUPS, format.TABLES):  # the reverse of the order of their creation
+            listed |= objects.sizes(prefix)
         own = [found for name in listed if (found := format.OWN_NAME.fullmatch(name))]
         self.sizes = {found[0]: listed[found[0]] for found in own}
-        self.ids = sorted({found["id"] for found in own if found["id"]}, key=lambda id: (format.number_of(id), id))
+        self.marks = {name for name in listed if format.MARK_NAME.fullmatch(name)}
+        self.records: dict[str, set[str]] = defaultdict(set)
+        """The ids that have each kind of record."""
+        for record in filter(None, map(format.RECORD_NAME.fullmatch, listed)):
+            self.records[record["kind"]].add(record["id"])
+        complete, deleting = self.records[format.COMPLETE], self.records[format.DELETING]
+        ids = {found["id"] for found in own if found["id"]} | complete
+        self.ids = sorted(ids, key=lambda id: (format.number_of(id), id))
         """Oldest first."""
-        self.finished = [id for id in self.ids if format.name_in(id, format.MANIFEST) in self.sizes]
-        """The ids with a manifest."""
+        self.finished = [id for id in self.ids if (self.has_manifest(id) or id in complete) and id not in deleting]
+        """The ids that have a manifest, or should have one."""
+        self.failed: dict[str, StorageError] = {}
+        """The files that `read` found damaged or could not read, and for which it could leave no mark."""
+        self._manifests: dict[str, Manifest] = {}
+        self._too_late: set[str] = set()
+
+    def has_manifest(self, id: str) -> bool:
+        return format.name_in(id, format.MANIFEST) in self.sizes
+
+    @contextmanager
+    def held(self, id: str) -> Iterator[bool]:
+        """Keep `prune` from deleting a backup. Yields False if it was too late for that.
+
+        This announces itself and then checks for `prune`, which does the same in turn, so one of them sees the other.
+        """
+        with self.objects.reading(id):
+            if self.is_pruned(id):
+                self._too_late.add(id)
+            yield id not in self._too_late
+
+    def is_pruned(self, id: str) -> bool:
+        """Return whether `prune` has started to delete a finished backup since the listing."""
+        records = self.objects.sizes(format.RECORDS)
+        if id in self._too_late or format.record_of(id, format.DELETING) in records:
+            return True
+        if format.record_of(id, format.COMPLETE) in records:
+            return False
+        return format.name_in(id, format.MANIFEST) not in self.objects.sizes(f"{format.BACKUPS}/{id}")
 
     def find(self, id: str | None) -> str:
         """Return the backup with this id or number; by default the newest finished one. Raises InvalidArgument."""
@@ -56,31 +93,85 @@ class Repository:
         return matches[-1]
 
     def manifest(self, id: str) -> Manifest:
+        if id not in self._manifests:
+            self._manifests[id] = self._read_manifest(id)
+        return self._manifests[id]
+
+    def _read_manifest(self, id: str) -> Manifest:
         name = format.name_in(id, format.MANIFEST)
-        if name not in self.sizes:
+        if id not in self.finished and name not in self.sizes:
             raise Damage(f"Backup {id} is incomplete: it has no manifest.")
-        if self.sizes[name] > MANIFEST_BYTES_MAX:
+        if name not in self.sizes:
+            raise Missing(f"{self.location}/{name} is missing.")
+        if self.sizes[name] > format.MANIFEST_BYTES_MAX:
             raise Damage(f"{self.location}/{name} is too large to be a manifest.")
         manifest = format.decode_manifest(b"".join(self.objects.read(name)), f"{self.location}/{name}")
         if manifest.id != id:
             raise Damage(f"{self.location}/{name} is the manifest of backup {manifest.id!r}.")
         return manifest
 
+    def readable_manifests(self) -> dict[str, Manifest]:
+        """Return the manifests of the finished backups, oldest first, without those that cannot be used."""
+        found = {}
+        for id in self.finished:
+            with unless_outage():
+                found[id] = self.manifest(id)
+        return found
+
     def problem_of(self, file: SavedFile) -> str:
-        """Return what the listing shows to be wrong with a file, if anything."""
+        """Return what is wrong with the size of a file in the listing, if anything."""
         size = self.sizes.get(file.name)
         if size is None:
             return f"{self.location}/{file.name} is missing."
         return "" if size == file.size else f"{self.location}/{file.name} has {size:,} bytes instead of {file.size:,}."
 
+    def known_error(self, file: SavedFile) -> StorageError | None:
+        """Return what the listing or an earlier command has shown to be wrong with a file."""
+        if problem := self.problem_of(file):
+            return Damage(problem)
+        if file.name + format.DAMAGED in self.marks:
+            return self._mismatch(file)
+        if file.name + format.UNREAD in self.marks:
+            return StorageError(f"{self.location}/{file.name} could not be read by the last `verify` or `restore`.")
+        return None
+
+    def _mismatch(self, file: SavedFile) -> Damage:
+        return Damage(f"{self.location}/{file.name} is damaged: it does not match its checksum.")
+
     def read(self, file: SavedFile) -> Iterator[bytes]:
-        """Yield the contents of a file. Raises Damage after the last chunk if they are wrong."""
-        digest = hashlib.sha256()
-        for chunk in self.objects.read(file.name):
-            digest.update(chunk)
-            yield chunk
-        if digest.hexdigest() != file.sha256:
-            raise Damage(f"{self.location}/{file.name} is damaged: it does not match its checksum.")
+        """Yield the contents of a file. Raises Damage, at the latest after the last chunk, if they are wrong.
+
+        A failure leaves a mark beside the file, so that no new backup relies on it. A success removes the mark.
+        """
+        digest, size = hashlib.sha256(), 0
+        try:
+            for chunk in self.objects.read(file.name):
+                digest.update(chunk)
+                if (size := size + len(chunk)) > file.size:
+                    raise self._mismatch(file)
+                yield chunk
+            if digest.hexdigest() != file.sha256:
+                raise self._mismatch(file)
+        except (Missing, Outage):
+            raise
+        except StorageError as error:
+            try:
+                self.objects.write(file.name + (format.DAMAGED if isinstance(error, Damage) else format.UNREAD), [])
+            except StorageError:
+                self.failed[file.name] = error
+            raise
+        self.unmark(file.name)
+
+    def unmark(self, name: str) -> None:
+        with suppress(StorageError):  # a mark that remains only causes another check
+            self.objects.delete(sorted(self.marks & {name + format.DAMAGED, name + format.UNREAD}))
+
+    def warn_of_unmarked(self, on_progress: OnProgress) -> None:
+        if self.failed:
+            text = (
+                f"Cannot record in {self.location} that {min(self.failed)} is unusable, so new backups would share it."
+            )
+            on_progress(Progress("verifying", warning=f"{text} Run `shardkv backup create --full`."))
 
     def write(self, name: str, chunks: Iterable[bytes]) -> SavedFile:
         digest, size = hashlib.sha256(), 0
@@ -96,6 +187,17 @@ class Repository:
             raise InvalidArgument(f"{name!r} cannot name a file of a backup.")
         self.objects.write(name, hashed())
         return SavedFile(name, size, digest.hexdigest())
+
+
+@contextmanager
+def unless_outage() -> Iterator[None]:
+    """Suppress a StorageError that concerns only one object."""
+    try:
+        yield
+    except Outage:
+        raise
+    except StorageError:
+        pass
 
 
 def _is_named(id: str, given: str) -> bool:

@@ -12,10 +12,11 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
+from shardkv.backup.choice import opened_backup
 from shardkv.backup.cluster import PAUSE_MAX_S, PAUSE_MIN_S, RETRIED, Cluster
 from shardkv.backup.format import Damage, Manifest, SavedKeyspace
-from shardkv.backup.repository import Location, Repository, open_objects
-from shardkv.backup.results import Progress, Restored, RestoredKeyspace
+from shardkv.backup.repository import Location, Repository, describe
+from shardkv.backup.results import Progress, Restored, RestoredKeyspace, RestorePlan
 from shardkv.backup.upload import Uploader
 from shardkv.control.keyspaces import active_nodes
 from shardkv.control.replica_count import is_complete
@@ -46,6 +47,7 @@ class Request:
     replicas: int | None
     users: bool
     settings: bool
+    on_plan: Callable[[RestorePlan], object] | None = None
 
 
 @dataclass
@@ -63,13 +65,8 @@ class _Target:
 
 
 def restore(cluster: Cluster, location: Location, request: Request, is_empty: Callable[[str], bool]) -> Restored:
-    repository = Repository(open_objects(location))
-    try:
-        manifest = repository.manifest(repository.find(request.id))
+    with opened_backup(cluster, location, request.id) as (repository, manifest):
         return _Run(cluster, repository, manifest, request, is_empty).run()
-    except Damage as error:
-        error.hint = "No keyspace was replaced. Find an intact backup with `shardkv backup verify`, and pass its --id."
-        raise
 
 
 @dataclass
@@ -85,6 +82,7 @@ class _Run:
         targets = [self._target(topology, saved) for saved in self._selected()]
         due = [target for target in targets if self.request.replace or not _is_swapped(topology, target)]
         self._check_replaceable(topology, due)
+        self._announce(topology, due)
         for target in due:
             self._stage(topology, target)
         self.cluster.retrying(lambda: self._upload(due), self._report)
@@ -97,6 +95,13 @@ class _Run:
             for each in targets
         ]
         return Restored(self.manifest.id, self.manifest.taken_ms, keyspaces, users)
+
+    def _announce(self, topology: Topology, targets: list[_Target]) -> None:
+        if self.request.on_plan is not None:
+            cluster_id = topology.cluster.cluster_id if topology.cluster is not None else ""
+            replaced = [each.name for each in targets if each.name in topology.keyspaces]
+            created = [each.name for each in targets if each.name not in topology.keyspaces]
+            self.request.on_plan(RestorePlan(describe(self.manifest, []), cluster_id, replaced, created))
 
     def _report(self, error: ShardKVError) -> None:
         self.cluster.on_progress(Progress("copying", problem=error.message))

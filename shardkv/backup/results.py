@@ -12,8 +12,9 @@ class Backup(msgspec.Struct, frozen=True):
     """A backup in a location."""
 
     id: str
-    state: Literal["complete", "incomplete", "damaged"]
-    """incomplete: it has no manifest, because it is running or was interrupted."""
+    state: Literal["complete", "incomplete", "damaged", "unreadable"]
+    """incomplete: it is running or was interrupted. damaged: a file is missing or differs. unreadable: a file could not
+    be read, so the backup may be intact."""
     taken_ms: int = 0
     """The moment whose data it has, in milliseconds since 1970."""
     cluster_id: str = ""
@@ -24,11 +25,13 @@ class Backup(msgspec.Struct, frozen=True):
     pause_ms: float = 0.0
     """An upper bound of the time for which its cut held writes."""
     problems: list[str] = []
+    warnings: list[str] = []
+    """From the run that created it; empty in a listing."""
 
 
 class Verified(msgspec.Struct, frozen=True):
     ok: bool
-    """Whether there is a complete backup, and no damaged one."""
+    """Whether there is a complete backup, and no damaged or unreadable one."""
     backups: list[Backup]
 
 
@@ -36,6 +39,8 @@ class Pruned(msgspec.Struct, frozen=True):
     removed: list[str]
     kept: list[str]
     freed_bytes: int
+    spared: list[str] = []
+    """The backups in `kept` that remain only because a restore or verify is reading them."""
 
 
 class RestoredKeyspace(msgspec.Struct, frozen=True):
@@ -45,6 +50,17 @@ class RestoredKeyspace(msgspec.Struct, frozen=True):
     bytes: int
     saved_replicas: int
     """The replicas that it had when the backup was taken."""
+
+
+class RestorePlan(msgspec.Struct, frozen=True):
+    """What a restore is about to do."""
+
+    backup: Backup
+    cluster_id: str
+    """Of the cluster that gets the data."""
+    replaced: list[str]
+    """The existing keyspaces whose data will be deleted."""
+    created: list[str]
 
 
 class Restored(msgspec.Struct, frozen=True):
@@ -63,6 +79,9 @@ class Progress(msgspec.Struct, frozen=True):
     total: int = 0
     problem: str = ""
     """Why the last attempt failed, if it is being retried."""
+    notice: str = ""
+    warning: str = ""
+    """Something that the operator should check. A report with a notice or warning has no counts."""
 
 
 OnProgress = Callable[[Progress], object]

@@ -2,145 +2,141 @@
 
 from __future__ import annotations
 
+import itertools
 import os
-import re
-import socket
+import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
-from pathlib import Path
+from functools import partial
 
-import msgspec
 import obstore
-from obstore.exceptions import AlreadyExistsError, BaseError, PreconditionError
 from obstore.store import S3Store
 
-from shardkv.backup.format import LOCK
-from shardkv.backup.objects import CHUNK_BYTES
-from shardkv.errors import StorageError, StoreLocked
-from shardkv.limits import MIB
+from shardkv.backup.format import LOCK, READER_NAME, READERS
+from shardkv.backup.objects import CHUNK_BYTES, Outage, UploadCut
+from shardkv.backup.results import OnProgress, Progress
+from shardkv.backup.s3_lease import Lease, read_lease, server_time
+from shardkv.backup.s3_requests import Requests, Transient
+from shardkv.errors import StorageError
+from shardkv.limits import KIB, MIB
 
 PART_BYTES = 5 * MIB
 """The smallest part of an upload that S3 accepts."""
 RANGE_BYTES = 8 * MIB
-"""Bytes per GET, so that a slow reader never runs into the timeout of a request."""
-HINT = "Check the bucket, and AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY."
-
-
-class _Holder(msgspec.Struct, frozen=True):
-    """The contents of the lock object, as JSON."""
-
-    host: str
-    pid: int
-    pid_space: str
-    token: str
-
-    @property
-    def is_alive(self) -> bool | None:
-        """None: that cannot be seen from here."""
-        if not self.pid_space or self.pid_space != _pid_space():
-            return None
-        try:
-            with suppress(PermissionError):
-                os.kill(self.pid, 0)
-        except ProcessLookupError:
-            return False
-        return True
-
-
-def _pid_space() -> str:
-    """Identify the processes that this one can see; containers can share a host name. Empty: unknown."""
-    try:
-        return f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()} {os.readlink('/proc/self/ns/pid')}"
-    except OSError:
-        return ""
+"""Bytes per GET, which is as much as a failure repeats."""
+SMALL_BYTES = 16 * KIB
+"""Uploads up to this size need no extra time on any link."""
+UPLOAD_TIMEOUT_S = 120.0
+UPLOAD_TIMEOUT_GROWTH, UPLOAD_TIMEOUT_MAX_S = 4, 7680.0
+"""obstore cannot tell a slow upload from a stuck one. So after one has timed out, the next ones get more time."""
 
 
 class Bucket:
-    """See `Objects`. The lock is an object, written with a conditional put."""
+    """See `Objects`."""
 
-    def __init__(self, bucket: str, prefix: str) -> None:
-        self.location = f"s3://{bucket}/{prefix}".rstrip("/")
-        is_plain = os.environ.get("AWS_ENDPOINT_URL", "").startswith("http://")
-        with self._reported("open", ""):
-            self._store = S3Store(
-                bucket,
-                prefix=prefix or None,
-                client_options={"allow_http": True} if is_plain else None,
-                retry_config={"max_retries": 8, "retry_timeout": timedelta(minutes=1)},
-            )
+    may_stall = True
 
-    @contextmanager
-    def _reported(self, action: str, name: str) -> Iterator[None]:
-        try:
-            yield
-        except (BaseError, OSError, ValueError) as error:
-            answered = re.search("<Message>(.*?)</Message>", str(error))
-            reason = answered[1] if answered else str(error).partition("\n")[0]
-            raise StorageError(f"Cannot {action} {self.location}/{name}: {reason.rstrip('.')}.", hint=HINT) from error
+    def __init__(self, bucket: str, prefix: str, on_progress: OnProgress) -> None:
+        self._requests = Requests(bucket, prefix, on_progress)
+        self._store = self._requests.store
+        self._upload_timeout_s = UPLOAD_TIMEOUT_S
+        self._upload_stores: dict[float, S3Store] = {}
+        self.location = self._requests.location
 
     def sizes(self, prefix: str) -> dict[str, int]:
-        with self._reported("list", prefix):
+        def list_all() -> dict[str, int]:
             return {each["path"]: each["size"] for page in self._store.list(prefix, chunk_size=1000) for each in page}
 
+        return self._requests.retrying("list", prefix, list_all)
+
+    def links(self) -> list[str]:
+        return []
+
     def read(self, name: str) -> Iterator[bytes]:
-        with self._reported("read", name):
-            size = self._store.head(name)["size"]
-            for start in range(0, size, RANGE_BYTES):
-                data = memoryview(self._store.get_range(name, start=start, end=min(size, start + RANGE_BYTES)))
-                for offset in range(0, len(data), CHUNK_BYTES):
-                    yield bytes(data[offset : offset + CHUNK_BYTES])
+        size = self._requests.retrying("read", name, partial(self._store.head, name))["size"]
+        for start in range(0, size, RANGE_BYTES):
+            get = partial(self._store.get_range, name, start=start, end=min(size, start + RANGE_BYTES))
+            data = memoryview(self._requests.retrying("read", name, get))
+            for offset in range(0, len(data), CHUNK_BYTES):
+                yield bytes(data[offset : offset + CHUNK_BYTES])
 
     def write(self, name: str, chunks: Iterable[bytes]) -> None:
-        with self._reported("write", name):
-            writer = obstore.open_writer(self._store, name, buffer_size=PART_BYTES, max_concurrency=2)
+        start, rest = bytearray(), iter(chunks)
+        for chunk in rest:
+            start += chunk
+            if len(start) >= PART_BYTES and not isinstance(chunks, list):
+                self._upload(name, itertools.chain([bytes(start)], rest))
+                return
+        if len(start) <= SMALL_BYTES:
+            self._requests.retrying("write", name, partial(self._store.put, name, bytes(start)))
+            return
+        for attempts_left in reversed(range(4)):
+            try:
+                self._upload(name, [bytes(start)])
+                return
+            except UploadCut:
+                if not attempts_left:
+                    raise
+
+    def _upload(self, name: str, chunks: Iterable[bytes]) -> None:
+        """obstore retries the parts, for as long as `Requests` would. Raises UploadCut if the server still answers."""
+        timeout_s, started, once = self._upload_timeout_s, time.monotonic(), partial(self._requests.once, "write", name)
+        if timeout_s not in self._upload_stores:
+            timeouts = {"timeout": timedelta(seconds=timeout_s)}
+            self._upload_stores[timeout_s] = self._requests.open_store(timeouts, retries=True)
+        writer = obstore.open_writer(self._upload_stores[timeout_s], name, buffer_size=PART_BYTES, max_concurrency=2)
+        try:
             for chunk in chunks:
-                writer.write(chunk)
-            writer.close()  # not after an error: this is what creates the object
+                once(partial(writer.write, chunk))
+            once(writer.close)  # not after an error: this is what creates the object
+        except Transient as error:
+            read_lease(self._requests, LOCK)
+            if time.monotonic() - started >= timeout_s:
+                self._upload_timeout_s = min(UPLOAD_TIMEOUT_GROWTH * timeout_s, UPLOAD_TIMEOUT_MAX_S)
+            raise UploadCut(error.message, hint=error.hint) from error
 
     def delete(self, names: list[str]) -> None:
         if names:
-            with self._reported("delete", names[0]):
-                self._store.delete(names)
+            self._requests.retrying("delete", names[0], partial(self._store.delete, names))
 
     @contextmanager
     def locked(self) -> Iterator[Callable[[], None]]:
-        me = _Holder(socket.gethostname(), os.getpid(), _pid_space(), os.urandom(8).hex())
-
-        def check() -> None:
-            holder, _ = self._read_lock()
-            if holder != me:
-                who = "another command" if holder is None else f"process {holder.pid} on {holder.host}"
-                raise StoreLocked(
-                    f"The lock of {self.location} was taken by {who}.",
-                    hint=f"Wait for it. If it no longer runs, use `shardkv backup unlock {self.location}`.",
-                )
-
-        holder, e_tag = self._read_lock()
-        with self._reported("write", LOCK), suppress(AlreadyExistsError, PreconditionError):
-            if e_tag is None:
-                self._store.put(LOCK, msgspec.json.encode(me), mode="create")
-            elif holder is not None and holder.is_alive is False:
-                self._store.put(LOCK, msgspec.json.encode(me), mode={"e_tag": e_tag})
-        check()
-        try:
-            yield check
-        finally:
-            with suppress(StorageError):
-                check()
-                self.delete([LOCK])
-
-    def _read_lock(self) -> tuple[_Holder | None, str | None]:
-        """Return the holder, unless the lock is damaged, and the tag of the object, if it exists."""
-        e_tag = None
-        with self._reported("read", LOCK), suppress(FileNotFoundError, msgspec.MsgspecError, UnicodeError):
-            found = self._store.get(LOCK)
-            e_tag = found.meta["e_tag"] or ""
-            return msgspec.json.decode(bytes(found.bytes()), type=_Holder), e_tag
-        return None, e_tag
+        lease = Lease(self._requests, LOCK)
+        with lease.held():
+            yield lease.check
 
     def unlock(self) -> bool:
-        _, e_tag = self._read_lock()
-        if e_tag is not None:
-            self.delete([LOCK])
-        return e_tag is not None
+        if read_lease(self._requests, LOCK) is None:
+            return False
+        self.delete([LOCK])
+        return True
+
+    @contextmanager
+    def reading(self, id: str) -> Iterator[None]:
+        with ExitStack() as stack:
+            try:
+                stack.enter_context(Lease(self._requests, f"{READERS}/{id}.{os.urandom(8).hex()}").held())
+            except StorageError:
+                notice = f"This command cannot write to {self.location}, so `prune` does not know what it reads."
+                self._requests.report(Progress("preparing", notice=notice))
+            yield
+
+    def being_read(self, ids: list[str]) -> set[str]:
+        """Also deletes the leases that have expired."""
+        names = [*filter(None, map(READER_NAME.fullmatch, self.sizes(READERS)))]
+        try:
+            server_s = server_time(self._requests) if names else 0.0
+        except Outage:
+            raise
+        except StorageError:  # a dry run may be unable to write
+            server_s = 0.0
+        found = set()
+        for name in names:
+            lease = read_lease(self._requests, name[0])
+            if lease is not None and lease.has_expired(server_s):
+                with suppress(StorageError):
+                    self.delete([name[0]])
+            elif lease is not None:
+                found.add(name["id"])
+        return found & {*ids}

@@ -42,6 +42,7 @@ class Uploader:
 
     def _work(self, node: str, queue: deque[tuple[int, SavedShard]]) -> None:
         with closing(self._cluster.link(self._topology, node)) as link:
+            self._transfer.keep_alive.append(link.keep_alive)
             while True:
                 try:
                     number, saved = queue.popleft()
@@ -57,11 +58,15 @@ class Uploader:
             return
         files = {DUMP: saved.dump, **{file.name.rpartition("/")[2]: file for file in saved.tables}}
         writes = (RestoreWrite(name, each) for name, file in files.items() for each in self._pieces(file, piece_bytes))
-        link.send(Op.RESTORE_WRITE, next(writes))
-        for write in writes:  # the next piece is read while the node writes the last one
+        if self._repository.objects.may_stall:  # only a link without an unanswered call can be kept alive
+            for write in writes:
+                link.call(Op.RESTORE_WRITE, write)
+        else:
+            link.send(Op.RESTORE_WRITE, next(writes))
+            for write in writes:  # the next piece is read while the node writes the last one
+                link.receive()
+                link.send(Op.RESTORE_WRITE, write)
             link.receive()
-            link.send(Op.RESTORE_WRITE, write)
-        link.receive()
         link.call(Op.RESTORE_INSTALL, timeout_s=self._cluster.timeout_s + saved.size / INSTALL_BYTES_S_MIN)
 
     def _pieces(self, file: SavedFile | None, size: int) -> Iterator[BackupPiece]:

@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
+import functools
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from shardkv.cli.admin_options import parse_rate, plain, selected_address, size_text, with_admin
-from shardkv.cli.main import NOT_FOUND
-from shardkv.cli.options import json_option, show
+from shardkv.cli.ending_signals import unwinding_on_signals
+from shardkv.cli.main import NOT_FOUND, UNAVAILABLE
+from shardkv.cli.options import confirm, json_option, show, yes_option
 from shardkv.cli.progress import ProgressBar, cancel_slow_message, message_when_slow
 from shardkv.cli.terminal import escaped
 from shardkv.units import counted, table
 
 if TYPE_CHECKING:
     from shardkv.admin import Admin
-    from shardkv.backup import Backup, Progress
+    from shardkv.backup import Backup, Progress, RestorePlan
 
 FIRST_LINE_S, LINE_INTERVAL_S = 2.0, 10.0
 PROBLEMS_SHOWN = 20
@@ -32,32 +36,73 @@ rate_option = click.option(
     metavar="MB/s",
     help="Maximum rate for all nodes together, such as 50 or 500K. Default: no limit.",
 )
+quiet_option = click.option(
+    "--quiet", "-q", is_flag=True, help="Print only warnings and errors, and what --json asks for."
+)
 
 
 class BackupProgress(ProgressBar):
     """A bar on a terminal, and otherwise a line now and then. Retries are printed in both cases."""
 
-    def __init__(self) -> None:
-        super().__init__("Starting", None)
+    def __init__(self, *, quiet: bool, has_bar: bool) -> None:
+        super().__init__("Starting", None, visible=has_bar and not quiet)
+        self._quiet = quiet
         self._line_at = time.monotonic() + FIRST_LINE_S
 
     def __call__(self, progress: Progress) -> None:
         cancel_slow_message()
+        if progress.warning:
+            self.print(f"Warning: {progress.warning}")
+        elif self._quiet:
+            pass
+        elif progress.notice:
+            self.print(progress.notice)
+        else:
+            self._show(progress)
+
+    def _show(self, progress: Progress) -> None:
         phase, done, total = progress.phase.capitalize(), progress.done, progress.total
         text = f"{done} of {total} shards" if phase == "Replicating" else f"{size_text(done)} of {size_text(total)}"
         if not total:
             text = "the nodes flush and compact" if phase == "Preparing" else "waiting for the nodes"
-        self.update(done, text, description=phase, total=total or None)
+        if not progress.problem:
+            self.update(done, text, description=phase, total=total or None)
         if time.monotonic() >= self._line_at and (progress.problem or not sys.stderr.isatty()):
             self._line_at = time.monotonic() + LINE_INTERVAL_S
-            self.print(f"Retrying: {escaped(progress.problem)}" if progress.problem else f"{phase}: {text}")
+            self.print(f"Retrying: {progress.problem}" if progress.problem else f"{phase}: {text}")
+
+    def print(self, text: str) -> None:
+        with suppress(OSError):  # a closed pipe or terminal is no reason to end a backup
+            super().print(escaped(text))
+
+    @contextmanager
+    def hidden(self) -> Iterator[None]:
+        if self._bar is not None:
+            self._bar.stop()
+        yield
+        if self._bar is not None:
+            self._bar.start()
+
+
+@contextmanager
+def _running(*, quiet: bool = False, when_slow: str = "") -> Iterator[BackupProgress]:
+    """Report progress, and free the locks if a signal comes. `when_slow`: a message in place of the bar."""
+    if quiet:
+        cancel_slow_message()
+    with (
+        unwinding_on_signals(),
+        message_when_slow(when_slow) if when_slow and not quiet else nullcontext(),
+        BackupProgress(quiet=quiet, has_bar=not when_slow) as progress,
+    ):
+        yield progress
 
 
 @click.group()
 def backup() -> None:
     """Create, verify and restore backups. LOCATION is a directory or s3://BUCKET/PREFIX.
 
-    S3 needs the extra s3, and reads AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL.
+    S3 needs the extra s3, and reads AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT_URL and
+    AWS_CA_BUNDLE.
 
     \b
     Example:
@@ -70,25 +115,27 @@ def backup() -> None:
 @location_argument
 @click.option("--full", is_flag=True, help="Also copy the files that LOCATION already has.")
 @rate_option
+@quiet_option
 @json_option()
 @with_admin
-def create(admin: Admin, /, location: str, **options: Any) -> None:
+def create(admin: Admin, /, location: str, quiet: bool, **options: Any) -> None:
     """Save all keyspaces as of one moment, while the cluster serves. Only new files are copied.
 
     \b
     Example:
       shardkv backup create /mnt/backups --rate 50
     """
-    with BackupProgress() as progress:
+    with _running(quiet=quiet) as progress:
         made = admin.create_backup(location, on_progress=progress, **options)
     sizes = f"{size_text(made.bytes)}, {size_text(made.copied_bytes)} of it new"
-    show(plain(made), f"Created backup {made.id}: {counted(len(made.keyspaces), 'keyspace')}, {sizes}.")
+    text = f"Created backup {made.id}: {counted(len(made.keyspaces), 'keyspace')}, {sizes}."
+    show(plain(made), None if quiet else text)
 
 
 @backup.command("list")
 @location_argument
 @json_option()
-def list_command(location: str) -> None:
+def list_command(location: str) -> int:
     """List the backups, oldest first.
 
     \b
@@ -97,18 +144,21 @@ def list_command(location: str) -> None:
     """
     from shardkv.backup import list_backups
 
-    with message_when_slow("Reading the manifests ..."):
-        backups = list_backups(location)
+    with _running(when_slow="Reading the manifests ...") as progress:
+        backups = list_backups(location, on_progress=progress)
     show({"backups": plain(backups)}, _listing(backups, location))
+    return UNAVAILABLE if any(each.state == "unreadable" for each in backups) else 0
 
 
 @backup.command(short_help="Check that backups are intact.")
 @location_argument
 @click.option("--id", help="Check only the backup with this id or number.")
 @click.option("--quick", is_flag=True, help="Compare only the sizes of the files.")
+@quiet_option
 @json_option()
-def verify(location: str, **options: Any) -> int:
-    """Read every file and compare its checksum. Exits with 1 if a backup is damaged, or none is complete.
+def verify(location: str, quiet: bool, **options: Any) -> int:
+    """Read every file and compare its checksum. Exits with 1 if a backup is damaged, or none is complete, and with 3
+    if a file cannot be read.
 
     \b
     Example:
@@ -116,11 +166,18 @@ def verify(location: str, **options: Any) -> int:
     """
     from shardkv.backup import verify_backups
 
-    with BackupProgress() as progress:
+    with _running(quiet=quiet) as progress:
         result = verify_backups(location, on_progress=progress, **options)
-    intact = sum(each.state == "complete" for each in result.backups)
-    show(plain(result), f"{_listing(result.backups, location)}\nIntact: {intact} of {len(result.backups)}.")
-    return 0 if result.ok else NOT_FOUND
+    states = [each.state for each in result.backups]
+    lines = [_listing(result.backups, location), f"Intact: {states.count('complete')} of {len(states)}."]
+    if "damaged" in states:
+        lines.insert(
+            1, "Run `shardkv backup create`: it copies such files again, as far as the cluster still has them."
+        )
+    show(plain(result), None if quiet and result.ok else "\n".join(lines))
+    if result.ok:
+        return 0
+    return UNAVAILABLE if "unreadable" in states and "damaged" not in states else NOT_FOUND
 
 
 @backup.command(short_help="Delete old backups and unused files.")
@@ -128,9 +185,13 @@ def verify(location: str, **options: Any) -> int:
 @click.option("--keep", type=int, metavar="N", help="Keep the newest N backups of each cluster. Default: all.")
 @click.option("--id", "ids", multiple=True, help="Delete the backup with this id or number. Can be repeated.")
 @click.option("--dry-run", is_flag=True, help="Only show what would be deleted.")
+@click.option("--force", is_flag=True, help="Prune although files are unaccounted for. Backups out of sight are lost.")
+@quiet_option
 @json_option()
-def prune(location: str, **options: Any) -> None:
+def prune(location: str, quiet: bool, **options: Any) -> None:
     """Delete old and incomplete backups, and the files that no remaining one uses.
+
+    Deletes nothing if LOCATION does not look as it was left. Spares backups that are being restored or verified.
 
     \b
     Example:
@@ -138,11 +199,13 @@ def prune(location: str, **options: Any) -> None:
     """
     from shardkv.backup import prune_backups
 
-    with message_when_slow("Pruning ..."):
-        result = prune_backups(location, **options)
+    with _running(quiet=quiet, when_slow="Pruning ...") as progress:
+        result = prune_backups(location, on_progress=progress, **options)
     verb = "Would delete" if options["dry_run"] else "Deleted"
     summary = f"{verb} {size_text(result.freed_bytes)}, leaving {counted(len(result.kept), 'backup')}."
-    show(plain(result), "\n".join([*(f"{verb} backup {id}." for id in result.removed), summary]))
+    lines = [f"{verb} backup {id}." for id in result.removed]
+    lines += [f"Spared backup {id}, which is being read." for id in result.spared]
+    show(plain(result), None if quiet else "\n".join([*lines, summary]))
 
 
 @backup.command(short_help="Restore a backup into a running cluster.")
@@ -155,10 +218,14 @@ def prune(location: str, **options: Any) -> None:
 @click.option("--users", is_flag=True, help="Also add the saved users that do not exist.")
 @click.option("--settings", is_flag=True, help="Also apply the saved `cluster settings`.")
 @rate_option
+@yes_option
+@quiet_option
 @json_option()
 @with_admin
-def restore(admin: Admin, /, location: str, keyspace: str | None, **options: Any) -> None:
+def restore(admin: Admin, /, location: str, keyspace: str | None, yes: bool, quiet: bool, **options: Any) -> None:
     """Restore a backup into a running cluster of any size. If it is interrupted, run it again.
+
+    With --replace, it first names the cluster, the backup and the keyspaces, and asks on a terminal.
 
     \b
     Example:
@@ -167,15 +234,16 @@ def restore(admin: Admin, /, location: str, keyspace: str | None, **options: Any
     """
     if keyspace is None:
         keyspace = (click.get_current_context().find_root().obj or {}).get("keyspace")
-    with BackupProgress() as progress:
-        result = admin.restore_backup(location, keyspace=keyspace, on_progress=progress, **options)
+    with _running(quiet=quiet) as progress:
+        on_plan = functools.partial(_confirm, progress, yes=yes, quiet=quiet) if options["replace"] else None
+        result = admin.restore_backup(location, keyspace=keyspace, on_progress=progress, on_plan=on_plan, **options)
     rows = [(each.name, str(each.shards), str(each.replicas), size_text(each.bytes)) for each in result.keyspaces]
     lines = [
         f"Restored backup {result.id} into the cluster at {selected_address()}.",
         table(("keyspace", "shards", "replicas", "size"), rows),
         *([f"Added users: {', '.join(result.users)}."] if result.users else []),
     ]
-    show(plain(result), "\n".join(lines))
+    show(plain(result), None if quiet else "\n".join(lines))
     for each in result.keyspaces:
         if each.replicas < each.saved_replicas and options["replicas"] is None:
             click.echo(
@@ -185,11 +253,27 @@ def restore(admin: Admin, /, location: str, keyspace: str | None, **options: Any
             )
 
 
+def _confirm(progress: BackupProgress, plan: RestorePlan, *, yes: bool, quiet: bool) -> None:
+    asks = not yes and sys.stdin.isatty() and sys.stderr.isatty()
+    if quiet and not asks:
+        return
+    saved = plan.backup
+    origin = "this cluster" if saved.cluster_id == plan.cluster_id else f"another cluster ({saved.cluster_id[:8]})"
+    lines = [
+        f"Restoring backup {saved.id} of {origin} into the cluster at {selected_address()} ({plan.cluster_id[:8]}).",
+        *([f"This deletes the current data of: {', '.join(plan.replaced)}."] if plan.replaced else []),
+        *([f"This creates: {', '.join(plan.created)}."] if plan.created else []),
+    ]
+    with progress.hidden(), suppress(BrokenPipeError):
+        confirm(escaped("\n".join(lines)), yes=not asks)
+
+
 @backup.command(short_help="Remove the lock of a command that was killed.")
 @location_argument
 @json_option()
 def unlock(location: str) -> None:
-    """Remove the lock that a killed `create` or `prune` left on S3. First make sure that it no longer runs.
+    """Remove the lock that a killed `create` or `prune` left on S3, without waiting for it to expire. First make
+    sure that the command no longer runs.
 
     \b
     Example:
@@ -197,7 +281,8 @@ def unlock(location: str) -> None:
     """
     from shardkv.backup import unlock_backups
 
-    removed = unlock_backups(location)
+    with _running(when_slow="Reading the lock ...") as progress:
+        removed = unlock_backups(location, on_progress=progress)
     show({"unlocked": removed}, "Removed the lock." if removed else "There is no lock.")
 
 

@@ -10,12 +10,14 @@ another node may have served in the meantime.
 from __future__ import annotations
 
 import asyncio
+import errno
 from contextlib import closing
 from functools import partial
 
+import google_crc32c
 from msgspec.structs import replace
 
-from shardkv.errors import DiskFull, InvalidArgument, ShardUnavailable
+from shardkv.errors import Corruption, DiskFull, InvalidArgument, ShardUnavailable, StorageError
 from shardkv.wire.backup import DUMP, BackupPiece, BackupPinned, BackupRead, PinnedShard
 from shardkv.wire.frames import encode, shard_of
 from shardkv_node.backup.dump_file import DumpFile
@@ -41,6 +43,8 @@ class Cut:
         self._dumps: dict[int, DumpFile] = {}
         self._hold: asyncio.TimerHandle | None = None
         self._confirmed = False
+        self._read_so_far = ("", 0, 0)
+        """The path of the table that is being read, the next offset, and the checksum up to there."""
         self._ended = ""
 
     async def pin(self) -> BackupPinned:
@@ -95,10 +99,27 @@ class Cut:
             if meta is None:
                 raise InvalidArgument(f"File {request.name!r} is not part of shard {request.shard}.")
             failpoint("backup.table")
-            read = partial(_read, self._context.vfs, pin.path(request.name), meta, request.offset, size)
-            return await self._context.in_thread(read)
+            return await self._read_table(pin.path(request.name), meta, request.offset, size)
         finally:
             self._check_open()  # the dump of a closed pin ends early
+
+    async def _read_table(self, path: str, meta: TableMeta, offset: int, size: int) -> BackupPiece:
+        """Report damage to the store, so that a healthy replica takes over."""
+        try:
+            piece = await self._context.in_thread(partial(_read, self._context.vfs, path, meta, offset, size))
+            if not offset:
+                self._read_so_far = (path, 0, 0)
+            if self._read_so_far[:2] == (path, offset):
+                crc32c = google_crc32c.extend(self._read_so_far[2], piece.data)
+                self._read_so_far = (path, offset + len(piece.data), crc32c)
+                if piece.crc32c not in (None, crc32c):
+                    expected, got = f"{meta.crc32c:08x}", f"{crc32c:08x}"
+                    raise Corruption("Bad checksum of a table", path=path, offset=0, expected=expected, got=got)
+        except StorageError as error:
+            if isinstance(error, Corruption) or getattr(error.__cause__, "errno", None) in (errno.EIO, errno.ENOENT):
+                self._context.store.scrub.findings.setdefault(meta.file_name, error)
+            raise
+        return piece
 
     def _pinned(self, shard: int) -> TabletPin:
         self._check_open()

@@ -12,6 +12,7 @@ import zstandard
 from shardkv.errors import InvalidArgument
 from shardkv.wire.backup import BackupPiece
 from shardkv.wire.frames import encode
+from shardkv_node.backup.size_checks import HINT, check_lists, check_size
 from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.transfer.memtable_dump import DumpSlice, decode_slice
 from shardkv_node.engine.transfer.outgoing import TabletPin
@@ -43,14 +44,19 @@ class DumpFile:
         return BackupPiece(data, None if self._unread else self._crc32c)
 
 
-def read_slices(vfs: Vfs, path: str) -> Iterator[DumpSlice]:
-    """Yield the slices of a file. Raises InvalidArgument, StorageError."""
+def read_slices(vfs: Vfs, path: str, bytes_max: int) -> Iterator[DumpSlice]:
+    """Yield the slices of a file, which have at most `bytes_max` each. Raises InvalidArgument, StorageError."""
     with closing(vfs.open_read(path)) as file:
         offset = 0
         while length := file.pread(offset, LENGTH_BYTES):
-            data = file.pread(offset + LENGTH_BYTES, int.from_bytes(length, "big"))
-            offset += LENGTH_BYTES + len(data)
+            size = int.from_bytes(length, "big")
             try:
-                yield decode_slice(zstandard.decompress(data))
-            except zstandard.ZstdError as error:
-                raise InvalidArgument(f"Invalid slice of a dump: {error}.") from error
+                check_size(size, bytes_max)
+                frame = file.pread(offset + LENGTH_BYTES, size)
+                check_size(zstandard.frame_content_size(frame), bytes_max)
+                data = zstandard.decompress(frame)
+                check_lists(data)
+            except (zstandard.ZstdError, ValueError) as error:
+                raise InvalidArgument(f"Invalid slice of a dump: {error}.", hint=HINT) from error
+            offset += LENGTH_BYTES + size
+            yield decode_slice(data)

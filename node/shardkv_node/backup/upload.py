@@ -14,6 +14,7 @@ from shardkv.control.node_steps import label_on
 from shardkv.errors import DiskFull, InvalidArgument, ShardUnavailable
 from shardkv.wire.backup import DUMP, RestoreBegin, RestoreWrite
 from shardkv_node.backup.dump_file import read_slices
+from shardkv_node.backup.size_checks import check_table_sizes, unit_bytes_max
 from shardkv_node.engine.transfer.outgoing import decode_manifest
 from shardkv_node.engine.transfer.staging import StagingImport
 from shardkv_node.runtime.failpoints import failpoint
@@ -104,7 +105,10 @@ class Upload:
         failpoint("restore.installed")
 
     def _fetch(self, found: StagingImport) -> None:
-        for each in read_slices(self._context.vfs, os.path.join(self._directory, DUMP)):
+        vfs, bytes_max = self._context.vfs, unit_bytes_max(self._context.limits)
+        for name, meta in self._manifest.files.items():
+            check_table_sizes(vfs, os.path.join(self._directory, name), meta, bytes_max)
+        for each in read_slices(vfs, os.path.join(self._directory, DUMP), bytes_max):
             found.add_slice(each)
             if found.dump_bytes > self._store.options.memtable_bytes_max // 2:
                 found.write_dump()

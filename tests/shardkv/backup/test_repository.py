@@ -1,8 +1,10 @@
 """List, verify, prune and unlock, on the golden backups."""
 
 import hashlib
+import itertools
 import json
 import random
+import shutil
 
 import pytest
 
@@ -39,7 +41,7 @@ def test_verify_finds_damage_to_each_kind_of_object(golden, kind, harm):
     assert not result.ok
     if (kind, harm) != (MANIFEST, "removed"):
         assert str(path) in result.backups[0].problems[0]
-    assert (states(golden)[1] == "complete") == (harm == "flipped" and kind != MANIFEST)
+    assert states(golden)[1] == ("incomplete" if (kind, harm) == (MANIFEST, "removed") else "damaged")
     assert verify_backups(golden, "1").ok == ("tables" not in kind)
 
 
@@ -50,9 +52,11 @@ def test_prune_deletes_only_its_own_unused_files(golden):
     for path in foreign | leftovers:
         path.write_text("x")
     before = files(golden)
-    plan = prune_backups(golden, keep=1, dry_run=True)
+    with pytest.raises(StorageError, match=r"1 table of no known backup.*--force"):
+        prune_backups(golden, keep=1)
+    plan = prune_backups(golden, keep=1, dry_run=True, force=True)
     assert files(golden) == before
-    assert prune_backups(golden, keep=1) == plan
+    assert prune_backups(golden, keep=1, force=True) == plan
     assert files(golden) & (foreign | leftovers) == foreign
     assert [(each.id[:6], each.state) for each in verify_backups(golden).backups] == [("000002", "complete")]
 
@@ -67,17 +71,24 @@ def test_prune_does_not_keep_a_damaged_backup_in_place_of_a_good_one(golden, kin
     assert verify_backups(golden).ok
 
 
-def test_an_interrupted_prune_leaves_no_damaged_backup(golden, monkeypatch):
-    def delete_one(self, names):
-        if names:
-            (golden / names[0]).unlink()
-            raise Interrupted
+def test_a_prune_that_is_interrupted_at_any_step_is_finished_by_the_next(tmp_path, monkeypatch):
+    def delete(self, names, delete=Directory.delete):
+        for name in names:
+            if next(steps) == last:
+                raise Interrupted
+            delete(self, [name])
 
-    monkeypatch.setattr(Directory, "delete", delete_one)
-    while len(states(golden)) == 2:
-        with pytest.raises(Interrupted):
-            prune_backups(golden, keep=1)
-        assert verify_backups(golden).ok
+    monkeypatch.setattr(Directory, "delete", delete)
+    for last in itertools.count():
+        location, steps = shutil.copytree(GOLDEN, tmp_path / str(last)), itertools.count()
+        try:
+            prune_backups(location, ids=["2"])
+            break
+        except Interrupted:
+            assert verify_backups(location).ok
+        prune_backups(location)
+        assert states(location) == ["complete"]
+    assert last > 3
 
 
 def test_a_running_command_keeps_its_lock(golden):
@@ -95,6 +106,7 @@ def test_a_running_command_keeps_its_lock(golden):
 def test_a_later_format_is_named_and_not_pruned(golden):
     path = min(golden.glob(MANIFEST))
     path.write_bytes(path.read_bytes().replace(b"backup 1 ", b"backup 2 "))
+    assert states(golden) == ["complete", "unreadable"]
     assert "Upgrade" in list_backups(golden)[1].problems[0]
     with pytest.raises(UnsupportedFormat):
         prune_backups(golden, keep=1)

@@ -1,0 +1,66 @@
+"""Chooses the backup to restore, and keeps `prune` away from it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+from shardkv.backup.cluster import Cluster
+from shardkv.backup.format import Damage, Manifest
+from shardkv.backup.repository import Location, Repository, open_objects
+from shardkv.errors import InvalidArgument, UnsupportedFormat
+from shardkv.units import counted
+
+
+@contextmanager
+def opened_backup(cluster: Cluster, location: Location, id: str | None) -> Iterator[tuple[Repository, Manifest]]:
+    """Yield backup `id`, by default the newest. Raises InvalidArgument if that is probably not the one meant."""
+    repository = Repository(open_objects(location, cluster.on_progress))
+    chosen = repository.find(id)
+    pruned = InvalidArgument(
+        f"Backup {chosen} was deleted by `backup prune`.", hint="No keyspace was replaced. See `shardkv backup list`."
+    )
+    try:
+        with repository.held(chosen) as exists:
+            if not exists and repository.has_manifest(chosen):
+                raise pruned
+            manifest = repository.manifest(chosen)
+            if id is None:
+                document = cluster.topology().cluster
+                _check_newest(repository, manifest, document.cluster_id if document is not None else "")
+            yield repository, manifest
+    except Damage as error:
+        if chosen in repository.finished and repository.is_pruned(chosen):  # this reader could not announce itself
+            raise pruned from error
+        error.hint = "No keyspace was replaced. Find an intact backup with `shardkv backup verify`, and pass its --id."
+        raise
+    finally:
+        repository.warn_of_unmarked(cluster.on_progress)
+
+
+def _check_newest(repository: Repository, newest: Manifest, cluster_id: str) -> None:
+    if newest.cluster_id == cluster_id and newest.files:
+        return
+    latest: dict[tuple[str, bool], Manifest] = {}  # by cluster, and by whether it has data
+    for id in repository.finished:
+        with suppress(Damage, UnsupportedFormat):  # neither could be restored
+            manifest = repository.manifest(id)
+            latest[manifest.cluster_id, bool(manifest.files)] = manifest
+    if newest.cluster_id != cluster_id and any(owner == cluster_id for owner, _ in latest):
+        reason = "is another cluster's, although this cluster has its own there"
+    elif not newest.files and any(has_data and owner != newest.cluster_id for owner, has_data in latest):
+        reason = "is empty, while another cluster's has data"
+    else:
+        return
+    choices = [_choice(each, cluster_id) for each in sorted(latest.values(), key=lambda each: each.id)]
+    raise InvalidArgument(
+        f"The newest backup in {repository.location} {reason}.",
+        detail={"choices": sorted(each.id for each in latest.values())},
+        hint="\n".join(["Nothing was changed. Choose one:", *choices]),
+    )
+
+
+def _choice(manifest: Manifest, cluster_id: str) -> str:
+    owner = "this cluster" if manifest.cluster_id == cluster_id else f"cluster {manifest.cluster_id[:8]}"
+    size = sum(file.size for file in manifest.files.values())
+    return f"  --id {manifest.id}   {owner}, {counted(len(manifest.keyspaces), 'keyspace')}, {size:,} bytes"

@@ -1,0 +1,119 @@
+"""Deletes old backups, and the files that no other one uses.
+
+Invariants: nothing is deleted while a backup may be out of sight (records.py), or while one that would remain is not
+known to be usable. A backup that is being read remains. No manifest outlives its files.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from contextlib import nullcontext, suppress
+
+from shardkv.backup.format import COMPLETE, DELETING, MANIFEST, STARTED, Damage, name_in, record_of
+from shardkv.backup.objects import Outage
+from shardkv.backup.records import doubts
+from shardkv.backup.repository import Location, Repository, open_objects
+from shardkv.backup.results import OnProgress, Pruned
+from shardkv.backup.transfer import ignore
+from shardkv.errors import DiskFull, InvalidArgument, StorageError, UnsupportedFormat
+
+DELETES_PER_LOCK_CHECK = 1000
+
+
+def prune_backups(
+    location: Location,
+    *,
+    keep: int | None = None,
+    ids: Iterable[str] = (),
+    dry_run: bool = False,
+    force: bool = False,
+    on_progress: OnProgress | None = None,
+) -> Pruned:
+    """Delete incomplete backups, those in `ids`, and all but the newest `keep` of each cluster; then unused files.
+
+    A backup that a restore or verify is reading is spared. `force`: continue although the location does not look as it
+    was left, which destroys any backup that is out of sight.
+
+    Raises StorageError, and deletes nothing, in that case without `force`, and if a backup that would remain is
+    damaged. Raises StoreLocked while a backup runs.
+    """
+    if keep is not None and keep < 1:
+        raise InvalidArgument(f"Cannot keep {keep} backups.", hint="Keep at least one, or name those to delete.")
+    objects = open_objects(location, on_progress or ignore)
+    if not (repository := Repository(objects)).sizes and not repository.ids:
+        raise InvalidArgument(f"There are no backups in {objects.location}.")
+    with nullcontext(lambda: None) if dry_run else objects.locked() as check_lock:
+        repository = Repository(objects)
+        unwanted = {*map(repository.find, [ids] if isinstance(ids, str) else ids)}
+        if force:
+            unwanted |= {id for id in repository.finished if not repository.has_manifest(id)}
+        else:
+            for problem, advice in doubts(repository, unwanted):
+                raise StorageError(problem, hint=f"Nothing was deleted. {advice}")
+        retained = _retained(repository, keep, unwanted)
+        expired = [id for id in repository.ids if id not in retained]
+        spared = objects.being_read(expired)
+        if not dry_run:
+            check_lock()
+            _record(repository, COMPLETE, retained)
+            _record(repository, DELETING, {*expired} - spared)
+            spared |= objects.being_read(expired)  # a reader that comes later than this sees the record
+        spared = {id for id in spared if repository.has_manifest(id)}
+        kept = [id for id in repository.ids if id in retained or id in spared]
+        needed = {name for id in kept for name in (name_in(id, STARTED), name_in(id, MANIFEST))}
+        needed.update(*(repository.manifest(id).files for id in kept))
+        removed, unused = [id for id in expired if id not in spared], sorted(repository.sizes.keys() - needed)
+        if not dry_run:
+            _record(repository, COMPLETE, spared)
+            _delete(repository, removed, unused, sorted(spared), check_lock)
+        return Pruned(removed, kept, sum(repository.sizes[name] for name in unused), sorted(spared))
+
+
+def _retained(repository: Repository, keep: int | None, unwanted: set[str]) -> set[str]:
+    """Return the backups that the retention keeps. Raises StorageError if one of them may be unusable."""
+    retained: set[str] = set()
+    by_cluster = Counter[str]()
+    for id in [id for id in reversed(repository.finished) if id not in unwanted]:
+        try:
+            manifest = repository.manifest(id)
+            by_cluster[manifest.cluster_id] += 1
+            if keep is not None and by_cluster[manifest.cluster_id] > keep:
+                continue
+            for known in filter(None, map(repository.known_error, manifest.files.values())):
+                raise known
+        except (Outage, UnsupportedFormat):
+            raise
+        except StorageError as error:
+            advice = f"To delete the damaged backup too, add `--id {id}`."
+            if not isinstance(error, Damage):
+                advice = error.hint or "Run `shardkv backup verify` once it can be read."
+            error.hint = f"Nothing was deleted. {advice}"
+            raise
+        retained.add(id)
+    return retained
+
+
+def _record(repository: Repository, kind: str, ids: set[str]) -> None:
+    with suppress(DiskFull):  # pruning is the remedy for that
+        for id in sorted(ids - repository.records[kind]):
+            repository.objects.write(record_of(id, kind), [])
+
+
+def _delete(
+    repository: Repository, removed: list[str], unused: list[str], spared: list[str], check_lock: Callable[[], None]
+) -> None:
+    remaining = repository.sizes.keys() - {*unused}
+    manifests = {name_in(id, MANIFEST) for id in removed}
+    explanations = {record_of(id, kind) for kind, ids in repository.records.items() if kind != COMPLETE for id in ids}
+    steps = (
+        [record_of(id, DELETING) for id in spared] + [record_of(id, COMPLETE) for id in removed],
+        sorted(manifests),
+        [name for name in unused if name not in manifests],
+        sorted(mark for mark in repository.marks if mark.rpartition(".")[0] not in remaining),
+        sorted(explanations | {record_of(id, DELETING) for id in removed}),
+    )
+    for names in steps:
+        for first in range(0, len(names), DELETES_PER_LOCK_CHECK):
+            check_lock()
+            repository.objects.delete(names[first : first + DELETES_PER_LOCK_CHECK])

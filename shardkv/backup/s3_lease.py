@@ -1,0 +1,230 @@
+"""Leases on S3: the lock, and the marks of readers. Each is an object that its holder rewrites until it deletes it.
+
+A lease has expired if its process is known to be dead, or if it was not rewritten for `lease_s`. Only the server's
+clock and durations measure that, so the clocks of the machines may differ. A holder checks its lease before each step
+that needs it, and no request is retried for as long as a checked lease lasts.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+
+from shardkv.backup.format import READERS, Missing
+from shardkv.backup.results import Progress
+from shardkv.backup.s3_requests import Conflict, Requests
+from shardkv.errors import StorageError, StoreLocked
+
+LEASE_S = 180.0
+RENEW_INTERVAL_S = 10.0
+UNRENEWED_LEASE_S = 86_400.0
+"""For the lock of version 0.2.0, which does not renew it, and for one that cannot be decoded."""
+POLL_INTERVAL_S = 1.0
+RELEASE_PATIENCE_S = 5.0
+"""How long a command that has failed or was interrupted tries to free its lease."""
+LEASE_BYTES_MAX = 4096
+
+
+class Holder(msgspec.Struct, frozen=True):
+    """The contents of a lease, as JSON."""
+
+    host: str
+    pid: Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)]
+    pid_space: str
+    token: str
+    lease_s: float = UNRENEWED_LEASE_S
+    renewals: int = 0
+
+    @property
+    def is_alive(self) -> bool | None:
+        """None: that cannot be seen from here."""
+        if not self.pid_space or self.pid_space != _pid_space():
+            return None
+        try:
+            with suppress(PermissionError):
+                os.kill(self.pid, 0)
+        except ProcessLookupError:
+            return False
+        return True
+
+
+@dataclass(frozen=True)
+class StoredLease:
+    holder: Holder
+    e_tag: str
+    written_s: float
+    """By the server's clock."""
+
+    def has_expired(self, server_s: float) -> bool:
+        return self.holder.is_alive is False or server_s - self.written_s > self.holder.lease_s
+
+
+def _pid_space() -> str:
+    """Identify the processes that this one can see; containers can share a host name. Empty: unknown."""
+    try:
+        return f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()} {os.readlink('/proc/self/ns/pid')}"
+    except OSError:
+        return ""
+
+
+def read_lease(requests: Requests, name: str, patience_s: float | None = None) -> StoredLease | None:
+    def get() -> StoredLease:
+        found, holder = requests.store.get(name), Holder("", 0, "", "")
+        meta = found.meta
+        if meta["size"] <= LEASE_BYTES_MAX:
+            with suppress(msgspec.MsgspecError, UnicodeError, RecursionError):
+                holder = msgspec.json.decode(bytes(found.bytes()), type=Holder)
+        return StoredLease(holder, meta["e_tag"] or "", meta["last_modified"].timestamp())
+
+    try:
+        return requests.retrying("read", name, get, patience_s=patience_s)
+    except Missing:
+        return None
+
+
+def server_time(requests: Requests) -> float:
+    """Return the time that the server gives to a new object."""
+    name, store = f"{READERS}/clock.{os.urandom(8).hex()}", requests.store
+    requests.retrying("write", name, lambda: store.put(name, b""))
+    try:
+        return requests.retrying("read", name, lambda: store.head(name))["last_modified"].timestamp()
+    finally:
+        with suppress(StorageError):  # left for `prune`
+            requests.once("delete", name, lambda: store.delete(name))
+
+
+def repeat_in_background(function: Callable[[], None], interval_s: float) -> Callable[[], None]:
+    """Call `function` in a thread after each interval. Return a function that ends this."""
+    stopped = threading.Event()
+
+    def run() -> None:
+        while not stopped.wait(interval_s):
+            function()
+
+    threading.Thread(target=run, name="backup-lease", daemon=True).start()
+    return stopped.set
+
+
+class Lease:
+    def __init__(self, requests: Requests, name: str) -> None:
+        self._requests = requests
+        self._name = name
+        self._me = Holder(socket.gethostname(), os.getpid(), _pid_space(), os.urandom(8).hex(), LEASE_S)
+        self._renewing = threading.Lock()
+        self._renewed_at = 0.0
+        self._may_exist = False
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """Raises StoreLocked if another process holds the lease."""
+        patience_s: float | None = RELEASE_PATIENCE_S
+        stop = None
+        try:
+            self._take()
+            stop = repeat_in_background(self._renew, RENEW_INTERVAL_S)
+            yield
+            patience_s = None
+        finally:
+            try:
+                if stop is not None:
+                    stop()
+                self._release(patience_s)
+            except KeyboardInterrupt:  # a signal came just now
+                self._release(RELEASE_PATIENCE_S)
+                raise
+
+    def _take(self) -> None:
+        found = read_lease(self._requests, self._name)
+        if found is not None and found.holder.is_alive is not False:
+            found = self._wait_for_expiry(found)
+        self._put(found)
+        self.check()
+
+    def _wait_for_expiry(self, first: StoredLease) -> StoredLease | None:
+        """Return the expired lease, or None if it was freed. Raises StoreLocked at the first sign of life."""
+        holder, server_s, started = first.holder, server_time(self._requests), time.monotonic()
+        server_s = max(server_s, first.written_s)
+        found: StoredLease | None = first
+        while found is not None and not first.has_expired(server_s + time.monotonic() - started):
+            if found.holder != holder or holder.is_alive or holder.lease_s > LEASE_S:
+                raise self._taken_by(found)
+            waiting = (
+                f"Waiting for the lock of {_who(found)}, which expires within {holder.lease_s:g} s unless renewed."
+            )
+            self._requests.report(Progress("preparing", problem=waiting))
+            time.sleep(POLL_INTERVAL_S)
+            found = read_lease(self._requests, self._name)
+        if found is not None and found.holder != holder:
+            raise self._taken_by(found)
+        return found
+
+    def _put(self, old: StoredLease | None) -> None:
+        """Replace exactly `old`. A conflict proves nothing: an earlier try of this put may have arrived."""
+        self._me = msgspec.structs.replace(self._me, renewals=self._me.renewals + 1)
+        name, data, store, started = self._name, msgspec.json.encode(self._me), self._requests.store, time.monotonic()
+        self._may_exist = True
+        with suppress(Conflict, Missing):
+            if old is None:
+                self._requests.retrying("write", name, lambda: store.put(name, data, mode="create"))
+            else:
+                self._requests.retrying("replace", name, lambda: store.put(name, data, mode={"e_tag": old.e_tag}))
+            self._renewed_at = started
+
+    def _mine(self) -> StoredLease:
+        found = read_lease(self._requests, self._name)
+        if found is None or found.holder.token != self._me.token:
+            raise self._taken_by(found)
+        return found
+
+    def check(self) -> None:
+        """Make sure that the lease is held, and far from expiring. Raises StoreLocked."""
+        with self._renewing:
+            found = self._mine()
+            while time.monotonic() - self._renewed_at > LEASE_S / 3:
+                self._put(found)
+                found, before = self._mine(), found
+                if found.holder == before.holder:
+                    raise StorageError(f"The server of {self._requests.location} refuses to renew {self._name}.")
+
+    def _renew(self) -> None:
+        with self._renewing, suppress(StorageError):  # `check` reports it
+            if self._may_exist:
+                self._put(self._mine())
+
+    def _release(self, patience_s: float | None) -> None:
+        requests, name = self._requests, self._name
+        if not self._may_exist:
+            return
+        is_locked = self._renewing.acquire(timeout=RELEASE_PATIENCE_S)
+        try:
+            found = read_lease(requests, name, patience_s)
+            if found is not None and found.holder.token == self._me.token:
+                requests.retrying("delete", name, lambda: requests.store.delete([name]), patience_s=patience_s)
+            self._may_exist = False
+        except StorageError as error:
+            if self._renewed_at:
+                warning = f"The lock was not released, and expires in {LEASE_S:g} s. {error.message}"
+                requests.report(Progress("copying", warning=warning))
+        finally:
+            if is_locked:
+                self._renewing.release()
+
+    def _taken_by(self, found: StoredLease | None) -> StoreLocked:
+        location = self._requests.location
+        return StoreLocked(
+            f"The lock of {location} was taken by {_who(found)}.",
+            hint=f"Wait for it. If it no longer runs, its lock expires; or use `shardkv backup unlock {location}`.",
+        )
+
+
+def _who(found: StoredLease | None) -> str:
+    return f"process {found.holder.pid} on {found.holder.host}" if found and found.holder.pid else "another command"

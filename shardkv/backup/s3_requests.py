@@ -1,0 +1,173 @@
+"""`Requests`: calls to obstore that outlast an outage, and errors that name their cause.
+
+The retries are made here, because those of obstore cannot be interrupted, report nothing, and repeat hopeless requests.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import threading
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any, TypeVar, cast
+
+from obstore.exceptions import AlreadyExistsError, PreconditionError
+from obstore.store import S3Store
+
+from shardkv.backup.format import Missing
+from shardkv.backup.objects import Outage
+from shardkv.backup.results import OnProgress, Progress
+from shardkv.backup.s3_settings import SET_KEYS, read_settings
+from shardkv.errors import InvalidArgument, StorageError
+
+OUTAGE_S = 90.0
+"""How long a request is retried after its first failure."""
+PAUSE_MIN_S, PAUSE_MAX_S = 0.1, 5.0
+SILENCE_S = 30.0
+"""A download fails if nothing arrives for this long. obstore would count the time of an upload as silence."""
+NEVER = timedelta(days=30)
+REASON_CHARS_MAX = 300
+
+HINT = "Check the bucket, and AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY."
+NETWORK_HINT = "Check the network, the server and AWS_ENDPOINT_URL. A new run reuses the files that have arrived."
+HINTS = {
+    "InvalidObjectState": "Restore the object from its archive tier, and remove the lifecycle rule that archives it.",
+    "Object Lock": "For a bucket with Object Lock, set AWS_CHECKSUM_ALGORITHM=sha256.",
+    "NoSuchBucket": "Create the bucket, or check its name and AWS_ENDPOINT_URL.",
+    "RequestTimeTooSkewed": "Set the clock of this machine.",
+    "ExpiredToken": "Renew AWS_SESSION_TOKEN.",
+    "redirect": "Set AWS_REGION to the region of the bucket.",
+}
+
+T = TypeVar("T")
+
+
+class Conflict(StorageError):
+    """A conditional put was refused."""
+
+
+class Transient(Outage):
+    """The server is unreachable or overloaded."""
+
+
+class Requests:
+    """Thread-safe. Only the thread that created it reports progress."""
+
+    def __init__(self, bucket: str, prefix: str, on_progress: OnProgress) -> None:
+        self.location = f"s3://{bucket}/{prefix}".rstrip("/")
+        self._bucket, self._prefix = bucket, prefix
+        self._on_progress = on_progress
+        self._thread = threading.get_ident()
+        self._settings = read_settings(os.environ)
+        self.store = self.open_store({"timeout": NEVER, "read_timeout": timedelta(seconds=SILENCE_S)})
+
+    def open_store(self, timeouts: dict[str, timedelta], *, retries: bool = False) -> S3Store:
+        """The user's variables override `timeouts`. Raises InvalidArgument."""
+        options = timeouts | self._settings.client_options
+        try:
+            return S3Store(
+                self._bucket,
+                prefix=self._prefix or None,
+                config=cast(Any, self._settings.config),
+                client_options=cast(Any, options),
+                retry_config={
+                    "max_retries": 1000 if retries else 0,
+                    "retry_timeout": timedelta(seconds=OUTAGE_S),
+                    "backoff": {"max_backoff": timedelta(seconds=PAUSE_MAX_S)},
+                },
+            )
+        except BaseException as error:
+            if not _is_from_obstore(error):
+                raise
+            reason = _first_line(str(error))
+            names = [name for name, value in os.environ.items() if name.startswith("AWS_") and f'"{value}"' in reason]
+            names += ["AWS_CA_BUNDLE"] * ("certificate" in str(error).lower())
+            hint = f"Check {' and '.join(names) or 'the address and the AWS_ variables'}."
+            raise InvalidArgument(f"Cannot open {self.location}: {reason}.", hint=hint) from None
+
+    def report(self, progress: Progress) -> None:
+        if threading.get_ident() == self._thread:
+            self._on_progress(progress)
+
+    def once(self, action: str, name: str, call: Callable[[], T]) -> T:
+        """Raises Missing, Conflict, Transient, Outage, or another StorageError."""
+        try:
+            return call()
+        except BaseException as error:
+            if not _is_from_obstore(error):
+                raise
+            raise self._explained(error, action, f"{self.location}/{name}") from error
+
+    def retrying(self, action: str, name: str, call: Callable[[], T], *, patience_s: float | None = None) -> T:
+        pause_s, end = PAUSE_MIN_S, 0.0
+        while True:
+            try:
+                return self.once(action, name, call)
+            except Transient as error:
+                end = end or time.monotonic() + (OUTAGE_S if patience_s is None else patience_s)
+                if time.monotonic() >= end:
+                    raise
+                self.report(Progress("copying", problem=error.message))
+            time.sleep(pause_s)
+            pause_s = min(2 * pause_s, PAUSE_MAX_S)
+
+    def _explained(self, error: BaseException, action: str, where: str) -> StorageError:
+        text = str(error)
+        status = int(found[1]) if (found := re.search(r"status code: (\d{3})", text)) else 0
+        reason = _reason(text, status)
+        message = f"Cannot {action} {where}: {reason}."
+        if "latest/api/token" in text or "latest/meta-data" in text:
+            message = (
+                f"Cannot {action} {where}: there are no keys, and the instance metadata service gave none: {reason}."
+            )
+            return (Transient if status >= 500 else Outage)(
+                message, hint=f"{SET_KEYS} The files in ~/.aws are not read."
+            )
+        if isinstance(error, FileNotFoundError) and "NoSuchBucket" not in text and action in ("read", "replace"):
+            return Missing(f"{where} is missing.")
+        if isinstance(error, AlreadyExistsError | PreconditionError):
+            return Conflict(message)
+        if "InvalidCertificate" in text:
+            return Outage(message, hint="For a private CA, set AWS_CA_BUNDLE to the file with its certificate.")
+        if "InvalidContentType" in text:
+            return Outage(message, hint="If the server has no TLS, start AWS_ENDPOINT_URL with http://.")
+        is_cut = not status and "HTTP error" in text and "builder error" not in text
+        if (
+            is_cut
+            or status in (408, 429)
+            or (status >= 500 and status not in (501, 507))
+            or "<Code>RequestTimeout<" in text
+        ):
+            return Transient(message, hint=NETWORK_HINT)
+        return StorageError(message, hint=next((hint for sign, hint in HINTS.items() if sign in text), HINT))
+
+
+def _is_from_obstore(error: BaseException) -> bool:
+    """A panic of its Rust code is not an `Exception`."""
+    return isinstance(error, Exception) or type(error).__name__ == "PanicException"
+
+
+def _first_line(text: str) -> str:
+    return text.partition("\n")[0].removeprefix("Generic S3 error: ")[:REASON_CHARS_MAX].rstrip(". :")
+
+
+def _reason(text: str, status: int) -> str:
+    """Find the cause in an error of obstore, which has it only in the dump of its Rust value."""
+    if found := re.search("<Message>(.*?)</Message>", text):
+        return _first_line(found[1]) + f" (status {status})" * bool(status)
+    if status:
+        return f"the server answered with status {status}"
+    if found := re.search(r"InvalidCertificate\(\s*(?:Other\(\s*OtherError\(\s*)?(\w+)", text):
+        return f"the server's certificate is not trusted ({found[1]})"
+    if "InvalidContentType" in text:
+        return "the server does not answer with TLS"
+    if "dns error" in text:
+        return "the server's name cannot be resolved"
+    if "TimedOut" in text:
+        return "the server did not answer in time"
+    if "IncompleteMessage" in text or "IncompleteBody" in text:
+        return "the server closed the connection"
+    found = re.search(r'Os \{.*?message: "(.*?)"', text, re.DOTALL)
+    return _first_line(found[1] if found else text)

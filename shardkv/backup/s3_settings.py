@@ -1,0 +1,122 @@
+"""Checks the AWS_ variables, and turns them into arguments of obstore, which reads most of them by itself.
+
+A variable that obstore would ignore, or panic at, is passed on or refused by name. No message shows a secret.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+from shardkv.errors import InvalidArgument
+
+ENDPOINTS = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+"""The first one that is set counts."""
+KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
+METADATA = ("AWS_METADATA_ENDPOINT", "AWS_EC2_METADATA_SERVICE_ENDPOINT")
+REGIONS = ("AWS_REGION", "AWS_DEFAULT_REGION")
+PROFILES = ("AWS_PROFILE", "AWS_DEFAULT_PROFILE", "AWS_SHARED_CREDENTIALS_FILE")
+ROLES = (
+    ("AWS_ROLE_ARN", "AWS_WEB_IDENTITY_TOKEN_FILE"),
+    ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",),
+    ("AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"),
+)
+CLIENT_OPTIONS = """allow_http allow_invalid_certificates connect_timeout default_content_type http1_only http2_only
+    disable_system_certificates http2_keep_alive_interval http2_keep_alive_timeout http2_keep_alive_while_idle
+    http2_max_frame_size pool_idle_timeout pool_max_idle_per_host proxy_ca_certificate proxy_excludes proxy_url
+    randomize_addresses read_timeout timeout user_agent""".split()  # noqa: SIM905
+"""obstore drops the variables of these as soon as one option is passed."""
+SET_KEYS = "Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY."
+
+
+@dataclass(frozen=True)
+class S3Settings:
+    config: dict[str, Any]
+    client_options: dict[str, Any]
+    has_keys: bool
+
+
+def read_settings(variables: Mapping[str, str]) -> S3Settings:
+    """Raises InvalidArgument."""
+    for name in (*KEYS, "AWS_SESSION_TOKEN", "AWS_TOKEN"):
+        if not re.fullmatch(r"[ -~]*", variables.get(name, "")):
+            raise InvalidArgument(
+                f"{name} contains a line break or another character that no key has.",
+                hint="Remove it. For a Kubernetes Secret, encode the key with `echo -n`.",
+            )
+    for name in REGIONS:
+        if not re.fullmatch(r"[\w.-]*", variables.get(name, ""), re.ASCII):
+            raise InvalidArgument(
+                f"{name} is {variables[name]!r}, which is not a region.", hint="Use one like eu-west-1."
+            )
+    endpoint = _url(variables, ENDPOINTS)
+    for name in ("AWS_USE_FIPS_ENDPOINT", "AWS_USE_DUALSTACK_ENDPOINT"):
+        if _is_true(variables, name) and not endpoint:
+            raise InvalidArgument(f"{name} is not supported.", hint="Set AWS_ENDPOINT_URL to that endpoint.")
+    has_keys = any(name in variables for name in KEYS)
+    _check_credentials(variables, has_keys=has_keys)
+    options: dict[str, Any] = {
+        key: variables[name] for key in CLIENT_OPTIONS if (name := f"AWS_{key.upper()}") in variables
+    }
+    if endpoint.lower().startswith("http://"):
+        options["allow_http"] = True
+    if path := variables.get("AWS_CA_BUNDLE"):
+        options["root_certificate"] = _certificates(path)
+    config = {"endpoint": endpoint, "metadata_endpoint": "" if has_keys else _url(variables, METADATA).rstrip("/")}
+    return S3Settings({key: value for key, value in config.items() if value}, options, has_keys)
+
+
+def _is_true(variables: Mapping[str, str], name: str) -> bool:
+    return variables.get(name, "").lower() in ("true", "1", "yes", "on", "y")
+
+
+def _url(variables: Mapping[str, str], names: tuple[str, ...]) -> str:
+    for name in [name for name in names if name in variables][:1]:
+        text = variables[name]
+        try:
+            is_valid = re.fullmatch(r"(?i)https?://[\w.:@%~/\[\]-]+", text, re.ASCII) and urlsplit(text).port != 0
+            if is_valid and urlsplit(text).hostname:
+                return text
+        except ValueError:
+            pass
+        shown = re.sub(r"[^/]*@", "...@", text)
+        raise InvalidArgument(
+            f"{name} is {shown!r}, which is not a URL.", hint="Use one like https://s3.example.com:9000, or unset it."
+        )
+    return ""
+
+
+def _check_credentials(variables: Mapping[str, str], *, has_keys: bool) -> None:
+    """Refuse what would silently end in the credentials of the machine's role."""
+    if has_keys:
+        for name in [name for name in KEYS if not variables.get(name)]:
+            raise InvalidArgument(f"{name} is empty or not set.", hint=SET_KEYS)
+        return
+    if _is_true(variables, "AWS_SKIP_SIGNATURE"):
+        return
+    for name in filter(variables.get, PROFILES):
+        raise InvalidArgument(
+            f"{name} is set, but profiles and the files in ~/.aws are not read.",
+            hint=f'{SET_KEYS} `eval "$(aws configure export-credentials --format env)"` does that for a profile.',
+        )
+    if any(all(map(variables.get, names)) for names in ROLES):
+        return
+    for names in ROLES:
+        for name in filter(variables.get, names):
+            raise InvalidArgument(f"{name} is set, but works only with {min({*names} - {name})}.", hint="Set both.")
+    if _is_true(variables, "AWS_EC2_METADATA_DISABLED"):
+        raise InvalidArgument("There are no keys for S3, and AWS_EC2_METADATA_DISABLED is set.", hint=SET_KEYS)
+
+
+def _certificates(path: str) -> bytes:
+    try:
+        data = Path(path).read_bytes()
+    except OSError as error:
+        raise InvalidArgument(f"Cannot read AWS_CA_BUNDLE, {path}: {error.strerror}.") from None
+    if b"-----BEGIN CERTIFICATE-----" not in data:
+        raise InvalidArgument(f"AWS_CA_BUNDLE, {path}, has no certificate in PEM format.")
+    return data
