@@ -10,8 +10,10 @@ import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeVar
 
+from shardkv.backup import switch
 from shardkv.backup.choice import opened_backup
 from shardkv.backup.cluster import PAUSE_MAX_S, PAUSE_MIN_S, RETRIED, Cluster
 from shardkv.backup.format import Damage, Manifest, SavedKeyspace
@@ -21,10 +23,11 @@ from shardkv.backup.upload import Uploader
 from shardkv.control.keyspaces import active_nodes
 from shardkv.control.replica_count import is_complete
 from shardkv.control.restore import AT_ONCE_MAX, loading, shards_of, stagings
-from shardkv.control.terms import TERM_GAP
+from shardkv.control.terms import TERM_GAP, skip_terms
 from shardkv.errors import DeadlineExceeded, InvalidArgument, ShardKVError
 from shardkv.names import check_name
-from shardkv.topology.documents import CONTROLLER_SETTINGS, REPLICA_COUNTS, USERS
+from shardkv.topology.documents import CONTROLLER_SETTINGS, REPLICA_COUNTS, SHARDS, USERS
+from shardkv.topology.remedies import Advice, Step, refusal
 from shardkv.topology.view import Topology
 from shardkv.wire.frames import encode
 from shardkv.wire.messages import ADMIN_BYTES_MAX
@@ -80,21 +83,38 @@ class _Run:
     def run(self) -> Restored:
         topology = self.cluster.topology()
         targets = [self._target(topology, saved) for saved in self._selected()]
-        due = [target for target in targets if self.request.replace or not _is_swapped(topology, target)]
+        due = [target for target in targets if self.request.replace or not self._is_in_place(topology, target)]
         self._check_replaceable(topology, due)
         self._announce(topology, due)
         for target in due:
             self._stage(topology, target)
         self.cluster.retrying(lambda: self._upload(due), self._report)
-        self._swap(self._wait_replicated(due), due)
-        users = self._restore_documents()
-        for names in _batches([target.name for target in targets]):
-            self.cluster.change("restore_end", names=names)
+        term_min, remedies = self._term_min(topology)
+        self._wait_replicated(due)
+        owners = self._swap(due, term_min)
+        users, names = self._restore_documents(), [target.name for target in targets]
+        unreached = self.cluster.retrying(lambda: switch.check_switched(self.cluster, names, owners), self._report)
+        if unreached and topology.keyspace_documents.keys() & names:
+            remedies.append(switch.unreached_advice(unreached))
+        for batch in _batches(names):
+            self.cluster.change("restore_end", names=batch)
         keyspaces = [
             RestoredKeyspace(each.name, len(each.saved.shards), each.replicas, each.size, each.saved.replicas)
             for each in targets
         ]
-        return Restored(self.manifest.id, self.manifest.taken_ms, keyspaces, users)
+        return Restored(self.manifest.id, self.manifest.taken_ms, keyspaces, users, unreached, remedies)
+
+    def _is_in_place(self, topology: Topology, target: _Target) -> bool:
+        """Whether an interrupted run has already swapped this keyspace in, and nothing was written to it since."""
+        document = topology.keyspace_documents.get(target.name)
+        if document is None or document.dropped or document.restored_from != target.source:
+            return False
+        if document.restoring is not None:  # the controller finishes the swap
+            return True
+        return document.replicas == target.replicas and self.cluster.retrying(
+            lambda: switch.is_unwritten(self.cluster, self.cluster.topology(), target.name, self.manifest.term),
+            self._report,
+        )
 
     def _announce(self, topology: Topology, targets: list[_Target]) -> None:
         if self.request.on_plan is not None:
@@ -149,7 +169,8 @@ class _Run:
                 target.staging = keyspace.name
         if not target.staging:
             target.staging = f"restore-{os.urandom(4).hex()}"
-            self.cluster.change(
+            begin = partial(
+                self.cluster.change,
                 "restore_begin",
                 staging=target.staging,
                 target=target.name,
@@ -158,6 +179,12 @@ class _Run:
                 shards=saved.initial_shards,
                 replicas=target.replicas,
             )
+            try:
+                begin(term=self.manifest.term)
+            except InvalidArgument as error:
+                if "unknown field `term`" not in error.message:
+                    raise
+                begin()  # 0.2.0 does not count terms
         bounds = [(shard.start, shard.stop) for shard in sorted(saved.shards, key=lambda each: -each.size)]
         for batch in _batches(bounds):
             self.cluster.change("restore_place", staging=target.staging, bounds=batch)
@@ -179,38 +206,59 @@ class _Run:
             for batch in _batches([(shard.id, shard.node) for shard in shards]):
                 self.cluster.change("restore_loaded", staging=staging, shards=batch)
 
-    def _wait_replicated(self, targets: list[_Target]) -> Topology:
-        """Wait until all replicas are in sync, for as long as their number grows."""
+    def _wait_replicated(self, targets: list[_Target]) -> None:
+        """Wait until all replicas are in sync, for as long as their number grows. Upload lost shards again."""
         largest = max((shard.size for target in targets for shard in target.saved.shards), default=0)
         started, most, end = time.monotonic(), -1, 0.0
         while True:
             topology = self._topology(targets)
             shards = [(shard, each.replicas) for each in targets for shard in shards_of(topology, each.staging)]
             behind = [shard for shard, replicas in shards if not is_complete(shard, replicas)]
+            if any(shard.awaits_upload for shard, _ in shards):
+                self.cluster.retrying(lambda: self._upload(targets), self._report)
+                most = -1
+                continue
             if not behind:
-                return topology
+                return
             self.cluster.on_progress(Progress("replicating", len(shards) - len(behind), len(shards)))
             if (copies := sum(len(shard.isr) for shard, _ in shards)) > most:
                 rate = min(topology.settings.refill_bytes_s / 4 or REFILL_BYTES_S_MIN, REFILL_BYTES_S_MIN)
                 most, end = copies, time.monotonic() + self.cluster.timeout_s + largest / rate
             elif time.monotonic() > end:
-                raise DeadlineExceeded(
+                raise refusal(
+                    DeadlineExceeded,
                     f"{len(behind)} of {len(shards)} restored shards do not get their replicas. Nothing was replaced.",
-                    hint="See `shardkv cluster status`, then run the restore again. If a node is lost, first drop the "
-                    "keyspaces named restore-...",
+                    ("See `shardkv cluster status`, then ", Step("restore"), " again. If a node is lost, first "),
+                    (Step("drop_keyspace", keyspace=behind[0].keyspace), "."),
                 )
             time.sleep(min(PAUSE_MAX_S, PAUSE_MIN_S + (time.monotonic() - started) / 20))
 
-    def _swap(self, topology: Topology, targets: list[_Target]) -> None:
-        is_original = topology.cluster is not None and topology.cluster.cluster_id == self.manifest.cluster_id
-        term, term_min = 0, self.manifest.term + (TERM_GAP if is_original else FOREIGN_TERM_GAP)
+    def _term_min(self, topology: Topology) -> tuple[int, list[Advice]]:
+        """Return a term above those that the backup's cluster has used since, and a warning if that is in doubt."""
+        term = self.manifest.term
+        if topology.cluster is not None and topology.cluster.cluster_id == self.manifest.cluster_id:
+            return skip_terms(term, TERM_GAP), []
+        gap = skip_terms(term, FOREIGN_TERM_GAP) - term
+        warning = Advice(
+            "This data has been restored very often. New versions and fencing numbers are above those of the original "
+            f"cluster only if its nodes were started fewer than {gap:,} times after the backup."
+        )
+        return term + gap, [warning] if gap < TERM_GAP else []
+
+    def _swap(self, targets: list[_Target], term_min: int) -> set[str]:
+        """Swap the stagings in. Return the primaries of the shards that they replace."""
         for target in targets:  # this waits for their nodes, so it must precede the last look for data
             self.cluster.change("restore_swap", staging=target.staging, term_min=term_min, only_check=True)
-        topology = self._topology(targets)
+        topology, term = self._topology(targets), 0
+        owners = switch.owners_of(topology, [target.name for target in targets])
+        keys = [f"{SHARDS}{shard.id}" for target in targets for shard in shards_of(topology, target.staging)]
+        revision = max(map(topology.revision_of, keys), default=0)
+        self.cluster.retrying(lambda: switch.check_following(self.cluster, topology, owners, revision), self._report)
         self._check_replaceable(topology, targets[1:])
         for target in targets:
             self._check_replaceable(topology, [target])
             term = self.cluster.change("restore_swap", staging=target.staging, term_min=term_min, term=term)["term"]
+        return owners
 
     def _restore_documents(self) -> list[str]:
         written = [
@@ -220,12 +268,6 @@ class _Run:
             and self.cluster.change("restore_document", key=key, value=value)["written"]
         ]
         return sorted(key.removeprefix(USERS) for key in written if key.startswith(USERS))
-
-
-def _is_swapped(topology: Topology, target: _Target) -> bool:
-    """Whether an interrupted run has already put this keyspace in place."""
-    document = topology.keyspace_documents.get(target.name)
-    return document is not None and not document.dropped and document.restored_from == target.source
 
 
 def _batches(items: Sequence[T]) -> Iterator[Sequence[T]]:

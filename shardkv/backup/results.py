@@ -7,6 +7,8 @@ from typing import Literal
 
 import msgspec
 
+from shardkv.topology.remedies import Advice
+
 
 class Backup(msgspec.Struct, frozen=True):
     """A backup in a location."""
@@ -69,6 +71,10 @@ class Restored(msgspec.Struct, frozen=True):
     keyspaces: list[RestoredKeyspace]
     users: list[str]
     """The users that were added."""
+    unreached: list[str] = []
+    """The nodes that did not answer. If they still run, they may serve the data that was replaced."""
+    remedies: list[Advice] = []
+    """What the operator should know or do now."""
 
 
 class Progress(msgspec.Struct, frozen=True):

@@ -244,6 +244,8 @@ def restore(admin: Admin, /, location: str, keyspace: str | None, yes: bool, qui
         *([f"Added users: {', '.join(result.users)}."] if result.users else []),
     ]
     show(plain(result), None if quiet else "\n".join(lines))
+    for remedy in result.remedies:
+        click.echo(f"Warning: {remedy.text}", err=True)
     for each in result.keyspaces:
         if each.replicas < each.saved_replicas and options["replicas"] is None:
             click.echo(

@@ -94,6 +94,8 @@ class NodeReport(msgspec.Struct, frozen=True):
     """Wall-clock time of its machine, in milliseconds since 1970."""
     only: list[int] | None = None
     """If set, `shards` has only those of these shards that it serves, and says nothing about others."""
+    last_version: int | None = None
+    """With `only`: the highest version in `shards`, including deletes. 0.2.0 does not send it."""
     replication: ReplicationReport = ReplicationReport()
     """Filled in by the receiver, from the rest of the status."""
     outdated: str = ""

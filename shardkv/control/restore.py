@@ -23,7 +23,7 @@ from shardkv.control.keyspaces import active_nodes
 from shardkv.control.placement import check_replicas, upgrade_hint, upgrade_problem
 from shardkv.control.replica_count import adjust_replicas, is_complete
 from shardkv.control.replicas import next_epoch
-from shardkv.control.terms import TERM_MAX, grant_term, safe_term
+from shardkv.control.terms import TERM_GAP_MIN, grant_term, granted_term, highest_term, reported_terms, safe_term
 from shardkv.errors import InvalidArgument, ShardUnavailable
 from shardkv.names import check_name
 from shardkv.topology.documents import (
@@ -31,6 +31,7 @@ from shardkv.topology.documents import (
     KEYSPACES,
     RESTORED,
     SHARD_ID_COUNTER,
+    SHARDS,
     WANTED,
     CounterDocument,
     KeyspaceDocument,
@@ -70,9 +71,20 @@ def loading(topology: Topology, name: str) -> tuple[KeyspaceDocument, Restoring]
 
 
 def begin(
-    cluster: ClusterState, *, staging: str, target: str, source: str, partition: Partition, shards: int, replicas: int
+    cluster: ClusterState,
+    *,
+    staging: str,
+    target: str,
+    source: str,
+    partition: Partition,
+    shards: int,
+    replicas: int,
+    term: int = 0,
 ) -> MetaTxn:
-    """Create a staging without shards, and drop an earlier one for the same target."""
+    """Create a staging without shards, and drop an earlier one for the same target.
+
+    `term`: that of the backup. A node rises to it when it installs a shard, even if the restore never finishes.
+    """
     topology = cluster.topology
     check_name(target, "keyspace")
     if check_name(staging, "keyspace") in topology.keyspace_documents or staging == target:
@@ -88,6 +100,7 @@ def begin(
             ", or restore with fewer --replicas.",
         )
     builder = TransactionBuilder(topology)
+    grant_term(builder, term)
     for earlier, restoring in stagings(topology):
         if restoring.target == target and restoring.phase == "loading":
             builder.put(f"{KEYSPACES}{earlier.name}", replace(earlier, dropped=True))
@@ -144,18 +157,19 @@ def swap(
             raise refusal(
                 ShardUnavailable,
                 f"The restored shard {shard.id} is not ready on {', '.join(shard.holders)}.",
-                (Step("restore"), " again. To start it over, first ", Step("drop_keyspace", keyspace=staging), "."),
+                (Step("restore"), " again. To discard it, ", Step("drop_keyspace", keyspace=staging), "."),
             )
     if target is not None and target.restoring is not None:
         raise ShardUnavailable(f"Another restore is using keyspace {target.name!r}.")
-    reported = [last.report.replication.term for last in cluster.last_reports.values() if last.report is not None]
-    term = max(term_min, term or safe_term(cluster), 1 + max(reported))
-    if term >= TERM_MAX:
-        raise InvalidArgument("There are no versions left above those of this backup and this cluster.")
+    if term and term == granted_term(topology):  # an earlier swap has skipped the terms of absent nodes
+        term = max(term_min, highest_term(topology, reported_terms(cluster)) + TERM_GAP_MIN)
+    else:
+        term = max(term_min, safe_term(cluster))
     builder = TransactionBuilder(topology)
-    if not only_check:
-        grant_term(builder, term)
-        _swap_some(builder, keyspace, replace(restoring, phase="clearing", term=term))
+    grant_term(builder, term)
+    if only_check:
+        return TransactionBuilder(topology).txn(), {"term": term}
+    _swap_some(builder, keyspace, replace(restoring, phase="clearing", term=term))
     return builder.txn(), {"term": term}
 
 
@@ -165,8 +179,11 @@ def end(cluster: ClusterState, *, names: list[str]) -> MetaTxn:
     builder = TransactionBuilder(topology)
     for keyspace in filter(None, map(topology.keyspace_documents.get, names)):
         key = f"{KEYSPACES}{keyspace.name}"
-        if keyspace.restoring is not None or any(map(cluster.is_up, cluster.unreported(topology.revision_of(key)))):
-            raise ShardUnavailable(f"Not all nodes have switched to the restored keyspace {keyspace.name!r} yet.")
+        behind = sorted(filter(cluster.is_up, cluster.unreported(topology.revision_of(key))))
+        if keyspace.restoring is not None or behind:
+            problem = f"Not all nodes have switched to the restored keyspace {keyspace.name!r} yet."
+            stop = ("If that lasts, ", Step("stop", behind), ". ") if behind else ""
+            raise refusal(ShardUnavailable, problem, stop, Step("restore"), " again.")
         builder.put(key, replace(keyspace, restored_from=""))
     return builder.txn()
 
@@ -175,18 +192,47 @@ def end(cluster: ClusterState, *, names: list[str]) -> MetaTxn:
 
 
 def next_txn(cluster: ClusterState) -> MetaTxn | None:
-    """Return the transaction that continues a swap, or adds replicas to uploaded shards."""
+    """Return the transaction that continues a swap, places lost shards again, or adds replicas to uploaded ones."""
     for keyspace, restoring in stagings(cluster.topology):
         builder = TransactionBuilder(cluster.topology)
         if restoring.phase == "loading":
             uploaded = [shard for shard in shards_of(cluster.topology, keyspace.name) if not shard.awaits_upload]
-            if incomplete := [shard for shard in uploaded if not is_complete(shard, keyspace.replicas)]:
+            _place_lost(cluster, builder, keyspace.name)
+            if not builder and (
+                incomplete := [shard for shard in uploaded if not is_complete(shard, keyspace.replicas)]
+            ):
                 adjust_replicas(cluster, builder, incomplete, keyspace.replicas)
         else:
             _swap_some(builder, keyspace, restoring)
         if builder:
             return builder.txn()
     return None
+
+
+def _place_lost(cluster: ClusterState, builder: TransactionBuilder, staging: str) -> None:
+    """Let lost shards of a staging await another upload, on a running node. Their data is in the backup."""
+    shards, nodes = shards_of(cluster.topology, staging), cluster.available_nodes()
+    held = Counter(shard.node for shard in shards)
+    for shard in shards:
+        if nodes and not builder.is_full and _is_lost(cluster, shard):
+            node, epoch = min(nodes, key=held.__getitem__), shard.epoch + 1
+            held[node] += 1
+            builder.require_unchanged(f"{KEYSPACES}{staging}", f"{WANTED}{node}")
+            fresh = ShardDocument(shard.id, staging, shard.start, shard.stop, epoch, node, epoch, restoring=True)
+            builder.put_shard(fresh)
+
+
+def _is_lost(cluster: ClusterState, shard: ShardDocument) -> bool:
+    """Whether every in-sync copy is on an unreachable node, or reported as missing."""
+    revision = cluster.topology.revision_of(f"{SHARDS}{shard.id}")
+
+    def has_lost(node: str) -> bool:
+        report = cluster.last_reports[node].report if cluster.is_up(node) else None
+        if report is None:
+            return cluster.is_unreachable(node)
+        return report.revision >= revision and shard.id in report.missing
+
+    return all(map(has_lost, shard.isr))
 
 
 def _swap_some(builder: TransactionBuilder, staging: KeyspaceDocument, restoring: Restoring) -> None:

@@ -20,6 +20,8 @@ from shardkv.topology.view import Topology
 TERM_MAX = 2**24 - 1
 TERM_GAP = 1_000
 """Terms to skip for a node that does not answer: a start that failed before its registration also takes one."""
+TERM_GAP_MIN = 4
+"""A node can restart between a decision and its transaction."""
 
 
 def granted_term(topology: Topology) -> int:
@@ -43,7 +45,16 @@ def reported_terms(cluster: ClusterState) -> list[int]:
 
 def safe_term(cluster: ClusterState) -> int:
     """Return a term above every version that the cluster has issued. Pass it to `grant_term` before it is used."""
-    return highest_term(cluster.topology, reported_terms(cluster)) + TERM_GAP
+    return skip_terms(highest_term(cluster.topology, reported_terms(cluster)), TERM_GAP)
+
+
+def skip_terms(term: int, gap: int) -> int:
+    """Return the term that leaves room for about `gap` unknown ones after `term`.
+
+    The gap shrinks with the fourth power of the share of terms that remain, so that gaps do not use them up: one of
+    65,536 is still 1,000 after 1,900 in a row, and there is room for more than 300,000.
+    """
+    return term + max(TERM_GAP_MIN, round(gap * (1 - term / TERM_MAX) ** 4))
 
 
 def grant_term(builder: TransactionBuilder, term: int) -> None:

@@ -90,8 +90,9 @@ async def _topology(client: MetaClient) -> Topology:
 
 
 def _is_replaceable(topology: Topology, name: str) -> bool:
-    """Whether the cluster has replicas, or the node has no shards left after an accepted loss of data."""
-    if not topology.shards.per_node[name] and any(shard.term_min for shard in topology.shards.values()):
+    """Whether the cluster has replicas, or the node has no shards left after a restore or an accepted loss."""
+    has_data = any(not shard.dropped for shard in topology.shards.held_by(name))
+    if not has_data and any(shard.term_min for shard in topology.shards.values()):
         return True
     if any(copies_of(shard) > 1 for shard in topology.shards.held_by(name)):  # its keyspace may be set to 1 already
         return True
@@ -116,7 +117,7 @@ def _check_same_directory(registered: NodeDocument, document: NodeDocument, star
             f"{document.store_id}.",
             (start, " An empty one cannot replace it. If that is lost, "),
             Step("recover", [document.name], destroys_only_copy=True),
-            ".",
+            (", or ", Step("remove_node", [document.name]), " if it has no shards."),
         )
     if registered.incarnation >= document.incarnation:
         raise refusal(

@@ -10,8 +10,9 @@ import asyncio
 from collections.abc import Callable
 
 from shardkv.control.replicas import intact_members, next_epoch
+from shardkv.control.restore import stagings
 from shardkv.errors import ShardKVError, StoreMismatch, UnavailableError
-from shardkv.topology.documents import NODES, NodeDocument, ShardDocument
+from shardkv.topology.documents import KEYSPACES, NODES, NodeDocument, ShardDocument
 from shardkv.topology.remedies import Step, advice, refusal
 from shardkv.topology.view import Topology
 from shardkv.transport.channel import Channel
@@ -31,6 +32,9 @@ async def check_replacement(topology: Topology, name: str, me: Callable[[], Iden
     Raises StoreMismatch if that would lose data or the node still runs, and UnavailableError while it cannot tell.
     """
     shards = [shard for shard in topology.shards.values() if name in shard.holders and not shard.dropped]
+    loading = {keyspace.name for keyspace, restoring in stagings(topology) if restoring.phase == "loading"}
+    restored = sorted({f"{KEYSPACES}{shard.keyspace}" for shard in shards if shard.keyspace in loading})
+    shards = [shard for shard in shards if shard.keyspace not in loading]  # the restore uploads the others again
     others = {shard.id: _other_members(topology, shard, name) for shard in shards}
     only_copies = sorted(shard for shard, members in others.items() if not members)
     if only_copies:
@@ -54,7 +58,7 @@ async def check_replacement(topology: Topology, name: str, me: Callable[[], Iden
                 (Step("recover", sorted([name, *members]), destroys_only_copy=True), "."),
             )
             raise UnavailableError(waiting.text)
-    keys = [f"{NODES}{each}" for each in answering[:WITNESSES_MAX]]
+    keys = [*restored, *(f"{NODES}{each}" for each in answering)][:WITNESSES_MAX]
     return [MetaCompare(key, topology.revision_of(key)) for key in keys]
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from time import monotonic, time_ns
@@ -22,7 +22,7 @@ from shardkv.topology.documents import TopologyBound
 from shardkv.transport.loop import Tasks
 from shardkv.transport.server import reply_with
 from shardkv.transport.server_connection import ServerConnection
-from shardkv.wire.frames import Call
+from shardkv.wire.frames import Call, route_of
 from shardkv.wire.messages import ReportRequest
 from shardkv_node.changes.reconciler import Reconciler
 from shardkv_node.engine.files.vfs import Vfs
@@ -139,6 +139,7 @@ class ShardReporter:
             free_bytes=_free_bytes(self._context.vfs, self._store.directory),
             wall_ms=time_ns() // 1_000_000,
             only=only,
+            last_version=None if only is None else self._last_version(served),
             latency=self.latency(),
             outdated=self._context.views.outdated,
             version=__version__,
@@ -155,6 +156,10 @@ class ShardReporter:
     def _describe(self, shard: int) -> ShardReport:
         stats = self._stats.get(shard) or _ShardStats()
         return ShardReport(shard, stats.bytes, stats.ops_s, stats.middle)
+
+    def _last_version(self, shards: Iterable[int]) -> int:
+        tablets = (self._ownership.tablets[route_of(each, self._ownership.epoch_of(each) or 0)] for each in shards)
+        return max((self._store.tablets.last_versions(tablet)[0] for tablet in tablets), default=0)
 
     def status(self) -> dict[str, Any]:
         """Return the entries that this report adds to the node's status."""

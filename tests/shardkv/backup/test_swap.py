@@ -14,12 +14,12 @@ from tests.worlds.cluster import until
 def test_no_keyspace_is_replaced_while_another_is_not_served(tmp_path, monkeypatch):
     swap, killed = _Run._swap, []
 
-    def swap_without_a_node(run, topology, targets):
-        [unaffected] = shards_of(topology, targets[0].staging)
+    def swap_without_a_node(run, targets, term_min):
+        [unaffected] = shards_of(run.cluster.topology(), targets[0].staging)
         killed.extend({"node-1", "node-2"} - {unaffected.node})
         world.kill(*killed)
         until(lambda: any(node.state != "serving" for node in world.admin.nodes()))
-        swap(run, topology, targets)
+        return swap(run, targets, term_min)
 
     with cluster(tmp_path, 2) as world, world.client(keyspace="a", timeout=60) as db:
         world.admin.create_keyspace("a", shards=1)
