@@ -19,7 +19,7 @@ from shardkv.control.planner import Layout
 from shardkv.control.replica_status import more_nodes, room_problem, waiting_for
 from shardkv.control.replicas import appointed, copies_of, majority, with_learners, without_followers
 from shardkv.errors import InvalidArgument
-from shardkv.topology.documents import KEYSPACES, NODES, WANTED, PlannedMove, ShardDocument
+from shardkv.topology.documents import KEYSPACES, NODES, SHARDS, WANTED, PlannedMove, ShardDocument
 from shardkv.topology.remedies import Advice, Step, advice, refusal
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaTxn
@@ -199,7 +199,8 @@ def is_checked(cluster: ClusterState, shard: ShardDocument, node: str, since_ms:
         return False
     if last.report.replication.checked is None:  # it cannot check, but at least the shard is served
         return cluster.is_up(shard.node) and cluster.report_of(shard) is not None
-    return last.report.replication.checked.get(shard.id, False)
+    is_current = node != shard.node or last.report.revision >= cluster.topology.revision_of(f"{SHARDS}{shard.id}")
+    return is_current and last.report.replication.checked.get(shard.id, False)
 
 
 def _is_damaged(cluster: ClusterState, shard: ShardDocument, node: str) -> bool:

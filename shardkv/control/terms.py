@@ -52,7 +52,7 @@ def skip_terms(term: int, gap: int) -> int:
     """Return the term that leaves room for about `gap` unknown ones after `term`.
 
     The gap shrinks with the fourth power of the share of terms that remain, so that gaps do not use them up: one of
-    65,536 is still 1,000 after 1,900 in a row, and there is room for more than 300,000.
+    65,536 is still 1,000 after 1,800 in a row, and there is room for more than 300,000.
     """
     return term + max(TERM_GAP_MIN, round(gap * (1 - term / TERM_MAX) ** 4))
 

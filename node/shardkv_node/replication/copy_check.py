@@ -6,14 +6,14 @@ Invariant: a replica counts as intact only if all its tables were read since the
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
 from functools import partial
 
 from shardkv.control.jobs import ACTIVE
 from shardkv.control.replicas import copies_of
 from shardkv.transport.loop import Tasks
 from shardkv_node.engine.store_tablets import with_dedupe_tablet
-from shardkv_node.replication.core.state import LocalReplica
+from shardkv_node.replication.core import proof
+from shardkv_node.replication.core.state import LocalReplica, NodeState
 from shardkv_node.replication.log.chain import Chain
 from shardkv_node.runtime.node_context import NodeContext
 
@@ -21,9 +21,10 @@ from shardkv_node.runtime.node_context import NodeContext
 class CopyCheck:
     """The checks of one node. They start when a report asks for their results."""
 
-    def __init__(self, context: NodeContext, replicas: Mapping[int, LocalReplica]) -> None:
+    def __init__(self, context: NodeContext, node: NodeState) -> None:
         self._context = context
-        self._replicas = replicas
+        self._node = node
+        self._replicas = node.replicas
         self._results: dict[tuple[int, Chain], bool] = {}
         """By job and tablet: whether the tables are intact."""
         self._tasks = Tasks()
@@ -36,7 +37,14 @@ class CopyCheck:
         if not self._is_reading and (unread := [key for key in due if key not in self._results]):
             self._is_reading = True
             self._tasks.start(self._read(unread))
-        return {key[1].shard: intact and not due[key].damaged for key, intact in self._results.items()}
+        results = ((due[key], intact) for key, intact in self._results.items())
+        return {each.document.id: intact and not each.damaged for each, intact in results if self._is_proven(each)}
+
+    def _is_proven(self, replica: LocalReplica) -> bool:
+        """A primary may have forgotten writes before its start. It does not replace the members that could tell."""
+        if replica.document.node != self._node.name:
+            return True
+        return replica.leader is not None and not proof.awaited_witnesses(self._node, replica.leader)
 
     def close(self) -> None:
         self._tasks.cancel()

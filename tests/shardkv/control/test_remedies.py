@@ -1,5 +1,7 @@
 """Advice is data as well as text, and its steps work."""
 
+from pathlib import Path
+
 import msgspec
 import pytest
 
@@ -102,3 +104,8 @@ def test_a_node_with_a_wrong_clock_is_emptied_only_after_its_only_copies_have_mo
     world.ask("move_shard", shard=move.shard, node=move.names[0])
     world.finish()
     assert steps_of(world)[0].then == Step("wipe_directory", ["n1"])
+
+
+def test_the_manual_lists_every_action():
+    manual = (Path(__file__).parents[3] / "docs" / "operations.md").read_text()
+    assert [action for action in sorted(ACTIONS) if f"`{action}`" not in manual] == []

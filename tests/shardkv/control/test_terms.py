@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from shardkv.control.changes import TransactionBuilder
-from shardkv.control.terms import TERM_MAX, grant_term, granted_term
+from shardkv.control.terms import TERM_MAX, grant_term, granted_term, skip_terms
 from shardkv.errors import InvalidArgument
 from tests.shardkv.control.replica_world import ReplicaWorld
 
@@ -49,3 +49,19 @@ def test_the_counter_never_goes_back():
     assert world.apply(granting(world, 5)) and granted_term(world.book.topology) == 9
     with pytest.raises(InvalidArgument, match="no versions left"):
         granting(world, TERM_MAX)
+
+
+def test_restores_do_not_use_up_the_terms():
+    terms = [0]
+    for _ in range(300_000):
+        terms.append(skip_terms(terms[-1], 65_536))
+    assert terms[1] == 65_536 and terms[1_801] - terms[1_800] >= 1_000 and terms[-1] < TERM_MAX - 500_000
+    assert 255 * 65_536 < skip_terms(255 * 65_536, 65_536) < TERM_MAX
+
+
+def test_the_term_of_a_backup_counts_even_if_its_restore_is_discarded():
+    world = ReplicaWorld("abc", replicas=1)
+    shape = {"partition": "hash", "shards": 1, "replicas": 1}
+    world.ask("restore_begin", staging="restore-1", target="t", source="s", term=70_000, **shape)
+    world.ask("drop_keyspace", name="restore-1")
+    assert recovered_term(world, "n1") > 70_000
