@@ -52,6 +52,12 @@ backup:
   location: ""
   schedule: "0 3 * * *"
   keep: 14
+  # Read all backups after each new one, so that the next one replaces damaged and archived files.
+  verify: true
+  # A job is stopped after this long. The next one continues with the files that have arrived.
+  deadlineSeconds: 82800
+  # A service account with a role for the bucket, in place of keys.
+  serviceAccountName: ""
   # A Secret with variables such as AWS_ACCESS_KEY_ID.
   envSecretName: ""
   # A PersistentVolumeClaim to mount at /backups, for a location below that directory.

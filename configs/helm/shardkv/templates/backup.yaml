@@ -8,10 +8,15 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 2
+      # Without it, one job that never ends would suppress all later ones.
+      activeDeadlineSeconds: {{ int (.Values.backup.deadlineSeconds | default 82800) }}
       template:
         metadata: {labels: {{ include "shardkv.labels" (list . "backup") }}}
         spec:
           restartPolicy: Never
+          {{- with .Values.backup.serviceAccountName }}
+          serviceAccountName: {{ quote . }}
+          {{- end }}
           {{- include "shardkv.pod" . | nindent 10 }}
             {{- with .Values.backup.claimName }}
             - {name: backups, persistentVolumeClaim: {claimName: {{ quote . }}}}
@@ -21,7 +26,16 @@ spec:
               command:
                 - sh
                 - -c
-                - shardkv backup create "$LOCATION" && shardkv backup prune "$LOCATION" --keep {{ int .Values.backup.keep }}
+                - |
+                  # As process 1, the shell must pass signals on, so that the command can free its lock.
+                  trap 'kill $!; wait; exit 143' TERM INT
+                  run() { shardkv backup "$@" & wait $!; }
+                  run create "$LOCATION" || exit
+                  {{- if ne (toString .Values.backup.verify) "false" }}
+                  run verify "$LOCATION" || failed=$?
+                  {{- end }}
+                  # Also after damage was found: prune waits by itself until the damaged backups are old enough to go.
+                  run prune "$LOCATION" --keep {{ int .Values.backup.keep }} && exit ${failed:-0}
               env:
                 - {name: LOCATION, value: {{ .Values.backup.location | quote }}}
                 {{- include "shardkv.ownerVariables" . | nindent 16 }}
