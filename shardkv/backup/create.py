@@ -89,7 +89,7 @@ class _Run:
 
     def run(self) -> Manifest:
         objects, opened = self._objects, format.record_of(self._id, format.OPEN)
-        records.open_backup(self._repository, self._id)
+        records.open_backup(self._repository, self._id, self._cluster.on_progress)
         try:
             manifest = self._copy()
             data = format.encode_manifest(manifest)

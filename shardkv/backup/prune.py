@@ -6,7 +6,7 @@ known to be usable. A backup that is being read remains. No manifest outlives it
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext, suppress
 
@@ -80,14 +80,17 @@ def _retained(repository: Repository, keep: int | None, unwanted: set[str]) -> s
             by_cluster[manifest.cluster_id] += 1
             if keep is not None and by_cluster[manifest.cluster_id] > keep:
                 continue
-            for known in filter(None, map(repository.known_error, manifest.files.values())):
-                raise known
+            for file in manifest.files.values():
+                if isinstance(known := repository.known_error(file), Damage):
+                    raise known
+                if known is not None:  # that failure may have passed
+                    deque(repository.read(file), maxlen=0)
         except (Outage, UnsupportedFormat):
             raise
         except StorageError as error:
             advice = f"To delete the damaged backup too, add `--id {id}`."
             if not isinstance(error, Damage):
-                advice = error.hint or "Run `shardkv backup verify` once it can be read."
+                advice = error.hint or f"To delete the unreadable backup too, add `--id {id}`."
             error.hint = f"Nothing was deleted. {advice}"
             raise
         retained.add(id)

@@ -11,16 +11,19 @@ from collections.abc import Collection, Iterator
 from shardkv.backup import format
 from shardkv.backup.format import COMPLETE, DELETING, OPEN, STRAYS, name_in, record_of
 from shardkv.backup.repository import Repository
+from shardkv.backup.results import OnProgress, Progress
 from shardkv.units import counted
 
 FORCE = "`--force` deletes what the visible backups do not use."
 
 
-def open_backup(repository: Repository, id: str) -> None:
+def open_backup(repository: Repository, id: str, on_progress: OnProgress) -> None:
     """Record the start of a backup. Requires: the lock."""
     objects, readable = repository.objects, repository.readable_manifests()
     if len(readable) == len(repository.finished) and not _untraced(repository) and _strays(repository):
         objects.write(record_of(id, STRAYS), [])  # this backup may use them, which would hide the doubt
+        warning = f"{repository.location} has tables of no known backup. Check whether manifests are missing."
+        on_progress(Progress("preparing", warning=warning))
     for each in readable:
         if each not in repository.records[COMPLETE] and not _has_lost_its_record(repository, each):
             objects.write(record_of(each, COMPLETE), [])

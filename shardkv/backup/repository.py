@@ -164,7 +164,9 @@ class Repository:
 
     def unmark(self, name: str) -> None:
         with suppress(StorageError):  # a mark that remains only causes another check
-            self.objects.delete(sorted(self.marks & {name + format.DAMAGED, name + format.UNREAD}))
+            if marks := self.marks & {name + format.DAMAGED, name + format.UNREAD}:
+                self.objects.delete(sorted(marks))
+                self.marks -= marks
 
     def warn_of_unmarked(self, on_progress: OnProgress) -> None:
         if self.failed:

@@ -3,6 +3,7 @@ import shutil
 import pytest
 
 from tests.shardkv.backup.world import GOLDEN, cluster
+from tests.worlds.s3_mock import mock_s3
 
 
 @pytest.fixture(scope="module")
@@ -26,3 +27,10 @@ def world(three_nodes):
 def golden(tmp_path):
     """A copy of the golden backups."""
     return shutil.copytree(GOLDEN, tmp_path / "golden")
+
+
+@pytest.fixture
+def s3():
+    """A mock of S3, which the AWS_ variables select."""
+    with mock_s3() as server:
+        yield server

@@ -1,0 +1,264 @@
+"""What a location goes through when nobody watches it: lost files, damage, root, other clusters."""
+
+import json
+import os
+import shutil
+import sys
+
+import msgspec
+import pytest
+
+from shardkv.backup import format, list_backups, prune_backups, verify_backups
+from shardkv.backup.new_location import concerns_about
+from shardkv.backup.objects import Directory
+from shardkv.backup.repository import Repository
+from shardkv.backup.transfer import Transfer
+from shardkv.cli.main import main
+from shardkv.errors import DiskFull, InvalidArgument, StorageError
+from tests.shardkv.backup.test_repository import files, flip
+from tests.shardkv.backup.world import GOLDEN, Interrupted, cluster, contents, fill, states
+
+RECORDS = GOLDEN.with_name("records-1")
+"""To be laid over GOLDEN: backup 1 is being deleted, 2 is complete with a marked dump, and 3 was interrupted."""
+
+
+def refuse_writes(monkeypatch, error=StorageError):
+    def write(*arguments):
+        raise error("Cannot write.")
+
+    monkeypatch.setattr(Directory, "write", write)
+
+
+def test_the_golden_records_keep_their_meaning(golden):
+    shutil.copytree(RECORDS, golden, dirs_exist_ok=True)
+    assert states(golden) == ["incomplete", "damaged", "incomplete"]
+    assert verify_backups(golden).ok
+    assert [id[:6] for id in prune_backups(golden).removed] == ["000001", "000003"]
+    assert states(golden) == ["complete"]
+
+
+@pytest.mark.parametrize("has_records", [False, True])
+@pytest.mark.parametrize("harm", ["moved", "linked"])
+@pytest.mark.parametrize("part", ["backups", "backups/000002-*", "backups/000001-*/manifest"])
+def test_prune_deletes_nothing_that_it_cannot_account_for(golden, tmp_path, part, harm, has_records):
+    if has_records:
+        prune_backups(golden)
+    elif (part, harm) == ("backups/000002-*", "moved"):
+        shutil.rmtree(min(golden.glob("backups/*")))  # without records, only tables of its own reveal a backup
+    path = min(golden.glob(part))
+    path.rename(tmp_path / "away")
+    if harm == "linked":
+        path.symlink_to(tmp_path / "away")
+        assert verify_backups(golden).ok
+    before = files(golden)
+    with pytest.raises(StorageError, match="Nothing was deleted"):
+        prune_backups(golden, keep=1)
+    assert files(golden) == before
+
+
+def test_a_lost_backup_is_reported_until_it_is_deleted_by_name(golden):
+    prune_backups(golden)
+    shutil.rmtree(max(golden.glob("backups/*")))
+    assert states(golden) == ["complete", "damaged"]
+    prune_backups(golden, ids=["2"])
+    assert states(golden) == ["complete"]
+
+
+def test_a_backup_does_not_hide_that_manifests_were_out_of_sight(world, golden, tmp_path):
+    (golden / "backups").rename(tmp_path / "away")
+    assert "no known backup" in world.admin.create_backup(golden).warnings[0]
+    (golden / "records" / "000009-20270101T000000Z.open").touch()
+    with pytest.raises(StorageError, match="no known backup"):
+        prune_backups(golden)
+
+
+def test_prune_works_on_a_full_disk(golden, monkeypatch):
+    refuse_writes(monkeypatch, DiskFull)
+    assert len(prune_backups(golden, keep=1).removed) == 1
+
+
+def test_prune_spares_what_is_being_read_even_from_a_read_only_location(world, golden, monkeypatch):
+    def prune(_):
+        results.append(prune_backups(golden, keep=1))
+
+    results = []
+    refuse_writes(monkeypatch, DiskFull)
+    assert len(verify_backups(golden, on_progress=lambda step: results or prune(step)).backups) == 2
+    world.admin.restore_backup(golden, "1", keyspace="ranged", on_plan=prune)
+    prune(None)
+    assert [(len(each.spared), len(each.removed)) for each in results] == [(1, 0), (1, 0), (0, 1)]
+
+
+def test_a_reader_that_comes_while_prune_decides_is_spared_or_refused(golden, monkeypatch):
+    def write(self, name, chunks, write=Directory.write):
+        if name.endswith(".deleting"):
+            assert early.__enter__()
+        write(self, name, chunks)
+        if name.endswith(".deleting"):
+            with late as exists:
+                assert not exists
+
+    one, other = (Repository(Directory(str(golden))) for _ in range(2))
+    early, late = one.held(one.ids[0]), other.held(one.ids[0])
+    monkeypatch.setattr(Directory, "write", write)
+    assert prune_backups(golden, keep=1).spared == one.ids[:1]
+    assert states(golden) == ["complete"] * 2
+
+
+def test_an_unreadable_file_is_not_called_damaged(golden, monkeypatch, capsys):
+    def read(self, name, read=Directory.read):
+        if name.endswith(".dump"):
+            raise StorageError("Input/output error.")
+        return read(self, name)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Directory, "read", read)
+        assert main(["backup", "verify", str(golden), "--quiet"]) == 3
+        assert "damaged" not in capsys.readouterr().out
+        assert states(golden) == ["complete", "unreadable"]
+        with pytest.raises(StorageError, match="Nothing was deleted"):
+            prune_backups(golden, keep=1)
+    assert prune_backups(golden, keep=1).removed
+
+
+@pytest.mark.parametrize("finder", ["verify", "restore", "verify during the backup"])
+def test_the_next_backup_replaces_a_file_that_was_found_damaged(world, tmp_path, finder):
+    def find(_=None):
+        assert not verify_backups(tmp_path, "1").ok
+
+    fill(world, "default")
+    world.admin.create_backup(tmp_path)
+    flip(min(tmp_path.glob("tables/*/*")))
+    if finder == "verify":
+        find()
+    elif finder == "restore":
+        with pytest.raises(StorageError, match="damaged"):
+            world.admin.restore_backup(tmp_path, replace=True)
+    once = iter([find] if "during" in finder else [])
+    world.admin.create_backup(tmp_path, on_progress=lambda step: next(once, id)(step))
+    assert states(tmp_path) == ["complete"] * 2
+    assert verify_backups(tmp_path).ok
+
+
+def test_damage_that_cannot_be_marked_asks_for_a_full_backup(golden, monkeypatch, capsys):
+    flip(min(golden.glob("tables/*/*")))
+    refuse_writes(monkeypatch)
+    assert main(["backup", "verify", str(golden)]) == 1
+    assert "create --full" in capsys.readouterr().err
+
+
+def test_a_failed_backup_keeps_its_tables_and_the_next_checks_them(world, tmp_path, monkeypatch):
+    def run(self, workers, run=Transfer.run):
+        run(self, workers)
+        raise Interrupted
+
+    fill(world, "default")
+    with monkeypatch.context() as patch, pytest.raises(Interrupted):
+        patch.setattr(Transfer, "run", run)
+        world.admin.create_backup(tmp_path)
+    rotten, *others = sorted(tmp_path.glob("tables/*/*"))
+    flip(rotten)
+    made = world.admin.create_backup(tmp_path)
+    assert others
+    assert made.bytes - made.copied_bytes == sum(path.stat().st_size for path in others)
+    world.admin.restore_backup(tmp_path, as_name="copy")
+    assert contents(world, "copy") == contents(world, "default")
+
+
+def test_what_root_writes_belongs_to_the_owner_of_the_location(world, tmp_path):
+    if os.geteuid():
+        pytest.skip("needs root")
+    location, private = tmp_path / "location", tmp_path / "private"
+    location.mkdir()
+    os.chown(location, 65534, 65533)
+    fill(world, "default")
+    world.admin.create_backup(location)
+    assert {(path.stat().st_uid, path.stat().st_gid) for path in location.rglob("*")} == {(65534, 65533)}
+    private.mkdir()
+    shutil.rmtree(location / "tables")
+    (location / "tables").symlink_to(private)
+    os.lchown(location / "tables", 65534, 65533)
+    with pytest.raises(StorageError, match="link of another user"):
+        world.admin.create_backup(location)
+    assert not [*private.iterdir()]
+
+
+def test_a_new_location_is_announced_and_quiet_prints_only_warnings(world, tmp_path, capsys, monkeypatch):
+    def run(*words):
+        assert main(["--router", world.addresses[0], "backup", *words]) == 0
+        return capsys.readouterr()
+
+    monkeypatch.chdir(tmp_path)
+    assert f"new backup location in {tmp_path}/here" in run("create", "here").err
+    assert "new backup location" not in run("create", "here").err
+    for words in (["create"], ["verify"], ["prune", "--keep", "1"], ["restore", "--replace"]):
+        assert run(*words, "quiet", "--quiet") == ("", "")
+    assert "not mounted" in run("create", "nas/daily", "--quiet").err
+    assert "data directory" in json.loads(run("create", f"{world.directory}/node-1/b", "--json").out)["warnings"][0]
+
+
+@pytest.mark.parametrize("text", ["ada@nas:backups", "remote:bucket", "s3:bucket", "\\\\nas\\share", "[::1]:x"])
+def test_the_addresses_of_other_tools_are_noticed(text):
+    assert "remote address" in concerns_about(text)[0]
+    assert not concerns_about(f"./{text}")
+
+
+def rewrite(location, number, **changes):
+    [path] = location.glob(f"backups/{number:06d}-*/manifest")
+    manifest = format.decode_manifest(path.read_bytes(), "")
+    path.write_bytes(format.encode_manifest(msgspec.structs.replace(manifest, **changes)))
+
+
+def test_without_an_id_only_a_probably_wrong_backup_is_refused(world, golden):
+    def chosen():
+        with pytest.raises(Interrupted) as stopped:
+            world.admin.restore_backup(golden, on_plan=stop)
+        return format.number_of(stopped.value.args[0].backup.id)
+
+    def stop(plan):
+        raise Interrupted(plan)
+
+    assert chosen() == 2
+    own = world.admin.create_backup(golden)
+    with pytest.raises(InvalidArgument, match=f"(?s)is empty.*--id 000002.*--id {own.id} +this cluster"):
+        chosen()
+    prune_backups(golden, ids=["3"])
+    rewrite(golden, 1, cluster_id=own.cluster_id)
+    with pytest.raises(InvalidArgument, match="has its own"):
+        chosen()
+    rewrite(golden, 2, cluster_id=own.cluster_id, keyspaces=[])
+    assert chosen() == 2
+
+
+def test_replace_names_its_target_first_and_asks_only_on_a_terminal(world, capsys, monkeypatch):
+    command = ["--router", world.addresses[0], "backup", "restore", str(GOLDEN), "--keyspace", "ranged"]
+    command += ["--as", "default", "--replace"]
+    with monkeypatch.context() as patch:
+        for stream in (sys.stdin, sys.stderr):
+            patch.setattr(stream, "isatty", lambda: True)
+        patch.setattr("click.confirm", lambda *_, **__: False)
+        assert main([*command, "--quiet"]) == 1
+    assert [each.name for each in world.admin.keyspaces() if each.state != "being dropped"] == ["default"]
+    assert not contents(world, "default")
+    capsys.readouterr()
+    assert main(command) == 0
+    said = capsys.readouterr().err
+    assert all(word in said for word in (world.addresses[0], list_backups(GOLDEN)[1].id, "data of: default"))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_a_damaged_table_on_a_primary_is_taken_from_a_follower(tmp_path, replicas):
+    with cluster(tmp_path / "cluster", 3) as world:
+        world.admin.create_keyspace("data", shards=2, replicas=replicas)
+        fill(world, "data")
+        expected, primary = contents(world, "data"), world.admin.shards("data")[0].node
+        for path in world.directory.glob(f"{primary}/store/tables/*.sst"):
+            flip(path)
+        if replicas == 1:
+            with pytest.raises(StorageError, match=f"on node {primary} is unusable"):
+                world.admin.create_backup(tmp_path / "backups")
+            return
+        assert primary in world.admin.create_backup(tmp_path / "backups").warnings[0]
+        world.admin.restore_backup(tmp_path / "backups", keyspace="data", as_name="copy", replicas=1)
+        assert contents(world, "copy") == expected
