@@ -1,0 +1,66 @@
+"""The script of the chart's backup job, with a stand-in for `shardkv`. test_chart.py runs it against a cluster."""
+
+import os
+import re
+import shutil
+import subprocess
+import textwrap
+from pathlib import Path
+
+import pytest
+
+from tests.worlds.cluster import until
+
+CHART = str(Path(__file__).parents[2] / "configs" / "helm" / "shardkv")
+STAND_IN = """#!/bin/sh
+trap 'echo freed >>log; exit 1' TERM
+echo "$2" >>log
+while [ "$2" = "$HANGS" ]; do sleep 0.05; done
+[ "$2" != "$FAILS" ]
+"""
+
+
+def rendered(values=""):
+    if shutil.which("helm") is None:
+        pytest.skip("helm is not installed")
+    values = f"image=shardkv:test,backup.location=s3://bucket{values}"
+    command = ["helm", "template", "kv", CHART, "--set", values, "--show-only", "templates/backup.yaml"]
+    return subprocess.run(command, check=True, capture_output=True, text=True).stdout
+
+
+def started(directory, values="", **variables):
+    script = textwrap.dedent(re.search(r"- \|\n(.*?)\n +env:", rendered(values), re.S)[1])
+    (directory / "shardkv").write_text(STAND_IN)
+    (directory / "shardkv").chmod(0o700)
+    (directory / "log").touch()
+    variables["PATH"] = f"{directory}:{os.environ['PATH']}"
+    return subprocess.Popen(["sh", "-c", script], cwd=directory, env=variables)
+
+
+@pytest.mark.parametrize(
+    ("values", "fails", "steps"),
+    [
+        ("", "", "create verify prune"),
+        (",backup.verify=false", "", "create prune"),
+        ("", "create", "create"),
+        ("", "verify", "create verify prune"),
+        ("", "prune", "create verify prune"),
+    ],
+)
+def test_the_job_fails_if_any_step_does(tmp_path, values, fails, steps):
+    assert started(tmp_path, values, FAILS=fails).wait(30) == bool(fails)
+    assert (tmp_path / "log").read_text().split() == steps.split()
+
+
+def test_a_stopped_job_lets_its_command_free_the_lock(tmp_path):
+    job = started(tmp_path, HANGS="create")
+    until(lambda: (tmp_path / "log").read_text())
+    job.terminate()
+    assert job.wait(30) == 143
+    assert (tmp_path / "log").read_text().split() == ["create", "freed"]
+
+
+def test_the_job_has_a_deadline_and_may_have_an_account():
+    text = rendered(",backup.serviceAccountName=saver,backup.deadlineSeconds=null")
+    assert "activeDeadlineSeconds: 82800" in text
+    assert 'serviceAccountName: "saver"' in text
