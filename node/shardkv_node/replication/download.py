@@ -59,10 +59,9 @@ class Download:
         begun = SnapshotBegun.decode(await self._call(Op.SNAPSHOT_BEGIN, request))
         failpoint("target.ship")
         manifest = decode_manifest(begun.manifest)
+        self.size = begun.size or sum(meta.size for meta in manifest.files.values())
         found = self._context.store.incoming.begin_staging(self._directory, manifest, shift_ms=shift_ms)
         try:
-            self.size = max(begun.size, sum(meta.size for meta in found.absent()))
-            self._require_room(1)
             await self._fetch_dump(found)
             await self._fetch_files(found)
             await self._context.in_thread(found.fetch, clean_up=found.abandon)
