@@ -6,20 +6,16 @@ Source: Kulkarni and others, "Logical Physical Clocks", 2014. Pure: the wall clo
 Invariant: the readings of a clock strictly rise, and are above every reading that it has `observed`.
 
 Expiry uses `steady_ms` instead: wall time that continues at its normal speed if the system clock is set back.
-Frames carry `monotonic_ns() + EPOCH_NS`, which no step of the system clock moves: a step would look like a delay.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 
 COUNTER_BITS = 16
 DRIFT_MS_MAX = 60_000
 """Readings of peers that are further ahead than this are ignored, so that one wrong clock does not affect all
 others."""
-EPOCH_NS = time.time_ns() - time.monotonic_ns()
-"""Turns the monotonic clock into time since 1970, by the system clock at the start of the process."""
 
 
 def steady_ms(initial_ms: int, wall_ns: Callable[[], int], monotonic_ns: Callable[[], int]) -> Callable[[], int]:

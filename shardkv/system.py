@@ -14,6 +14,7 @@ import select
 import signal
 import struct
 import sys
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -23,6 +24,10 @@ if TYPE_CHECKING:
     import socket
 
     import psutil
+
+EPOCH_NS = time.time_ns() - time.monotonic_ns()
+"""Turns the monotonic clock into time since 1970, by the system clock at the start of the process. Requests carry that
+time, since a step of the system clock would look like a delay."""
 
 IS_UNIX = sys.platform != "win32"
 HAS_THREAD_PRIORITIES = sys.platform == "linux"

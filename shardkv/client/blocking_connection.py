@@ -20,7 +20,7 @@ from shardkv import system
 from shardkv.client.blocking_socket import ReceiveBuffer, open_socket
 from shardkv.client.outcome import ConnectionLost, Outcome
 from shardkv.errors import BatchTooLarge, FrameTooLarge, RouterUnavailable, ShardKVError
-from shardkv.hybrid_clock import COUNTER_BITS, EPOCH_NS
+from shardkv.hybrid_clock import COUNTER_BITS
 from shardkv.limits import KIB, Limits
 from shardkv.transport.address import (
     Address,
@@ -297,7 +297,7 @@ class BlockingConnection:
         request.id = request_id = self._next_id
         self._next_id = request_id + 1
         request.ctx = CTX
-        request.clock = (time.monotonic_ns() + EPOCH_NS) // 1_000_000 << COUNTER_BITS
+        request.clock = (time.monotonic_ns() + system.EPOCH_NS) // 1_000_000 << COUNTER_BITS
         request.deadline_ms = deadline_to_send_ms(remaining_s)
         return encode(request), request_id
 

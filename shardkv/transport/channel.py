@@ -33,8 +33,9 @@ from shardkv.errors import (
     UnavailableError,
     VersionMismatch,
 )
-from shardkv.hybrid_clock import COUNTER_BITS, EPOCH_NS
+from shardkv.hybrid_clock import COUNTER_BITS
 from shardkv.limits import DEFAULT_LIMITS, Limits
+from shardkv.system import EPOCH_NS
 from shardkv.transport.address import (
     Address,
     end_of,
