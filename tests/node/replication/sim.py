@@ -1,7 +1,8 @@
 """A seeded simulation of replicated shards on up to five nodes, with the real protocol, log and transactions.
 
-Messages and transactions are lost, delayed and reordered. Nodes crash, pause, shut down and lose their disks, while
-shards are moved, split, merged and handed over, and gain and lose copies. Afterward the cluster must heal.
+Messages and transactions are lost, delayed and reordered. Nodes crash, pause, and shut down. Their disks are
+lost, rolled back, full or slow, while shards are moved, split, merged and handed over, and gain and lose copies.
+Afterward the cluster must heal.
 
     python -m tests.node.replication.sim SEEDS [FIRST_SEED]
 """
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 from shardkv.control import changes, replicas
 from shardkv.topology.documents import KEYSPACES, SHARDS, KeyspaceDocument, ShardDocument, encode_document
 from shardkv.topology.view import Topology
+from shardkv_node.replication.core.messages import Room
 from tests.node.replication.sim_checks import Checks
 from tests.node.replication.sim_node import Node
 
@@ -96,7 +98,9 @@ class Simulation:
 
     def _check_step(self, was, now):
         if now is not None and len(now.isr) < min(now.min_isr, len(was.isr) if was else now.min_isr):
-            assert was and len(self.checks.members(was)) <= len(now.isr), "the ISR fell below its minimum"
+            assert was, "a new ISR is below its minimum"
+            whole = [node for node in self.checks.members(was) if not node.has_forgotten]
+            assert len(whole) <= len(now.isr), "the ISR fell below its minimum"
         if was is not None and was.change is not None and (now is None or now.last_change == was.change.id):
             self.counts[f"{was.change.kind}s"] += 1
         if was is not None and now is not None:
@@ -105,11 +109,14 @@ class Simulation:
     def heal(self):
         self.cuts, self.loss, self.slow = set(), 0, 0
         for node in self.nodes.values():
-            node.slow_disk = 0
+            node.slow_disk, node.disk.room = 0, Room.ENOUGH
         end = self.now + HEALING_S
         while not self.checks.has_converged():
             assert self.now < end, f"stuck: {list(self.topology.shards.values())}"
             self.wait(0.25)
+        for node in self.nodes.values():
+            node.has_forgotten = False
+        self.checks.check_disks()
         self.checks.check_streams()
 
 
@@ -121,7 +128,7 @@ class Storm(Simulation):
         super().__init__(seed, nodes=nodes, starts=(b"", b"c", b"e")[: 2 + seed // 6 % 2], copies=copies)
 
     def run(self):
-        for action, interval_s in ((self.request, 0.1), (self.fault, 1), (self.change, 1)):
+        for action, interval_s in ((self.request, 0.1), (self.fault, 1), (self.change, 1), (self.disk_fault, 2)):
             pace, at = interval_s * self.random.choice([0.5, 1, 2]), 0
             while (at := at + self.random.expovariate(1 / pace)) < FAULTS_S:
                 self.at(at, action)
@@ -164,8 +171,38 @@ class Storm(Simulation):
             case "net":
                 self.loss, self.slow = self.random.choice([0, 0.1]), self.random.choice([0, 0.1])
 
+    def disk_fault(self):
+        node, seconds = self.random.choice(list(self.nodes.values())), self.random.choice([0.05, 0.5, 2, 3])
+        match self.random.choice(["forget", "forget", "full", "fail", "slow"]) if node.up else None:
+            case "forget":
+                node.disk.take_snapshot()
+                node.later(seconds, self._roll_back, node)
+            case "full":
+                node.disk.room = self.random.choice([Room.DELETES, Room.NOTHING])
+                self.at(seconds, setattr, node.disk, "room", Room.ENOUGH)
+            case "fail" if all(shard.min_isr > 1 for shard in self.topology.shards.values()):
+                node.fail_disk(seconds)
+            case "slow":
+                node.slow_disk = self.random.choice([0.4, 1])
+
+    def _roll_back(self, node):
+        if (
+            node.disk.snapshot
+            and self.now < FAULTS_S
+            and all(map(self._survives_a_loss, self.topology.shards.values()))
+        ):
+            self.counts["rollbacks"] += 1
+            node.roll_back(self.random.choice([0.05, 2]), only_log=self.chance(0.3))
+
+    @property
+    def _is_in_doubt(self):
+        return any(node.has_forgotten for node in self.nodes.values())
+
     def _survives_a_loss(self, shard):
-        return shard.min_isr > 1 and len(self.checks.members(shard)) == len(shard.isr) >= shard.min_isr
+        return self._is_whole(shard) and len(shard.isr) >= shard.min_isr > 1
+
+    def _is_whole(self, shard):
+        return not self._is_in_doubt and len(self.checks.members(shard)) == len(shard.isr)
 
     def change(self):
         """Start what a controller might."""
@@ -178,7 +215,7 @@ class Storm(Simulation):
         match (
             None if shard.change else self.random.choice(["move", "split", "merge", "merge", "hand", "grow", "shrink"])
         ):
-            case "move" if free:
+            case "move" if free and not self._is_in_doubt:
                 leaving = self.random.choice(shard.holders)
                 changes.begin_move(builder, shard, self.random.choice(free).name, change=name, leaving=leaving, job=1)
             case "split" if inner and followers:
@@ -192,7 +229,7 @@ class Storm(Simulation):
                 builder.put_shard(replace(shard, successor=self.random.choice(followers)))
             case "grow" if len(free) >= 2:
                 builder.put_shard(replicas.with_learners(shard, topology.nodes[shard.node], free[:2]))
-            case "shrink" if followers and self.chance(0.5) and len(self.checks.members(shard)) == len(shard.isr):
+            case "shrink" if followers and self.chance(0.5) and self._is_whole(shard):
                 builder.put_shard(replicas.without_followers(shard, self.random.sample(followers, 2)) or shard)
         if builder:
             self.apply(builder.txn())

@@ -71,7 +71,7 @@ class Checks:
         members, end = self.members(shard), self.ends.get(shard.id, ORIGIN)
         assert members, "no member of the ISR is left"
         assert shard.node in shard.isr
-        for node in members if end != ORIGIN else ():
+        for node in [each for each in members if not each.has_forgotten] if end != ORIGIN else ():
             chains = node.disk.chains_of(shard.id)
             if chains or shard.isr != [node.name]:
                 assert any(_has(node, chain, end) for chain in chains), "a member of the ISR lacks a committed batch"
@@ -80,6 +80,8 @@ class Checks:
         for shard in self.sim.topology.shards.values():
             members = self.members(shard)
             primary = self.sim.nodes[shard.node]
+            if any(node.state.broken or node.state.disk.problem for node in members):
+                return False
             if shard.change or len(members) < len(shard.replicas) or shard.id not in primary.served | primary.direct:
                 return False
             expected = {key: value for key, value in self.values.items() if shard.start <= key < (shard.stop or b"z")}

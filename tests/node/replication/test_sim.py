@@ -8,7 +8,8 @@ from shardkv.control import replicas
 from shardkv.topology.documents import SHARDS
 from shardkv_node.replication.log import storage
 from tests.node.replication.mutants import MUTANTS, mutate
-from tests.node.replication.scenarios import SCENARIOS, Scenario, play
+from tests.node.replication.scenarios import Scenario, play
+from tests.node.replication.sick_scenarios import SCENARIOS
 from tests.node.replication.sim import Storm
 
 
@@ -20,7 +21,17 @@ def test_a_directed_schedule(scenario):
 @pytest.mark.parametrize("seeds", [range(40, 64), pytest.param(range(64, 440), marks=pytest.mark.long)], ids=str)
 def test_random_faults_and_changes_lose_nothing(seeds):
     counts = sum((Storm(seed).run() for seed in seeds), Counter())
-    assert counts.keys() >= {"reads", "writes", "wipes", "new primaries", "snapshots", "moves", "splits", "merges"}
+    assert counts.keys() >= {
+        "reads",
+        "writes",
+        "wipes",
+        "rollbacks",
+        "new primaries",
+        "snapshots",
+        "moves",
+        "splits",
+        "merges",
+    }
 
 
 @pytest.mark.long

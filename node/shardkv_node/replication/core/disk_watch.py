@@ -19,7 +19,8 @@ SLOW_FACTOR = 4
 """How many times slower than the usual disk a sick one is."""
 COMPARE_S = 0.75
 """Time for the peers to report that their disks have become slow too."""
-PROBE_INTERVAL_S = 1.0
+PROBE_INTERVAL_S = 3.0
+"""Idle time after which a disk is measured while any is slow. A write would have to wait for that sync."""
 WAIT_SYNCS = 3
 """A batch may wait for a sync that is running, and then for its own. The third is a margin."""
 WAIT_S_MAX = 15.0
@@ -59,7 +60,8 @@ class DiskWatch:
         if not problem and node.now - self._outlier_since >= COMPARE_S:
             problem = f"The disk of {node.storage.segments.directory} takes {sync_s:.2g} s for a sync."
         node.disk = DiskState(room, sync_s, self._remembered(problem))
-        if room < Room.NOTHING and (sync_s or (any(others) and node.now - self._busy_at >= PROBE_INTERVAL_S)):
+        is_stale = (sync_s or any(others)) and node.now - self._busy_at >= PROBE_INTERVAL_S
+        if room < Room.NOTHING and (is_stale or is_outlier(sync_s, usual_s)):
             node.storage.probe()
 
     def _measure(self) -> None:
