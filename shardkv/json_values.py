@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import math
+from collections.abc import Iterator
 from itertools import accumulate
 from typing import Any
 
@@ -19,8 +20,9 @@ MARKER = b"\xffjson:"
 NESTING_MAX = 100
 ELEMENTS_MAX = 500_000
 """Maximum number of elements of all arrays and objects in a text. Parsed, each takes up to 30 times its length."""
+SLICE_BYTES = 256 * 1024
 
-_DEPTH_CHANGE = dict(zip(b"[{]}", (1, 1, -1, -1), strict=True))
+DEPTH_CHANGE = dict(zip(b"[{]},", (1, 1, -1, -1, 0), strict=True))
 _NO_STRUCTURE = bytes(set(range(256)) - set(b"[{]},"))
 
 
@@ -45,10 +47,7 @@ def encode_value(value: object) -> bytes:
         return _to_utf8(value)
     if value is None:
         raise InvalidArgument("A value must not be null, which stands for a missing key.", hint="Delete the key.")
-    try:
-        text = _to_utf8(_encode(value))
-    except (TypeError, ValueError, RecursionError) as error:
-        raise InvalidArgument(f"The value cannot be stored as JSON: {error}.") from None
+    text = compact_json(value)
     _check_structure(text, NESTING_MAX)
     return MARKER + text
 
@@ -58,7 +57,7 @@ def decode_value(key: bytes, stored: bytes) -> Any:
     try:
         return parse_json(stored[len(MARKER) :]) if stored.startswith(MARKER) else stored.decode()
     except (UnicodeDecodeError, InvalidArgument):
-        raise _binary(f"The value of the key {key[:60].decode(errors='replace')!r}") from None
+        raise binary_value(key) from None
 
 
 def parse_json(text: bytes, *, nesting_max: int = NESTING_MAX) -> Any:
@@ -70,17 +69,47 @@ def parse_json(text: bytes, *, nesting_max: int = NESTING_MAX) -> Any:
         raise InvalidArgument(f"Invalid JSON: {error}.") from None
 
 
+def compact_json(value: object) -> bytes:
+    """Return a value as JSON in UTF-8, without spaces. Raises InvalidArgument."""
+    try:
+        return _to_utf8(_encode(value))
+    except (TypeError, ValueError, RecursionError) as error:
+        raise InvalidArgument(f"The value cannot be stored as JSON: {error}.") from None
+
+
+def structure_of(text: bytes) -> Iterator[bytes]:
+    """Yield the brackets, braces and commas outside of strings, for one slice of the text after the other."""
+    in_string, escape = 0, b""
+    for at in range(0, len(text), SLICE_BYTES):
+        part = (escape + text[at : at + SLICE_BYTES]).replace(b"\\\\", b"")
+        escape = b"\\" if part.endswith(b"\\") else b""
+        pieces = part.replace(b'\\"', b"").split(b'"')
+        yield b"".join(pieces[in_string::2]).translate(None, _NO_STRUCTURE)
+        in_string = (in_string + len(pieces) - 1) % 2
+
+
+def check_structure(text: bytes, nesting_max: int) -> Iterator[None]:
+    """Raise InvalidArgument if JSON has too many elements or levels. Yields after each slice, so that it can pause."""
+    elements = depth = 0
+    for structure in structure_of(text):
+        elements += len(structure) - structure.count(b"]") - structure.count(b"}")
+        if elements > ELEMENTS_MAX:
+            raise InvalidArgument(f"The JSON has more than the limit of {ELEMENTS_MAX} elements.", hint="Split it.")
+        depths = [*accumulate(map(DEPTH_CHANGE.__getitem__, structure.replace(b",", b"")), initial=depth)]
+        if max(depths) > nesting_max:
+            raise InvalidArgument(f"The JSON is nested too deeply; the limit for a value is {NESTING_MAX} levels.")
+        depth = depths[-1]
+        yield
+
+
 def _check_structure(text: bytes, nesting_max: int) -> None:
-    if len(text) <= ELEMENTS_MAX and text.count(b"[") + text.count(b"{") <= nesting_max:
-        return
-    quotes_max = 4 * ELEMENTS_MAX
-    pieces = text.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"', quotes_max + 1)
-    structure = b"".join(pieces[::2]).translate(None, _NO_STRUCTURE)
-    brackets = structure.replace(b",", b"")
-    if len(pieces) > quotes_max + 1 or len(structure) - len(brackets) // 2 > ELEMENTS_MAX:
-        raise InvalidArgument(f"The JSON has more than the limit of {ELEMENTS_MAX} elements.", hint="Split it.")
-    if max(accumulate(map(_DEPTH_CHANGE.__getitem__, brackets)), default=0) > nesting_max:
-        raise InvalidArgument(f"The JSON is nested too deeply; the limit for a value is {NESTING_MAX} levels.")
+    if len(text) > ELEMENTS_MAX or text.count(b"[") + text.count(b"{") > nesting_max:
+        list(check_structure(text, nesting_max))
+
+
+def binary_value(key: bytes) -> InvalidArgument:
+    """Return the error for a stored value that is neither text nor JSON."""
+    return _binary(f"The value of the key {key[:60].decode(errors='replace')!r}")
 
 
 def _to_utf8(text: str) -> bytes:

@@ -16,6 +16,9 @@ from shardkv.wire.messages import Op, raw
 
 T = TypeVar("T")
 
+SLICE_ITEMS = 8192
+"""Number of keys or words of one command that are handled without a pause. That takes up to 20 ms."""
+
 Wait: TypeAlias = Callable[[], Awaitable[Any]]
 """Work other than a frame. The command is sent its result, or the exception that it raised."""
 Steps: TypeAlias = Generator[Sequence[Request | Wait], list[Any], T]
@@ -39,6 +42,16 @@ def wait_for(work: Callable[[], Awaitable[T]]) -> Steps[T]:
 def let_others_run(result: T) -> Steps[T]:
     """Return a result after other connections had their turn."""
     return wait_for(lambda: asyncio.sleep(0, result))
+
+
+def in_slices(items: Sequence[Any], work: Callable[[Any], T]) -> Steps[list[T]]:
+    """Return the results of `work` for slices of `items`. Other connections get a turn between two slices."""
+    results = []
+    for at in range(0, len(items), SLICE_ITEMS):
+        if at:
+            yield from let_others_run(None)
+        results.append(work(items[at : at + SLICE_ITEMS]))
+    return results
 
 
 def together(commands: Sequence[Steps[T]]) -> Steps[list[T]]:

@@ -95,6 +95,24 @@ def test_long_lines_batches_and_ranges(peer):
     assert "smaller range" in peer("get_range", start_key="many", end_key="manz")["message"]
 
 
+@pytest.mark.long
+def test_long_values_in_every_command(peer):
+    values = [[1.5] * 30_000, "é" * 70_000, {"a": {"b": ["x"] * 30_000}}, 7]
+    keys = [f"sliced{number}" for number in range(4)]
+    assert peer("batch_put", keys=keys, values=values)["status"] == "ok"
+    assert [peer("get", key=key)["value"] for key in keys] == values
+    assert peer("get_range", start_key="sliced", end_key="slicee")["data"] == [
+        *map(list, zip(keys, values, strict=True))
+    ]
+    assert "must be a string" in peer("get", key=values[0])["message"]
+    assert "arrays" in peer("batch_put", keys=values[2], values=[1])["message"]
+    peer("put", key=keys[0], value="x")
+    with KVClient(port=peer.socket.getpeername()[1]) as client:
+        client.put(keys[0], "\1" * 12 * MIB)
+    assert "reply would be longer" in peer("get", key=keys[0])["message"]
+    peer("delete", key=keys[0])
+
+
 def use(store, written):
     assert store.put("c1", {"a": 1}) is store.batch_put(["c3", "c2", "c4"], [7, "7", 0]) is written
     assert store.delete("c4") is store.delete("c4") is store.batch_put([], []) is written

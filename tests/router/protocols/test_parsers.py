@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import json
 import os
 import random
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import msgpack
 import psutil
 import pytest
 
+from shardkv import json_values
 from shardkv.errors import InvalidArgument, RemoteProtocolError
 from shardkv.json_values import decode_value, encode_value, parse_json
 from shardkv.limits import DEFAULT_LIMITS, MIB
 from shardkv.wire.frames import FrameDecoder, encode_frame
+from shardkv_router.protocols import long_json
 from shardkv_router.protocols.redis.parser import Parser
 from shardkv_router.protocols.redis.patterns import Pattern
 from shardkv_router.protocols.redis.table import COMMANDS
@@ -110,7 +114,35 @@ def check_json(rng):
         assert parse_json(text := damaged(rng, text)) == json.loads(text)
 
 
-@pytest.mark.parametrize("check", [check_resp, check_json])
+def finished(steps):
+    try:
+        while True:
+            steps.send(None if inspect.getgeneratorstate(steps) == "GEN_CREATED" else [None])
+    except StopIteration as end:
+        return end.value
+
+
+def check_long_json(rng):
+    """With tiny slices, every text is long."""
+    value = [json_value(rng), json_value(rng)]
+    text = damaged(rng, json.dumps({"value": value}, indent=rng.choice([None, 1])).encode())
+    size = rng.randrange(1, 30)
+    with (
+        mock.patch.multiple(long_json, SLICE_BYTES=size, SLICE_CHARACTERS=2),
+        mock.patch.object(json_values, "SLICE_BYTES", size),
+    ):
+        try:
+            fields = finished(long_json.split_object(text, ["value"], nesting_max=102))
+            stored = finished(long_json.to_stored((fields or {}).get("value"), MIB))
+        except InvalidArgument:
+            with pytest.raises((InvalidArgument, KeyError, TypeError)):
+                encode_value(parse_json(text)["value"])
+            return
+        assert stored == encode_value(json.loads(text)["value"])
+        assert finished(long_json.to_reply(b"k", stored, MIB)) == json.dumps(decode_value(b"k", stored)).encode()
+
+
+@pytest.mark.parametrize("check", [check_resp, check_json, check_long_json])
 def test_what_is_encoded_is_parsed_back_and_damage_is_refused_cleanly(check):
     for seed in range(1000):
         check(random.Random(seed))

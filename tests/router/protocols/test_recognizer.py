@@ -43,10 +43,13 @@ def test_a_web_page_cannot_write(world, method, path_bytes):
 
 
 def test_tls_is_closed_with_a_line_in_the_log(world):
-    with Peer(world.address) as peer:
-        peer.send(b"\x16\3\1\0\5hello")
-        peer.stream.read()
-    until(lambda: "does not use TLS" in world.logs())
+    def is_logged():  # only one refusal of a kind is logged in a second
+        with Peer(world.address) as peer:
+            peer.send(b"\x16\3\1\0\5hello")
+            peer.stream.read()
+        return "does not use TLS" in world.logs()
+
+    until(is_logged)
 
 
 @pytest.mark.parametrize("program", [pytest.param(name, marks=needs(name)) for name in ("nc", "redis-cli")])

@@ -177,3 +177,21 @@ def test_more_keys_than_a_frame_holds(redis):
     assert redis("MGET", *keys) == [b"%d" % key for key in keys]
     assert "Use SCAN" in redis("KEYS *")
     assert redis("DEL", *keys) == len(keys)
+
+
+def test_a_command_cannot_repeat_its_options_without_limit(redis):
+    assert "at most 1024 words" in redis("SET", "k", "v", *["NX"] * 1022)
+    assert redis("SET", "k", "v", *["NX"] * 1021) == "+OK"
+
+
+@pytest.mark.long
+def test_commands_with_more_keys_than_a_slice(redis):
+    keys = [b"%d" % number for number in range(9000)]
+    pairs = [word for key in keys for word in (key, key)]
+    assert "wrong number" in redis("MSET", *pairs, "odd")
+    assert redis("DBSIZE") == 0
+    assert redis("MSET", *pairs) == "+OK"
+    assert redis("MGET", *keys, "none")[:-1] == keys
+    assert redis("EXISTS", *keys, *keys[:5]) == 9005
+    assert redis.pipeline("MULTI", ["DEL", *keys[500:]], "EXEC")[-1] == [8500]
+    assert redis("DEL", *keys, *keys) == 500

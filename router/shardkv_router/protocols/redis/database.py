@@ -20,7 +20,7 @@ from shardkv.wire.messages import Context, Op
 from shardkv_router.protocols.backend import Backend
 from shardkv_router.protocols.login import PeerLogin
 from shardkv_router.protocols.redis.draft import ABSENT, Row, too_much_read
-from shardkv_router.protocols.steps import Steps, call_frame, checked, error_in, wait_for
+from shardkv_router.protocols.steps import Steps, call_frame, checked, error_in, in_slices, wait_for
 
 DATABASES = 16
 CONTEXTS = {number: Context(number, str(number or "default"), None, None) for number in range(DATABASES)}
@@ -55,10 +55,9 @@ class Database:
         reply = yield from self.send(call_frame(op, message))
         return None if reply is None else checked(reply).payload
 
-    def read(self, keys: list[bytes], *, values: bool) -> Steps[dict[bytes, Row]]:
-        """Return the rows of any number of keys. Raises ShardKVError."""
+    def read(self, keys: list[bytes], rows: dict[bytes, Row], *, values: bool) -> Steps[None]:
+        """Add the rows of any number of keys to `rows`. Raises ShardKVError."""
         want = WANT_VERSIONS | WANT_TTLS | (0 if values else WANT_NO_VALUES)
-        rows: dict[bytes, Row] = {}
         size, count = 0, self.limits.operations_max
         for at in range(0, len(keys), count):
             some = keys[at : at + count]
@@ -70,14 +69,17 @@ class Database:
             size += sum(map(len, filter(None, reply.values)))
             if size > self.limits.values_bytes_max:
                 raise too_much_read(self.limits.values_bytes_max)
-        return rows
 
-    def by_shard(self, keys: Sequence[bytes]) -> list[list[bytes]]:
+    def by_shard(self, keys: Sequence[bytes]) -> Steps[list[list[bytes]]]:
         """Group keys by their current shard."""
         view = self.backend.topology.keyspaces.get(self.keyspace)
         if view is None or len(keys) < 2:
             return [list(keys)]
         groups: dict[int, list[bytes]] = {}
-        for position, key in zip(view.positions(keys), keys, strict=True):
-            groups.setdefault(position, []).append(key)
+
+        def add(some: Sequence[bytes]) -> None:
+            for position, key in zip(view.positions(some), some, strict=True):
+                groups.setdefault(position, []).append(key)
+
+        yield from in_slices(keys, add)
         return list(groups.values())

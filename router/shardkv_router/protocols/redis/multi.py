@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import Any
 
 from shardkv.limits import Limits
 from shardkv_router.protocols.redis.database import Database
+from shardkv_router.protocols.redis.draft import Row
 from shardkv_router.protocols.redis.parser import WORD_OVERHEAD_BYTES, Words
 from shardkv_router.protocols.redis.replies import NO_ARRAY, OK, RedisError
 from shardkv_router.protocols.redis.transaction import OnDraft, Transaction, cross_slot
-from shardkv_router.protocols.steps import Steps
+from shardkv_router.protocols.steps import Steps, in_slices
 
 
 class Multi:
@@ -53,10 +55,11 @@ class Multi:
         if self.is_open:
             raise RedisError("WATCH inside MULTI is not allowed")
         failed_before, self._watch_failed = self._watch_failed, True
-        new_keys = [key for key in keys if key not in self._watched]
-        self._hold(new_keys)
-        rows = yield from db.read(new_keys, values=False)
-        self._watched |= {key: row.version for key, row in rows.items()}
+        parts = yield from in_slices(keys, lambda some: [key for key in some if key not in self._watched])
+        self._hold(new_keys := [*chain(*parts)])
+        rows: dict[bytes, Row] = {}
+        yield from db.read(new_keys, rows, values=False)
+        yield from in_slices(new_keys, lambda some: self._watched.update({key: rows[key].version for key in some}))
         self._watched_databases.add(db.number)
         self._watch_failed = failed_before
         return OK

@@ -15,7 +15,7 @@ from shardkv_router.protocols.redis.database import Database
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.replies import NOT_AN_INTEGER, OVERFLOW, RedisError
 from shardkv_router.protocols.redis.transaction import OnDraft, Transaction
-from shardkv_router.protocols.steps import Steps, checked, partly_applied, write_error
+from shardkv_router.protocols.steps import Steps, checked, in_slices, let_others_run, partly_applied, write_error
 
 
 def on_draft(db: Database, run: OnDraft, words: Words) -> Steps[Any]:
@@ -36,12 +36,15 @@ def incr(db: Database, words: Words) -> Steps[Any]:
 
 def delete(db: Database, words: Words) -> Steps[int]:
     """DEL, UNLINK"""
-    keys, count = list(dict.fromkeys(words[1:])), db.limits.operations_max
+    distinct: dict[bytes, None] = {}
+    yield from in_slices(words[1:], lambda some: distinct.update(dict.fromkeys(some)))
+    keys, count = list(distinct), db.limits.operations_max
     parts, deleted = [keys[at : at + count] for at in range(0, len(keys), count)], 0
     for part in parts:
         check_keys(part, db.limits)
-    if len(parts) > 1:
-        db.login.check_write(db.keyspace, keys)
+        if len(parts) > 1:
+            db.login.check_write(db.keyspace, part)
+            yield from let_others_run(None)
     for part in parts:
         reply = yield from db.send(Write(0, 0, 0, None, None, 0, DELETE, part, [b""] * len(part), want=WANT_EXISTED))
         if error := write_error(reply, len(part)):

@@ -65,6 +65,7 @@ def msetnx(draft: Draft, words: Words) -> bool:
     """SETNX key value; MSETNX key value [key value ...]"""
     if len(words) % 2 == 0:
         raise wrong_arity(words[0])
+    draft.check_keys(words[1::2])
     draft.inseparable.append(list(words[1::2]))
     if sum(map(draft.exists, words[1::2])):
         return False
@@ -156,3 +157,7 @@ def memory_usage(draft: Draft, words: Words) -> int | None:
         raise RedisError(SYNTAX)
     value = draft.get(words[2]).value
     return None if value is None else len(words[2]) + len(value)
+
+
+DIVISIBLE = (mget, mset, delete, exists)
+"""Commands that can run on one part of their words after the other. Their results are then joined or added."""

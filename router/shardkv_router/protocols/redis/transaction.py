@@ -13,6 +13,7 @@ import asyncio
 import random
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from itertools import chain
 from time import monotonic, time_ns
 from typing import Any
 
@@ -23,13 +24,23 @@ from shardkv_router.protocols.redis.database import Database
 from shardkv_router.protocols.redis.draft import ABSENT, Draft, Row
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.replies import RedisError
-from shardkv_router.protocols.steps import Steps, let_others_run, partly_applied, together, wait_for, write_error
+from shardkv_router.protocols.redis.strings import DIVISIBLE
+from shardkv_router.protocols.steps import (
+    SLICE_ITEMS,
+    Steps,
+    in_slices,
+    let_others_run,
+    partly_applied,
+    together,
+    wait_for,
+    write_error,
+)
 
 PAUSE_INITIAL_S = 0.002
 PAUSE_MAX_S = 0.064
 """Bounds of the random pause after a conflict, which keeps the writers of a hot key from colliding again."""
-COMMANDS_PER_TURN = 256
-"""Number of commands after which other connections get a turn. The slowest, INCRBYFLOAT, takes up to 0.1 ms."""
+COMMAND_WORDS = 32
+"""Cost of a command in addition to its words, expressed in words. The slowest, INCRBYFLOAT, takes up to 0.1 ms."""
 
 OnDraft = Callable[[Draft, Words], Any]
 
@@ -64,14 +75,14 @@ class Transaction:
 
     def _run_until_written(self) -> Steps[list[Any] | None]:
         plan, results = yield from self._apply()
-        draft, keys = plan, list({**plan.observed, **plan.changes})
+        draft, keys = plan, list(plan.observed | plan.changes if plan.changes else plan.observed)
         pause_s, end = PAUSE_INITIAL_S, monotonic() + self._db.backend.options.command_timeout_ms / 1000
         while True:
-            if any(len(self._db.by_shard(group)) > 1 for group in ([keys] if self._watched else plan.inseparable)):
-                raise cross_slot()
-            if wanted := [key for key in keys if key in plan.observed]:
-                self._stored |= yield from self._db.read(wanted, values=plan.needs_values)
-                if any(self._stored[key].version != version for key, version in self._watched.items()):
+            yield from self._check_inseparable(keys, plan)
+            wanted = yield from in_slices(keys, lambda some: [*filter(plan.observed.__contains__, some)])
+            if any(wanted):
+                yield from self._db.read([*chain(*wanted)], self._stored, values=plan.needs_values)
+                if self._watched and any((yield from in_slices([*self._watched], self._has_changed))):
                     return None
                 draft, results = yield from self._apply()
             keys = (yield from self._write(draft, keys)) if draft.changes else []
@@ -82,16 +93,33 @@ class Transaction:
             yield from wait_for(partial(asyncio.sleep, random.uniform(0, pause_s)))
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
 
+    def _check_inseparable(self, keys: list[bytes], draft: Draft) -> Steps[None]:
+        """Raise CROSSSLOT if keys that must be in one shard are not."""
+        work = 0
+        for group in [keys] if self._watched else draft.inseparable:
+            if len((yield from self._db.by_shard(group))) > 1:
+                raise cross_slot()
+            if (work := work + len(group)) > SLICE_ITEMS:
+                work = yield from let_others_run(0)
+
+    def _has_changed(self, watched: list[bytes]) -> bool:
+        return any(self._stored[key].version != self._watched[key] for key in watched)
+
     def _apply(self) -> Steps[tuple[Draft, list[Any]]]:
         """Run the commands on the rows read so far."""
         draft, results = Draft(self._stored, self._db.limits, self._now_ms), list[Any]()
-        for key in self._watched:
-            draft.peek(key)
+        if self._watched:
+            yield from in_slices([*self._watched], lambda keys: [*map(draft.peek, keys)])
+        work = 0
         for run, words in self._commands:
-            if results and len(results) % COMMANDS_PER_TURN == 0:
-                yield from let_others_run(None)
+            if work > SLICE_ITEMS:
+                work = yield from let_others_run(0)
+            work += COMMAND_WORDS + len(words)
             try:
-                results.append(run(draft, words))
+                if len(words) > SLICE_ITEMS and run in DIVISIBLE:
+                    results.append((yield from _run_divided(run, draft, words)))
+                else:
+                    results.append(run(draft, words))
             except RedisError as error:
                 results.append(error.with_traceback(None))
         return draft, results
@@ -99,15 +127,20 @@ class Transaction:
     def _write(self, draft: Draft, keys: list[bytes]) -> Steps[list[bytes]]:
         """Write the changes to these keys, and return the keys of the shards with a conflict."""
         db = self._db
-        groups = db.by_shard(keys) if draft.observed or len(keys) > db.limits.operations_max else [keys]
-        if len(groups) > 1 and (self._watched or any(len(db.by_shard(one)) > 1 for one in draft.inseparable)):
-            raise cross_slot()  # their shard was split during the read
+        groups = (yield from db.by_shard(keys)) if draft.observed or len(keys) > db.limits.operations_max else [keys]
         if len(groups) > 1:
-            db.login.check_write(db.keyspace, keys)
+            if self._watched:
+                raise cross_slot()  # their shard was split during the read
+            yield from self._check_inseparable(keys, draft)
+            yield from in_slices(keys, partial(db.login.check_write, db.keyspace))
         groups = [group for group in groups if not draft.changes.keys().isdisjoint(group)]
+        writes, work = [], 0
         for group in groups:
             check_keys(group, db.limits)
-        replies = yield from together([db.send(_write_of(draft, group)) for group in groups])
+            writes.append(_write_of(draft, group))
+            if (work := work + len(group)) > SLICE_ITEMS:
+                work = yield from let_others_run(0)
+        replies = yield from together(list(map(db.send, writes)))
         conflicts, failure = [], None
         for group, reply in zip(groups, replies, strict=True):
             error = write_error(reply, len(group))
@@ -122,6 +155,16 @@ class Transaction:
         if failure is not None:
             raise failure
         return conflicts
+
+
+def _run_divided(run: OnDraft, draft: Draft, words: Words) -> Steps[Any]:
+    """Run a command on slices of its words. The short one is first, so that MSET refuses an odd number at once."""
+    first = 2 + (len(words) - 2) % SLICE_ITEMS
+    results = [run(draft, words[:first])]
+    results += yield from in_slices(words[first:], lambda some: run(draft, [words[0], *some]))
+    if isinstance(results[0], list):
+        return [*chain(*results)]
+    return sum(results) if isinstance(results[0], int) else results[0]
 
 
 def _write_of(draft: Draft, keys: list[bytes]) -> Write:
