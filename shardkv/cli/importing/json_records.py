@@ -9,15 +9,19 @@ import json
 import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import accumulate, compress
 from typing import Any, NoReturn
 
 import msgspec
 
 from shardkv.cli.importing.lines import BOM, Lines
-from shardkv.cli.importing.rows import Columns, check_sizes, first_duplicate, quoted
+from shardkv.cli.importing.rows import COLUMNS_MAX, Columns, check_sizes, first_duplicate, quoted, stored_row
+from shardkv.json_values import DEPTH_CHANGE, structure_of
 from shardkv.limits import DEFAULT_LIMITS
 
 DEPTH_MAX = 10_000
+LONG_CHARACTERS = 2 * COLUMNS_MAX
+"""The columns of a longer record are checked before it is parsed, which takes up to 30 times its size."""
 _NOT_SPACE = re.compile(rb"[^ \t\r\n]")
 _FLAT = rb'[^"{}]++|"(?:[^"\\]++|\\.)*+"'
 _TO_BRACE = re.compile(rb"(?:%b|\{(?:%b)*+\})*+([{}])" % (_FLAT, _FLAT), re.DOTALL)
@@ -86,6 +90,8 @@ def _parse(text: str, lines: Lines, *, whole: bool) -> Columns:
     try:
         if len(text) > DEFAULT_LIMITS.value_bytes_max:
             _check_value_size(text, whole=whole)
+        if len(text) > LONG_CHARACTERS:
+            _check_columns(text, whole=whole)
         if _check_json(text) is not _OBJECT:
             raise ValueError("it is not a JSON object")
         return _decode_columns(text)
@@ -101,6 +107,27 @@ def _parse(text: str, lines: Lines, *, whole: bool) -> Columns:
         raise lines.bad("it contains half of a surrogate pair, which is not valid text") from None
     except ValueError as error:
         raise lines.bad(str(error)) from None
+
+
+def _check_columns(text: str, *, whole: bool) -> None:
+    """Refuse an object with too many columns, or with one that is not stored. Its fields stay unparsed."""
+    if not text.lstrip().startswith("{"):
+        raise ValueError("it is not a JSON object")
+    count, depth = 1, 0
+    for structure in structure_of(text.encode()):
+        depths = [*accumulate(map(DEPTH_CHANGE.__getitem__, structure), initial=depth)]
+        count += bytes(compress(structure, map((1).__eq__, depths))).count(b",")
+        depth = depths[-1]
+        if count > COLUMNS_MAX:
+            raise ValueError(f"it has more than {COLUMNS_MAX:,} columns")
+    try:
+        columns = _decode_columns(text)
+    except msgspec.DecodeError as error:
+        raise ValueError(f"it is not JSON ({error})") from None
+    if 0 < len(columns) < count:
+        raise ValueError("it contains the name of a column twice")
+    if not whole:
+        stored_row(columns, text)
 
 
 class _Value(msgspec.Struct):

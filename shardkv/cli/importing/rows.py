@@ -25,6 +25,7 @@ import msgspec
 from shardkv.errors import InvalidArgument
 from shardkv.limits import DEFAULT_LIMITS
 
+COLUMNS_MAX = 500_000
 STORED_NAMES = {"key", "key_b64", "value", "value_b64", "expires_at_ms"}
 
 Columns = dict[str, Any]

@@ -16,11 +16,11 @@ import msgspec
 
 from shardkv.cli.importing.header import Header
 from shardkv.cli.importing.lines import BOM, ROW_BYTES_MAX, BadRow, Lines
-from shardkv.cli.importing.rows import Columns, first_duplicate, folded, listed, quoted
+from shardkv.cli.importing.rows import COLUMNS_MAX, Columns, check_sizes, first_duplicate, folded, listed, quoted
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.units import counted
 
-COLUMNS_MAX = 500_000
+SLICE_CHARACTERS = 1024 * 1024
 SIZE_HINT = "Shorten it, or look for a quote that is never closed."
 QUOTES_HINT = "If quotes are ordinary text in this file, pass --quotes text."
 
@@ -74,6 +74,7 @@ class Table:
     def __iter__(self) -> Iterator[tuple[Columns, str]]:
         """Iterate over the cells of each row by column name, and the row as JSON."""
         names, width, lines = self._names, self._width, self._lines
+        offset = lines.offset
         for cells in self._rows():
             if not cells or (width > 1 and not "".join(cells).strip(" " if len(cells) > 1 else None)):
                 self._skip("empty row")
@@ -85,7 +86,21 @@ class Table:
                 if cells == names:  # in a list of words, "word" is one of them
                     self._remarks.setdefault("equals the header, and was imported as a row.", lines.number)
                 columns = dict(zip(names, cells[:width], strict=False))
+                if self._whole and lines.offset - offset > DEFAULT_LIMITS.value_bytes_max // 8:
+                    self._check_size(columns)
+                offset = lines.offset
                 yield columns, msgspec.json.encode(columns).decode() if self._whole else ""
+
+    def _check_size(self, columns: Columns) -> None:
+        """Refuse a row that is too large as JSON before it is encoded, which takes up to six times its size."""
+        size = 1
+        for text in (*columns, *columns.values()):
+            slices = (text[at : at + SLICE_CHARACTERS] for at in range(0, len(text), SLICE_CHARACTERS))
+            size += sum(len(msgspec.json.encode(part)) - 2 for part in slices) + 3  # quotes, and a colon or comma
+        try:
+            check_sizes(1, size)
+        except ValueError as error:
+            raise self._lines.bad(str(error), SIZE_HINT) from None
 
     def notes(self) -> list[str]:
         """Describe what was skipped or interpreted so far."""
