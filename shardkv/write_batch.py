@@ -47,6 +47,12 @@ class WriteBatch(Generic[In]):
         self._deletes: list[int] = []
         """Indexes of the deletes."""
 
+    def __setstate__(self, state: tuple[None, dict[str, Any]]) -> None:
+        """Load a pickle. Those of earlier versions have neither a codec nor TTLs."""
+        self._codec, self._ttls_ms = None, {}
+        for name, value in state[1].items():
+            setattr(self, name, value)
+
     def __len__(self) -> int:
         """Return the number of operations."""
         return len(self.keys)

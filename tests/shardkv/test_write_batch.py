@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pickle
+
 import pytest
 
 from shardkv.errors import InvalidArgument
@@ -54,3 +56,11 @@ def test_a_batch_does_not_hold_on_to_the_lists_it_was_given() -> None:
     batch.put_many(keys, [b"1"])
     keys.append(b"b")
     assert batch.keys == [b"a"]
+
+
+def test_a_pickle_of_an_earlier_version_loads():
+    old = b"\x80\x02cshardkv.write_batch\nWriteBatch\n)\x81N}(U\x08_deletes]U\x04keys]C\x01kaU\x06values]C\x01vau\x86b."
+    batch = pickle.loads(old)
+    batch.put("later", "w", ttl=1)
+    assert (batch.keys, batch.ttls_ms) == ([b"k", b"later"], [0, 1000])
+    assert pickle.loads(pickle.dumps(batch)).ttls_ms == [0, 1000]
