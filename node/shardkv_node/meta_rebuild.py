@@ -1,13 +1,11 @@
 """`shardkv meta rebuild`: rebuilds the metadata store of a cluster from the data directories of its nodes.
 
-Shards, keyspaces and jobs come from the newest topology that any node has saved. The labels of the tablets show later
-changes of owners. Nodes and routers register again when they start.
+It merges the topologies that the nodes have saved (`shardkv.control.rebuilding`), which puts every shard in doubt. Then
+it ends the doubts that the directories here resolve, as the controller would (`shardkv.control.survivors`). The others
+stay until the missing nodes start, or their loss is accepted.
 
-Invariants: every shard gets an epoch above all known ones, so requests from before the rebuild are refused. If the data
-of a shard's newest owner is missing, the shard stays with that node, unavailable, until its directory is back. It is
-replaced by an older copy, or created empty, only if the user accepts the loss of that node by name. The new store is
-installed by a single rename, and the old one is kept. In etcd, it is written only where no cluster is, and
-becomes usable with its last transaction.
+Invariant: the new store is installed by a single rename, and the old one is kept. In etcd, it is written only where no
+cluster is, and becomes usable with its last transaction.
 """
 
 from __future__ import annotations
@@ -22,32 +20,38 @@ from itertools import count
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from shardkv.config import MetadataSection
-from shardkv.control.node_steps import Fence, Label, parse_label
-from shardkv.control.rebuilt_replicas import Survey, rebuilt
-from shardkv.control.replicas import copies_of
+from shardkv.control import rebuilding, survivors
+from shardkv.control.keyspaces import desired_state
+from shardkv.control.node_report import TabletReport
+from shardkv.control.node_steps import Fence, parse_label
+from shardkv.control.rebuilding import Documents
+from shardkv.control.survivors import Survey
+from shardkv.control.terms import TERM_GAP, granted_term
 from shardkv.data_directory import DirectoryLock, make_directory, sync_directory
 from shardkv.errors import InvalidArgument, StorageError
 from shardkv.metadata.sqlite_store import SqliteStore
-from shardkv.metadata.store import EMBEDDED, LOCK_FILE, StoreSpec, parse_store
+from shardkv.metadata.store import EMBEDDED, LOCK_FILE, StoreSpec, parse_store, wall_ms
 from shardkv.topology.documents import (
     NODES,
+    SHARDS,
+    TERM_COUNTER,
     CounterDocument,
     NodeDocument,
     ShardDocument,
-    decode_document,
     encode_document,
 )
 from shardkv.topology.history import REBUILD_COUNTER, lost_change, rebuilds
+from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaPut
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.manifest.identity import read_identity
 from shardkv_node.engine.manifest.manifest import read_current, read_manifest
 from shardkv_node.engine.tools.store_paths import NODE_FILE, NODE_STORE, offline
-from shardkv_node.replication.log.records import ORIGIN
 from shardkv_node.replication.offline import is_repaired, log_ends
-from shardkv_node.state_files import TOPOLOGY_FILE, FenceFile, NodeIdentity, SavedTopology, read_topology
+from shardkv_node.state_files import TOPOLOGY_FILE, FenceFile, NodeFile, NodeIdentity, read_topology
 
 META = "meta"
 REVISIONS_SKIPPED = 1_000
@@ -64,7 +68,7 @@ class Report:
     """Revision of the newest saved topology."""
     shards: int = 0
     missing: dict[str, list[int]] = field(default_factory=dict)
-    """By node whose data is missing: its shards, which are unavailable."""
+    """By node whose data is missing: the shards in doubt, which are unavailable."""
     given: dict[str, list[int]] = field(default_factory=dict)
     """By node whose loss was accepted: its shards, which other nodes own now."""
     kept: str = ""
@@ -83,9 +87,9 @@ class Report:
             lines.append(f"The one that was there is in {self.kept}.")
         for node, shards in self.missing.items():
             lines.append(
-                f"In doubt: node {node} has, or may have, the newest data of {len(shards)} shards, and is not here. "
-                "They are not served. Bring its directory back and run this again with the cluster stopped; or, if it "
-                f"is lost, with --accept-data-loss {node}."
+                f"In doubt: node {node} may have had the newest data of {len(shards)} shards, which is not here. "
+                "Start the cluster: they are served once the node runs on its original directory. If that is lost, "
+                f"run `shardkv cluster recover --accept-data-loss {node}`."
             )
         for node, shards in self.given.items():
             lines.append(f"{len(shards)} shards of {node} were given to other nodes, as older copies or empty.")
@@ -96,30 +100,17 @@ class Report:
 class _Node:
     """The contents of a node's directory."""
 
-    name: str
-    cluster_id: str
-    saved: SavedTopology | None
-    labels: list[Label]
+    file: NodeFile
+    saved: Topology | None
     fences: set[Fence]
     revision: int
-    disk: str = ""
-    term: int = 0
-    ends: dict[int, dict[Label, tuple[int, int]]] = field(default_factory=dict)
-    """By shard and tablet: the end of its replication log."""
+    store: NodeDocument | None = None
+    """What the node would register about its store; None: it has none."""
+    tablets: list[TabletReport] = field(default_factory=list)
 
-    def end_of(self, shard: ShardDocument) -> tuple[int, int] | None:
-        """Return the last position of the node's replica, also if that is still a staging. None: it has no tablet."""
-        entry = shard.replica_on(self.name)
-        for label, end in self.ends.get(shard.id, {}).items():
-            if entry and (
-                label.change == shard.last_change and entry.in_sync if label.change else label.since == entry.since
-            ):
-                return end
-        return None
-
-    def since(self, shard: int) -> int:
-        """Return the epoch since which the node owns the shard, according to its tablets; 0: it has none."""
-        return max((label.since for label in self.labels if label.shard == shard and not label.is_staging), default=0)
+    @property
+    def name(self) -> str:
+        return self.file.name
 
 
 def rebuild(
@@ -135,28 +126,12 @@ def rebuild(
             locks.callback(DirectoryLock(root / META / LOCK_FILE).release)
         nodes = [_read_node(path.parent, locks) for path in sorted(root.glob(f"*/{NODE_FILE}"))]
         newest = _newest(root, nodes)
-        report = Report(newest.cluster_id, [node.name for node in nodes], newest.revision)
-        present = {node.name for node in nodes}
-        absent_nodes = {key.removeprefix(NODES) for key, _, _ in newest.entries if key.startswith(NODES)} - present
-        puts = [MetaPut(REBUILD_COUNTER, encode_document(CounterDocument(rebuilds(newest.view()) + 1)))]
-        followers = {name for shard in newest.view().shards.values() if copies_of(shard) > 1 for name in shard.holders}
-        replaced = {REBUILD_COUNTER, *(f"{NODES}{name}" for name in present | ({*accepted} - followers))}
-        removed = {name for name, wanted in newest.view().wanted.items() if wanted.state == "removed"}
-        members = [node for node in nodes if node.name not in removed] or nodes  # a removed node never starts again
-        for key, value, _ in newest.entries:
-            document = decode_document(key, value)
-            if isinstance(document, ShardDocument):
-                if document.replicas[0].disk:
-                    document = _with_primary(document, members, set(accepted), report)
-                else:
-                    document = _with_owner(document, members, absent_nodes, set(accepted), report)
-                report.shards += 1
-                value = encode_document(document)
-            # Nodes that are present register again; lost ones are removed, unless they stay listed as learners.
-            if key not in replaced:
-                puts.append(MetaPut(key, value))
+        assert newest.cluster is not None
+        report = Report(newest.cluster.cluster_id, [node.name for node in nodes], newest.revision)
+        topology = _rebuilt(newest, nodes, {*accepted}, report)
+        puts = [MetaPut(key, encode_document(each)) for key, each in topology.changed_since(Topology()).items() if each]
         seen = [newest.revision, *(node.revision for node in nodes)]
-        seen += [label.since for node in nodes for label in node.labels if label.is_staging]
+        seen += [tablet.since for node in nodes for tablet in node.tablets if tablet.change]
         revision = max(seen) + REVISIONS_SKIPPED
         if spec.endpoints:
             asyncio.run(_restore_etcd(spec, revision, puts))
@@ -175,33 +150,31 @@ def _read_node(directory: Path, locks: ExitStack) -> _Node:
     except msgspec.MsgspecError as error:
         raise StorageError(f"{directory / TOPOLOGY_FILE} cannot be read: {error}.") from error
     fences = FenceFile(str(directory))
-    node = _Node(known.name, known.cluster_id or "", saved, [], fences.all, fences.revision)
+    is_ours = saved is not None and saved.cluster_id == known.cluster_id
+    node = _Node(known, saved.view() if saved and is_ours else None, fences.all, fences.revision)
     if store_id is not None:
         state, _ = read_manifest(vfs, store, read_current(vfs, store), store_id)
-        node.disk = NodeDocument(
-            node.name, store_id.hex(), 0, "", 0, repairs=known.repairs + is_repaired(vfs, store)
-        ).disk
-        node.term, ends = state.term, log_ends(vfs, store)
+        repairs, ends = known.repairs + is_repaired(vfs, store), log_ends(vfs, store)
+        node.store = NodeDocument(node.name, store_id.hex(), known.incarnation, "", 0, repairs=repairs, term=state.term)
         for number, tablet in state.tablets.items():
             if not tablet.records_of and (label := parse_label(tablet.label)) is not None:
-                end = ends.get(number, ORIGIN)
-                node.labels.append(label)
-                node.ends.setdefault(label.shard, {})[label] = end.epoch, end.version
+                end = (ends[number].epoch, ends[number].version) if number in ends else None
+                node.tablets.append(TabletReport(label.shard, label.since, label.change, end))
     return node
 
 
-def _newest(root: Path, nodes: list[_Node]) -> SavedTopology:
+def _newest(root: Path, nodes: list[_Node]) -> Topology:
     """Return the newest saved topology. Raises InvalidArgument if there is none, or the nodes are of two clusters."""
     clusters = defaultdict(list)
     for node in nodes:
-        if node.cluster_id:
-            clusters[node.cluster_id].append(node.name)
+        if node.file.cluster_id:
+            clusters[node.file.cluster_id].append(node.name)
     if len(clusters) > 1:
         cluster_texts = "; ".join(f"{', '.join(names)} to {cluster}" for cluster, names in clusters.items())
         raise InvalidArgument(
             f"The nodes in {root} belong to different clusters: {cluster_texts}.", hint="Move the others away."
         )
-    saved = [node.saved for node in nodes if node.saved is not None and node.saved.cluster_id in clusters]
+    saved = [node.saved for node in nodes if node.saved is not None]
     if not saved:
         raise InvalidArgument(
             f"No node in {root} has saved a topology ({TOPOLOGY_FILE}).",
@@ -209,70 +182,112 @@ def _newest(root: Path, nodes: list[_Node]) -> SavedTopology:
         )
     # A node that missed a change may have saved a restored backup that lacks it, at any revision.
     newest, *others = sorted(saved, key=lambda one: one.revision)
-    view = newest.view()
     for other in others:
-        if other != newest and not lost_change(view, other_view := other.view()):
-            newest, view = other, other_view
+        if not lost_change(newest, other):
+            newest = other
     return newest
 
 
-def _with_primary(shard: ShardDocument, nodes: list[_Node], accepted: set[str], report: Report) -> ShardDocument:
-    """Return the document of a shard that lists replicas: see `shardkv.control.rebuilt_replicas`."""
-    ends = {node.name: end for node in nodes if (end := node.end_of(shard)) is not None}
-    survey = Survey({node.name: node.disk for node in nodes}, ends, max(node.term for node in nodes))
-    shard, absent = rebuilt(shard, survey, accepted)
-    unaccepted = [name for name in absent if name not in accepted]
-    for name in unaccepted or absent:
-        (report.missing if unaccepted else report.given).setdefault(name, []).append(shard.id)
-    return shard
+def _rebuilt(newest: Topology, nodes: list[_Node], accepted: set[str], report: Report) -> Topology:
+    """Return the new metadata, and add the shards that need attention to the report."""
+    topology = _merged(newest, nodes)
+    nodes = [node for node in nodes if desired_state(topology, node.name) != "removed"] or nodes
+    usable = [node for node in nodes if _is_usable(node, topology)]
+    trusted = [node for node in usable if not _is_old_copy(node, topology)]
+    usable = [node for node in usable if node in trusted or node.name in accepted]
+    proof, remains = _survey(trusted), _survey(usable)
+    term = granted_term(topology) + TERM_GAP
+    documents: Documents = {}
+    for number, saved in sorted(topology.shards.in_doubt.items()):
+        shard = _with_evidence(saved, topology, usable)
+        after, missing = survivors.settled(shard, proof), survivors.unheard(shard, proof)
+        if after is None and accepted.issuperset(missing) and (found := survivors.after_loss(shard, remains, term)):
+            after, documents[TERM_COUNTER] = found[0], CounterDocument(term + 1)
+            _note(report.given, missing, number)
+        elif after is None:
+            _note(report.missing, [name for name in missing if name not in accepted] or missing, number)
+        documents[f"{SHARDS}{number}"] = after or shard
+    topology = _with(topology, documents)
+    report.shards = len(topology.shards)
+    return _with(topology, _registrations(topology, usable, accepted))
 
 
-def _with_owner(
-    shard: ShardDocument, nodes: list[_Node], absent_nodes: set[str], accepted: set[str], report: Report
-) -> ShardDocument:
-    """Return the document of a shard with its newest owner, a new epoch, and no change in progress."""
-    epochs = [shard.epoch, shard.owned_since]
-    epochs += [fence.epoch for node in nodes for fence in node.fences if fence.shard == shard.id]
-    epochs += [node.since(shard.id) for node in nodes]
-    epoch = max(epochs) + 1
-    target = shard.change.target if shard.change is not None else ""
-    fenced = any(fence.shard == shard.id and fence.epoch >= shard.epoch for node in nodes for fence in node.fences)
-    shard = msgspec.structs.replace(shard, epoch=epoch, change=None, problem="")
-    holder = max(nodes, key=lambda node: node.since(shard.id))
-    since = holder.since(shard.id)
-    if since > shard.owned_since:  # it moved there after the newest topology was saved
-        return msgspec.structs.replace(shard, replicas=[], node=holder.name, owned_since=since, last_change="rebuild")
-    if shard.dropped:
+def _merged(newest: Topology, nodes: list[_Node]) -> Topology:
+    """Return all that the nodes have saved, in a new history and with new ids.
+
+    Two rebuilds from different directories know nothing of each other. The clock orders their histories, and each skips
+    another number of ids, according to its first node.
+    """
+    shards: Documents = {f"{SHARDS}{each.id}": rebuilding.in_doubt(each, newest) for each in newest.shards.values()}
+    topology = _with(newest, shards)
+    for saved in (node.saved for node in nodes if node.saved is not None and node.saved is not newest):
+        parts = rebuilding.news(topology, saved)
+        topology = _with(topology, {key: document for part in parts for key, document in part.items()})
+    gaps = 1 + sum(name < min(node.name for node in nodes) for name in topology.nodes)
+    counters = rebuilding.skipped_ids(topology, gaps, [node.store.term for node in nodes if node.store is not None])
+    return _with(topology, counters | {REBUILD_COUNTER: CounterDocument(max(rebuilds(newest) + 1, wall_ms()))})
+
+
+def _with(topology: Topology, documents: Documents) -> Topology:
+    entries = [(key, None if each is None else encode_document(each)) for key, each in documents.items()]
+    return topology.with_entries(topology.revision, entries)
+
+
+def _note(shards: dict[str, list[int]], nodes: list[str], shard: int) -> None:
+    for node in nodes:
+        shards.setdefault(node, []).append(shard)
+
+
+def _is_usable(node: _Node, topology: Topology) -> bool:
+    """An empty directory that the cluster has never accepted stands for nothing."""
+    if node.store is None:
+        return False
+    registered = topology.nodes.get(node.name, node.store)
+    return registered.store_id == node.store.store_id or bool(node.saved or node.tablets)
+
+
+def _is_old_copy(node: _Node, topology: Topology) -> bool:
+    """Whether another node has seen a later start of this directory."""
+    registered = topology.nodes.get(node.name)
+    if registered is None or node.store is None:
+        return False
+    return registered.store_id == node.store.store_id and registered.incarnation > node.file.incarnation
+
+
+def _survey(nodes: list[_Node]) -> Survey:
+    tablets = defaultdict(list)
+    for node in nodes:
+        for tablet in node.tablets:
+            tablets[tablet.shard].append((node.name, tablet))
+    return Survey({node.name: node.store.disk for node in nodes if node.store}, tablets, [node.name for node in nodes])
+
+
+def _with_evidence(shard: ShardDocument, topology: Topology, nodes: list[_Node]) -> ShardDocument:
+    """Add what only the directories show about an only copy: that its node has another store now, or that version 0.1.0
+    was about to commit a move."""
+    owner = next((node for node in nodes if node.name == shard.node), None)
+    registered = topology.nodes.get(shard.node)
+    if shard.replicas[0].disk or shard.doubt is None or owner is None or owner.store is None or registered is None:
         return shard
-    if since == shard.owned_since and holder.name == shard.node:
-        possible_owners = ({target} & absent_nodes if target else absent_nodes) - accepted if fenced else set()
-        if not possible_owners:
-            return shard
-        possible_owner = min(possible_owners)  # the shard may have moved there just before
-        report.missing.setdefault(possible_owner, []).append(shard.id)
-        return msgspec.structs.replace(
-            shard, replicas=[], node=possible_owner, owned_since=epoch, last_change="rebuild"
-        )
-    if any(_has_complete_staging(node, shard) for node in nodes):
-        return shard  # its staging tablet is complete, and becomes the shard at the next start
-    lost_node = shard.node
-    if lost_node not in accepted:
-        report.missing.setdefault(lost_node, []).append(shard.id)
-        # With a change recorded, the node does not create the shard empty.
-        return msgspec.structs.replace(shard, last_change=shard.last_change or "rebuild")
-    report.given.setdefault(lost_node, []).append(shard.id)
-    if since:
-        return msgspec.structs.replace(shard, replicas=[], node=holder.name, owned_since=since, last_change="rebuild")
-    new_owner = nodes[shard.id % len(nodes)].name
-    return msgspec.structs.replace(
-        shard, replicas=[], node=new_owner, owned_since=epoch, last_change="", source=lost_node
-    )
+    if registered.store_id != owner.store.store_id:
+        return replace(shard, replicas=[replace(shard.replicas[0], disk=registered.disk)])
+    if registered.features or not any(fence.shard == shard.id and fence.epoch >= shard.epoch for fence in owner.fences):
+        return shard
+    saved = owner.saved.shards.get(shard.id) if owner.saved is not None else None
+    targets = {saved.change.target} if saved is not None and saved.change is not None else {*topology.members}
+    return replace(shard, doubt=replace(shard.doubt, nodes=sorted(targets - {"", *(node.name for node in nodes)})))
 
 
-def _has_complete_staging(node: _Node, shard: ShardDocument) -> bool:
-    return node.name == shard.node and any(
-        label.is_staging and (label.shard, label.change) == (shard.id, shard.last_change) for label in node.labels
-    )
+def _registrations(topology: Topology, nodes: list[_Node], accepted: set[str]) -> Documents:
+    """Register the directories that are here. Lost nodes are forgotten, unless they stay listed as learners."""
+    lost = (name for name in accepted if all(shard.dropped for shard in topology.shards.held_by(name)))
+    documents: Documents = {f"{NODES}{name}": None for name in lost}
+    for node in nodes:
+        if node.store is not None and (saved := topology.nodes.get(node.name)) is not None:
+            start_id = node.file.start_ids[-1] if node.file.start_ids else ""
+            process = {name: getattr(saved, name) for name in ("address", "pid", "host", "features")}
+            documents[f"{NODES}{node.name}"] = replace(node.store, start_id=start_id, **process)
+    return documents
 
 
 async def _restore_etcd(spec: StoreSpec, revision: int, puts: list[MetaPut]) -> None:

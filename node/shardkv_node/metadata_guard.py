@@ -2,6 +2,7 @@
 
 Invariant: the node only gets views that contain its current start and every change of shards that it has seen, in this
 start or an earlier one. The revision of such a view may be lower than that of the last one, if the store was restored.
+After a rebuild that the node has missed, it first adds those changes to the metadata (`shardkv.control.rebuilding`).
 """
 
 from __future__ import annotations
@@ -13,12 +14,17 @@ from pathlib import Path
 
 import msgspec
 
-from shardkv.errors import StorageError, StoreMismatch
+from shardkv.control import rebuilding
+from shardkv.errors import ShardKVError, StorageError, StoreMismatch
+from shardkv.metadata.client import MetaClient
 from shardkv.topology.history import OUTDATED_HINT, disputed_shards, lost_change, stays_outdated
 from shardkv.topology.remedies import refusal
 from shardkv.topology.view import Topology
+from shardkv.transport.loop import Backoff
+from shardkv.wire.messages import MetaTxn
 from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.runtime.node_context import NodeContext
+from shardkv_node.runtime.resolver import TXN_TIMEOUT_S
 from shardkv_node.state_files import read_topology
 
 log = logging.getLogger(__name__)
@@ -36,6 +42,9 @@ class MetadataGuard:
         """While the store is outdated: the shards that showed it."""
         self._started = False
         self._unregistered = asyncio.Event()
+        self._news: MetaTxn | None = None
+        """What the last view lacks of the history before its rebuild."""
+        self._has_news = asyncio.Event()
 
     def offer(self, topology: Topology) -> None:
         """Publish a view from the store, unless it is outdated: a running node then continues with the one it has.
@@ -44,6 +53,10 @@ class MetadataGuard:
         """
         if not self._is_registered(topology):
             self._unregistered.set()
+            return
+        self._news = rebuilding.news_txn(topology, self._known)
+        if self._news is not None:
+            self._has_news.set()
             return
         views, problem = self._context.views, lost_change(self._known, topology)
         if problem and not views.outdated:
@@ -82,6 +95,22 @@ class MetadataGuard:
             await self._unregistered.wait()
             self._unregistered.clear()
             await register()
+
+    async def send_news(self, meta: MetaClient) -> None:
+        """Send the news of this node. The next view shows whether there is more. Runs until cancelled."""
+        backoff = Backoff()
+        while True:
+            await self._has_news.wait()
+            self._has_news.clear()
+            if (txn := self._news) is None:
+                continue
+            try:
+                reply = await meta.txn(txn.compares, txn.puts, timeout_s=TXN_TIMEOUT_S)
+                log.info("news_sent documents=%d applied=%s", len(txn.puts), reply.applied)
+            except ShardKVError as error:
+                log.warning("news_delayed reason=%r", error.message)
+                await backoff.pause()
+                self._has_news.set()
 
 
 def _saved_topology(vfs: Vfs, directory: Path) -> Topology:

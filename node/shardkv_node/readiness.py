@@ -25,4 +25,5 @@ def why_unready(name: str, topology: Topology, ownership: Ownership) -> str:
 
 def _holds(name: str, shard: ShardDocument) -> bool:
     """Whether a shard relies on the node. It does not rely on the target of a move."""
-    return name in shard.holders and not shard.dropped and not (shard.change and shard.change.target == name)
+    is_target = shard.change is not None and shard.change.target == name
+    return name in shard.holders and not shard.dropped and shard.doubt is None and not is_target

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.copy_advice import copy_advice
+from shardkv.control.doubts import doubt_advice
 from shardkv.control.jobs import removals
 from shardkv.control.placement import upgrade_hint, upgrade_problem
 from shardkv.control.replica_status import has_user_data, listed, only_copies, replica_advice
@@ -30,6 +31,7 @@ def advise(
         *_placement_advice(cluster),
         *_clock_advice(cluster),
         *copy_advice(cluster),
+        *doubt_advice(cluster),
         *replica_advice(cluster),
         *_restore_advice(cluster),
         *(each for node in nodes for each in _node_advice(cluster, node)),
@@ -138,7 +140,8 @@ def _node_advice(cluster: ClusterState, node: Node) -> Iterator[Advice]:
     if node.missing:
         yield advice(
             f"Node {node.name} has no data for {listed(node.missing)}, which it owns. ",
-            (Step("restart", names), " with its original data directory."),
+            (Step("restart", names), " with its original data directory. If that is lost, "),
+            (Step("recover", names, destroys_only_copy=True), "."),
         )
     if node.kept and node.state == "serving":
         yield advice(
@@ -150,7 +153,9 @@ def _node_advice(cluster: ClusterState, node: Node) -> Iterator[Advice]:
 
 def _absent_advice(cluster: ClusterState, node: Node) -> Advice:
     names, held = [node.name], [*filter(has_user_data, cluster.topology.shards.held_by(node.name))]
-    if sole := sum(shard.isr == names for shard in held):
+    if any(shard.doubt is not None for shard in held):
+        has, lost = ", and may have the latest copy of shards in doubt", advice()
+    elif sole := sum(shard.isr == names for shard in held):
         has = f", and has the only copy of {counted(sole, 'shard')}"
         recover = Step("recover", names, destroys_only_copy=True)
         lost = advice("If its data is lost, ", recover, ", and ", Step("restore"), " if you have a backup.")
@@ -161,7 +166,8 @@ def _absent_advice(cluster: ClusterState, node: Node) -> Advice:
         lost = advice("If its data is lost, ", wipe, ", or ", remove, ".")
     else:
         has, lost = "", advice("If it is gone permanently, ", Step("remove_node", names), ".")
-    return advice(f"Node {node.name} does not answer{has}. ", _restart_hint(node), lost)
+    found = advice(f"Node {node.name} does not answer{has}. ", _restart_hint(node), lost)
+    return Advice(found.text.rstrip(), found.steps)
 
 
 def _restart_hint(node: Node) -> Advice:

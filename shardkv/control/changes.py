@@ -84,6 +84,8 @@ class TransactionBuilder:
 PARENTS_MAX = 64
 """Ancestors that a shard lists, until the controller finds that no node has a tablet of them. A node that missed more
 splits and merges than this keeps and reports its older tablets."""
+PARENT_BOUNDS_MAX = 8
+"""Ancestors whose bounds a shard records. Bounds can be keys, so they take more room than ids."""
 
 
 # Begin
@@ -153,6 +155,8 @@ def check_neighbors(left: ShardDocument, right: ShardDocument) -> None:
 
 
 def _check_free(shard: ShardDocument) -> None:
+    if shard.doubt is not None:
+        raise InvalidArgument(f"Shard {shard.id} is in doubt since the metadata was rebuilt.")
     if shard.change is not None or shard.dropped:
         raise InvalidArgument(f"Shard {shard.id} is {'being dropped' if shard.dropped else 'already in a change'}.")
 
@@ -218,11 +222,14 @@ def outcome(carrier_shards: list[ShardDocument], ready: Collection[str] = ()) ->
         shard, epoch=epoch, owned_since=epoch, change=None, last_change=change.id, source=shard.node, problem=""
     )
     parents = _parents(carrier_shards)
+    bounds = {each.id: (each.start, each.stop) for each in carrier_shards}
+    bounds |= {parent: pair for each in carrier_shards for parent, pair in each.parent_bounds.items()}
     successor = msgspec.structs.replace(
         successor,
         replicas=replicas.inherited(carrier_shards, ready, epoch),
         min_isr=max(each.min_isr for each in carrier_shards),
         term_min=max(each.term_min for each in carrier_shards),
+        parent_bounds={parent: bounds[parent] for parent in parents[:PARENT_BOUNDS_MAX] if parent in bounds},
     )
     if change.kind == "split":
         lower, upper = change.children

@@ -68,7 +68,7 @@ class ClusterState:
     last_measured: Mapping[int, ShardReport] = field(default_factory=dict)
     """By shard: its last report by any node. After a move or a failover, the new primary takes a while to report."""
     reserved: set[int] = field(init=False)
-    """Shards in a change, including those that start in this tick."""
+    """Shards in doubt or in a change, including changes that start in this tick."""
     changes_by_node: Counter[str] = field(init=False)
     """By node: the number of changes it takes part in."""
     ids_reserved: bool = field(init=False, default=False)
@@ -82,7 +82,7 @@ class ClusterState:
     def __post_init__(self) -> None:
         self.hosts = {name: node.host for name, node in self.topology.nodes.items()}
         changing = self.topology.shards.changing
-        self.reserved = set(changing)
+        self.reserved = {*changing, *self.topology.shards.in_doubt}
         participants = {
             (shard.change.id, name)
             for shard in changing.values()
@@ -154,6 +154,8 @@ class ClusterState:
 
     def in_sync(self, shard: ShardDocument) -> list[str]:
         """Return the members of a shard's ISR that are up and still have their data."""
+        if shard.doubt is not None:
+            return []
         if not shard.replicated:
             return [shard.node] if self.is_up(shard.node) else []
         running = (each for each in shard.replicas if each.in_sync and self.is_up(each.node))

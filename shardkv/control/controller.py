@@ -17,7 +17,7 @@ from operator import attrgetter
 
 import msgspec
 
-from shardkv.control import keyspaces, restore
+from shardkv.control import doubts, keyspaces, restore
 from shardkv.control.changes import TransactionBuilder, add_abort, adjust, carriers
 from shardkv.control.cluster_state import ClusterState, LastReport, next_report
 from shardkv.control.deletion import retire
@@ -213,6 +213,7 @@ class Controller:
             lambda: [keyspaces.place_default(topology)],
             lambda: [keyspaces.place_piece(topology)],
             lambda: [keyspaces.drop_piece(topology, is_held=cluster.is_held, unreported=cluster.unreported)],
+            lambda: [doubts.settle(cluster)],
             lambda: [restore.next_txn(cluster)],
             lambda: [_remove_parents(cluster)],
             lambda: self._check_changes(cluster),
@@ -309,7 +310,7 @@ def abort_reason(cluster: ClusterState, shard: ShardDocument, unchanged_since_ms
 def _remove_parents(cluster: ClusterState) -> MetaTxn | None:
     """Remove parents from shards once no node has a tablet of them and no active job refers to them."""
     topology = cluster.topology
-    with_parents = [shard for shard in topology.shards.with_parents.values() if shard.change is None]
+    with_parents = [shard for shard in topology.shards.with_parents.values() if not (shard.change or shard.doubt)]
     in_jobs = {number for job in topology.jobs.values() if job.state not in ENDED for number in _shards_of(job)}
     builder, removed = TransactionBuilder(topology), set[int]()
     for shard in with_parents[:WRITES_MAX]:
@@ -317,7 +318,8 @@ def _remove_parents(cluster: ClusterState) -> MetaTxn | None:
             break
         parents = [parent for parent in shard.parents if parent in in_jobs or cluster.is_held(parent)]
         if parents != shard.parents and not cluster.unreported(topology.revision_of(f"{SHARDS}{shard.id}")):
-            builder.put_shard(msgspec.structs.replace(shard, parents=parents))
+            bounds = {parent: pair for parent, pair in shard.parent_bounds.items() if parent in parents}
+            builder.put_shard(msgspec.structs.replace(shard, parents=parents, parent_bounds=bounds))
             removed |= {*shard.parents} - {*parents}
     retire(builder, removed)
     return builder.txn() if builder else None

@@ -18,12 +18,13 @@ from shardkv.control.changes import (
     check_split_at,
 )
 from shardkv.control.colocation import plan_colocation
+from shardkv.control.doubts import doubt_advice
 from shardkv.control.healing import needs_repair
 from shardkv.control.job_txn import STARTS_MAX, JobTxn
 from shardkv.control.jobs import ENDED
 from shardkv.control.keyspaces import desired_state
 from shardkv.control.planner import after_moves, plan_drain
-from shardkv.control.recovery import add_recoveries, choose_survivor
+from shardkv.control.recovery import add_recoveries, lost_shards
 from shardkv.control.replica_backlog import ReplicaBacklog
 from shardkv.control.replica_count import adjust_replicas
 from shardkv.control.replica_status import more_nodes
@@ -199,8 +200,14 @@ class JobRun(JobTxn):
             self._blocked = self._blocked or advice(
                 f"Waiting for node {node} to delete the shards of dropped keyspaces."
             )
-        sole = [shard for shard in owned if shard.isr == [node]] if unreachable else []
-        if sole and self._job.args.get("accept_data_loss") == node:
+        sole = [shard for shard in owned if shard.isr == [node] and shard.doubt is None] if unreachable else []
+        is_accepted = unreachable and self._job.args.get("accept_data_loss") == node
+        if doubted := [shard for shard in owned if shard.doubt is not None and not shard.dropped]:
+            if is_accepted and (lost := [each for each in lost_shards(self._cluster, [node]) if each.doubt]):
+                self._abandon(node, lost)
+            else:
+                self._explain(doubt_advice(self._cluster, doubted)[0])
+        elif sole and is_accepted:
             self._abandon(node, [shard for shard in sole if shard.id not in self._cluster.reserved])
         elif sole:
             if replaceable := {shard.id: shard for shard in owned if shard.isr != [node]}:
@@ -260,14 +267,14 @@ class JobRun(JobTxn):
 
     def _abandon(self, node: str, lost: list[ShardDocument]) -> None:
         """Continue these shards without their last in-sync copy: from a replica that is behind, or empty."""
+        term = safe_term(self._cluster)
         try:
-            plan = [choose_survivor(self._cluster, shard, [node]) for shard in lost[:STARTS_MAX]]
+            done = lost[: len(add_recoveries(self._builder, self._cluster, lost[:STARTS_MAX], [node], term))]
         except InvalidArgument as error:
             self._explain(advice_of(error))
             return
-        if plan:
-            self._set(args=self._job.args | {"term": safe_term(self._cluster)})
-            done = lost[: len(add_recoveries(self._builder, plan, self._job.args["term"]))]
+        if done:
+            self._set(args=self._job.args | {"term": term})
             self._cluster.reserve(done)
             self._set(skipped=[*self._job.skipped, *(shard.id for shard in done if not shard.replicated)][-LIST_MAX:])
 
@@ -359,6 +366,9 @@ class JobRun(JobTxn):
             if move.shard in finished or move.shard in skipped or self._job.state != "running":
                 continue
             shard = self._topology.shards.get(move.shard)
+            if shard is not None and shard.doubt is not None and not shard.dropped:
+                self._note_blocked(shard)
+                continue
             if shard is not None and shard.change is not None and shard.change.job == self._job.id:
                 continue
             if shard is not None and _has_arrived(shard, move):

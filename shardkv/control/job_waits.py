@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from shardkv.control.cluster_state import ClusterState
+from shardkv.control.doubts import doubt_advice
 from shardkv.topology.documents import JobDocument, ShardDocument
 from shardkv.topology.remedies import Advice, Step, advice
 
@@ -10,6 +11,8 @@ from shardkv.topology.remedies import Advice, Step, advice
 def why_waiting(cluster: ClusterState, job: JobDocument, shard: ShardDocument, *nodes: str) -> Advice | None:
     """Return what keeps a job from changing a shard on these nodes. None: its own work, or nothing that lasts."""
     topology, limit = cluster.topology, cluster.settings.changes_per_node
+    if shard.doubt is not None:
+        return doubt_advice(cluster, [shard])[0]
     if shard.change is not None:
         return _behind(topology.jobs.get(shard.change.job), job, f"is changing shard {shard.id}")
     for node in nodes:

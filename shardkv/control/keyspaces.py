@@ -106,7 +106,9 @@ def _first_piece(
     placing = PendingPlacement(count, split_keys, next_shard_id(topology), nodes)
     builder = TransactionBuilder(topology)
     builder.put(SHARD_ID_COUNTER, CounterDocument(placing.first_id + count))
-    keyspace = KeyspaceDocument(name, partition, shards=count, placing=placing, replicas=replicas)
+    keyspace = KeyspaceDocument(
+        name, partition, shards=count, placing=placing, replicas=replicas, first_id=placing.first_id
+    )
     builder.put(f"{KEYSPACES}{name}", keyspace)
     return _place_some(builder, keyspace, placing)
 

@@ -20,6 +20,16 @@ class ShardReport(msgspec.Struct, frozen=True, array_like=True):
     """A token that splits it in the middle by size; None: unknown."""
 
 
+class TabletReport(msgspec.Struct, frozen=True, array_like=True):
+    """A tablet that is not in service: the fields of its label, and how far it has come."""
+
+    shard: int
+    since: int
+    change: str = ""
+    end: tuple[int, int] | None = None
+    """The epoch and version at the end of its log. None: it does not use the replication log."""
+
+
 class ChangeReport(msgspec.Struct, frozen=True):
     """A node's progress with a change."""
 
@@ -103,5 +113,9 @@ class NodeReport(msgspec.Struct, frozen=True):
     version: str = "0.1.0"
     """Its version of shardkv. 0.1.0 does not send it."""
     latency: Latency | None = None
+    history: int | None = None
+    """The rebuild counter in the topology that it has carried out. None: there is none yet, or it runs 0.2.0."""
+    tablets: list[TabletReport] = []
+    """Its tablets of shards that are in doubt, `kept` or lost."""
     disk_full: str = ""
     """Why its store refuses writes, if it does."""

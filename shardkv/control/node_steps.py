@@ -25,7 +25,7 @@ import msgspec
 from shardkv.control import deletion
 from shardkv.control.changes import carriers
 from shardkv.control.replicas import intact_members
-from shardkv.topology.documents import FIRST_EPOCH, Change, NodeDocument, ShardDocument
+from shardkv.topology.documents import FIRST_EPOCH, SALVAGED, Change, NodeDocument, ShardDocument, TopologyBound
 from shardkv.topology.view import Topology
 
 
@@ -105,6 +105,23 @@ class Drop(msgspec.Struct, frozen=True):
     """Shards whose primaries must first confirm that they serve them. Other steps do not wait for that."""
 
 
+class Piece(msgspec.Struct, frozen=True):
+    """A range of the tablet with the label `parent`."""
+
+    parent: bytes
+    start: TopologyBound
+    stop: TopologyBound | None
+
+
+class Salvage(msgspec.Struct, frozen=True):
+    """Join these pieces, which are in token order, to a staging. Tablets on the way there get the label `scrap`."""
+
+    shard: int
+    pieces: tuple[Piece, ...]
+    staging: bytes
+    scrap: bytes
+
+
 class Unfence(msgspec.Struct, frozen=True):
     """Remove a fence: the epoch of the shard has risen, or the shard is no longer here."""
 
@@ -165,7 +182,7 @@ class ReportMissing(msgspec.Struct, frozen=True):
     why: str
 
 
-Step = Create | Adopt | Drop | Unfence | Abort | Serve | Replicate | JoinChange | ReportOrphan | ReportMissing
+Step = Create | Adopt | Salvage | Drop | Unfence | Abort | Serve | Replicate | JoinChange | ReportOrphan | ReportMissing
 
 
 def required_steps(
@@ -194,8 +211,10 @@ class _StepBuilder:
         self._node = node
         self._incarnation = incarnation
         self._topology = topology
-        self._owned = [shard for shard in topology.shards.values() if node in shard.holders and not shard.awaits_upload]
-        self._changing = [shard for shard in topology.shards.values() if shard.change and takes_part(shard, node)]
+        held = [shard for shard in topology.shards.values() if node in shard.holders]
+        self._owned = [shard for shard in held if not shard.awaits_upload and not is_frozen(shard)]
+        self._has_doubts = any(map(is_frozen, held))
+        self._changing = [shard for shard in topology.shards.changing.values() if takes_part(shard, node)]
         parsed = {name: parse_label(name) for name in labels}
         self._tablets = {name: label for name, label in parsed.items() if label is not None and not label.is_staging}
         self._stagings = {name: label for name, label in parsed.items() if label is not None and label.is_staging}
@@ -229,6 +248,10 @@ class _StepBuilder:
             staging = self._staging_for(shard.id, shard.last_change)  # filled by the change that made us the owner
             if staging is not None:
                 steps.append(Adopt(staging, label))
+            elif shard.last_change == SALVAGED and shard.isr == [self._node] and (pieces := self._pieces_of(shard)):
+                steps.append(
+                    Salvage(shard.id, pieces, *(staging_label(shard.id, each, 0) for each in (SALVAGED, "scrap")))
+                )
             elif not self._is_initial_replica(shard):
                 steps.append(ReportMissing(shard.id, f"Node {self._node} has lost its replica of shard {shard.id}."))
             elif not shard.last_change:  # no change ever moved data to it
@@ -241,6 +264,21 @@ class _StepBuilder:
                 )
         return steps
 
+    def _pieces_of(self, shard: ShardDocument) -> tuple[Piece, ...]:
+        """As much of a shard's range as the tablets of its parents have, each part from the newest one."""
+        labels = {tablet.shard: label for label, tablet in sorted(self._tablets.items(), key=lambda item: item[1])}
+        parents = sorted((parent for parent in shard.parents if parent in labels), reverse=True)
+        bounds = {parent: shard.parent_bounds.get(parent, (shard.start, shard.stop)) for parent in parents}
+        inner = (
+            at for pair in bounds.values() for at in pair if at is not None and _is_in(at, shard.start, shard.stop)
+        )
+        starts = sorted({shard.start, *inner})
+        pieces = []
+        for start, stop in zip(starts, [*starts[1:], shard.stop], strict=True):
+            if (parent := next((each for each in parents if _is_in(start, *bounds[each])), None)) is not None:
+                pieces.append(Piece(labels[parent], start, stop))
+        return tuple(pieces)
+
     def _is_initial_replica(self, shard: ShardDocument) -> bool:
         """Whether the shard was placed on this disk while it was empty."""
         is_initial = label_on(self._node, shard) == owned_label(shard.id, shard.owned_since)
@@ -250,13 +288,15 @@ class _StepBuilder:
 
     def _drops(self, created: list[Step], have: set[bytes]) -> list[Step]:
         adopted = {step.staging for step in created if isinstance(step, Adopt)}
+        salvaged = {step.shard for step in created if isinstance(step, Salvage)}
         successors = self._successors()
         steps: list[Step] = []
         for label, tablet in self._tablets.items():
             steps += self._check_tablet(label, tablet, successors.get(tablet.shard, ()), have)
         in_progress = {shard.change.id for shard in self._changing if shard.change}
         for label, staging in self._stagings.items():
-            if label not in adopted and staging.change not in in_progress:
+            is_needed = label in adopted or staging.change in in_progress or staging.shard in salvaged
+            if not is_needed and not self._has_doubts:  # the news of another node may show that it was committed
                 steps.append(self._check_staging(label, staging))
         return [*steps, *(ReportOrphan(label, "Its label has an unknown format.") for label in self._unknown_labels)]
 
@@ -282,6 +322,8 @@ class _StepBuilder:
         heirs = successors if shard is None else [shard]
         if not heirs and not deletion.is_retired(self._topology, tablet.shard):
             return [ReportOrphan(label, f"Shard {tablet.shard} is not in the topology.")]
+        if any(map(is_frozen, heirs)):
+            return [ReportOrphan(label, "A shard in its range is in doubt.")]
         here = (heir.id for heir in heirs if self._is_member(heir) and label_on(self._node, heir) in have)
         copies = ", ".join(f"shard {heir.id} at epoch {heir.epoch}" for heir in heirs if not heir.dropped)
         why = f"Its range is in {copies}." if copies else f"Shard {tablet.shard} was dropped or replaced."
@@ -369,7 +411,16 @@ class _StepBuilder:
         return next(found, None)
 
 
+def _is_in(at: TopologyBound, start: TopologyBound, stop: TopologyBound | None) -> bool:
+    return start <= at and (stop is None or at < stop)  # type: ignore[operator]
+
+
 # Rules of SHARD_CHANGES.md that the steps depend on. The simulation removes them one by one.
+
+
+def is_frozen(shard: ShardDocument) -> bool:
+    """Return whether a shard is in doubt, so that no tablet in its range is served, created or dropped."""
+    return shard.doubt is not None and not shard.dropped
 
 
 def takes_part(shard: ShardDocument, node: str) -> bool:

@@ -124,7 +124,8 @@ def _outage_advice(cluster: ClusterState) -> Iterator[Advice]:
     """Advice about shards with too few replicas to be served, grouped by the nodes that they miss."""
     outages: dict[tuple[bool, tuple[str, ...]], list[int]] = {}
     for number, shard in sorted(cluster.topology.shards.items()):
-        if copies_of(shard) > 1 and has_user_data(shard) and len(in_sync := cluster.in_sync(shard)) < shard.min_isr:
+        is_replicated = copies_of(shard) > 1 and has_user_data(shard) and shard.doubt is None
+        if is_replicated and len(in_sync := cluster.in_sync(shard)) < shard.min_isr:
             missing = {*shard.holders} - {*in_sync} if in_sync else {*shard.isr}
             outages.setdefault((bool(in_sync), tuple(sorted(missing))), []).append(number)
     for (survives, nodes), shards in sorted(outages.items()):

@@ -104,7 +104,7 @@ def begin(
     for earlier, restoring in stagings(topology):
         if restoring.target == target and restoring.phase == "loading":
             builder.put(f"{KEYSPACES}{earlier.name}", replace(earlier, dropped=True))
-    keyspace = KeyspaceDocument(staging, partition, shards=shards, replicas=replicas)
+    keyspace = KeyspaceDocument(staging, partition, shards=shards, replicas=replicas, first_id=next_shard_id(topology))
     builder.put(f"{KEYSPACES}{staging}", replace(keyspace, restoring=Restoring(target, source, "loading")))
     return builder.txn()
 

@@ -169,7 +169,9 @@ def round_s(topology: Topology) -> float:
 
 
 def _is_moving_shards(topology: Topology) -> bool:
-    return bool(topology.shards.changing) or any(job.state not in ENDED for job in topology.jobs.values())
+    return bool(topology.shards.changing or topology.shards.in_doubt) or any(
+        job.state not in ENDED for job in topology.jobs.values()
+    )
 
 
 class ControlLoop:

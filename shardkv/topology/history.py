@@ -55,7 +55,7 @@ def stays_outdated(known: Topology, offered: Topology, disputed: set[int]) -> bo
 
 
 def rebuilds(topology: Topology) -> int:
-    """Return how often the metadata has been rebuilt."""
+    """Return the number of the history. It rises with each rebuild, and when a returning node adds its news."""
     return _count(topology, REBUILD_COUNTER)
 
 
@@ -82,4 +82,4 @@ def _shard_follows(known: Topology, offered: Topology, number: int) -> bool:
         return now.epoch > was.epoch and (now.owned_since >= was.owned_since or now.last_change == was.last_change)
     if offered.revision_of(key) > known.revision_of(key):
         return now.node == was.node
-    return msgspec.structs.replace(now, parents=was.parents) == was
+    return msgspec.structs.replace(now, parents=was.parents, parent_bounds=was.parent_bounds) == was

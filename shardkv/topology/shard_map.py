@@ -12,7 +12,7 @@ from shardkv.topology.documents import ShardDocument
 class ShardMap(SharedMap[int, ShardDocument]):
     """The shards of a cluster by id. Immutable."""
 
-    __slots__ = ("by_keyspace", "changing", "copies", "per_node", "with_parents")
+    __slots__ = ("by_keyspace", "changing", "copies", "in_doubt", "per_node", "with_parents")
 
     def __init__(self, shards: Iterable[ShardDocument] = ()) -> None:
         super().__init__()
@@ -23,7 +23,8 @@ class ShardMap(SharedMap[int, ShardDocument]):
         self.copies: dict[str, dict[str, frozenset[int]]] = {}
         """By keyspace and node: the shards of which it has a copy."""
         self.changing: dict[int, ShardDocument] = {}
-        """Shards in a change."""
+        """Shards in a change, except those in doubt."""
+        self.in_doubt: dict[int, ShardDocument] = {}
         self.with_parents: dict[int, ShardDocument] = {}
         """Shards that were created by a split or merge, until no node has a tablet of a parent."""
         self._apply({shard.id: shard for shard in shards})
@@ -33,7 +34,7 @@ class ShardMap(SharedMap[int, ShardDocument]):
         after._blocks = self._blocks
         after.by_keyspace, after.per_node = dict(self.by_keyspace), Counter(self.per_node)
         after.changing, after.with_parents = dict(self.changing), dict(self.with_parents)
-        after.copies = dict(self.copies)
+        after.copies, after.in_doubt = dict(self.copies), dict(self.in_doubt)
         after._apply(changes)
         return after
 
@@ -52,10 +53,13 @@ class ShardMap(SharedMap[int, ShardDocument]):
         for shard in obsolete:
             del self.by_keyspace[shard.keyspace][shard.id]
             self.changing.pop(shard.id, None)
+            self.in_doubt.pop(shard.id, None)
             self.with_parents.pop(shard.id, None)
         for shard in new:
             self.by_keyspace[shard.keyspace][shard.id] = shard
-            if shard.change is not None:
+            if shard.doubt is not None and not shard.dropped:
+                self.in_doubt[shard.id] = shard
+            elif shard.change is not None:
                 self.changing[shard.id] = shard
             if shard.parents:
                 self.with_parents[shard.id] = shard

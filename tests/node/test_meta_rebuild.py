@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from shardkv.control.node_steps import Create, Drop, Fence, Serve, required_steps
 from shardkv.errors import InvalidArgument, StoreLocked
@@ -35,7 +36,7 @@ def topology(shards: Sequence[ShardDocument], *, revision: int = REVISION, clust
     documents = {
         CLUSTER_KEY: ClusterDocument(cluster_id=cluster, nodes_wanted=2, partition="hash", shards=2, split_at=[]),
         "keyspaces/default": KeyspaceDocument("default", "hash"),
-        **{f"nodes/node-{n}": NodeDocument(f"node-{n}", f"s{n}", 1, "127.0.0.1:1", 1) for n in (1, 2)},
+        **{f"nodes/node-{n}": NodeDocument(f"node-{n}", f"3{n}" * 16, 1, "127.0.0.1:1", 1) for n in (1, 2)},
         **{f"shards/{shard.id}": shard for shard in shards},
     }
     return Topology().with_entries(revision, [(key, encode_document(each)) for key, each in documents.items()])
@@ -93,7 +94,7 @@ def test_every_shard_is_served_again_by_its_newest_owner_at_a_higher_epoch(tmp_p
     assert served(found, "node-1", [b"1"]) == set()
     assert served(found, "node-2", [b"1@8", b"2@4"]) == {1, 2}
     assert found.shards[1].epoch > 8 and found.shards[2].epoch > 6
-    assert not found.nodes, "they register anew"
+    assert found.nodes["node-2"].store_id == "32" * 16, "an empty directory cannot take its name"
     found.keyspace("default").check()
 
 
@@ -105,7 +106,7 @@ def test_a_shard_whose_newest_owner_is_lost_goes_to_nobody_unless_that_is_accept
     found = made(tmp_path)
     assert {each.node for each in found.shards.values()} == {"node-2"}
     assert served(found, "node-1", [b"1"]) == set()
-    assert served(found, "node-2", [b"1@5", b"2"]) == {1, 2}, "should its directory be back"
+    assert [replace(found.shards[number], doubt=None) for number in (1, 2)] == [known.shards[1], known.shards[2]]
     assert served(found, "node-2", []) == set(), "an empty one does not take its place"
     report = rebuild(str(tmp_path), ["node-2"])
     assert (report.missing, report.given) == ({}, {"node-2": [1, 2]})
@@ -158,7 +159,7 @@ def test_the_replica_of_an_unfinished_move_is_not_taken_for_the_shard(tmp_path, 
     found = made(tmp_path)
     assert [name for name in labels if served(found, name, labels[name])] == owners
     dropping = [name for name in labels if Drop in map(type, required_steps(name, 2, found, labels[name], ()))]
-    assert len(dropping) == len(owners) and found.shards[1].epoch > 3
+    assert len(dropping) == len(owners) and (found.shards[1].epoch > 1000) == bool(owners)
 
 
 def test_nodes_of_two_clusters_and_a_running_cluster_are_refused_by_name(tmp_path: Path) -> None:

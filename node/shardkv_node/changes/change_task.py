@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from time import monotonic
@@ -123,6 +123,18 @@ class Fencer:
 STORE_POLL_INTERVAL_S = 0.005
 
 
+async def flush(context: NodeContext, tablets: Sequence[int], *, unless: Callable[[], bool] = lambda: False) -> None:
+    """Wait until all writes to these tablets so far are flushed. `unless`: as in `NodeContext.between_groups`."""
+    store = context.store
+    last_written = {tablet: store.tablets.last_versions(tablet) for tablet in tablets}
+    flush_due = True
+    while any(store.tablets.flushed_versions(tablet) < versions for tablet, versions in last_written.items()):
+        if flush_due and not store.flusher.frozen:
+            await context.between_groups(store.freezer.flush_soon, unless=unless)
+            flush_due = store.maintenance.flushed
+        await asyncio.sleep(STORE_POLL_INTERVAL_S)
+
+
 class SplitMergeTask(ChangeTask):
     """One split or merge, on the node that owns the shards.
 
@@ -198,15 +210,7 @@ class SplitMergeTask(ChangeTask):
         failpoint("owner.staged")
 
     async def _flush(self) -> None:
-        """Wait until all writes to the parents so far are flushed."""
-        store = self._context.store
-        last_written = {parent: store.tablets.last_versions(parent) for parent in self._parents}
-        flush_due = True
-        while any(store.tablets.flushed_versions(parent) < versions for parent, versions in last_written.items()):
-            if flush_due and not store.flusher.frozen:
-                await self._context.between_groups(store.freezer.flush_soon, unless=lambda: self._stopped)
-                flush_due = store.maintenance.flushed
-            await asyncio.sleep(STORE_POLL_INTERVAL_S)
+        await flush(self._context, self._parents, unless=lambda: self._stopped)
 
     async def _fence(self) -> None:
         self.progress.phase = "fence"

@@ -16,7 +16,9 @@ from contextlib import suppress
 from functools import partial
 from time import monotonic
 
-from shardkv.control.node_report import ChangeReport
+from msgspec.structs import replace
+
+from shardkv.control.node_report import ChangeReport, TabletReport
 from shardkv.control.node_steps import (
     Abort,
     Adopt,
@@ -26,15 +28,18 @@ from shardkv.control.node_steps import (
     Replicate,
     ReportMissing,
     ReportOrphan,
+    Salvage,
     Serve,
     Step,
     Unfence,
+    is_frozen,
     parse_label,
     required_steps,
     takes_part,
 )
 from shardkv.errors import DiskFull, StorageError
 from shardkv.topology.documents import ShardDocument
+from shardkv.topology.history import rebuilds
 from shardkv.topology.view import Topology
 from shardkv.transport.loop import Tasks, until_first
 from shardkv.transport.server import reply_with
@@ -42,6 +47,7 @@ from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call
 from shardkv_node.changes.change_task import ChangeTask, SplitMergeTask
 from shardkv_node.changes.replica_changes import ChangeReady, ChangeStep, ReplicaChange, ReplicaMove, ReplicaSplitMerge
+from shardkv_node.changes.salvage import Salvager
 from shardkv_node.changes.sweeper import Sweeper
 from shardkv_node.changes.tablet_index import TabletIndex
 from shardkv_node.changes.topology_diff import TopologyDiff, diff_topology, full_diff
@@ -81,6 +87,7 @@ class Reconciler:
         """The topology on disk, from which a lost metadata store can be rebuilt."""
         self._saving = asyncio.Lock()
         self._sweeper = Sweeper(context, self._drop)
+        self._salvager = Salvager(context, replication, context.views.repeat)
         self.orphaned: dict[int, str] = {}
         """Shards with a tablet that is neither served nor safe to drop, and why. Without staging tablets."""
         self.missing: dict[int, str] = {}
@@ -92,7 +99,7 @@ class Reconciler:
     async def run(self) -> None:
         """Carry out each new view until cancelled. Raises StorageError."""
         await self._context.in_thread(partial(self._context.vfs.remove_tree, self._context.incoming))
-        await until_first(self._follow_views(), self._sweeper.run(), self._save_regularly())
+        await until_first(self._follow_views(), self._sweeper.run(), self._salvager.run(), self._save_regularly())
 
     async def _follow_views(self) -> None:
         views = self._context.views
@@ -185,12 +192,15 @@ class Reconciler:
         self._stop_serving(diff, [step for step in steps if isinstance(step, Serve)])
         joined = {step.change.id: step for step in steps if isinstance(step, JoinChange)}
         await self._stop_tasks_except(joined)
-        if any(isinstance(step, Create | Adopt | Drop | Unfence) for step in steps) or self._has_new_replicas(diff):
+        if any(isinstance(step, Create | Adopt | Salvage | Drop | Unfence) for step in steps) or self._has_new_replicas(
+            diff
+        ):
             await self._save()
         self._sweeper.follow(topology, (step for step in steps if isinstance(step, Drop) and step.awaits))
-        self._replication.follow(topology, topology.shards.keys() if diff.shards is None else diff.shards)
+        self._replication.follow(_without_doubts(topology), diff.shards if diff.shards is not None else topology.shards)
         await self._change_tablets(steps)
         self._note_reports(diff, steps)
+        self._salvager.follow(step for step in steps if isinstance(step, Salvage))
         for step in steps:
             if isinstance(step, Abort):
                 self._context.resolver.abort(step.shard, step.change, step.problem)
@@ -207,7 +217,7 @@ class Reconciler:
     def _diff_topology(self, topology: Topology) -> TopologyDiff:
         if self._carried_out is None:
             return full_diff(topology, self._context.store.tablets.labels.values())
-        fences, reported = self._context.fences.all, [*self.kept, *self.missing]
+        fences, reported = self._context.fences.all, [*self.kept, *self.missing, *self._salvager.steps]
         return diff_topology(topology, self._carried_out, self._node, self._tablets, fences, reported)
 
     @property
@@ -219,12 +229,19 @@ class Reconciler:
         to_serve = {step.shard: step for step in serves}
         ids = ownership.shards.keys() if diff.shards is None else diff.shards
         fenced = {fence.shard: fence for fence in sorted(self._context.fences.all)}  # the newest fence of each shard
+        doubted = self._carried_out.shards.in_doubt if self._carried_out is not None else {}
         for shard in [*ids, *(topology.shards if diff.shards is None else ())]:
             document, step = topology.shards.get(shard), to_serve.get(shard)
             if step is not None:
                 if ownership.epoch_of(shard) not in (None, step.epoch):
                     ownership.stop(shard)
+            elif document is not None and is_frozen(document):
+                ownership.lose(
+                    shard, f"Shard {shard} is in doubt since the metadata was rebuilt: see `shardkv cluster status`."
+                )
             elif document is not None and document.replicated and not document.dropped:
+                if shard in doubted:
+                    ownership.stop(shard)
                 continue  # its primary decides
             elif document is None or document.node != self._node:
                 ownership.stop(shard)
@@ -359,6 +376,23 @@ class Reconciler:
         return {*self.orphaned, *(label.shard for label in waiting)}
 
     @property
+    def history(self) -> int | None:
+        """The rebuild counter of the view that was carried out."""
+        return None if self._carried_out is None else rebuilds(self._carried_out)
+
+    def idle_tablets(self) -> list[TabletReport]:
+        """Return the tablets with which a shard could continue: those in doubt, no longer listed, or called lost."""
+        doubted = self._carried_out.shards.in_doubt if self._carried_out is not None else {}
+        lost = (shard for shard, replica in self._replication.core.node.replicas.items() if replica.lost)
+        tablets, chains, found = self._tablets, self._replication.storage.chains, []
+        for name in tablets.labels_of(sorted({*doubted, *self.kept, *lost})):
+            if (label := parse_label(name)) is not None:
+                chain = chains.get(tablets.number_of(name))
+                end = None if chain is None else (chain.end.epoch, chain.end.version)
+                found.append(TabletReport(label.shard, label.since, label.change, end))
+        return found
+
+    @property
     def fenced(self) -> list[int]:
         """Fenced shards: this node rejects requests for them until their epoch rises."""
         leaders = self._replication.core.node.leaders
@@ -369,6 +403,12 @@ class Reconciler:
     def change_reports(self) -> list[ChangeReport]:
         """Return the progress of the changes that this node carries out."""
         return [report for task in self._tasks.values() if (report := task.report()) is not None]
+
+
+def _without_doubts(topology: Topology) -> Topology:
+    """To replication, a shard in doubt does not exist."""
+    doubted = topology.shards.in_doubt
+    return replace(topology, shards=topology.shards.with_changes(dict.fromkeys(doubted))) if doubted else topology
 
 
 def _replica_ids(shard: ShardDocument) -> list[tuple[str, int]]:

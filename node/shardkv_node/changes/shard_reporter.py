@@ -140,6 +140,8 @@ class ShardReporter:
             wall_ms=time_ns() // 1_000_000,
             only=only,
             last_version=None if only is None else self._last_version(served),
+            history=self._reconciler.history,
+            tablets=self._reconciler.idle_tablets(),
             latency=self.latency(),
             outdated=self._context.views.outdated,
             version=__version__,

@@ -52,7 +52,7 @@ def diff_topology(
     """
     ids = topology.shards.changed_since(before.shards)
     ids |= {fence.shard for fence in fences}
-    ids.update(reported)
+    ids.update(reported, topology.shards.in_doubt)
     ids.update(shard.id for shard in topology.shards.changing.values() if takes_part(shard, node))
     ids |= tablets.with_stagings()
     ids |= {shard.change.partner for shard in _documents(topology, ids) if shard.change and shard.change.partner}

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from copy import copy
 
 from shardkv.control import changes
 from shardkv.errors import (
@@ -59,6 +60,10 @@ class TopologyWatch:
         if revision > self.newest.revision:
             entries = [(put.key, put.value) for put in txn.puts if put.key.startswith(SHARDS)]
             self._replace(self.newest.with_entries(revision, entries))
+
+    def repeat(self) -> None:
+        """Publish the newest view again, because the node has new steps for it."""
+        self._replace(copy(self.newest))
 
     def _replace(self, topology: Topology) -> None:
         self.newest = topology
