@@ -45,6 +45,10 @@ class Simulation:
             shard = ShardDocument(place + 1, "default", start, stop, 1, "")
             self.put(f"{SHARDS}{shard.id}", replicas.placed(shard, documents[place : place + copies]))
 
+    @property
+    def is_in_doubt(self):
+        return any(node.has_forgotten for node in self.nodes.values())
+
     def chance(self, probability):
         return probability and self.random.random() < probability
 
@@ -194,15 +198,11 @@ class Storm(Simulation):
             self.counts["rollbacks"] += 1
             node.roll_back(self.random.choice([0.05, 2]), only_log=self.chance(0.3))
 
-    @property
-    def _is_in_doubt(self):
-        return any(node.has_forgotten for node in self.nodes.values())
-
     def _survives_a_loss(self, shard):
         return self._is_whole(shard) and len(shard.isr) >= shard.min_isr > 1
 
     def _is_whole(self, shard):
-        return not self._is_in_doubt and len(self.checks.members(shard)) == len(shard.isr)
+        return not self.is_in_doubt and len(self.checks.members(shard)) == len(shard.isr)
 
     def change(self):
         """Start what a controller might."""
@@ -215,7 +215,7 @@ class Storm(Simulation):
         match (
             None if shard.change else self.random.choice(["move", "split", "merge", "merge", "hand", "grow", "shrink"])
         ):
-            case "move" if free and not self._is_in_doubt:
+            case "move" if free and not self.is_in_doubt:
                 leaving = self.random.choice(shard.holders)
                 changes.begin_move(builder, shard, self.random.choice(free).name, change=name, leaving=leaving, job=1)
             case "split" if inner and followers:

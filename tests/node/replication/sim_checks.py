@@ -3,7 +3,7 @@
 from collections import Counter
 
 from shardkv.control.node_steps import label_on
-from shardkv_node.replication.log.records import ORIGIN, Position, decode_rows
+from shardkv_node.replication.log.records import NO_ROWS, ORIGIN, Position, decode_rows
 from shardkv_node.replication.log.stream import StreamReader
 
 
@@ -14,6 +14,8 @@ class Checks:
         """The last committed position of each shard."""
         self.previous = {}
         """By (shard, position) of each committed batch."""
+        self.empty = set()
+        """Those without rows."""
         self.values, self.versions = Counter(), Counter()
         """Of the last committed write of each key."""
         self.seen, self.seen_at_ms = Counter(), Counter()
@@ -23,7 +25,12 @@ class Checks:
         shard = batch.link.shard
         if (shard, batch.position) in self.previous:
             return
-        assert batch.link.previous == self.ends.get(shard, ORIGIN), "the committed history has a gap or a branch"
+        end = self.ends.get(shard, ORIGIN)
+        while end != batch.link.previous and (shard, end) in self.empty and self.sim.is_in_doubt:
+            end = self.previous[shard, end]  # members keep only rows from a primary that was rolled back (P17)
+        if batch.group.record.rows == NO_ROWS:
+            self.empty.add((shard, batch.position))
+        assert batch.link.previous == end, "the committed history has a gap or a branch"
         assert batch.position.version > batch.link.previous.version, "versions do not rise"
         self.previous[shard, batch.position], self.ends[shard] = batch.link.previous, batch.position
         for entry in decode_rows(batch.group.record.rows):

@@ -8,8 +8,8 @@ import pytest
 
 from shardkv.control import changes, keyspaces
 from shardkv.control.controller import Controller
-from shardkv.topology.documents import CounterDocument
-from shardkv.topology.history import REBUILD_COUNTER, lost_change
+from shardkv.topology.documents import SHARDS, CounterDocument, Replica, encode_document
+from shardkv.topology.history import REBUILD_COUNTER, disputed_shards, lost_change, stays_outdated
 from tests.shardkv.control.world import Book, commit
 
 
@@ -69,3 +69,22 @@ def test_the_controller_changes_nothing_in_an_outdated_store(outdated):
     book, controller = Book("a", shards=100), Controller(str)
     controller.on_report(book.report("a", outdated=outdated), 0)
     assert bool(controller.tick(book.topology, 0, 0)) == (not outdated)
+
+
+def test_a_new_epoch_does_not_hide_a_lost_change():
+    start = Book("a", "b", shards=2).topology
+    shard = next(iter(start.shards.values()))
+
+    def with_shard(revision, *, is_b_in_sync, **fields):
+        replicas = [Replica("a", "x", 1, in_sync=True), Replica("b", "y", 1, is_b_in_sync)]
+        document = msgspec.structs.replace(shard, replicas=replicas, **fields)
+        return start.with_entries(start.revision + revision, [(f"{SHARDS}{shard.id}", encode_document(document))])
+
+    saved, known = with_shard(1, is_b_in_sync=True), with_shard(2, is_b_in_sync=False)
+    taken_over = with_shard(3, is_b_in_sync=True, node="b", epoch=shard.epoch + 1)
+    assert lost_change(known, saved)
+    disputed = disputed_shards(known, saved)
+    assert stays_outdated(known, taken_over, disputed)
+    assert not stays_outdated(known, known, disputed)
+    rebuilt = taken_over.with_entries(99, [(REBUILD_COUNTER, encode_document(CounterDocument(1)))])
+    assert not stays_outdated(known, rebuilt, disputed)

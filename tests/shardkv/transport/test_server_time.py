@@ -166,3 +166,15 @@ async def test_time_a_frame_lay_unread_counts_against_its_deadline() -> None:
     client.send(in_time)
     assert isinstance(await client.reply(), Values)
     await server.drain(grace_s=0)
+
+
+async def test_a_step_of_the_servers_clock_fails_no_call_on_an_idle_connection(monkeypatch) -> None:
+    server, _, client = await serve()
+    for number, deadline_ms in ((1, 5000), (2, 100)):
+        request = read(number, ms=deadline_ms)
+        request.clock = wall_ms() << 16
+        client.send(request)
+        assert isinstance(await client.reply(), Values)
+        monkeypatch.setattr(server_module, "time_ns", lambda: (wall_ms() + 20_000) * 10**6, raising=False)
+        await asyncio.sleep(0.12 * (number == 1))
+    await server.drain(grace_s=0)
