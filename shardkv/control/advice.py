@@ -146,8 +146,8 @@ def _node_advice(cluster: ClusterState, node: Node) -> Iterator[Advice]:
     if node.kept and node.state == "serving":
         yield advice(
             f"Node {node.name} keeps data of {listed(node.kept)}, which it does not own. It is deleted "
-            "automatically once the metadata store confirms the new owner. If you restored the metadata from a "
-            "backup, check before deleting anything."
+            "automatically once the shards in its range are served. Data that the metadata does not know, after a "
+            "rebuild or a restore of it, stays: check before deleting anything."
         )
 
 

@@ -172,3 +172,39 @@ def test_nodes_of_two_clusters_and_a_running_cluster_are_refused_by_name(tmp_pat
     with pytest.raises(InvalidArgument, match="node-1 to c; node-2 to other"):
         rebuild(str(tmp_path))
     assert not (tmp_path / "meta").exists()
+
+
+def test_what_each_node_alone_has_saved_is_merged(tmp_path):
+    moved = {"epoch": 4, "owned_since": 3, "last_change": "d"}
+    make_node(tmp_path, "node-1", [b"2@3"], topology([shard(1, "node-1"), shard(2, "node-1", **moved)], revision=51))
+    make_node(tmp_path, "node-2", [b"1@3"], topology([shard(1, "node-2", **moved), shard(2, "node-2")]))
+    assert not rebuild(str(tmp_path)).missing
+    assert [(each.node, each.last_change) for each in made(tmp_path).keyspace("default").shards] == [
+        ("node-2", "d"),
+        ("node-1", "d"),
+    ]
+
+
+def test_a_shard_that_awaits_its_upload_is_not_missing(tmp_path):
+    make_node(tmp_path, "node-1", [], topology([shard(1, "node-1", restoring=True)]))
+    assert not rebuild(str(tmp_path)).missing and made(tmp_path).shards[1].awaits_upload
+
+
+def test_rebuilds_from_different_directories_give_out_different_ids(tmp_path):
+    counters = []
+    for name in ("node-1", "node-2"):
+        (tmp_path / name).mkdir()
+        make_node(tmp_path / name, name, [], topology([shard(1, "node-1")]))
+        rebuild(str(tmp_path / name))
+        counters.append(made(tmp_path / name).counters["counters/shard_id"].next)
+    assert counters == [100_002, 200_002]
+
+
+def test_an_old_copy_of_a_directory_proves_nothing(tmp_path):
+    later = ("nodes/node-2", encode_document(NodeDocument("node-2", "32" * 16, 5, "127.0.0.1:1", 1)))
+    known = topology([shard(1, "node-1"), shard(2, "node-2")])
+    make_node(tmp_path, "node-1", [b"1"], known.with_entries(REVISION + 1, [later]))
+    make_node(tmp_path, "node-2", [b"2"], known)
+    assert rebuild(str(tmp_path)).missing == {"node-2": [2]}
+    assert rebuild(str(tmp_path), ["node-2"]).given == {"node-2": [2]}
+    assert served(made(tmp_path), "node-2", [b"2"]) == {2} and made(tmp_path).shards[2].term_min > 1000
