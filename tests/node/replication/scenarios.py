@@ -5,7 +5,7 @@ Nodes reach the metadata store only where a scenario says so; otherwise they see
 
 import itertools
 
-from shardkv.control import replicas
+from shardkv.control import changes, replicas
 from shardkv.topology.documents import SHARDS
 from shardkv_node.replication.core.state import Phase
 from tests.node.replication.sim import Simulation
@@ -203,6 +203,17 @@ def snapshot_arrives_late(s):
     s.c.install(s.c.state.replicas[1], snapshot)
     s.wait(0.2)
     s.checks.check_disks()
+
+
+def target_of_a_move_cannot_be_added(s):
+    s.put(f"{SHARDS}1", replicas.without_followers(s.shard, "BC"))
+    s.wait(1)
+    builder = changes.TransactionBuilder(s.topology)
+    changes.begin_move(builder, s.shard, "B", change="c1", leaving="A", job=1)
+    s.cuts = {("A", "meta")}
+    s.apply(builder.txn())
+    s.wait(2)
+    assert replicas.moved(s.shard) is None
 
 
 def isolated_primary_loses_its_disk(s):
