@@ -1,0 +1,18 @@
+"""The whole cluster in one thread, on virtual time: `python -m tests.simulation --help`.
+
+Real: the metadata process with its controller, nodes, routers, clients, `Admin`, backups and `meta rebuild`. Simulated:
+time, randomness, threads, the network, what a disk makes durable and when, etcd, the launcher, and the operator.
+Left out: TLS, full socket buffers, worker processes, and races inside one step of a thread.
+
+    scheduler, threads, network, disk, store    the machinery; `seams` puts it in the place of the real one
+    cluster                                     the machines and their processes
+    clients, faults, operations                 what happens to them. Add each new call, fault and operation here
+    operator                                    follows the advice of the cluster until it is ready
+    history, copies, checks                     what must hold
+    story                                       all of these together
+    schedule                                    one random story for each seed
+    scenarios                                   directed stories: every finding is kept as one
+    removals                                    each safety rule, removed; the checks must notice
+
+A story is ordinary blocking code: whenever it sleeps or waits for a socket, the scheduler runs.
+"""

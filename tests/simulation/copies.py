@@ -1,0 +1,159 @@
+"""Which disk holds which write, and the check that no node deletes the last copy of one.
+
+It follows *marks*: keys that are written once. A copy is a pair of a shard and a mark. The shards that stem from each
+other by splits and merges are one family; the same mark in another family is in another keyspace, or was restored.
+"""
+
+from contextlib import suppress
+
+from shardkv.control.node_steps import parse_label
+from shardkv.errors import StorageError
+from shardkv.topology.tokens import TOKEN_OF
+from shardkv_node.replication.log.records import NO_ROWS
+from tests.simulation import scheduler
+from tests.simulation.history import Action
+
+MARK = b"-mark-"
+
+
+class Copies:
+    def __init__(self, cluster):
+        self.acknowledged = set()
+        """Marks, unless their loss was accepted."""
+        self._cluster = cluster
+        self._open = {}
+        """By node: its store and its replication log."""
+        self._held = {}
+        """By node that is down: its copies."""
+        self._elsewhere = []
+        """The copies in directories that will return."""
+        self._lost = []
+        """When copies were lost with their disk, and which."""
+        self._lost_disks, self._lost_replicas, self.lost_nodes = set(), set(), set()
+        self._lost_ranges = {}
+        """The ranges whose in-sync replicas were all lost at some time."""
+        self._relatives, self._dropped = {}, set()
+
+    # The truth
+
+    def observe(self, topology):
+        for shard in topology.shards.values():
+            for other in (*shard.parents, *(shard.change.children if shard.change else ())):
+                self._relatives[self._family(other)] = self._family(shard.id)
+            keyspace = topology.keyspace_documents.get(shard.keyspace)
+            if shard.dropped or keyspace is None or keyspace.dropped:
+                self._dropped.add(shard.id)
+            elif self.lost_nodes and not self.intact(topology, shard):
+                self._lost_ranges[shard.keyspace, keyspace.partition, shard.start, shard.stop] = None
+
+    def _family(self, shard):
+        while (relative := self._relatives.get(shard, shard)) != shard:
+            shard = relative
+        return shard
+
+    def intact(self, topology, shard):
+        """The in-sync replicas that really have their data."""
+        return [
+            node
+            for node, disk, since in _in_sync(topology, shard)
+            if disk not in self._lost_disks and (shard.id, node, since) not in self._lost_replicas
+        ]
+
+    def lose(self, name, *, whole_disk):
+        """Record that a node loses all or some of its data now."""
+        topology, machine = self._cluster.topology, self._cluster.machines[name]
+        self.lost_nodes.add(name)
+        self._lost.append((scheduler.peek(), self.held_by(name)))
+        if whole_disk:
+            self._lost_disks |= {machine.process._store.store_id.hex()} if machine.process else set()
+            self._lost_disks |= {topology.nodes[name].disk} if name in topology.nodes else set()
+        for shard in topology.shards.held_by(name):
+            self._lost_replicas |= {(shard.id, name, each.since) for each in shard.replicas if each.node == name}
+        self.observe(topology)
+
+    def excuse_losses(self):
+        """Excuse what is really lost, before the operator accepts a loss. Returns the call that ends the acceptance."""
+        call = scheduler.peek()
+
+        def end(*, is_known):
+            for keyspace, partition, start, stop in self._lost_ranges:
+                covers = _covers(partition, start, stop)
+                self._cluster.history.add_event(Action("lose", keyspace), call, is_known=is_known, covers=covers)
+
+        for _, partition, start, stop in self._lost_ranges:
+            self.acknowledged -= set(filter(_covers(partition, start, stop), self.acknowledged))
+        return end
+
+    # The disks
+
+    def watch(self, machine, store, storage):
+        """Follow a node that has opened its store."""
+        name, change, close = machine.name, store.tablets.change, store.close
+
+        def checked_change(created, dropped=(), *arguments, **options):
+            doomed = _copies_in(store, [number for number in dropped if number in store.tablets.labels])
+            change(created, dropped, *arguments, **options)
+            self._check_deleted(machine, doomed)
+
+        def remember():
+            if name in self._open and self._open[name][0] is store:
+                self._held[name] = self.held_by(name)
+                del self._open[name]
+
+        self._open[name] = store, storage
+        store.tablets.change, store.close = checked_change, lambda: (remember(), close())
+        machine.loop.on_kill[remember] = None
+
+    def held_by(self, name):
+        if name not in self._open:
+            return self._held.get(name, set())
+        store, storage = self._open[name]
+        copies = _copies_in(store, list(store.tablets.labels))
+        for chain in storage.chains.values():
+            for rows in (batch.group.record.rows for batch in chain.pending if batch.group.record.rows != NO_ROWS):
+                data = bytes(rows)
+                copies |= {(chain.shard, mark) for mark in self.acknowledged if mark in data}
+        return copies
+
+    def exchange(self, name, copies):
+        """Give a node that is down other copies, and return those that it had."""
+        had, self._held[name] = self._held.get(name, set()), copies
+        return had
+
+    def keep_in_mind(self, copies):
+        """Count copies in a directory that is elsewhere, until the returned call."""
+        self._elsewhere.append(copies)
+        return lambda: self._elsewhere.remove(copies)
+
+    def _check_deleted(self, machine, copies):
+        dropped = {self._family(shard) for shard in self._dropped}
+        wanted = {(self._family(shard), mark) for shard, mark in copies if mark in self.acknowledged}
+        wanted = {each for each in wanted if each[0] not in dropped}
+        # The node cannot know of a disk that was lost just after it got its proof.
+        recent = [copies for at, copies in self._lost if at > machine.started_at]
+        for others in (*self._elsewhere, *recent, *self._cluster.nodes):
+            if wanted:
+                others = self.held_by(others) if isinstance(others, str) else others
+                wanted -= {(self._family(shard), mark) for shard, mark in others}
+        if wanted:
+            scheduler.found(f"{machine.name} deleted the last copy of {len(wanted)} writes, such as {min(wanted)}.")
+
+
+def _in_sync(topology, shard):
+    if shard.replicas:
+        return [(each.node, each.disk, each.since) for each in shard.replicas if each.in_sync]
+    return [(shard.node, topology.nodes[shard.node].disk if shard.node in topology.nodes else "", shard.owned_since)]
+
+
+def _covers(partition, start, stop):
+    return lambda key: start <= (token := TOKEN_OF[partition](key)) and (stop is None or token < stop)
+
+
+def _copies_in(store, numbers):
+    copies = set()
+    for number in numbers:
+        with suppress(StorageError):
+            shard = parse_label(store.tablets.labels[number]).shard
+            keys = store.scan_page([number], b"", None, keys_only=True, bytes_max=1 << 30).keys
+            copies |= {(shard, key) for key in keys if MARK in key}
+    return copies

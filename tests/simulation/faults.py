@@ -1,0 +1,290 @@
+"""The faults. Each is a method of `Faults` that takes the name of a node and a duration, and never blocks.
+
+Any disk may be lost at any time. A disk goes back to an earlier state only where the cluster can notice that:
+docs/guarantees.md says where it cannot.
+"""
+
+import os
+from functools import partial
+
+from shardkv.control import changes
+from shardkv_node.replication.log.recovery import DIRECTORY
+from tests.simulation import network, scheduler, seams
+from tests.simulation.scheduler import note, rng
+
+FAULTS = []
+STEPS = [
+    *(f"source.{step}" for step in ["log", "begin", "fencing", "fenced", "commit", "committed", "drop"]),
+    *(f"target.{step}" for step in ["ship", "staged", "commit", "committed", "applied", "serve"]),
+    *(f"owner.{step}" for step in ["staged", "fencing", "fenced", "commit", "committed", "adopt", "serve", "drop"]),
+    *(f"backup.{step}" for step in ["pinned", "resumed", "dump", "table"]),
+    *(f"restore.{step}" for step in ["write", "fetched", "installed"]),
+    *["owner.unfence", "member.ready"],
+]
+"""The failpoints."""
+
+
+def fault(method):
+    FAULTS.append(method.__name__)
+    return method
+
+
+class Faults:
+    def __init__(self, cluster):
+        self._cluster, self._machines = cluster, cluster.machines
+        self._repairs = {}
+        self._is_calm = False
+        self.is_operating = False
+        """Whether the operator runs a command that may be interrupted."""
+
+    def strike(self, kind, name, seconds):
+        if not self._is_calm and self._machines[name].directory.exists():
+            note(f"FAULT {kind} {name} {seconds} s")
+            getattr(self, kind)(name, seconds)
+
+    def ambush(self, steps, call, *, chance=1.0, once=True):
+        """Call `call` with the name of a node that reaches one of these failpoints."""
+
+        def reached(step):
+            if step in steps and not self._is_calm and reached in seams.on_failpoint and rng.random() < chance:
+                note(f"AMBUSH at {step}")
+                if once:
+                    seams.on_failpoint.remove(reached)
+                call(scheduler.current().name)
+
+        seams.on_failpoint.append(reached)
+
+    def heal(self):
+        """End all faults that end by themselves, and start no more."""
+        note("HEALED")
+        self._is_calm = True
+        while self._repairs:
+            self._repair(next(iter(self._repairs)))
+
+    def _later(self, seconds, call, *arguments):
+        self._repairs[number := next(scheduler.serial)] = partial(call, *arguments)
+        scheduler.after(seconds, self._repair, number)
+
+    def _repair(self, number):
+        if number in self._repairs:
+            self._repairs.pop(number)()
+
+    def _set(self, seconds, target, field, value, normal):
+        setattr(target, field, value)
+        self._later(seconds, setattr, target, field, normal)
+
+    # Processes
+
+    @fault
+    def kill(self, name, seconds):
+        self._cluster.take_down(name)
+        self._later(seconds, self._cluster.bring_up, name)
+
+    @fault
+    def kill_at_disk(self, name, seconds):
+        """Kill it, or cut its power, before one of its next changes of a file."""
+        disk, countdown = self._machines[name].disk, iter(range(rng.randrange(12), -1, -1))
+
+        def on_operation():
+            if not next(countdown):
+                disk.on_operation = None
+                rng.choice([self.kill, self.power_loss])(name, seconds)
+
+        self._set(5, disk, "on_operation", on_operation, None)
+
+    @fault
+    def terminate(self, name, seconds):
+        self._cluster.terminate(name)
+        self._machines[name].outages += 1
+        self._later(seconds, self._cluster.bring_up, name)
+
+    @fault
+    def pause(self, name, seconds):
+        loop = self._machines[name].loop
+        loop.pause()
+        self._later(seconds, loop.resume)
+
+    @fault
+    def kill_meta(self, name, seconds):
+        self.kill(rng.choice([self._cluster.store_host, *self._cluster.metas]), seconds)
+
+    @fault
+    def pause_meta(self, name, seconds):
+        self.pause(rng.choice([self._cluster.store_host, *self._cluster.metas]), seconds)
+
+    @fault
+    def kill_router(self, name, seconds):
+        self.kill(rng.choice(["router-1", "router-2"]), seconds)
+
+    @fault
+    def interrupt_operator(self, name, seconds):
+        """Ctrl-C."""
+        scheduler.after(rng.expovariate(10), lambda: self.is_operating and scheduler.interrupt(KeyboardInterrupt()))
+
+    # The network
+
+    def cut_links(self, pairs, seconds):
+        note(f"CUT {pairs}")
+        network.cut(pairs)
+        self._later(seconds, network.mend, pairs)
+
+    @fault
+    def cut(self, name, seconds):
+        """Some links of a node, some of them in one direction only."""
+        others = rng.choice([[None], *(rng.sample(sorted(self._machines), count) for count in (1, 2, 3))])
+        self.cut_links([(name, other)[::way] for other in others for way in (1, -1) if rng.random() < 0.8], seconds)
+
+    @fault
+    def cut_from_meta(self, name, seconds):
+        ways = rng.choice([(1,), (-1,), (1, -1)])
+        self.cut_links([(name, meta)[::way] for meta in self._cluster.metas for way in ways], seconds)
+
+    @fault
+    def reset(self, name, seconds):
+        scheduler.after(rng.uniform(0, 0.01), network.reset, name)
+
+    # Disks
+
+    @fault
+    def power_loss(self, name, seconds):
+        self.cut_links([(name, None), (None, name)], seconds)
+        self.kill(name, seconds)
+        self._machines[name].disk.settle(keep=rng.choice([0, 0, 0.5, 0.9]))
+
+    @fault
+    def blackout(self, name, seconds):
+        for each in self._machines:
+            self.power_loss(each, rng.uniform(0.1, min(seconds, 3)))
+
+    @fault
+    def full_disk(self, name, seconds):
+        self._set(seconds, self._machines[name].disk, "room", rng.choice([0, 20_000, 4 << 20]), None)
+
+    @fault
+    def slow_disk(self, name, seconds):
+        for each in self._cluster.nodes if rng.random() < 0.15 else [name]:
+            self._set(seconds, self._machines[each].disk, "slow_s", rng.choice([0.05, 0.4, 1.2]), 0)
+
+    @fault
+    def hung_disk(self, name, seconds):
+        self._machines[name].disk.hangs_until = scheduler.peek() + min(seconds, 5)
+
+    @fault
+    def lose_disk(self, name, seconds):
+        self._cluster.wipe(name)
+        self.kill(name, seconds)
+
+    @fault
+    def lose_machine(self, name, seconds):
+        if (
+            sum(not self._machines[each].gone and not self._cluster.is_removed(each) for each in self._cluster.nodes)
+            > 1
+        ):
+            self._cluster.wipe(name)
+            self._machines[name].gone = True
+
+    @fault
+    def take_away(self, name, seconds):
+        """The machine is off, and its directory out of reach for a rebuild."""
+        cluster = self._cluster
+        cluster.take_down(name)
+        directory = cluster.replace_directory(name)
+        forget = cluster.copies.keep_in_mind(directory[1])
+        self._later(seconds, lambda: (cluster.replace_directory(name, directory), forget(), cluster.bring_up(name)))
+
+    def _has_spare_copies(self, name):
+        """Whether every shard of a node has enough other replicas to tell what it acknowledged."""
+        topology, copies = self._cluster.topology, self._cluster.copies
+        shards = topology.shards.held_by(name)
+        return not self._cluster.metadata_lost and all(
+            topology.keyspace_documents[shard.keyspace].replicas > 1
+            and not shard.restoring
+            and len(copies.intact(topology, shard)) == len(shard.isr) >= shard.min_isr > 1
+            for shard in shards
+        ) and bool(shards)  # fmt: skip
+
+    @fault
+    def revert_disk(self, name, seconds):
+        """Take a snapshot of the directory now, and put it back later."""
+        cluster, machine = self._cluster, self._machines[name]
+        snapshot, started_at, has_run = cluster.save_directory(name), machine.started_at, machine.runs
+
+        def put_back():
+            if self._is_calm or not machine.directory.exists() or machine.last_used:
+                return
+            if self._has_spare_copies(name):
+                note(f"REVERTED {name}")
+                cluster.copies.lose(name, whole_disk=False)
+                cluster.replace_directory(name, snapshot)
+                self.kill(name, rng.choice([0.1, 3]))
+            elif has_run and machine.started_at > started_at and cluster.is_registered(name):
+                note(f"OLD COPY {name}")
+                directory = cluster.replace_directory(name, snapshot)
+                machine.last_used = directory, cluster.copies.keep_in_mind(directory[1])
+                self.kill(name, 0.1)
+
+        self._later(seconds, put_back)
+
+    @fault
+    def shorten_log(self, name, seconds):
+        directory = self._machines[name].directory
+        if self._has_spare_copies(name) and not self._machines[name].last_used:
+            self._cluster.copies.lose(name, whole_disk=False)
+            self.kill(name, seconds)
+            self._machines[name].disk.settle()
+            for pattern in rng.choice([[DIRECTORY], [DIRECTORY, "store/wal"], ["store/wal"]]):
+                for path in sorted(directory.glob(f"{pattern}/*"))[-1:]:
+                    size = int(len(path.read_bytes().rstrip(b"\0")) * rng.random())
+                    note(f"SHORTENED {path} to {size} bytes")
+                    os.truncate(path, size)
+
+    # Metadata
+
+    @fault
+    def lose_metadata(self, name, seconds):
+        """Often together with the machine of a node, which may return."""
+        self._cluster.lose_metadata()
+        others = [each for each in self._cluster.nodes if each != name]
+        for each in rng.choice([[], [name], [rng.choice(others)], rng.sample(self._cluster.nodes, 2)]):
+            self.strike(rng.choice(["take_away", "take_away", "lose_machine", "lose_disk"]), each, seconds + 4)
+
+    @fault
+    def revert_metadata(self, name, seconds):
+        """Take a snapshot of the store now, and put it back later."""
+        cluster = self._cluster
+
+        def put_back(snapshot):
+            if not self._is_calm and not cluster.metadata_lost:
+                note("REVERTED the metadata")
+                cluster.replace_directory(cluster.store_host, snapshot)
+                self.kill(cluster.store_host, 0.5)
+
+        if not cluster.metadata_lost:
+            self._later(seconds, put_back, cluster.save_directory(cluster.store_host))
+
+    @fault
+    def late_etcd(self, name, seconds):
+        self._set(seconds, self._cluster.etcd, "trouble", rng.choice([0.1, 0.5]), 0)
+
+    @fault
+    def abort_changes(self, name, seconds):
+        """Any process may abort a change at any time."""
+        cluster = self._cluster
+
+        async def abort(store):
+            for shard in list(cluster.topology.shards.changing.values()):
+                if txn := changes.abort(cluster.topology, shard.id, shard.change.id, "A fault aborted it."):
+                    await store.txn(txn.compares, txn.puts)
+
+        if cluster.machines[cluster.store_host].runs and cluster.store is not None:
+            cluster.machines[cluster.store_host].loop.create_task(abort(cluster.store))
+
+    # Clocks
+
+    @fault
+    def step_clock(self, name, seconds):
+        """It stays wrong, or steps back later."""
+        clock = self._machines[name].clock
+        clock.offset_s += rng.choice([1, -1]) * rng.choice([2, 30, 3600])
+        if rng.random() < 0.7:
+            self._later(seconds, setattr, clock, "offset_s", 0)

@@ -1,0 +1,212 @@
+"""The network: ordered streams between machines. A cut holds data back, as TCP does; a reset loses it."""
+
+import asyncio
+import errno
+import socket
+from collections import Counter, deque
+
+from tests.simulation import scheduler
+from tests.simulation.scheduler import rng
+
+OPERATOR = "operator"
+
+_listeners, _pipes, _sockets = {}, {}, {}
+_cuts = Counter()
+_stalled = {}
+
+
+def latency():
+    return 0.0001 + 0.002 * rng.random() if rng.random() > 0.002 else rng.uniform(0.01, 0.2)
+
+
+def is_cut(source, target):
+    """`None` in a cut stands for every other machine."""
+    return bool(_cuts) and ((source, target) in _cuts or (source, None) in _cuts or (None, target) in _cuts)
+
+
+def cut(pairs):
+    _cuts.update(pairs)
+
+
+def mend(pairs):
+    global _cuts
+    _cuts -= Counter(pairs)
+    stalled = list(_stalled)
+    _stalled.clear()
+    for pipe in stalled:
+        pipe.peer.loop.call_soon(pipe.deliver)
+
+
+def reset(name):
+    """Break the connections of a machine, and lose what is in flight."""
+    for pipe in [pipe for pipe in _pipes if name in (pipe.loop.name, pipe.peer.loop.name)]:
+        pipe.in_flight.clear()
+        pipe.close()
+
+
+async def reach(source, target):
+    """Wait for one message to arrive."""
+    await asyncio.sleep(latency())
+    while is_cut(source, target):
+        await asyncio.sleep(0.25)
+
+
+async def create_server(loop, factory, hosts, port, **options):
+    return _Listener(loop, port, factory)
+
+
+async def create_connection(loop, factory, host, port, **options):
+    await reach(loop.name, host)
+    await reach(host, loop.name)
+    protocol = factory()
+    return _connect(loop, host, port, protocol), protocol
+
+
+class _Listener:
+    def __init__(self, loop, port, factory):
+        self.loop, self.address, self.factory, self.sockets = loop, (loop.name, port), factory, [self]
+        _listeners[self.address] = self
+
+    def getsockname(self):
+        return self.address
+
+    def close(self):
+        self.factory = None
+
+
+def _connect(loop, host, port, protocol):
+    listener = _listeners.get((host, port))
+    if listener is None or listener.loop.dead or listener.factory is None:
+        raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
+    mine, theirs = _Pipe(loop, (loop.name, next(scheduler.serial))), _Pipe(listener.loop, (host, port))
+    mine.peer, theirs.peer = theirs, mine
+    listener.loop.call_soon(lambda factory=listener.factory: theirs.open(factory()))
+    mine.open(protocol)
+    return mine
+
+
+class _Pipe(asyncio.Transport):
+    """One end of a connection."""
+
+    def __init__(self, loop, address):
+        self.loop, self.address, self.protocol, self.peer = loop, address, None, None
+        self.closing, self.reading = False, True
+        self.in_flight, self._last_at = deque(), 0
+        _pipes[self] = loop.on_kill[self.close] = None
+
+    def open(self, protocol):
+        self.protocol = protocol
+        protocol.connection_made(self)
+
+    def get_extra_info(self, name, default=None):
+        return {"sockname": self.address, "peername": self.peer.address}.get(name, default)
+
+    def is_closing(self):
+        return self.closing
+
+    def get_write_buffer_size(self):
+        return 0
+
+    def set_write_buffer_limits(self, high=None, low=None):
+        pass
+
+    def set_protocol(self, protocol):
+        self.protocol = protocol
+
+    def pause_reading(self):
+        self.reading = False
+
+    def resume_reading(self):
+        self.reading = True
+        self.loop.call_soon(self.peer.deliver)
+
+    def writelines(self, parts):
+        self.write(b"".join(parts))
+
+    def write(self, data):
+        self._send(bytes(data))
+
+    def write_eof(self):
+        self._send(None)
+
+    def _send(self, data):
+        if not self.closing and not self.loop.dead:
+            self._last_at = max(self._last_at, scheduler.peek() + latency())
+            self.in_flight.append((self._last_at, data))
+            self.peer.loop.call_at(self._last_at, self.deliver)
+
+    def deliver(self):
+        """Runs in the receiver."""
+        peer, in_flight = self.peer, self.in_flight
+        if is_cut(self.loop.name, peer.loop.name):
+            _stalled[self] = None
+            return
+        while in_flight and in_flight[0][0] <= scheduler.peek() and peer.reading and not peer.closing:
+            data = in_flight.popleft()[1]
+            if data is None:
+                peer.close()
+            else:
+                peer.protocol.data_received(data)
+
+    def close(self):
+        if not self.closing:
+            self._send(None)
+            self.closing = True
+            del _pipes[self], self.loop.on_kill[self.close]
+            self.loop.call_soon(lambda: self.protocol.connection_lost(None))
+
+    abort = close
+
+
+class BlockingSocket(asyncio.Protocol):
+    """For `Admin` and `Client`. Waiting runs the scheduler."""
+
+    family = socket.AF_INET
+
+    def __init__(self, address, deadline):
+        host = address[0]
+        if not scheduler.run(deadline - scheduler.peek(), lambda: not is_cut(OPERATOR, host)):
+            raise TimeoutError("timed out")
+        self._data, self._ended, self._timeout_s, self._number = bytearray(), False, 1, next(scheduler.serial)
+        self._pipe = _connect(scheduler.Loop(OPERATOR), *address, self)
+        _sockets[self._number] = self
+
+    def data_received(self, data):
+        self._data += data
+
+    def connection_lost(self, error):
+        self._ended = True
+
+    def is_ready(self):
+        return bool(self._data) or self._ended
+
+    def settimeout(self, seconds):
+        self._timeout_s = seconds
+
+    def fileno(self):
+        return -1 if self._pipe is None else self._number
+
+    def getsockname(self):
+        return OPERATOR, self._number
+
+    getpeername = getsockname
+
+    def send(self, data):
+        self._pipe.write(data)
+        return len(data)
+
+    def recv_into(self, room):
+        if not scheduler.run(self._timeout_s, self.is_ready):
+            raise TimeoutError
+        count = min(len(room), len(self._data))
+        room[:count], self._data[:count] = self._data[:count], b""
+        return count
+
+    def close(self):
+        if self._pipe is not None:
+            self._pipe.close()
+        self._pipe = None
+
+
+def wait_ready(numbers, timeout_s, *, writing=False):
+    return writing or scheduler.run(timeout_s, lambda: any(_sockets[number].is_ready() for number in numbers))

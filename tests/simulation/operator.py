@@ -1,0 +1,144 @@
+"""The operator after the faults have ended, who takes only the steps that the cluster advises.
+
+The operator knows which machines and disks are really lost, and gives up no other data.
+"""
+
+from collections import Counter
+from functools import partial
+
+from shardkv import errors
+from shardkv.admin import Step, advice_of
+from tests.simulation import scheduler
+from tests.simulation.operations import attempt
+from tests.simulation.scheduler import note
+
+PATIENCE_S = 4.0
+"""How long the operator waits before the first step, and after each one."""
+TIME_MAX_S = 120.0
+TRIES_MAX = 3
+
+
+class Operator:
+    def __init__(self, cluster, operations):
+        self._cluster, self._admin, self._operations = cluster, cluster.admin, operations
+        self._machines = cluster.machines
+        self._tries = Counter()
+
+    def make_ready(self):
+        """Return whether the cluster became ready."""
+        end, next_step_at = scheduler.peek() + TIME_MAX_S, scheduler.peek() + PATIENCE_S
+        while not scheduler.findings:
+            problem, remedies = self._look()
+            if not problem:
+                return True
+            if scheduler.peek() > end:
+                texts = "".join(f"\n    {each.text}" for each in remedies)
+                scheduler.found(f"The cluster does not become ready. {problem} The advice is:{texts or ' none'}")
+            elif scheduler.peek() >= next_step_at or self._cluster.metadata_lost:
+                note(f"NOT READY {problem} {[each.text for each in remedies]}")
+                if any(self._follow(each.steps) for each in remedies):
+                    next_step_at = scheduler.peek() + PATIENCE_S
+            scheduler.run(1)
+        return False
+
+    def _look(self):
+        """Return what is wrong, if anything, and all advice."""
+        if self._cluster.metadata_lost:  # the launcher says so
+            return "The metadata is lost.", [
+                advice_of(errors.LaunchError("", detail={"steps": [{"action": "rebuild"}]}))
+            ]
+        refusals = [
+            advice_of(machine.refusal)
+            for name, machine in self._machines.items()
+            if machine.refusal and not machine.gone and not self._cluster.is_removed(name)
+        ]
+        try:
+            status = self._admin.wait_ready(timeout=0.001)
+            problem = " ".join(each.text for each in status.remedies if each.steps)
+        except errors.DeadlineExceeded as error:
+            problem, status = error.message, None
+        try:
+            return problem, [*refusals, *(status or self._admin.status()).remedies]
+        except (errors.UnavailableError, errors.DeadlineExceeded) as error:
+            return problem, [*refusals, advice_of(error)]
+
+    def _follow(self, steps, depth=0):
+        """Take the first step that is possible. Returns whether there was one."""
+        for step in steps:
+            if self._tries[str(step)] < TRIES_MAX and (call := self._call_for(step)):
+                self._tries[str(step)] += step.action != "add_node"
+                note(f"STEP {step}")
+                error = attempt(call)
+                if error is None and step.then:
+                    scheduler.run(1)
+                    self._follow([step.then], depth)
+                if error is None or (depth < 2 and self._follow(advice_of(error).steps, depth + 1)):
+                    return True
+        return False
+
+    def _call_for(self, step: Step):
+        """Return the call that carries a step out. None: it is impossible, or would change nothing."""
+        admin, operations, names = self._admin, self._operations, step.names
+        machines = [self._machines[name] for name in names if name in self._machines]
+        present = [machine for machine in machines if not machine.gone]
+        lost = self._cluster.copies.lost_nodes
+        if step.destroys_only_copy and step.action != "accept_clock" and not lost.issuperset(names or [None]):
+            return None
+        match step.action:
+            case "start" | "restart" if any(machine.last_used for machine in present):
+                return partial(self._each, self._start_on_last_directory, present)
+            case "restart" if any(machine.runs for machine in present):
+                return partial(self._each, self._restart, present)
+            case "wipe_directory" if present and lost.issuperset(names):
+                return partial(self._each, self._wipe, present)
+            case "correct_clock" if any(machine.clock.offset_s for machine in self._machines.values()):
+                return partial(self._each, self._correct_clock, self._machines.values())
+            case "accept_clock":
+                return partial(operations.accept_clock, names[0])
+            case "recover" if lost.issuperset(names):
+                return partial(operations.recover, names)
+            case "add_node":
+                return operations.add_node
+            case "remove_node":
+                return partial(operations.remove_node, names[0])
+            case "forget" if not present:
+                return partial(operations.forget, names[0])
+            case "rebalance":
+                return admin.rebalance
+            case "move_shard":
+                return partial(admin.move_shard, step.shard, names[0])
+            case "set_replicas":
+                return partial(admin.set_replicas, step.keyspace, step.replicas)
+            case "drop_keyspace" if step.keyspace != "default":
+                return partial(operations.drop_keyspace, step.keyspace)
+            case "resume_job":
+                return partial(admin.resume_job, step.job)
+            case "cancel_job":
+                return partial(admin.cancel_job, step.job)
+            case "restore" if operations.last_restore:
+                return operations.restore_again
+            case "rebuild":
+                return operations.rebuild
+        return None
+
+    def _each(self, call, machines):
+        for machine in machines:
+            call(machine)
+
+    def _restart(self, machine):
+        self._cluster.kill(machine.name)
+        self._cluster.start(machine.name)
+
+    def _start_on_last_directory(self, machine):
+        if machine.last_used:
+            (directory, forget), machine.last_used = machine.last_used, None
+            self._cluster.replace_directory(machine.name, directory)
+            forget()
+            self._cluster.start(machine.name)
+
+    def _wipe(self, machine):
+        self._cluster.wipe(machine.name)
+        self._cluster.start(machine.name)
+
+    def _correct_clock(self, machine):
+        machine.clock.offset_s = 0

@@ -1,0 +1,85 @@
+"""A replica, or the metadata, has less than it once acknowledged."""
+
+import os
+
+from shardkv_node.replication.log.recovery import DIRECTORY
+from tests.simulation import network
+from tests.simulation.cluster import Shape
+from tests.simulation.scheduler import run
+from tests.simulation.story import FOREVER_S, Story, expect
+
+
+def _revert(story, name, snapshot):
+    story.cluster.copies.lose(name, whole_disk=False)
+    story.cluster.replace_directory(name, snapshot)
+
+
+def reverted_primary_meets_a_stale_follower():
+    story = Story(Shape(shards=3))
+    story.write_everywhere()
+    snapshot = story.cluster.save_directory("node-1")
+    story.faults.kill("node-3", 5)
+    story.write_everywhere()
+    story.clients.stop()
+    run(1)
+    story.faults.kill("node-2", 8)
+    _revert(story, "node-1", snapshot)
+    story.cluster.start("node-1")
+    story.clients.quiet = False
+    run(10)
+    return story
+
+
+def reverted_follower_of_an_idle_shard():
+    story = Story(Shape(shards=1))
+    story.clients.stop()
+    story.write_everywhere()
+    primary, follower, _ = story.replicas_of_first_shard()
+    snapshot = story.cluster.save_directory(follower)
+    story.write_everywhere()
+    run(1)
+    _revert(story, follower, snapshot)
+    story.cluster.start(follower)
+    run(1)
+    story.admin.wait_ready(timeout=20)
+    held_by = story.cluster.copies.held_by
+    expect(held_by(follower) >= held_by(primary), "It counts as in sync without its data.")
+    story.faults.pause(primary, 4)
+    run(6)
+    story.write_everywhere()
+    return story
+
+
+def shortened_log_of_the_primary():
+    story = Story(Shape(shards=3))
+    story.write_everywhere()
+    story.faults.kill("node-3", 4)
+    run(2)
+    log = max((story.cluster.machines["node-1"].directory / DIRECTORY).iterdir())
+    size = len(log.read_bytes().rstrip(b"\0"))
+    story.write_everywhere()
+    story.clients.stop()
+    story.cluster.copies.lose("node-1", whole_disk=False)
+    story.faults.kill("node-1", 1), story.faults.kill("node-2", 1)
+    story.cluster.machines["node-1"].disk.settle()
+    os.truncate(log, size)
+    run(8)
+    story.faults.kill("node-1", 3), story.faults.kill("node-2", 0.1)
+    story.clients.quiet = False
+    run(5)
+    return story
+
+
+def outdated_metadata_names_a_stale_replica():
+    story = Story(Shape(shards=1))
+    story.write_everywhere()
+    primary, _, stale = story.replicas_of_first_shard()
+    snapshot = story.cluster.save_directory("meta")
+    story.faults.cut_links([(stale, None), (None, stale)], 4)
+    story.write_everywhere()
+    network.reset(stale)
+    story.faults.kill(primary, FOREVER_S)
+    story.cluster.replace_directory("meta", snapshot)
+    story.cluster.start("meta")
+    run(14)
+    return story

@@ -1,0 +1,80 @@
+"""A node runs, but its disk is full or slow, or its clock steps."""
+
+from tests.simulation import scheduler
+from tests.simulation.cluster import Shape
+from tests.simulation.scheduler import run
+from tests.simulation.story import Story, expect
+
+HANDOVER_S = 10
+
+
+def _steps_aside(field, value, normal):
+    story = Story(Shape(shards=3))
+    cluster, disk = story.cluster, story.cluster.machines["node-1"].disk
+    run(1)
+    setattr(disk, field, value)
+    run(HANDOVER_S)
+    started_at, revision = scheduler.peek(), cluster.topology.revision
+    expect(all("node-1" not in shard.isr for shard in cluster.topology.shards.values()), "node-1 is still in sync.")
+    expect(
+        any("node-1" in text and "disk" in text for text in story.admin.status().advice), "No advice names the disk."
+    )
+    run(15)
+    expect(cluster.topology.revision == revision, "The shards keep changing.")
+    story.expect_no_failures(since=started_at + 4)
+    setattr(disk, field, normal)
+    story.admin.wait_ready(timeout=60)
+    return story
+
+
+def disk_below_its_reserve():
+    return _steps_aside("room", 4 << 20, None)
+
+
+def disk_without_a_free_byte():
+    return _steps_aside("room", 0, None)
+
+
+def disk_with_syncs_of_one_second():
+    return _steps_aside("slow_s", 1.0, 0)
+
+
+def disk_with_syncs_of_two_seconds():
+    return _steps_aside("slow_s", 2.0, 0)
+
+
+def all_disks_are_slow():
+    story = Story(Shape(shards=3))
+    story.clients.stop()
+    for name in story.cluster.nodes:
+        story.cluster.machines[name].disk.slow_s = 0.6
+    for _ in range(3):
+        story.write_everywhere()
+    for name in story.cluster.nodes:
+        story.cluster.machines[name].disk.slow_s = 0
+    return story
+
+
+def reads_continue_when_the_followers_are_full():
+    story = Story(Shape(shards=1))
+    story.write_everywhere()
+    for name in story.replicas_of_first_shard()[1:]:
+        story.cluster.machines[name].disk.room = 1 << 20
+    run(8)
+    story.clients.read_everything("default")
+    for name in story.cluster.nodes:
+        story.cluster.machines[name].disk.room = None
+    return story
+
+
+def clock_steps_while_connections_are_idle():
+    story = Story(Shape(shards=3))
+    for name, step_s in (("node-1", 20), ("router-1", 20), ("router-2", -20), ("node-2", -20)):
+        run(1)
+        story.clients.stop()
+        run(6)
+        story.cluster.machines[name].clock.offset_s += step_s
+        story.clients.quiet = False
+    run(2)
+    story.expect_no_failures(since=0)
+    return story

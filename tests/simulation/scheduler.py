@@ -1,0 +1,234 @@
+"""Virtual time, and the event loops of all processes, run by one scheduler.
+
+Invariant: what runs next depends only on the seed. Each story runs in a process of its own, so the state is global.
+"""
+
+import asyncio
+import contextvars
+import heapq
+import itertools
+import random
+import traceback
+from collections import deque
+
+START_S = 1000.0
+WALL_START_S = 1_800_000_000
+
+rng = random.Random()
+findings = []
+serial = itertools.count(1)
+
+_ready = deque()
+_timers = []
+_now = START_S
+_blocked_s = 0.0
+"""How long the running callback has been blocked by its disk."""
+_current = None
+_interrupt = None
+_hashes = {}
+
+
+class Killed(BaseException):
+    """Ends the running code of a process that has died."""
+
+
+def now():
+    """The monotonic clock. Each reading advances it, so that loops that work "for 2 ms" end."""
+    global _now
+    _now += 1e-7
+    return _now + _blocked_s
+
+
+def peek():
+    """The time, for the simulation's own use."""
+    return _now + _blocked_s
+
+
+def wall():
+    return WALL_START_S + now() + (_current.clock.offset_s if _current else 0)
+
+
+def block(seconds):
+    """Let the running callback take this long. Its process does nothing else in that time."""
+    global _blocked_s
+    _blocked_s += seconds
+
+
+def current():
+    """The loop whose callback runs; None in the story itself."""
+    return _current
+
+
+def note(text):
+    """Add a line to the trace."""
+    for listener in note.listeners:
+        listener(f"{_now - START_S:9.4f} {_current.name if _current else '-':9} {text}")
+
+
+note.listeners = []
+
+
+def found(text):
+    note(f"FINDING {text}")
+    findings.append(text)
+
+
+def after(delay_s, call, *arguments):
+    """Run `call` outside of any process."""
+    heapq.heappush(_timers, (_now + delay_s, next(serial), Handle(None, call, arguments, None)))
+
+
+def interrupt(error):
+    """Raise `error` in the story, where it waits now."""
+    global _interrupt
+    _interrupt = error
+
+
+def run(seconds, until=None):
+    """Run all processes for this long, or until `until()` is true. Returns whether it is."""
+    global _now, _blocked_s, _current, _interrupt
+    assert _current is None, "a process has blocked on a sleep or a socket"
+    end = _now + seconds
+    while not (until and until()):
+        if _ready:
+            handle = _ready.popleft()
+            _now += 2e-6
+        elif _timers and _timers[0][0] <= end:
+            when, _, handle = heapq.heappop(_timers)
+            if when > _now:
+                _now = when
+        else:
+            _now = max(_now, end)
+            return False
+        loop = handle.loop
+        if loop is None:
+            handle.call(*handle.arguments)
+            if _interrupt is not None:
+                error, _interrupt = _interrupt, None
+                raise error
+        elif loop.dead or handle.call is None:
+            pass
+        elif loop.pauses:
+            loop.held.append(handle)
+        else:
+            _current = loop
+            asyncio._set_running_loop(loop)
+            try:
+                handle.context.run(handle.call, *handle.arguments)
+            except Killed:
+                pass
+            except Exception as error:  # noqa: BLE001
+                loop.call_exception_handler({"message": "A callback failed.", "exception": error})
+            asyncio._set_running_loop(None)
+            _current = None
+            if _blocked_s:
+                loop.pause()
+                after(_blocked_s, loop.resume)
+                _blocked_s = 0.0
+    return True
+
+
+def stable_hash(self):
+    """In place of a hash by address: the product iterates over sets of objects."""
+    return (_hashes.get(id(self)) or _hashes.setdefault(id(self), (len(_hashes) + 1, self)))[0]
+
+
+class Future(asyncio.Future):
+    __hash__ = stable_hash
+
+
+class Task(asyncio.Task):
+    __hash__ = stable_hash
+
+
+def report_lost_exceptions():
+    """Report the tasks of running processes that failed unnoticed. asyncio would log them when it frees them."""
+    for _, each in list(_hashes.values()):
+        if isinstance(each, Task) and each._log_traceback:
+            each.get_loop().call_exception_handler({"message": "A task failed.", "exception": each.exception()})
+
+
+class Handle:
+    __slots__ = ("arguments", "call", "context", "due", "loop")
+
+    def __init__(self, loop, call, arguments, context):
+        self.loop, self.call, self.arguments, self.context = loop, call, arguments, context
+
+    def cancel(self):
+        self.call = self.arguments = None
+
+    def cancelled(self):
+        return self.call is None
+
+    def when(self):
+        return self.due
+
+
+class Clock:
+    """The wall clock of a machine."""
+
+    offset_s = 0.0
+
+
+class Loop(asyncio.AbstractEventLoop):
+    """One start of one process. To kill it is to stop scheduling its callbacks."""
+
+    time = staticmethod(now)
+
+    def __init__(self, name, clock=None):
+        self.name, self.clock = name, clock or Clock()
+        self.dead, self.pauses, self.held = False, 0, []
+        self.on_kill = {}
+        """Calls, as keys."""
+        self._context = contextvars.Context()
+
+    def get_debug(self):
+        return False
+
+    def is_closed(self):
+        return False
+
+    def is_running(self):
+        return True
+
+    def create_future(self):
+        return Future(loop=self)
+
+    def create_task(self, job, *, name=None, context=None, **_):
+        task = Task(job, loop=self, name=name, context=context)
+        hash(task)  # keeps it after a kill, so that none of its `finally` blocks runs
+        return task
+
+    def call_soon(self, call, *arguments, context=None):
+        _ready.append(handle := Handle(self, call, arguments, self._context if context is None else context))
+        return handle
+
+    call_soon_threadsafe = call_soon
+
+    def call_at(self, when, call, *arguments, context=None):
+        handle = Handle(self, call, arguments, self._context if context is None else context)
+        handle.due = when
+        heapq.heappush(_timers, (when, next(serial), handle))
+        return handle
+
+    def call_later(self, delay_s, call, *arguments, context=None):
+        return self.call_at(_now + _blocked_s + delay_s, call, *arguments, context=context)
+
+    def call_exception_handler(self, context):
+        if not self.dead and context.get("exception") is not None:
+            found(f"{self.name}: {context['message']}\n{''.join(traceback.format_exception(context['exception']))}")
+
+    def pause(self):
+        self.pauses += 1
+
+    def resume(self):
+        self.pauses -= 1
+        if not self.pauses:
+            _ready.extendleft(reversed(self.held))
+            self.held = []
+
+    def kill(self):
+        if not self.dead:
+            for call in list(self.on_kill):
+                call()
+            self.dead = True

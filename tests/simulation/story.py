@@ -1,0 +1,72 @@
+"""`Story`: a cluster with its clients, faults and operator. Random schedules and directed scenarios both are one."""
+
+from shardkv.admin import replica_calls
+from tests.simulation import checks, scheduler
+from tests.simulation.clients import Clients
+from tests.simulation.cluster import Cluster
+from tests.simulation.faults import Faults
+from tests.simulation.operations import Operations, attempt
+from tests.simulation.operator import Operator
+from tests.simulation.scheduler import note
+
+FOREVER_S = 10_000
+"""The duration of a fault that ends only with the story."""
+
+
+def expect(condition, finding):
+    if not condition:
+        scheduler.found(finding)
+
+
+class Story:
+    def __init__(self, shape, *, calls_s=3.0, **settings):
+        """`settings`: of the controller."""
+        note(f"SHAPE {shape} {settings}")
+        replica_calls.READY_POLL_S = 0.3
+        self.cluster = Cluster(shape)
+        self.admin = self.cluster.admin
+        self.admin.change_settings(**{"away_ms": 5000, "backoff_most_ms": 3000, "stuck_ms": 20_000} | settings)
+        self.clients = Clients(self.cluster, calls_s=calls_s)
+        self.faults, self.operations = Faults(self.cluster), Operations(self.cluster)
+
+    def operate(self, name, *arguments):
+        """Run an operation, which may fail. Returns its error."""
+        note(f"OPERATION {name}")
+        self.faults.is_operating = name != "rebuild"
+        try:
+            return attempt(getattr(self.operations, name), *arguments)
+        finally:
+            self.faults.is_operating = False
+
+    def operate_until(self, step, strike, name, *arguments):
+        """Run an operation, and call `strike` with the first node that reaches a failpoint."""
+        struck = []
+        self.faults.ambush([step], lambda node: (struck.append(node), strike(node)))
+        self.operate(name, *arguments)
+        self.wait(lambda: struck)
+
+    def wait(self, condition, seconds=15):
+        assert scheduler.run(seconds, condition), "The scenario waits in vain."
+
+    def write_everywhere(self, keyspace="default"):
+        """Write to every shard. Raises the errors of the client."""
+        self.clients.write_everything(keyspace)
+
+    def replicas_of_first_shard(self):
+        """The nodes, the primary first."""
+        shard = self.cluster.topology.keyspaces["default"].shards[0]
+        return sorted(shard.holders, key=lambda name: name != shard.node)
+
+    def expect_no_failures(self, since):
+        failures = [error for at, error in self.clients.failures if at >= since]
+        expect(not failures, f"{len(failures)} calls have failed: {failures[:1]}")
+
+    def finish(self):
+        """End the faults, let the operator make the cluster ready, and check everything."""
+        self.faults.heal()
+        scheduler.run(1)
+        self.clients.stop()
+        if Operator(self.cluster, self.operations).make_ready():
+            checks.at_the_end(self.cluster, self.clients)
+        scheduler.report_lost_exceptions()
+        self.cluster.history.check()
