@@ -130,7 +130,9 @@ class Storm:
         self.change_data()
         for _ in range(commands):
             self.start()
-            while self.running and (len(self.running) > 2 or self.rng.random() < 0.9):
+            while any(not each.is_reading for each in self.running) and (
+                len(self.running) > 2 or self.rng.random() < 0.9
+            ):
                 self.advance()
         while self.running:
             self.advance()
@@ -166,6 +168,8 @@ class Storm:
                 f"records/{other}",
             ]
             hidden = rng.choice([*((part,) for part in parts), ("backups", "records"), (f"backups/{other}",)])
+            if kind == "prune" and rng.random() < 0.5:  # only the tables betray the backups
+                hidden = ("backups", "records")
             self.was_prune_blind |= kind in ("create", "prune")
         fault = rng.choice([None, None, None, "kill", "signal", "error"])
         command = Command(kind, fault, rng.randrange(rng.choice([12, 25, 50])), hidden, id)
@@ -196,9 +200,11 @@ class Storm:
         self.paused.release()
 
     def advance(self):
-        command = self.rng.choice(self.running)
+        """Readers are slow once they hold a backup, so that `prune` overtakes them."""
+        [command] = self.rng.choices(self.running, [0.05 if each.is_reading else 1 for each in self.running])
+        was_reading = command.is_reading
         for _ in range(self.rng.choice([1, 1, 3, 30])):
-            if not command.has_ended:
+            if not command.has_ended and command.is_reading == was_reading:
                 command.go.release()
                 self.wait_for(command)
 

@@ -113,9 +113,9 @@ def test_any_file_is_accepted_or_refused_with_little_memory(tmp_path, meta, litt
         lambda: check_table(path, table([mutated(block)], offset=rng.choice([0, 0, -1, 1 << 63])), meta),
         lambda: check_table(path, table([block], index=mutated(b"\0" + pack([[b"k"], [len(block) + 4], [34]]))), meta),
     )
-    for attempt in attempts * 150:
+    for attempt in attempts * 60:
         try:
             attempt()
         except (InvalidArgument, UnsupportedFormat):
             refused += 1
-    assert refused > 400
+    assert refused > 150

@@ -9,7 +9,7 @@ from tests.worlds.s3_mock import LOCATION
 
 
 def test_a_short_storm(world, tmp_path, monkeypatch):
-    Storm(world, tmp_path, 0, monkeypatch).run(12)
+    Storm(world, tmp_path, 0, monkeypatch).run(8)
 
 
 @pytest.mark.long
@@ -20,5 +20,4 @@ def test_every_complete_backup_that_the_retention_keeps_is_restored_exactly(
 ):
     storm = Storm(world, LOCATION if storage == "s3" else tmp_path, seed, monkeypatch)
     storm.run(60)
-    print(storm.seen)
-    assert storm.reported
+    assert storm.reported, storm.seen

@@ -121,7 +121,10 @@ def test_an_unreadable_file_is_not_called_damaged(golden, monkeypatch, capsys):
     assert prune_backups(golden, keep=1).removed
 
 
-@pytest.mark.parametrize("finder", ["verify", "restore", "verify during the backup"])
+@pytest.mark.parametrize(
+    "finder",
+    ["verify", *(pytest.param(each, marks=pytest.mark.long) for each in ("restore", "verify during the backup"))],
+)
 def test_the_next_backup_replaces_a_file_that_was_found_damaged(world, tmp_path, finder):
     def find(_=None):
         assert not verify_backups(tmp_path, "1").ok
