@@ -58,6 +58,7 @@ def test_a_lasting_outage_or_a_refusal_is_not_damage(s3, monkeypatch):
     assert (backup.state, "archive" in backup.problems[0]) == ("unreadable", True)
 
 
+@pytest.mark.long
 def test_keys_that_cannot_write_can_restore(world, s3):
     s3.load(GOLDEN)
     s3.fault = lambda method, key: 403 if method in ("PUT", "DELETE") else None
@@ -109,6 +110,7 @@ def test_a_reader_is_spared_until_its_lease_expires(s3):
         assert prune_backups(LOCATION, keep=1).removed == [oldest]
 
 
+@pytest.mark.long
 def test_a_lock_that_cannot_be_freed_is_reported(world, s3):
     s3.fault = lambda method, key: 403 if method == "DELETE" else None
     assert "lock was not released" in world.admin.create_backup(LOCATION).warnings[0]

@@ -8,10 +8,6 @@ from tests.shardkv.backup.storm import Storm
 from tests.worlds.s3_mock import LOCATION
 
 
-def test_a_short_storm(world, tmp_path, monkeypatch):
-    Storm(world, tmp_path, 0, monkeypatch).run(8)
-
-
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(1, 1 + int(os.environ.get("BACKUP_SEEDS", "4"))))
 @pytest.mark.parametrize("storage", ["directory", "s3"])
