@@ -86,6 +86,7 @@ class Reconciler:
         self._file = TopologyFile(os.path.dirname(context.incoming), context.vfs)
         """The topology on disk, from which a lost metadata store can be rebuilt."""
         self._saving = asyncio.Lock()
+        self._save_due = asyncio.Event()
         self._sweeper = Sweeper(context, self._drop)
         self._salvager = Salvager(context, replication, context.views.repeat)
         self.orphaned: dict[int, str] = {}
@@ -155,12 +156,18 @@ class Reconciler:
         return True
 
     async def _save_regularly(self) -> None:
-        """Write the revision and the topology to disk every SAVE_INTERVAL_S, if they have changed."""
+        """Write the revision and the topology to disk every SAVE_INTERVAL_S, if they have changed.
+
+        A new epoch of a replica is written at once: a log that is ahead of the saved epoch leaves a rebuild in doubt.
+        """
         while True:
-            await asyncio.sleep(SAVE_INTERVAL_S)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(SAVE_INTERVAL_S):
+                    await self._save_due.wait()
+            self._save_due.clear()
             try:
-                await self._context.fences.save()
                 await self._save()
+                await self._context.fences.save()
             except StorageError as error:
                 log.warning("revision_not_saved reason=%r", error.message)
 
@@ -196,6 +203,8 @@ class Reconciler:
             diff
         ):
             await self._save()
+        elif self._has_new_epochs(diff):
+            self._save_due.set()
         self._sweeper.follow(topology, (step for step in steps if isinstance(step, Drop) and step.awaits))
         self._replication.follow(_without_doubts(topology), diff.shards if diff.shards is not None else topology.shards)
         await self._change_tablets(steps)
@@ -287,6 +296,11 @@ class Reconciler:
             for shard in diff.topology.shards.values()
             if (entry := shard.replica_on(self._node)) is not None and entry.disk
         )
+
+    def _has_new_epochs(self, diff: TopologyDiff) -> bool:
+        before = (self._carried_out or Topology()).shards
+        held = (shard for shard in diff.topology.shards.values() if shard.replicated and self._node in shard.holders)
+        return any(shard.id in before and before[shard.id].epoch != shard.epoch for shard in held)
 
     async def _drop(self, step: Drop) -> None:
         label, number = parse_label(step.label), self._tablets.number_of(step.label)
