@@ -1,0 +1,72 @@
+"""Runs the simulation in processes of its own, since it replaces the clock and the sockets of its process."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from shardkv import Admin
+from tests.simulation.faults import STEPS
+from tests.simulation.operations import OPERATIONS
+from tests.simulation.scenarios import SCENARIOS
+
+ROOT = Path(__file__).parents[2]
+CHANGE_NOTHING = {
+    *["close", "job", "jobs", "keyspaces", "nodes", "settings", "shards", "slow_requests", "status", "users"],
+    *["plan_add", "plan_merge", "plan_move", "plan_remove", "plan_replicas", "plan_resize"],
+    *["wait_job", "wait_joined", "wait_ready", "watch_job"],
+    "watch_compaction",  # `compact` runs it
+}
+
+
+def simulate(*arguments):
+    command = [sys.executable, "-m", "tests.simulation", *map(str, arguments)]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+
+
+def assert_no_finding(runs, *arguments):
+    result = simulate(*arguments)
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert f"{runs} runs, 0 with findings" in result.stdout
+    return re.findall(r"trace (\w+)$", result.stdout, re.MULTILINE)
+
+
+def test_every_method_of_admin_that_changes_a_cluster_is_simulated():
+    methods = {name for name in dir(Admin) if not name.startswith("_")}
+    assert methods - CHANGE_NOTHING == {*OPERATIONS} - {"rebuild"}
+
+
+def test_faults_can_strike_at_every_failpoint():
+    sources = "".join(path.read_text() for path in (ROOT / "node").rglob("*.py"))
+    assert {*re.findall(r'failpoint\("([\w.]+)"', sources)} <= {*STEPS}
+
+
+def test_a_seed_replays_exactly_also_after_another_one_and_with_its_trace():
+    traces = assert_no_finding(2, "--seed", 1, "--seeds", 2)
+    assert traces[0] != traces[1]
+    assert assert_no_finding(1, "--seed", 2, "--seeds", 1, "--trace") == traces[1:]
+
+
+@pytest.mark.parametrize(
+    ("module", "seeds"),
+    [
+        ("outdated_copies", 1),
+        ("remedies", 1),
+        *(pytest.param(name, 5, marks=pytest.mark.long) for name in sorted({
+            each.__module__.rpartition(".")[2] for each in SCENARIOS.values()
+        })),
+    ],
+)  # fmt: skip
+@pytest.mark.timeout(900)
+def test_scenarios(module, seeds):
+    names = [name for name, each in SCENARIOS.items() if each.__module__.endswith(module)]
+    assert_no_finding(len(names) * seeds, "--scenario", ",".join(names), "--seeds", seeds)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("first", range(0, 100, 25))
+def test_random_schedules(first):
+    assert_no_finding(25, "--seed", first, "--seeds", 25)
