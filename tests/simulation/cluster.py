@@ -19,6 +19,7 @@ from shardkv_node import meta_rebuild
 from shardkv_node.engine.options import Options
 from shardkv_node.process import NodeProcess, NodeSettings
 from shardkv_node.replication.log.segments import Segments
+from shardkv_node.state_files import TOPOLOGY_FILE
 from shardkv_router.process import RouterProcess, RouterSettings
 from tests.simulation import scheduler, threads
 from tests.simulation.copies import Copies
@@ -219,6 +220,10 @@ class Cluster:
         for name in self.metas:
             self.kill(name)
         self.replace_directory(self.store_host)
+
+    def is_wiped_out(self):
+        """Whether the metadata and all its copies are lost. Only a new cluster and a backup help then."""
+        return self.metadata_lost and not any(ROOT.glob(f"*/{TOPOLOGY_FILE}"))
 
     def rebuild(self, accepted=()):
         """Stop the cluster, run `meta rebuild`, and start the cluster."""

@@ -66,7 +66,9 @@ class Story:
         self.faults.heal()
         scheduler.run(1)
         self.clients.stop()
-        if Operator(self.cluster, self.operations).make_ready():
+        if self.cluster.is_wiped_out():
+            note("NOTHING IS LEFT")
+        elif Operator(self.cluster, self.operations).make_ready():
             checks.at_the_end(self.cluster, self.clients)
         scheduler.report_lost_exceptions()
         self.cluster.history.check()
