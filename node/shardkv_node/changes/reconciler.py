@@ -298,9 +298,10 @@ class Reconciler:
         )
 
     def _has_new_epochs(self, diff: TopologyDiff) -> bool:
-        before = (self._carried_out or Topology()).shards
-        held = (shard for shard in diff.topology.shards.values() if shard.replicated and self._node in shard.holders)
-        return any(shard.id in before and before[shard.id].epoch != shard.epoch for shard in held)
+        """Only shards that were saved with a `min_isr` above 1 count. A rebuild needs all replicas of the others."""
+        saved = (self._file.saved or self._carried_out or Topology()).shards
+        held = (shard for shard in diff.topology.shards.values() if shard.id in saved and self._node in shard.holders)
+        return any(saved[shard.id].min_isr > 1 and saved[shard.id].epoch != shard.epoch for shard in held)
 
     async def _drop(self, step: Drop) -> None:
         label, number = parse_label(step.label), self._tablets.number_of(step.label)
