@@ -7,13 +7,17 @@ from contextlib import contextmanager, suppress
 
 from shardkv.backup.cluster import Cluster
 from shardkv.backup.format import Damage, Manifest
+from shardkv.backup.objects import Outage
 from shardkv.backup.repository import Location, Repository, open_objects
-from shardkv.errors import InvalidArgument, UnsupportedFormat
+from shardkv.backup.results import OnProgress, Progress
+from shardkv.errors import InvalidArgument, StorageError, UnsupportedFormat
 from shardkv.units import counted
 
 
 @contextmanager
-def opened_backup(cluster: Cluster, location: Location, id: str | None) -> Iterator[tuple[Repository, Manifest]]:
+def opened_backup(
+    cluster: Cluster, location: Location, id: str | None, *, replaces: bool
+) -> Iterator[tuple[Repository, Manifest]]:
     """Yield backup `id`, by default the newest. Raises InvalidArgument if that is probably not the one meant."""
     repository = Repository(open_objects(location, cluster.on_progress))
     chosen = repository.find(id)
@@ -27,7 +31,8 @@ def opened_backup(cluster: Cluster, location: Location, id: str | None) -> Itera
             manifest = repository.manifest(chosen)
             if id is None:
                 document = cluster.topology().cluster
-                _check_newest(repository, manifest, document.cluster_id if document is not None else "")
+                cluster_id = document.cluster_id if document is not None else ""
+                _check_newest(repository, manifest, cluster_id, cluster.on_progress, replaces=replaces)
             yield repository, manifest
     except Damage as error:
         if chosen in repository.finished and repository.is_pruned(chosen):  # this reader could not announce itself
@@ -38,14 +43,24 @@ def opened_backup(cluster: Cluster, location: Location, id: str | None) -> Itera
         repository.warn_of_unmarked(cluster.on_progress)
 
 
-def _check_newest(repository: Repository, newest: Manifest, cluster_id: str) -> None:
+def _check_newest(
+    repository: Repository, newest: Manifest, cluster_id: str, on_progress: OnProgress, *, replaces: bool
+) -> None:
     if newest.cluster_id == cluster_id and newest.files:
         return
     latest: dict[tuple[str, bool], Manifest] = {}  # by cluster, and by whether it has data
     for id in repository.finished:
-        with suppress(Damage, UnsupportedFormat):  # neither could be restored
-            manifest = repository.manifest(id)
-            latest[manifest.cluster_id, bool(manifest.files)] = manifest
+        try:
+            with suppress(Damage, UnsupportedFormat):  # neither could be restored
+                manifest = repository.manifest(id)
+                latest[manifest.cluster_id, bool(manifest.files)] = manifest
+        except Outage:
+            raise
+        except StorageError as error:
+            if replaces:
+                error.hint = f"Nothing was changed. That backup may be the one meant. If not, pass `--id {newest.id}`."
+                raise
+            on_progress(Progress("preparing", warning=f"Backup {id} was not considered. {error.message}"))
     if newest.cluster_id != cluster_id and any(owner == cluster_id for owner, _ in latest):
         reason = "is another cluster's, although this cluster has its own there"
     elif not newest.files and any(has_data and owner != newest.cluster_id for owner, has_data in latest):

@@ -166,14 +166,16 @@ class _Run:
         return True
 
     def _lost_file(self, manifest: Manifest) -> ShardKVError | None:
-        """Check for shared tables that were lost, or found damaged, during the copy. The next cut copies them."""
-        shared = [file for name, file in manifest.files.items() if name not in self._checked]
-        if not shared:
-            return None
+        """Check for files that were lost, or found damaged, during the copy. The next cut copies them.
+
+        A mark beside a file that this run has checked is about its predecessor.
+        """
         now = Repository(self._objects)
-        errors = {file.name: error for file in shared if (error := now.known_error(file))}
+        suspects = [file for name, file in manifest.files.items() if name not in self._checked or now.problem_of(file)]
+        errors = {file.name: error for file in suspects if (error := now.known_error(file))}
         for name in errors:
-            del self._shared[name]
+            self._shared.pop(name, None)
+            self._checked.pop(name, None)
             self._candidates = {}
         self._repository.marks |= now.marks
         return next(iter(errors.values()), None)

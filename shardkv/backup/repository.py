@@ -82,7 +82,9 @@ class Repository:
             return True
         if format.record_of(id, format.COMPLETE) in records:
             return False
-        return format.name_in(id, format.MANIFEST) not in self.objects.sizes(f"{format.BACKUPS}/{id}")
+        if format.name_in(id, format.MANIFEST) in self.objects.sizes(f"{format.BACKUPS}/{id}"):
+            return False
+        return bool(records or self.objects.sizes(format.BACKUPS))  # else the whole location may be out of sight
 
     def find(self, id: str | None) -> str:
         """Return the backup with this id or number; by default the newest finished one. Raises InvalidArgument."""

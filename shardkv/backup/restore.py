@@ -68,7 +68,7 @@ class _Target:
 
 
 def restore(cluster: Cluster, location: Location, request: Request, is_empty: Callable[[str], bool]) -> Restored:
-    with opened_backup(cluster, location, request.id) as (repository, manifest):
+    with opened_backup(cluster, location, request.id, replaces=request.replace) as (repository, manifest):
         return _Run(cluster, repository, manifest, request, is_empty).run()
 
 

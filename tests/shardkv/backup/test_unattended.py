@@ -265,3 +265,43 @@ def test_a_damaged_table_on_a_primary_is_taken_from_a_follower(tmp_path, replica
         assert primary in world.admin.create_backup(tmp_path / "backups").warnings[0]
         world.admin.restore_backup(tmp_path / "backups", keyspace="data", as_name="copy", replicas=1)
         assert contents(world, "copy") == expected
+
+
+def test_a_table_that_is_lost_after_its_copy_is_copied_again(world, tmp_path, monkeypatch):
+    """As when a prune that had stalled, and lost its lock, sends one more delete."""
+
+    def run(self, workers, run=Transfer.run):
+        run(self, workers)
+        if not lost:
+            lost.append(min(tmp_path.glob("tables/*/*")))
+            lost[0].unlink()
+
+    lost = []
+    fill(world, "default")
+    with monkeypatch.context() as patch:
+        patch.setattr(Transfer, "run", run)
+        world.admin.create_backup(tmp_path)
+    assert states(tmp_path) == ["complete"]
+
+
+def test_verify_does_not_take_a_location_that_vanished_for_a_pruned_backup(golden, tmp_path, monkeypatch):
+    def run(self, workers, run=Transfer.run):
+        run(self, workers)
+        if golden.exists():
+            golden.rename(tmp_path / "unmounted")
+
+    monkeypatch.setattr(Transfer, "run", run)
+    result = verify_backups(golden)
+    assert (result.ok, len(result.backups)) == (False, 2)
+
+
+def test_an_unreadable_older_manifest_stops_only_a_restore_that_replaces(world, monkeypatch):
+    def read(self, name, read=Directory.read):
+        if name.startswith("backups/000001"):
+            raise StorageError("Input/output error.")
+        return read(self, name)
+
+    monkeypatch.setattr(Directory, "read", read)
+    with pytest.raises(StorageError, match="--id 000002"):
+        world.admin.restore_backup(GOLDEN, replace=True)
+    assert world.admin.restore_backup(GOLDEN, keyspace="ranged").id.startswith("000002")
