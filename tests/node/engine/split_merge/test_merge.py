@@ -88,6 +88,26 @@ def test_a_split_that_keeps_the_whole_can_be_taken_back_or_completed(by_token: b
     assert verify_store(store.catalog._vfs, STORE).problems == []
 
 
+@pytest.mark.parametrize("by_token", [False, True])
+@pytest.mark.parametrize("strays_in", ["memory", "level 0", "the lowest level"])
+def test_a_key_in_the_wrong_tablet_neither_hides_nor_changes_a_key_in_a_merge(by_token: bool, strays_in: str) -> None:
+    store, is_right = open_store(CrashVfs()), sides(by_token=by_token)
+    numbers = [store.tablets.create(b"left"), store.tablets.create(b"right")]
+    keys = [b"k%03d" % n for n in range(50, 70)]
+    rows = dict.fromkeys(keys[:-4], b"real")
+    for key in rows:
+        commit(store, numbers[is_right(key)], [(key, b"real")])
+    store.freezer.flush()
+    store.request_compaction()
+    for n, key in enumerate(keys):
+        commit(store, numbers[not is_right(key)], [(key, b"stray" if n % 2 else None)])
+    if strays_in != "memory":
+        store.freezer.flush()
+    if strays_in == "the lowest level":
+        store.request_compaction()
+    assert scan(store, merged_of(store, *numbers, by_token=by_token)) == rows
+
+
 def two(vfs: CrashVfs, seed: int, *, by_token: bool) -> tuple[Store, int, int, Rows]:
     """Two tablets with keys on either side, written to in turn, in memory and on several levels, deletes too."""
     written, left, right, rows = _written_two(seed, by_token=by_token)
