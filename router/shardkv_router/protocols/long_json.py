@@ -9,6 +9,7 @@ Invariant: the result equals that of `shardkv.json_values` for the whole text. E
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple, TypeVar
 
@@ -78,7 +79,7 @@ def to_stored(value: Any, bytes_max: int) -> Steps[bytes]:
     return MARKER + (yield from _collect(_pieces(value, _STORED), bytes_max, error))
 
 
-def to_reply(key: bytes, stored: bytes, bytes_max: int) -> Steps[bytes]:
+def to_reply(key: bytes, stored: bytes, bytes_max: int = sys.maxsize) -> Steps[bytes]:
     """Return a long stored value as JSON in ASCII. Raises BatchTooLarge as soon as that passes `bytes_max`."""
     error = BatchTooLarge(
         f"The reply would be longer than the limit of {bytes_max} bytes.",

@@ -109,7 +109,7 @@ def test_long_values_in_every_command(peer):
     peer("put", key=keys[0], value="x")
     with KVClient(port=peer.socket.getpeername()[1]) as client:
         client.put(keys[0], "\1" * 12 * MIB)
-    assert "reply would be longer" in peer("get", key=keys[0])["message"]
+    assert peer("get", key=keys[0]).get("value", "").count("\1") == 12 * MIB  # longer than `output_bytes_max`
     peer("delete", key=keys[0])
 
 

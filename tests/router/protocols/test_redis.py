@@ -179,9 +179,19 @@ def test_more_keys_than_a_frame_holds(redis):
     assert redis("DEL", *keys) == len(keys)
 
 
-def test_a_command_cannot_repeat_its_options_without_limit(redis):
-    assert "at most 1024 words" in redis("SET", "k", "v", *["NX"] * 1022)
-    assert redis("SET", "k", "v", *["NX"] * 1021) == "+OK"
+def test_a_command_may_repeat_its_options(redis):
+    assert redis("SET", "k", "v", *["NX"] * 2000) == "+OK"
+    assert "syntax" in redis("SET", "k", "v", *["NX"] * 2000, "XX")
+
+
+@pytest.mark.long
+def test_msetnx_is_limited_only_in_the_keys_that_it_writes(redis):
+    pairs = [word for number in range(10_001) for word in (b"{t}%d" % number, b"v")]
+    assert "limit is 10000" in redis("MSETNX", *pairs)
+    assert "wrong number" in redis("MSETNX", *pairs, "odd")
+    assert redis("MSETNX", *pairs[-2:] * 10_001, pairs[-2], "last") == 1
+    assert redis("MSETNX", *pairs) == 0
+    assert [redis("DBSIZE"), redis("GET", pairs[-2])] == [1, b"last"]
 
 
 @pytest.mark.long

@@ -6,7 +6,7 @@ draft finds out what to fetch.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from shardkv.errors import BatchTooLarge
@@ -61,10 +61,6 @@ class Draft:
         if self._read_bytes > self._limits.output_bytes_max:  # a short command can name one long value many times
             raise too_much_read(self._limits.output_bytes_max)
         return row
-
-    def check_keys(self, keys: Sequence[bytes]) -> None:
-        """Check keys that one write must hold."""
-        check_keys(keys, self._limits)
 
     def put(self, key: bytes, value: bytes, ttl_ms: int = 0) -> None:
         """Store a value. With a negative TTL it has expired already."""

@@ -17,10 +17,13 @@ def _parse_options(words: Words, groups: tuple[set[bytes], ...]) -> dict[bytes, 
     options: dict[bytes, bytes] = {}
     rest = iter(words)
     for name in map(bytes.upper, rest):
-        group = next((group for group in groups if name in group), None)
         argument = next(rest, None) if name in UNITS_MS or name == b"IFEQ" else b""
-        if group is None or argument is None or options.keys() & group - {name}:
+        if argument is None:
             raise RedisError(SYNTAX)
+        if name not in options:  # it may be repeated any number of times
+            group = next((group for group in groups if name in group), None)
+            if group is None or options.keys() & group:
+                raise RedisError(SYNTAX)
         options[name] = argument
     return options
 
@@ -65,7 +68,6 @@ def msetnx(draft: Draft, words: Words) -> bool:
     """SETNX key value; MSETNX key value [key value ...]"""
     if len(words) % 2 == 0:
         raise wrong_arity(words[0])
-    draft.check_keys(words[1::2])
     draft.inseparable.append(list(words[1::2]))
     if sum(map(draft.exists, words[1::2])):
         return False

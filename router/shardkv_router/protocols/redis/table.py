@@ -13,9 +13,6 @@ from shardkv_router.protocols.redis.replies import OK, RedisError, shown, wrong_
 from shardkv_router.protocols.redis.transaction import OnDraft
 from shardkv_router.protocols.steps import Steps
 
-OPTIONS_MAX = 1024
-"""Redis lets a command repeat its options any number of times."""
-
 
 class Command(NamedTuple):
     """How a command runs. Outside a MULTI, the last of its three functions that is set runs it."""
@@ -32,28 +29,26 @@ class Command(NamedTuple):
     """Whether its second word is its only key, however many words follow."""
     immediate: bool = False
     """Whether it runs at once inside a MULTI."""
-    many_keys: bool = False
-    """Whether it may have more than OPTIONS_MAX words."""
 
 
 _COMMANDS = {
     b"GET": Command(2, strings.get),
-    b"MGET": Command(-2, strings.mget, many_keys=True),
+    b"MGET": Command(-2, strings.mget),
     b"STRLEN": Command(2, strings.strlen),
     b"GETRANGE": Command(4, strings.getrange, one_key=True),
-    b"EXISTS TOUCH": Command(-2, strings.exists, many_keys=True),
+    b"EXISTS TOUCH": Command(-2, strings.exists),
     b"TYPE": Command(2, strings.type_),
     b"MEMORY|USAGE": Command(-3, strings.memory_usage),
     b"SET": Command(-3, strings.set_, writes=True, one_key=True),
     b"SETEX PSETEX": Command(4, strings.setex, writes=True, one_key=True),
     b"SETNX": Command(3, strings.msetnx, writes=True, one_key=True),
-    b"MSET": Command(-3, strings.mset, writes=True, many_keys=True),
-    b"MSETNX": Command(-3, strings.msetnx, writes=True, many_keys=True),
+    b"MSET": Command(-3, strings.mset, writes=True),
+    b"MSETNX": Command(-3, strings.msetnx, writes=True),
     b"GETSET": Command(3, strings.getset, writes=True, one_key=True),
     b"GETDEL": Command(2, strings.getdel, writes=True),
     b"GETEX": Command(-2, strings.getex, writes=True, one_key=True),
     b"APPEND": Command(3, strings.append, writes=True, one_key=True),
-    b"DEL UNLINK": Command(-2, strings.delete, shortcuts.delete, writes=True, many_keys=True),
+    b"DEL UNLINK": Command(-2, strings.delete, shortcuts.delete, writes=True),
     b"DELIFEQ": Command(3, strings.delifeq, writes=True, one_key=True),
     b"INCR DECR": Command(2, counters.incr, shortcuts.incr, writes=True),
     b"INCRBY DECRBY": Command(3, counters.incr, shortcuts.incr, writes=True, one_key=True),
@@ -70,9 +65,7 @@ _COMMANDS = {
     b"MULTI": Command(1, on_client=lambda client, _: client.multi.begin(), immediate=True),
     b"EXEC": Command(1, on_client=lambda client, _: client.multi.execute(client.db), immediate=True, writes=True),
     b"DISCARD": Command(1, on_client=lambda client, _: client.multi.discard(), immediate=True),
-    b"WATCH": Command(
-        -2, on_client=lambda client, words: client.multi.watch(client.db, words[1:]), immediate=True, many_keys=True
-    ),
+    b"WATCH": Command(-2, on_client=lambda client, words: client.multi.watch(client.db, words[1:]), immediate=True),
     b"UNWATCH": Command(1, lambda *_: OK, on_client=lambda client, _: client.multi.reset()),
     b"PING": Command(-1, ping, on_client=ping),
     b"ECHO": Command(2, ping, on_client=ping),
@@ -141,6 +134,4 @@ def find_command(words: Words) -> Command:
     command = COMMANDS.get(name)
     if command is None or (len(words) != command.arity and not 0 < -command.arity <= len(words)):
         raise wrong_arity(name)
-    if len(words) > OPTIONS_MAX and not command.many_keys:
-        raise RedisError(f"syntax error: {shown(name)} takes at most {OPTIONS_MAX} words")
     return command

@@ -23,8 +23,8 @@ from shardkv.wire.frames import Write
 from shardkv_router.protocols.redis.database import Database
 from shardkv_router.protocols.redis.draft import ABSENT, Draft, Row
 from shardkv_router.protocols.redis.parser import Words
-from shardkv_router.protocols.redis.replies import RedisError
-from shardkv_router.protocols.redis.strings import DIVISIBLE
+from shardkv_router.protocols.redis.replies import RedisError, wrong_arity
+from shardkv_router.protocols.redis.strings import DIVISIBLE, exists, mset, msetnx
 from shardkv_router.protocols.steps import (
     SLICE_ITEMS,
     Steps,
@@ -118,6 +118,8 @@ class Transaction:
             try:
                 if len(words) > SLICE_ITEMS and run in DIVISIBLE:
                     results.append((yield from _run_divided(run, draft, words)))
+                elif len(words) > SLICE_ITEMS and run is msetnx:
+                    results.append((yield from _long_msetnx(draft, words)))
                 else:
                     results.append(run(draft, words))
             except RedisError as error:
@@ -165,6 +167,17 @@ def _run_divided(run: OnDraft, draft: Draft, words: Words) -> Steps[Any]:
     if isinstance(results[0], list):
         return [*chain(*results)]
     return sum(results) if isinstance(results[0], int) else results[0]
+
+
+def _long_msetnx(draft: Draft, words: Words) -> Steps[bool]:
+    """Like `msetnx`, in slices."""
+    if len(words) % 2 == 0:
+        raise wrong_arity(words[0])
+    draft.inseparable.append(keys := list(words[1::2]))
+    if (yield from _run_divided(exists, draft, [words[0], *keys])):
+        return False
+    yield from _run_divided(mset, draft, words)
+    return True
 
 
 def _write_of(draft: Draft, keys: list[bytes]) -> Write:
