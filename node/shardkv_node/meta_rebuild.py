@@ -29,7 +29,7 @@ from shardkv.control.node_report import TabletReport
 from shardkv.control.node_steps import Fence, parse_label
 from shardkv.control.rebuilding import Documents
 from shardkv.control.survivors import Survey
-from shardkv.control.terms import TERM_GAP, granted_term
+from shardkv.control.terms import TERM_GAP, granted_term, skip_terms
 from shardkv.data_directory import DirectoryLock, make_directory, sync_directory
 from shardkv.errors import InvalidArgument, StorageError
 from shardkv.metadata.sqlite_store import SqliteStore
@@ -196,7 +196,7 @@ def _rebuilt(newest: Topology, nodes: list[_Node], accepted: set[str], report: R
     trusted = [node for node in usable if not _is_old_copy(node, topology)]
     usable = [node for node in usable if node in trusted or node.name in accepted]
     proof, remains = _survey(trusted), _survey(usable)
-    term = granted_term(topology) + TERM_GAP
+    term = skip_terms(granted_term(topology), TERM_GAP)
     documents: Documents = {}
     for number, saved in sorted(topology.shards.in_doubt.items()):
         shard = _with_evidence(saved, topology, usable)

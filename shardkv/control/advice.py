@@ -8,12 +8,13 @@ from typing import TYPE_CHECKING
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.copy_advice import copy_advice
 from shardkv.control.doubts import doubt_advice
-from shardkv.control.jobs import removals
+from shardkv.control.jobs import check_removable, removals
 from shardkv.control.placement import upgrade_hint, upgrade_problem
 from shardkv.control.replica_status import has_user_data, listed, only_copies, replica_advice
 from shardkv.control.restore import stagings
+from shardkv.errors import InvalidArgument
 from shardkv.topology.history import OUTDATED_HINT
-from shardkv.topology.remedies import Advice, Step, advice
+from shardkv.topology.remedies import Advice, Step, advice, advice_of
 from shardkv.units import counted
 
 if TYPE_CHECKING:
@@ -40,6 +41,8 @@ def advise(
 
 
 def _restore_advice(cluster: ClusterState) -> list[Advice]:
+    """A restore that is in doubt may have finished, so it must not be discarded."""
+    doubted = {shard.keyspace for shard in cluster.topology.shards.in_doubt.values()}
     return [
         advice(
             f"Keyspace {restoring.target} is being restored. If that was interrupted, ",
@@ -47,7 +50,7 @@ def _restore_advice(cluster: ClusterState) -> list[Advice]:
             (Step("drop_keyspace", keyspace=staging.name), "."),
         )
         for staging, restoring in stagings(cluster.topology)
-        if restoring.phase == "loading"  # the controller finishes the later phases
+        if restoring.phase == "loading" and staging.name not in doubted  # the controller finishes the later phases
     ]
 
 
@@ -131,12 +134,12 @@ def _node_advice(cluster: ClusterState, node: Node) -> Iterator[Advice]:
     if node.state == "not joined":
         where = f" on host {node.host}" if node.host else ""
         problem = f"Node {node.name} has not joined yet: "
-        yield advice(problem, Step("start", names), f"{where}, or ", Step("remove_node", names), ".")
+        yield advice(problem, Step("start", names), f"{where}, or ", _removal(cluster, node.name), ".")
     elif node.state == "not answering":
         yield _absent_advice(cluster, node)
     if node.wish == "draining" and not removals(cluster.topology, node.name):
         problem = f"The removal of node {node.name} has failed, and it takes no new shards. To finish it, "
-        yield advice(problem, Step("remove_node", names), ".")
+        yield advice(problem, _removal(cluster, node.name), ".")
     if node.missing:
         yield advice(
             f"Node {node.name} has no data for {listed(node.missing)}, which it owns. ",
@@ -162,12 +165,22 @@ def _absent_advice(cluster: ClusterState, node: Node) -> Advice:
     elif held:
         has = f", and has a replica of {counted(len(held), 'shard')}"
         wipe = Step("wipe_directory", names, destroys_only_copy=bool(only_copies(cluster, node.name)))
-        remove = Step("remove_node", names)
-        lost = advice("If its data is lost, ", wipe, ", or ", remove, ".")
+        lost = advice("If its data is lost, ", wipe, ", or ", _removal(cluster, node.name), ".")
     else:
-        has, lost = "", advice("If it is gone permanently, ", Step("remove_node", names), ".")
+        has, lost = "", advice("If it is gone permanently, ", _removal(cluster, node.name), ".")
     found = advice(f"Node {node.name} does not answer{has}. ", _restart_hint(node), lost)
     return Advice(found.text.rstrip(), found.steps)
+
+
+def _removal(cluster: ClusterState, node: str) -> Step:
+    """The removal of a node, after the addition of another one if too few would remain."""
+    remove = Step("remove_node", [node])
+    try:
+        check_removable(cluster.topology, node)
+    except InvalidArgument as error:
+        if Step("add_node") in advice_of(error).steps:
+            return Step("add_node", then=remove)
+    return remove
 
 
 def _restart_hint(node: Node) -> Advice:

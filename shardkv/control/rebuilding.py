@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from shardkv.control.changes import FULL_COMPARES, TransactionBuilder, next_shard_id
 from shardkv.control.deletion import is_retired
-from shardkv.control.terms import TERM_GAP, granted_term, highest_term
+from shardkv.control.terms import TERM_GAP, granted_term, highest_term, skip_terms
 from shardkv.errors import StoreMismatch
 from shardkv.topology.documents import (
     JOB_ID_COUNTER,
@@ -67,7 +67,7 @@ def skipped_ids(topology: Topology, gaps: int, terms: Iterable[int]) -> Document
     last_job = topology.counters.get(JOB_ID_COUNTER, CounterDocument(1)).next
     documents: Documents = {
         JOB_ID_COUNTER: CounterDocument(last_job + gaps * JOB_ID_GAP),
-        TERM_COUNTER: CounterDocument(highest_term(topology, terms) + TERM_GAP + 1),
+        TERM_COUNTER: CounterDocument(skip_terms(highest_term(topology, terms), TERM_GAP) + 1),
     }
     if SHARD_ID_COUNTER in topology.counters or topology.shards:  # otherwise the first keyspace is still to be placed
         documents[SHARD_ID_COUNTER] = CounterDocument(first + gaps * SHARD_ID_GAP)

@@ -223,7 +223,10 @@ def _place_lost(cluster: ClusterState, builder: TransactionBuilder, staging: str
 
 
 def _is_lost(cluster: ClusterState, shard: ShardDocument) -> bool:
-    """Whether every in-sync copy is on an unreachable node, or reported as missing."""
+    """Whether every in-sync copy is on an unreachable node, or reported as missing.
+
+    A shard in doubt is not lost: an absent node may know that the restore has finished, and have later writes.
+    """
     revision = cluster.topology.revision_of(f"{SHARDS}{shard.id}")
 
     def has_lost(node: str) -> bool:
@@ -232,7 +235,7 @@ def _is_lost(cluster: ClusterState, shard: ShardDocument) -> bool:
             return cluster.is_unreachable(node)
         return report.revision >= revision and shard.id in report.missing
 
-    return all(map(has_lost, shard.isr))
+    return shard.doubt is None and all(map(has_lost, shard.isr))
 
 
 def _swap_some(builder: TransactionBuilder, staging: KeyspaceDocument, restoring: Restoring) -> None:

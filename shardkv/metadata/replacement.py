@@ -34,12 +34,12 @@ async def check_replacement(topology: Topology, name: str, me: Callable[[], Iden
     shards = [shard for shard in topology.shards.values() if name in shard.holders and not shard.dropped]
     loading = {keyspace.name for keyspace, restoring in stagings(topology) if restoring.phase == "loading"}
     restored = sorted({f"{KEYSPACES}{shard.keyspace}" for shard in shards if shard.keyspace in loading})
-    shards = [shard for shard in shards if shard.keyspace not in loading]  # the restore uploads the others again
     if doubted := [shard.id for shard in shards if shard.doubt is not None]:
         raise UnavailableError(
             f"This directory is empty, and shard {doubted[0]} of {name} is in doubt since the metadata was rebuilt. "
             "`shardkv cluster status` says what ends the doubt."
         )
+    shards = [shard for shard in shards if shard.keyspace not in loading]  # the restore uploads the others again
     others = {shard.id: _other_members(topology, shard, name) for shard in shards}
     only_copies = sorted(shard for shard, members in others.items() if not members)
     if only_copies:

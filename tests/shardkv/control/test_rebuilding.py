@@ -10,7 +10,14 @@ from shardkv.control.node_report import TabletReport
 from shardkv.control.node_steps import Drop, ReportOrphan, required_steps
 from shardkv.control.status import describe_status
 from shardkv.errors import StoreMismatch
-from shardkv.topology.documents import ClusterDocument, CounterDocument
+from shardkv.topology.documents import (
+    RESTORED,
+    ClusterDocument,
+    CounterDocument,
+    KeyspaceDocument,
+    Restoring,
+    ShardDocument,
+)
 from shardkv.topology.history import REBUILD_COUNTER, lost_change, rebuilds
 from shardkv.topology.remedies import Step
 from tests.shardkv.control.replica_world import ReplicaWorld
@@ -156,3 +163,14 @@ def test_a_removal_says_that_it_waits_for_a_doubt():
     world.ask("remove_node", name="n1")
     world.tick(2)
     assert "in doubt" in world.jobs[0].problem and world.book.shard(1).change is None
+
+
+def test_a_restore_in_doubt_is_neither_started_over_nor_discarded():
+    world = StillWorld("abc", shards=1, replicas=1)
+    staging = KeyspaceDocument("staging", "hash", restoring=Restoring("default", "backup", "loading"))
+    shard = ShardDocument(2, "staging", 0, None, 1, "n2", last_change=RESTORED, restoring=True)
+    world.book.put(**{"keyspaces/staging": staging, "shards/2": shard})
+    rebuild(world, world.book.topology)
+    world.fail("n2")
+    assert replace(world.book.shard(2), doubt=None) == shard
+    assert "keyspace drop" not in "".join(describe_status(world.state()).advice)

@@ -134,3 +134,16 @@ def test_a_loss_is_accepted_for_a_node_that_has_not_started_since_a_rebuild():
     for txn in world.controller.tick(world.book.topology, world.now_ms, world.now_ms):
         world.apply(txn)
     assert world.book.shard(1).node == "n1"
+
+
+@pytest.mark.parametrize("hosts", ["abc", "abcd"])
+def test_the_advised_removal_of_an_absent_node_is_accepted(hosts):
+    world = ReplicaWorld(hosts)
+    world.fail("n3")
+    (step,) = [each.steps[-1] for each in describe_status(world.state()).remedies if "n3 does not answer" in each.text]
+    assert (step.action == "add_node") == (hosts == "abc")
+    if step.action == "add_node":
+        world.book.join("n4", "d")
+        step = step.then
+    world.ask(step.action, name=step.names[0])
+    world.finish()
