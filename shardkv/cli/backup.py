@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import shlex
 import sys
 import time
 from collections.abc import Iterator
@@ -47,11 +48,13 @@ class BackupProgress(ProgressBar):
     def __init__(self, *, quiet: bool, has_bar: bool) -> None:
         super().__init__("Starting", None, visible=has_bar and not quiet)
         self._quiet = quiet
+        self.has_warned = False
         self._line_at = time.monotonic() + FIRST_LINE_S
 
     def __call__(self, progress: Progress) -> None:
         cancel_slow_message()
         if progress.warning:
+            self.has_warned = True
             self.print(f"Warning: {progress.warning}")
         elif self._quiet:
             pass
@@ -169,11 +172,19 @@ def verify(location: str, quiet: bool, **options: Any) -> int:
     with _running(quiet=quiet) as progress:
         result = verify_backups(location, on_progress=progress, **options)
     states = [each.state for each in result.backups]
-    lines = [_listing(result.backups, location), f"Intact: {states.count('complete')} of {len(states)}."]
-    if "damaged" in states:
-        lines.insert(
-            1, "Run `shardkv backup create`: it copies such files again, as far as the cluster still has them."
+    lines = [_listing(result.backups, location)]
+    damaged = [each for each in result.backups if each.state == "damaged"]
+    if ids := " ".join(f"--id {each.id}" for each in damaged if not each.taken_ms):  # their manifests are unusable
+        lines.append(
+            "Put the manifests back. If they are lost, delete the rest of those backups with "
+            f"`shardkv backup prune {ids} {shlex.quote(location)}`."
         )
+    if any(each.taken_ms for each in damaged):
+        command = "create --full" if progress.has_warned else "create"  # it warns of damage that it cannot mark
+        lines.append(
+            f"Run `shardkv backup {command}`: it copies such files again, as far as the cluster still has them."
+        )
+    lines.append(f"Intact: {states.count('complete')} of {len(states)}.")
     show(plain(result), None if quiet and result.ok else "\n".join(lines))
     if result.ok:
         return 0

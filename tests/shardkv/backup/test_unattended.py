@@ -305,3 +305,16 @@ def test_an_unreadable_older_manifest_stops_only_a_restore_that_replaces(world, 
     with pytest.raises(StorageError, match="--id 000002"):
         world.admin.restore_backup(GOLDEN, replace=True)
     assert world.admin.restore_backup(GOLDEN, keyspace="ranged").id.startswith("000002")
+
+
+@pytest.mark.parametrize("harm", ["table", "unmarked table", "lost manifest", "damaged manifest"])
+def test_verify_advises_only_a_step_that_works(golden, monkeypatch, capsys, harm):
+    prune_backups(golden)
+    path = min(golden.glob("tables/*/*" if "table" in harm else "backups/*/manifest"))
+    path.unlink() if harm == "lost manifest" else flip(path)
+    if harm == "unmarked table":
+        refuse_writes(monkeypatch)
+    assert main(["backup", "verify", str(golden)]) == 1
+    said = "".join(capsys.readouterr())
+    assert ("`shardkv backup create`" in said) == (harm == "table")
+    assert (f"prune --id {path.parent.name}" in said) == ("manifest" in harm)
