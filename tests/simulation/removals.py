@@ -1,1 +1,223 @@
-REMOVALS = {}
+"""Each rule of SHARD_CHANGES.md, removed from the real code by edits of its source, and a scenario that notices it."""
+
+import inspect
+import sys
+import textwrap
+
+from shardkv.backup import switch
+from shardkv.control import (
+    changes,
+    deletion,
+    healing,
+    node_steps,
+    placement,
+    rebuilding,
+    replica_count,
+    survivors,
+    terms,
+)
+from shardkv.metadata import registration
+from shardkv_node.changes import reconciler
+from shardkv_node.changes.change_task import Fencer, SplitMergeTask
+from shardkv_node.changes.reconciler import Reconciler
+from shardkv_node.changes.replica_changes import ReplicaSplitMerge
+from shardkv_node.engine.split_merge import rewrite
+from shardkv_node.engine.split_merge.splitter import Splitter
+from shardkv_node.metadata_guard import MetadataGuard
+from shardkv_node.process import NodeProcess
+from shardkv_node.replication.copy_check import CopyCheck
+from shardkv_node.replication.core.primary import Primary
+from shardkv_node.replication.host import NodeHost
+from shardkv_node.runtime.resolver import ChangeResolver
+from shardkv_node.state_files import FenceFile
+
+
+class Removal:
+    """`finding`: a part of what `scenario` finds. `edits`: each a function, a text in it, and its replacement."""
+
+    def __init__(self, scenario, finding, *edits):
+        self.scenario, self.finding, self._edits = scenario, finding, edits
+
+    def apply(self, patches):
+        """Replace the code of the functions, so that it also changes where they were imported by name."""
+        for function, code in self.compile().items():
+            patches.callback(setattr, function, "__code__", function.__code__)
+            function.__code__ = code
+
+    def compile(self):
+        sources = {}
+        for function, old, new in self._edits:
+            source = sources.get(function) or textwrap.dedent(inspect.getsource(function))
+            assert old in source, f"{function.__qualname__} no longer has {old!r}"
+            sources[function] = source.replace(old, new, 1)
+        return {function: _code_of(function, source) for function, source in sources.items()}
+
+
+def _code_of(function, source):
+    names = {}
+    exec("from __future__ import annotations\n" + source, vars(sys.modules[function.__module__]), names)
+    return names[function.__name__].__code__
+
+
+def _returns(function, value):
+    return function, ":\n    ", f":\n    return {value}\n    "
+
+
+_STEPS = node_steps._StepBuilder
+_SERVES_AFTER_RESTART = _STEPS._serves, "not aborting and ", ""
+_SERVE_AGAIN = """
+    if not committed:
+        self._fencer.close()
+        self._context.store.splitter.lift_fence(self._parents[0])
+        self._context.ownership.serve(shard, self.step.epochs[0], self._parents[0])
+    log.info("""
+_SAME_EPOCH = "msgspec.structs.replace(replicas.next_epoch(shard, problem), epoch=shard.epoch)"
+_PREDICT_FIRST = "step and self._views.predict(txn, self._views.newest.revision + 1)\n        try:"
+_IS_LEAVING = "node in cluster.topology.wanted and cluster.topology.wanted[node].state != 'active'"
+
+DELETED, WRONG, WENT_BACK = "deleted the last copy", "is not linearizable", "went back"
+STUCK, LEFT = "does not become ready", "Left on disk"
+
+REMOVALS = {
+    "compared": Removal(
+        "commit_arrives_after_the_abort",
+        "aborted, and then committed",
+        (changes.commit, "builder.txn()", "MetaTxn([], builder.txn().puts)"),
+    ),
+    "both-carriers": Removal(
+        "shards_are_split_twice_and_merged",
+        "is still a shard",
+        (changes.commit, "in carrier_shards:", "in carrier_shards[:1]:"),
+    ),
+    "epoch-raised": Removal(
+        "commit_arrives_after_the_abort", STUCK, (changes.add_abort, "replicas.next_epoch(shard, problem)", _SAME_EPOCH)
+    ),
+    "resolved-by-txn": Removal(
+        "commit_arrives_after_its_timeout",
+        WRONG,
+        (ChangeResolver._resolve, "continue", "return False"),
+        (SplitMergeTask._carry_out, "\n    log.info(", _SERVE_AGAIN),
+    ),
+    "fresh-ids": Removal(
+        "shards_are_split_twice_and_merged", DELETED, (changes._new_shard_ids, "(first + count))", "(first))")
+    ),
+    "read-first": Removal(
+        "owner_returns_after_its_keyspace_was_replaced",
+        WRONG,
+        (NodeProcess._serve, "self._meta.start()", "self._meta.start(); self._views.publish(self._guard._known)"),
+        (Reconciler._may_act_on, " or known.incarnation != me.incarnation", ""),
+    ),
+    "forward": Removal(
+        "metadata_goes_back_to_before_a_split", WRONG, (MetadataGuard.offer, "lost_change(self._known, topology)", "''")
+    ),
+    "own-tablet": Removal(
+        "shard_returns_to_a_node_that_has_its_old_tablet",
+        WENT_BACK,
+        _returns(node_steps.label_on, "owned_label(shard.id, 1)"),
+    ),
+    "fence-reads+P7": Removal(
+        "source_of_a_move_misses_its_commit",
+        WRONG,
+        (NodeHost.set_phase, "Phase.READING):", "Phase.READING, Phase.HELD):"),
+        (Primary.confirm, "node.round += 1", "return done(True)"),
+    ),
+    "fence-stays+abort-after-restart": Removal(
+        "commit_arrives_after_a_restart",
+        DELETED,
+        _returns(_STEPS._is_over, True),
+        (_STEPS._serves, "not fenced and ", ""),
+        _SERVES_AFTER_RESTART,
+    ),
+    "fence-durable+abort-after-restart": Removal(
+        "commit_arrives_after_a_restart",
+        DELETED,
+        (FenceFile._write, "fences=sorted(fences)", "fences=[]"),
+        _SERVES_AFTER_RESTART,
+    ),
+    "fence-drains": Removal(
+        "writes_are_in_flight_at_the_fence",
+        WRONG,
+        (Fencer._fence, "await self._context.drained()", "pass"),
+        (SplitMergeTask._split_at_key, "await self._fence()\n    await self._flush()", "await self._fence()"),
+        (Splitter.split_at_key, "if not tablet.in_tables:", "if False:"),
+    ),
+    "whole-data": Removal("write_is_retried_after_a_split", WRONG, _returns(rewrite.copied_dedupe_tablets, [])),
+    "synced-first": Removal(
+        "power_fails_at_the_commit_of_a_split",
+        STUCK,
+        (ReplicaSplitMerge._write_checkpoints, "await called_back(storage.when_durable)", "pass"),
+    ),
+    "commit-confirmed": Removal(
+        "commit_arrives_after_the_abort", WRONG, (ChangeResolver._resolve, "try:", _PREDICT_FIRST)
+    ),
+    "no-old-directory": Removal(
+        "owner_starts_on_an_old_copy_of_its_directory", WENT_BACK, _returns(registration._check_same_directory, None)
+    ),
+    "checked-copy": Removal(
+        "replicas_are_lowered_to_a_reverted_survivor", DELETED, _returns(replica_count.is_checked, True)
+    ),
+    "checked-copy/witnesses": Removal(
+        "replicas_are_lowered_to_a_reverted_survivor", DELETED, _returns(CopyCheck._is_proven, True)
+    ),
+    "switched": Removal(
+        "restore_while_a_node_is_cut_from_the_metadata",
+        WRONG,
+        _returns(switch.check_following, None),
+        _returns(switch.check_switched, []),
+    ),
+    "switched/after": Removal("owner_misses_the_swap_of_a_restore", WRONG, _returns(switch.check_switched, [])),
+    "unwritten": Removal(
+        "interrupted_restore_is_repeated_after_writes", "has later writes", _returns(switch.is_unwritten, True)
+    ),
+    "confirmed-copies": Removal(
+        "returning_replica_has_the_last_copy_of_a_split_shard", DELETED, _returns(deletion.unconfirmed_heirs, ())
+    ),
+    "proven-obsolete": Removal(
+        "news_of_a_keyspace_comes_after_its_name_was_taken",
+        DELETED,
+        (_STEPS._check_tablet, "not heirs and not deletion.is_retired(self._topology, tablet.shard)", "False"),
+    ),
+    "retired-ids": Removal(
+        "news_of_a_split_comes_after_its_keyspace_was_dropped", LEFT, _returns(deletion.is_retired, False)
+    ),
+    "frozen": Removal(
+        "rebuild_from_the_source_of_a_committed_move",
+        DELETED,
+        _returns(node_steps.is_frozen, False),
+        _returns(reconciler._without_doubts, "topology"),
+    ),
+    "proven-latest": Removal(
+        "rebuild_from_the_source_of_a_committed_move", DELETED, _returns(survivors.is_proven, True)
+    ),
+    "by-position": Removal(
+        "rebuild_with_a_primary_that_is_behind",
+        "intact copies do not serve",
+        (survivors.latest, "return max(", "return shard.node if shard.node in copies else max("),
+    ),
+    "news-first": Removal(
+        "rebuild_without_the_node_that_has_the_newest_shards", LEFT, _returns(rebuilding.news_txn, None)
+    ),
+    "unserved-only": Removal(
+        "news_of_a_split_comes_after_its_loss_was_accepted", DELETED, _returns(rebuilding.may_replace, True)
+    ),
+    "skipped-ids": Removal(
+        "news_of_a_keyspace_comes_after_its_name_was_taken", DELETED, _returns(rebuilding.skipped_ids, {})
+    ),
+    "granted-terms": Removal("recover_after_a_restore_was_dropped", WENT_BACK, _returns(terms.granted_term, 0)),
+    "running-first": Removal(
+        "new_keyspace_beside_a_dead_node", "Cannot connect to node-1", _returns(placement.running_first, "active")
+    ),
+    "repair-after-removal": Removal(
+        "node_dies_after_its_removal_failed", "waits in vain", _returns(healing.is_drained, _IS_LEAVING)
+    ),
+}
+"""`a+b`: two rules that back each other up. `a/b`: a part of a rule. The last two are rules of placement and repair."""
+
+NOT_NOTICED = {
+    "exact-epoch": "It has no removal: an owner that may serve at all may serve at any epoch.",
+    "complete-revision": "It has no scenario: a node that a drop did not wait for still deletes by retired-ids.",
+    "skipped-ids/epochs": "No scenario fails without `survivors.EPOCH_GAP`: unserved-only refuses the later epochs.",
+    "news-first/testimony": "No scenario fails without `doubts.has_testified`.",
+    "switched/before": "Without `check_following`, `check_switched` still fails the restore, but after the swap.",
+}
+"""Rules, and parts of rules, whose removal the simulation does not notice."""

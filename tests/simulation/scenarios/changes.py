@@ -1,0 +1,371 @@
+"""The moments at which a rule of SHARD_CHANGES.md is all that protects the data. removals.py says which rule."""
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+
+from shardkv import AsyncClient
+from shardkv.topology.documents import SHARDS
+from tests.simulation import network, scheduler
+from tests.simulation.clients import OTHER, REFUSALS
+from tests.simulation.cluster import ROUTERS, Shape
+from tests.simulation.operations import LOCATION, attempt
+from tests.simulation.scheduler import run
+from tests.simulation.story import FOREVER_S, Story, expect
+
+STALE_ROUTER = "router-3"
+LATE_S = 4.0
+"""Longer than a node waits for a transaction, and than it stays fenced before it aborts."""
+
+
+def _only_copy(**shape):
+    """Return a story with one written shard, its owner, and the other node. A change that fails is not repeated."""
+    story = Story(Shape(**{"nodes": 2, "replicas": 1, "shards": 1} | shape), attempts_max=1)
+    story.write_everywhere()
+    [owner] = story.replicas_of_first_shard()
+    [other] = {*story.cluster.nodes} - {owner}
+    return story, owner, other
+
+
+def _delay(story, *, commits=False, aborts=False):
+    """Let etcd apply these transactions of a split late, if they reach it in the next LATE_S."""
+    store, end = story.cluster.store, scheduler.peek() + LATE_S
+
+    async def txn(compares, puts, *arguments, apply=store.txn, **options):
+        values = [put.value for put in puts if put.key.startswith(SHARDS)]
+        if values and scheduler.peek() < end and (commits if None in values else aborts):
+            await asyncio.sleep(LATE_S)
+        return await apply(compares, puts, *arguments, **options)
+
+    store.txn = txn
+
+
+def _cut_from_metadata(story, *names):
+    story.faults.cut_links([("meta", name) for name in names], FOREVER_S)
+
+
+def _start_router(story):
+    """Start one that no other client uses."""
+    story.cluster.add_machine(STALE_ROUTER)
+    run(1.5)
+
+
+def _read_through_router(story):
+    async def read():
+        db = AsyncClient(f"{STALE_ROUTER}:1", timeout=1, direct=False)
+        with suppress(*REFUSALS):
+            await story.clients._scan(db, "default")
+
+    reading = scheduler.Loop("reader").create_task(read())
+    story.wait(reading.done)
+    reading.result()
+
+
+def _split(story, shard=1):
+    return story.admin.wait_job(story.admin.split_shard(shard).id, timeout=20)
+
+
+# Commit and abort
+
+
+def commit_arrives_after_the_abort():
+    story, _, _ = _only_copy(etcd=True)
+
+    def strike(name):
+        _delay(story, commits=True)
+        story.faults.abort_changes(name, 0)
+
+    story.operate_until("owner.commit", strike, "split_shard")
+    run(LATE_S + 1)
+    expect(1 in story.cluster.topology.shards, "The split was aborted, and then committed.")
+    return story
+
+
+def commit_arrives_after_its_timeout():
+    story, _, _ = _only_copy(etcd=True)
+    story.operate_until("owner.commit", lambda name: _delay(story, commits=True, aborts=True), "split_shard")
+    story.admin.change_settings(changes_per_node=3)  # a new view, at the same epoch
+    run(LATE_S - 1)
+    story.clients.hurry(20)
+    run(2)
+    return story
+
+
+def commit_arrives_after_a_restart():
+    story, owner, _ = _only_copy(etcd=True)
+    story.operate_until("owner.commit", lambda name: _delay(story, commits=True, aborts=True), "split_shard")
+    run(0.1)
+    story.faults.kill(owner, 0.1)
+    run(1)
+    story.write_everywhere()
+    run(LATE_S)
+    return story
+
+
+def source_of_a_move_misses_its_commit():
+    story, owner, other = _only_copy()
+    _start_router(story)
+    story.clients.stop()
+    story.faults.ambush(["source.commit"], lambda name: _cut_from_metadata(story, owner, STALE_ROUTER))
+    story.admin.move_shard(1, other)
+    story.wait(lambda: story.replicas_of_first_shard() == [other])
+    story.write_everywhere()
+    _read_through_router(story)
+    return story
+
+
+def shards_are_split_twice_and_merged():
+    story, _, _ = _only_copy()
+    _split(story)
+    _split(story, story.admin.shards()[0].id)
+    story.write_everywhere()
+    left, right, *_ = story.admin.shards()
+    story.admin.wait_job(story.admin.merge_shards(left.id, right.id).id, timeout=20)
+    expect(not story.cluster.topology.shards.keys() & {left.id, right.id}, "A half of the merge is still a shard.")
+    return story
+
+
+# The data of a change
+
+
+def writes_are_in_flight_at_the_fence():
+    story, _, _ = _only_copy(partition="range", sync_s=0.02)
+    job = story.admin.split_shard(1, at="k")
+    story.clients.hurry(100)
+    story.admin.wait_job(job.id, timeout=20)
+    return story
+
+
+def write_is_retried_after_a_split():
+    story, _, _ = _only_copy()
+    story.clients.stop()
+
+    async def count():
+        db = AsyncClient(ROUTERS, timeout=20, direct=True)
+        await story.clients._incr(db, "default")
+        story.faults.cut_links([(None, "counter")], FOREVER_S)
+        await story.clients._incr(db, "default")
+
+    counting = scheduler.Loop("counter").create_task(count())
+    run(0.5)
+    _split(story)
+    network.reset("counter")
+    story.faults.heal()
+    story.wait(counting.done)
+    return story
+
+
+def power_fails_at_the_commit_of_a_split():
+    story = Story(Shape(shards=1))
+    story.write_everywhere()
+    story.clients.stop()
+    disks = [story.cluster.machines[name].disk for name in story.cluster.nodes]
+
+    def slow_down(name):
+        story.cluster.machines[name].disk.hangs_until = scheduler.peek() + 0.5
+
+    def cut_power(name):
+        for each in story.cluster.nodes:
+            story.faults.kill(each, 1)
+        for disk in disks:
+            disk.settle(keep=0)
+
+    story.faults.ambush(["owner.staged"], slow_down, once=False)
+    story.operate_until("owner.committed", cut_power, "split_shard")
+    return story
+
+
+def shard_returns_to_a_node_that_has_its_old_tablet():
+    story, _, other = _only_copy()
+    story.faults.ambush(["source.committed"], lambda name: story.faults.kill(name, 3))
+    story.admin.move_shard(1, other)
+    story.wait(lambda: story.replicas_of_first_shard() == [other])
+    story.write_everywhere()
+    story.faults.lose_disk(other, 1)
+    return story
+
+
+# Nodes and metadata from the past
+
+
+def owner_returns_after_its_keyspace_was_replaced():
+    story, owner, _ = _only_copy()
+    story.operations.create_backup()
+    _start_router(story)
+    story.clients.stop()
+    story.cluster.take_down(owner)
+    _cut_from_metadata(story, owner, STALE_ROUTER)
+    run(6)
+    story.operations.restore_backup("default", 1)
+    story.write_everywhere()
+    story.cluster.bring_up(owner)
+    run(1)
+    _read_through_router(story)
+    return story
+
+
+def metadata_goes_back_to_before_a_split():
+    story, _, _ = _only_copy()
+    snapshot = story.cluster.save_directory("meta")
+    _split(story)
+    story.write_everywhere()
+    story.cluster.replace_directory("meta", snapshot)
+    for name in ("router-1", "router-2"):
+        story.faults.kill(name, 0.5)
+    story.cluster.start("meta")
+    run(5)
+    return story
+
+
+def owner_starts_on_an_old_copy_of_its_directory():
+    story, owner, _ = _only_copy()
+    story.faults.revert_disk(owner, 3)
+    story.faults.kill(owner, 0.1)
+    story.write_everywhere()
+    run(5)
+    return story
+
+
+def replicas_are_lowered_to_a_reverted_survivor():
+    story = Story(Shape(shards=1))
+    story.clients.stop()
+    story.write_everywhere()
+    primary, *others = story.replicas_of_first_shard()
+    snapshot = story.cluster.save_directory(primary)
+    story.write_everywhere()
+    for name in others:
+        story.faults.kill(name, FOREVER_S)
+    story.cluster.copies.lose(primary, whole_disk=False)
+    story.cluster.replace_directory(primary, snapshot)
+    story.cluster.start(primary)
+    run(2)
+    story.admin.set_replicas("default", 1)
+    run(10)
+    return story
+
+
+def owner_misses_the_swap_of_a_restore():
+    story, _, _ = _only_copy(shards=2)
+    story.operations.create_backup()
+    _start_router(story)
+    story.clients.stop()
+    story.write_everywhere()
+
+    def cut_at_the_swap(revision, entries, *, whole, observe=story.cluster.store._on_entries):
+        observe(revision, entries, whole=whole)
+        if story.cluster.topology.shards[1].dropped:
+            story.cluster.store._on_entries = observe
+            _cut_from_metadata(story, *story.cluster.nodes, STALE_ROUTER)
+
+    story.cluster.store._on_entries = cut_at_the_swap
+    story.operate("restore_backup", "default", 1)
+    _read_through_router(story)
+    return story
+
+
+def interrupted_restore_is_repeated_after_writes():
+    story, _, _ = _only_copy()
+    story.operations.create_backup()
+    story.clients.stop()
+
+    def interrupt_after_the_swap():
+        if OTHER in story.cluster.topology.keyspaces:
+            scheduler.interrupt(KeyboardInterrupt())
+        else:
+            scheduler.after(0.001, interrupt_after_the_swap)
+
+    interrupt_after_the_swap()
+    story.operate("restore_backup", OTHER, 1)
+    story.write_everywhere(OTHER)
+    again = partial(story.admin.restore_backup, LOCATION, keyspace="default", as_name=OTHER, replicas=1)
+    expect(attempt(again), "The restore reports success, but the keyspace has later writes.")
+    return story
+
+
+# Rebuilds
+
+
+def _rebuild_without(story, name):
+    story.cluster.lose_metadata()
+    story.faults.take_away(name, FOREVER_S)
+    story.cluster.rebuild()
+
+
+def news_of_a_split_comes_after_its_loss_was_accepted():
+    story, owner, other = _only_copy()
+    run(1.5)
+    story.cluster.take_down(other)
+    _split(story)
+    story.clients.stop()
+    story.cluster.copies.lose(owner, whole_disk=True)
+    story.cluster.bring_up(other)
+    _rebuild_without(story, owner)
+    run(7)
+    story.operations.recover([owner])
+    story.write_everywhere()
+    story.faults.heal()
+    run(3)
+    return story
+
+
+def news_of_a_keyspace_comes_after_its_name_was_taken():
+    """The tablet stays, until its disk is lost."""
+    story, owner, other = _only_copy()
+    run(1.5)
+    story.clients.stop()
+    story.cluster.take_down(owner)
+    run(6)
+    story.admin.create_keyspace(OTHER, shards=1)
+    story.write_everywhere(OTHER)
+    story.cluster.bring_up(owner)
+    _rebuild_without(story, other)
+    run(7)
+    story.operations.create_keyspace(1)
+    story.write_everywhere(OTHER)
+    story.faults.heal()
+    run(4)
+    story.faults.lose_machine(other, FOREVER_S)
+    return story
+
+
+def rebuild_with_a_primary_that_is_behind():
+    story = Story(Shape(shards=1))
+    story.write_everywhere()
+    run(1.5)
+    primary = story.replicas_of_first_shard()[0]
+    snapshot = story.cluster.save_directory(primary)
+    story.write_everywhere()
+    story.cluster.lose_metadata()
+    story.cluster.copies.lose(primary, whole_disk=False)
+    story.cluster.replace_directory(primary, snapshot)
+    story.cluster.rebuild()
+    expect(not attempt(partial(story.admin.wait_ready, timeout=10)), "The intact copies do not serve the shard.")
+    return story
+
+
+def rebuild_from_the_source_of_a_committed_move():
+    story, owner, other = _only_copy()
+    story.faults.ambush(["source.committed"], story.cluster.take_down)
+    story.admin.move_shard(1, other)
+    story.wait(lambda: not story.cluster.machines[owner].runs)
+    story.write_everywhere()
+    _rebuild_without(story, other)
+    story.cluster.bring_up(owner)
+    run(8)
+    return story
+
+
+def news_of_a_split_comes_after_its_keyspace_was_dropped():
+    story, _, _ = _only_copy()
+    story.clients.stop()
+    story.admin.create_keyspace(OTHER, shards=1)
+    [shard] = story.admin.shards(OTHER)
+    [other] = {*story.cluster.nodes} - {shard.node}
+    run(1.5)
+    story.cluster.take_down(other)
+    _split(story, shard.id)
+    _rebuild_without(story, shard.node)
+    story.cluster.bring_up(other)
+    run(2)
+    story.operate("drop_keyspace")
+    return story

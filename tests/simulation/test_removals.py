@@ -1,0 +1,43 @@
+"""The simulation notices the removal of each rule of SHARD_CHANGES.md."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.simulation.removals import NOT_NOTICED, REMOVALS
+
+ROOT = Path(__file__).parents[2]
+
+
+def simulate(scenario, *arguments):
+    command = [sys.executable, "-m", "tests.simulation", "--scenario", scenario, *arguments]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+
+
+def test_every_rule_has_a_removal_that_fits_the_code_or_a_reason():
+    text = (ROOT / "shardkv/control/SHARD_CHANGES.md").read_text()
+    tables = "".join(re.findall(r"^\| name \| rule \|.*\n.*\n((?:\|.*\n)+)", text, re.MULTILINE))
+    rules = {*re.findall(r"^\| ([\w-]+)", tables, re.MULTILINE)}
+    assert {"compared", "retired-ids", "frozen"} <= rules
+    assert rules <= {rule for name in REMOVALS for rule in name.split("+")} | NOT_NOTICED.keys()
+    assert all(removal.compile() for removal in REMOVALS.values())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("scenario", sorted({each.scenario for each in REMOVALS.values()}))
+def test_the_scenario_holds_with_all_rules(scenario):
+    result = simulate(scenario)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", REMOVALS)
+def test_the_removal_is_noticed(name):
+    """Any timing may change with the code, so a removal gets a few seeds. The first finding ends the run."""
+    result = simulate(REMOVALS[name].scenario, "--without", name, "--seeds", "5")
+    assert result.returncode == 1, result.stdout + result.stderr
+    assert REMOVALS[name].finding in result.stdout, result.stdout + result.stderr
+    assert not re.search(r"crashed|failed\.\n|(Type|Attribute|Name|Key)Error", result.stdout), result.stdout
