@@ -10,12 +10,15 @@ counter and the registrations bound every version that a node has issued, also a
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 from shardkv.control.changes import TransactionBuilder
-from shardkv.control.cluster_state import ClusterState
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import TERM_COUNTER, CounterDocument
 from shardkv.topology.view import Topology
+
+if TYPE_CHECKING:
+    from shardkv.control.cluster_state import ClusterState
 
 TERM_MAX = 2**24 - 1
 TERM_GAP = 1_000

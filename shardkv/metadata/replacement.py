@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Callable
 
 from shardkv.control.replicas import intact_members, next_epoch
-from shardkv.control.restore import stagings
 from shardkv.errors import ShardKVError, StoreMismatch, UnavailableError
 from shardkv.topology.documents import KEYSPACES, NODES, NodeDocument, ShardDocument
 from shardkv.topology.remedies import Step, advice, refusal
@@ -32,7 +31,8 @@ async def check_replacement(topology: Topology, name: str, me: Callable[[], Iden
     Raises StoreMismatch if that would lose data or the node still runs, and UnavailableError while it cannot tell.
     """
     shards = [shard for shard in topology.shards.values() if name in shard.holders and not shard.dropped]
-    loading = {keyspace.name for keyspace, restoring in stagings(topology) if restoring.phase == "loading"}
+    unfinished = [each for each in topology.unfinished_keyspaces.values() if not each.dropped]
+    loading = {each.name for each in unfinished if each.restoring and each.restoring.phase == "loading"}
     restored = sorted({f"{KEYSPACES}{shard.keyspace}" for shard in shards if shard.keyspace in loading})
     if doubted := [shard.id for shard in shards if shard.doubt is not None]:
         raise UnavailableError(
