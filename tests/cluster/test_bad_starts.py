@@ -176,7 +176,7 @@ def test_directories_in_use_are_refused(shared_cluster: ClusterWorld, tmp_path: 
         code, printed = command("meta", "run", "--port", "0", "--data-dir", str(shared_cluster.data_dir / "meta"))
         assert (code, "in use" in printed) == (4, True), printed
         code, printed = command("node", "run", "--name", "node-1", "--meta", meta, "--data-dir", str(tmp_path / "new"))
-        assert (code, "an empty one cannot replace it" in printed) == (4, True), printed
+        assert (code, "An empty one cannot replace it" in printed) == (4, True), printed
 
 
 @pytest.fixture(scope="module")

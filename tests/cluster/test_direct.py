@@ -206,7 +206,7 @@ def test_a_shard_that_moved_is_never_read_or_written_where_it_was(db: Any, world
     def moved(shard: ShardDocument) -> ShardDocument:
         if shard.keyspace != keyspace:
             return shard
-        return msgspec.structs.replace(shard, epoch=shard.epoch + 1, node=following[shard.node])
+        return ShardDocument(shard.id, keyspace, shard.start, shard.stop, shard.epoch + 1, following[shard.node])
 
     change(world, moved)
     with world.client(timeout=10, keyspace=keyspace) as other:

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -28,6 +29,8 @@ class Caller:
 
     limits = DEFAULT_LIMITS
     closed = False
+    peer = SimpleNamespace(role="router")
+    handshake = SimpleNamespace(rights=None)
 
     def __init__(self) -> None:
         self.answers: list[Any] = []

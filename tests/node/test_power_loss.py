@@ -57,7 +57,7 @@ def test_a_file_that_another_node_sent_is_on_disk_when_it_has_its_name(tmp_path:
     sent, incoming = tmp_path / "000001-00000000.sst", tmp_path / "incoming"
     meta = write_table(OsVfs(), str(sent), {b"k%d" % number: b"v" for number in range(9)})
     incoming.mkdir()
-    file = _File(str(incoming), meta)
+    file = _File(OsVfs(), str(incoming), meta)
     data = sent.read_bytes()
     file.put(0, Piece.of(data))
     file.finish()

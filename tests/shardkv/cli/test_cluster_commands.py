@@ -144,7 +144,7 @@ def test_jobs_are_steered_and_end_with_their_exit_code(world: ClusterWorld, comm
     until(lambda: "has not joined yet" in commands("job", "show", job).text)
     assert commands.json("job", "pause", job)["state"] == "paused"
     status = commands("cluster", "status", "--router", world.address)
-    assert f"resume it with `shardkv job resume {job}`" in status.text
+    assert f"resume it, run `shardkv job resume {job}`" in status.text
     assert "10.1.2.3" in status.text
     assert "is planned" in commands("job", "resume", job).text
     commands("job", "cancel", job)

@@ -198,7 +198,7 @@ def test_an_old_copy_that_counted_its_starts_past_the_store_is_refused(tmp_path:
                 await register_node(client, document, [*before, start])
             copy = msgspec.structs.replace(node_document("node-1", incarnation=7), start_id="seven")
             with pytest.raises(
-                StoreMismatch, match=r"old copy\. If it is the metadata store, .*`shardkv meta rebuild`"
+                StoreMismatch, match=r"old copy\..* If it is the metadata store, .*`shardkv meta rebuild`"
             ):
                 await register_node(client, copy, ["one", "two of the copy", "seven"])
             await register_node(client, copy, ["two", "three, not registered", "seven"])
