@@ -80,7 +80,7 @@ def test_an_interrupted_move_is_completed_after_the_upgrade(world, admin, step):
     until(lambda: psutil.Process(world.pid("node-2")).status() == psutil.STATUS_STOPPED)
     world.upgrade(*EVERYTHING)
     finish(admin, job)
-    was_adopted = not world.shard().replicas
+    was_adopted = not world.shard().replicas[0].disk
     assert (world.shard().node, was_adopted) == ("node-2", step == "target.committed")
 
 
@@ -92,7 +92,7 @@ def test_a_move_waits_for_the_end_of_a_rolling_upgrade(world, admin, first):
         until(lambda: world.shard().problem, what="either node aborts the old controller's move")
         world.upgrade("meta")
         until(lambda: "once they are upgraded" in admin.job(job.id).problem, what="the new controller waits")
-        assert (world.shard().node, world.shard().replicas) == ("node-1", [])
+        assert world.shard().holders == ["node-1"]
         for name in sorted({*EVERYTHING} - world.upgraded):
             world.upgrade(name)
         finish(admin, job)
