@@ -36,14 +36,15 @@ class Copies:
 
     # The truth
 
-    def observe(self, topology):
+    def observe(self, topology, *, at_a_loss=False):
+        """A replica that went back in time excuses a loss only at that moment: the cluster must not choose it later."""
         for shard in topology.shards.values():
             for other in (*shard.parents, *(shard.change.children if shard.change else ())):
                 self._relatives[self._family(other)] = self._family(shard.id)
             keyspace = topology.keyspace_documents.get(shard.keyspace)
             if shard.dropped or keyspace is None or keyspace.dropped:
                 self._dropped.add(shard.id)
-            elif self.lost_nodes and not self.intact(topology, shard):
+            elif self.lost_nodes and not self.intact(topology, shard, disks_only=not at_a_loss):
                 self._lost_ranges[shard.keyspace, keyspace.partition, shard.start, shard.stop] = None
 
     def _family(self, shard):
@@ -51,12 +52,12 @@ class Copies:
             shard = relative
         return shard
 
-    def intact(self, topology, shard):
+    def intact(self, topology, shard, *, disks_only=False):
         """The in-sync replicas that really have their data."""
         return [
             node
             for node, disk, since in _in_sync(topology, shard)
-            if disk not in self._lost_disks and (shard.id, node, since) not in self._lost_replicas
+            if disk not in self._lost_disks and (disks_only or (shard.id, node, since) not in self._lost_replicas)
         ]
 
     def lose(self, name, *, whole_disk):
@@ -69,7 +70,7 @@ class Copies:
             self._lost_disks |= {topology.nodes[name].disk} if name in topology.nodes else set()
         for shard in topology.shards.held_by(name):
             self._lost_replicas |= {(shard.id, name, each.since) for each in shard.replicas if each.node == name}
-        self.observe(topology)
+        self.observe(topology, at_a_loss=True)
 
     def excuse_losses(self):
         """Excuse what is really lost, before the operator accepts a loss. Returns the call that ends the acceptance."""
