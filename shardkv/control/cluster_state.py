@@ -16,7 +16,10 @@ from functools import cached_property
 from shardkv.control.keyspaces import desired_state
 from shardkv.control.node_report import NodeReport, ShardReport
 from shardkv.control.planner import ShardLoad, plan_rebalance
+from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import ControllerSettings, JobDocument, PlannedMove, ShardDocument
+from shardkv.topology.history import OUTDATED_HINT
+from shardkv.topology.remedies import refusal
 from shardkv.topology.view import Topology
 
 
@@ -116,6 +119,13 @@ class ClusterState:
     def available_nodes(self) -> list[str]:
         """Return the nodes that can take shards now, sorted by name."""
         return sorted(name for name in self.topology.nodes if self.accepts_shards(name) and self.is_up(name))
+
+    def require_current(self) -> None:
+        """Raise InvalidArgument if a node knows that the metadata is outdated: its next shard ids may be in use."""
+        for name, last in sorted(self.last_reports.items()):
+            if last.report is not None and last.report.outdated and self.is_up(name):
+                problem = f"The metadata store is outdated, says {name}. {last.report.outdated}"
+                raise refusal(InvalidArgument, problem, OUTDATED_HINT)
 
     def is_held(self, shard: int) -> bool:
         """Return whether any node, except removed ones, reports a tablet of a shard."""

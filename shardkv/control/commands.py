@@ -110,6 +110,7 @@ def create_keyspace(
     split_at: Sequence[bytes] = (),
     replicas: int | None = None,
 ) -> MetaTxn:
+    cluster.require_current()
     topology, running = cluster.topology, cluster.available_nodes()
     return keyspaces.create_keyspace(
         topology, name, partition, shards=shards, split_at=split_at, replicas=replicas, running=running

@@ -85,6 +85,7 @@ def begin(
 
     `term`: that of the backup. A node rises to it when it installs a shard, even if the restore never finishes.
     """
+    cluster.require_current()
     topology = cluster.topology
     check_name(target, "keyspace")
     if check_name(staging, "keyspace") in topology.keyspace_documents or staging == target:

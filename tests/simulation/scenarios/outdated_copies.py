@@ -2,9 +2,12 @@
 
 import os
 
+from shardkv.admin import Step, advice_of
 from shardkv_node.replication.log.recovery import DIRECTORY
 from tests.simulation import network
+from tests.simulation.clients import OTHER
 from tests.simulation.cluster import Shape
+from tests.simulation.operations import attempt
 from tests.simulation.scheduler import run
 from tests.simulation.story import FOREVER_S, Story, expect
 
@@ -82,4 +85,20 @@ def outdated_metadata_names_a_stale_replica():
     story.cluster.replace_directory("meta", snapshot)
     story.cluster.start("meta")
     run(14)
+    return story
+
+
+def outdated_metadata_gives_out_no_shard_id_again():
+    story = Story(Shape(shards=1))
+    snapshot = story.cluster.save_directory("meta")
+    story.admin.create_keyspace(OTHER, shards=2)
+    story.write_everywhere(OTHER)
+    taken = {*story.cluster.topology.shards}
+    story.cluster.replace_directory("meta", snapshot)
+    story.cluster.start("meta")
+    run(2)
+    error = attempt(lambda: story.admin.create_keyspace("third", shards=2, timeout=1))
+    new = story.cluster.topology.shards.by_keyspace.get("third", {})
+    expect(not taken & {*new}, "A new keyspace has the shards of another.")
+    expect(error and Step("rebuild") in advice_of(error).steps, "The refusal does not advise a rebuild.")
     return story
