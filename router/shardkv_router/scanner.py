@@ -19,8 +19,17 @@ from itertools import accumulate
 from operator import add, itemgetter
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
+
 from shardkv.config import RouterSection
-from shardkv.errors import OutcomeUnknown, RemoteProtocolError, RoutingError, ShardKVError, UnavailableError
+from shardkv.errors import (
+    InvalidArgument,
+    OutcomeUnknown,
+    RemoteProtocolError,
+    RoutingError,
+    ShardKVError,
+    UnavailableError,
+)
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.scatter import DISPENSABLE, as_read, missing_shard
 from shardkv.topology.view import KeyspaceView, Topology
@@ -106,6 +115,7 @@ class Scanner:
     ) -> Page:
         """Query the shards in order until the page is full. A page with rows ends before an unavailable shard."""
         page = Page([], None if scan.keys_only else [], None, None, [], [] if scan.with_ttls else None)
+        page.versions = [] if scan.with_versions else None
         remaining_bytes, remaining_rows = self._page_bytes(scan), scan.limit
         ordered = list(reversed(shards)) if scan.reverse else shards
         for number, shard in enumerate(ordered):
@@ -125,6 +135,8 @@ class Scanner:
                 page.values += shard_page.values or []
             if page.ttls is not None:
                 page.ttls += shard_page.ttls or []
+            if page.versions is not None:
+                page.versions += shard_page.versions or []
             remaining_rows -= len(shard_page.keys)
             remaining_bytes -= sum(map(len, shard_page.keys)) + sum(map(len, shard_page.values or []))
             is_last = number == len(ordered) - 1
@@ -142,13 +154,15 @@ class Scanner:
     ) -> Page:
         """Request a page of these shards from their node. Raises its errors, or ShardUnavailable."""
         pairs = [(shard.id, shard.epoch) for shard in shards]
-        node_scan = ScanRequest(
-            scan.start, scan.stop, scan.reverse, scan.keys_only, limit, page_bytes, pairs, with_ttls=scan.with_ttls
-        )
+        node_scan = replace(scan, limit=limit, page_bytes=page_bytes, shards=pairs, partial=False)
         page = Page.decode(await self._forwarder.calls.call_once(shards, Op.SCAN, node_scan, deadline))
         if page.shards != [shard.id for shard in shards]:
             node = shards[0].node
             raise RemoteProtocolError(f"Node {node} was queried for shards {pairs} but answered for {page.shards}.")
+        if scan.with_versions and len(page.versions or ()) < len(page.keys):
+            raise InvalidArgument(
+                f"Node {shards[0].node} cannot return versions in a scan.", hint="Upgrade it to 0.3.0 or later."
+            )
         return page
 
 
@@ -195,19 +209,22 @@ def merge_pages(pages: Sequence[Page], *, reverse: bool, limit: int, bytes_max: 
     keys: list[bytes] = []
     values: list[bytes] = []
     ttls: list[int] = []
+    versions: list[int] = []
     for page in pages:
         count = len(page.keys) if frontier is None else _count_covered(page.keys, frontier, reverse=reverse)
         keys += page.keys[:count]
         if not keys_only:
             values += (page.values or ())[:count]
         ttls += (page.ttls or ())[:count]
+        versions += (page.versions or ())[:count]
     order = sorted(range(len(keys)), key=keys.__getitem__, reverse=reverse)
     keys, values, ttls = _in_order(keys, order), _in_order(values, order), _in_order(ttls, order)
+    versions = _in_order(versions, order)
     row_count = min(limit, _rows_within(keys, values, bytes_max))
     if row_count < len(keys):
-        keys, values, ttls = keys[:row_count], values[:row_count], ttls[:row_count]
+        keys, values, ttls, versions = keys[:row_count], values[:row_count], ttls[:row_count], versions[:row_count]
         frontier = frontier_after(keys[-1], reverse=reverse)
-    return Page(keys, None if keys_only else values, frontier, None, [], ttls or None)
+    return Page(keys, None if keys_only else values, frontier, None, [], ttls or None, versions or None)
 
 
 def frontier_after(key: bytes, *, reverse: bool) -> bytes:

@@ -16,7 +16,7 @@ from shardkv.client.arguments import DEFAULT_TIMEOUT_S, Decode, Out, as_given, a
 from shardkv.client.async_runner import AsyncRunner
 from shardkv.client.async_transport import AsyncTransport
 from shardkv.client.partial import PartialCount, PartialDict, wants_partial
-from shardkv.client.scan import AsyncScan, expiring_of, keys_of, pairs_of, plan_range, plan_scan
+from shardkv.client.scan import AsyncScan, expiring_of, keys_of, pairs_of, plan_range, plan_scan, versioned_of
 from shardkv.client.target import DEFAULT_KEYSPACE, FilePath, to_target
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.locks import AsyncLock
@@ -494,6 +494,7 @@ class AsyncClient(AsyncRunner, Generic[Out, Value, In]):
         cursor: str | None = ...,
         on_shard_error: Literal["fail", "partial"] = ...,
         with_ttl: Literal[False] = ...,
+        with_version: Literal[False] = ...,
         timeout: float | None = ...,
     ) -> AsyncScan[tuple[Out, Value]]: ...
     @overload
@@ -509,6 +510,7 @@ class AsyncClient(AsyncRunner, Generic[Out, Value, In]):
         cursor: str | None = ...,
         on_shard_error: Literal["fail", "partial"] = ...,
         with_ttl: Literal[False] = ...,
+        with_version: Literal[False] = ...,
         timeout: float | None = ...,
     ) -> AsyncScan[Out]: ...
     @overload
@@ -524,8 +526,25 @@ class AsyncClient(AsyncRunner, Generic[Out, Value, In]):
         cursor: str | None = ...,
         on_shard_error: Literal["fail", "partial"] = ...,
         with_ttl: Literal[True],
+        with_version: Literal[False] = ...,
         timeout: float | None = ...,
     ) -> AsyncScan[tuple[Out, Value, float]]: ...
+    @overload
+    def scan(
+        self,
+        start: Text = ...,
+        stop: Text | None = ...,
+        *,
+        prefix: Text | None = ...,
+        limit: int | None = ...,
+        reverse: bool = ...,
+        keys_only: Literal[False] = ...,
+        cursor: str | None = ...,
+        on_shard_error: Literal["fail", "partial"] = ...,
+        with_ttl: Literal[False] = ...,
+        with_version: Literal[True],
+        timeout: float | None = ...,
+    ) -> AsyncScan[tuple[Out, Value, int]]: ...
     def scan(
         self,
         start: Text = b"",
@@ -538,12 +557,14 @@ class AsyncClient(AsyncRunner, Generic[Out, Value, In]):
         cursor: str | None = None,
         on_shard_error: Literal["fail", "partial"] = "fail",
         with_ttl: bool = False,
+        with_version: bool = False,
         timeout: float | None = None,
-    ) -> AsyncScan[tuple[Out, Value]] | AsyncScan[tuple[Out, Value, float]] | AsyncScan[Out]:
+    ) -> AsyncScan[Any]:
         """Iterate over (key, value) of every key in [start, stop), in key order.
 
         `prefix`: only keys with this prefix. `limit`: at most this many keys. `reverse`: start with the highest key.
         `keys_only`: return only the keys. `with_ttl`: return (key, value, ttl), with the TTL as `ttl` returns it.
+        `with_version`: return (key, value, version); see `put`.
         `cursor`: resume from the `cursor` of an earlier scan by any client. `on_shard_error`: "partial" skips
         unavailable shards and does not wait for them; the scan's `missing` lists them. By default the scan fails.
 
@@ -561,12 +582,15 @@ class AsyncClient(AsyncRunner, Generic[Out, Value, In]):
             cursor=cursor,
             on_shard_error=on_shard_error,
             with_ttl=with_ttl,
+            with_version=with_version,
             keyspace=self.keyspace,
             limits=self._limits,
         )
         pages = self._pages(plan, timeout)
         if with_ttl:
             return AsyncScan(plan, pages, expiring_of(self._decode, self._decode_value))
+        if with_version:
+            return AsyncScan(plan, pages, versioned_of(self._decode, self._decode_value))
         if keys_only:
             return AsyncScan(plan, pages, keys_of(self._decode))
         return AsyncScan(plan, pages, pairs_of(self._decode, self._decode_value))

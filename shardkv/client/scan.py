@@ -35,7 +35,7 @@ from shardkv.client.partial import Missing, add_missing, missing_of, wants_parti
 from shardkv.errors import InvalidArgument, RemoteProtocolError
 from shardkv.limits import KIB, MIB, Limits
 from shardkv.value_codec import Item
-from shardkv.wire.checks import check_limit, check_range, next_prefix
+from shardkv.wire.checks import check_limit, check_range, check_with_version, next_prefix
 from shardkv.wire.messages import Page, ScanRequest
 from shardkv.write_batch import Text, pack_text
 
@@ -128,6 +128,8 @@ class ScanPlan:
             raise RemoteProtocolError("A page of a scan has keys without values.")
         if self.with_ttl and len(page.ttls or ()) < len(page.keys):
             raise RemoteProtocolError("A page of a scan has keys without their TTLs.")
+        if self._request.with_versions and len(page.versions or ()) < len(page.keys):
+            raise InvalidArgument("The router cannot return versions in a scan.", hint="Upgrade it to 0.3.0 or later.")
         self._unread_before_page, self._unread_after_page = self._unread_after_page, self._uncovered(page)
         if self._remaining_rows is not None:
             if len(page.keys) > self._remaining_rows:
@@ -183,6 +185,7 @@ def plan_scan(
     cursor: str | None,
     on_shard_error: str,
     with_ttl: bool = False,
+    with_version: bool = False,
     keyspace: str,
     limits: Limits,
 ) -> ScanPlan:
@@ -193,6 +196,7 @@ def plan_scan(
     left, partial = check_limit(limit), wants_partial(on_shard_error)
     if with_ttl and keys_only:
         raise InvalidArgument("A scan cannot use both keys_only and with_ttl.", hint="Omit keys_only.")
+    check_with_version(with_version=with_version, keys_only=keys_only, with_ttl=with_ttl)
     if cursor is not None:
         if start not in (b"", "") or stop is not None or prefix is not None or reverse:
             raise InvalidArgument(
@@ -206,6 +210,7 @@ def plan_scan(
     request = ScanRequest(
         low, high, bool(reverse), bool(keys_only), PAGE_ROWS, PAGE_BYTES_INITIAL, None, partial, bool(with_ttl)
     )
+    request.with_versions = bool(with_version)
     return ScanPlan(request, left, keyspace)
 
 
@@ -322,6 +327,15 @@ def expiring_of(decode: Decode[Out], decode_value: Callable[[bytes], Item]) -> R
         return map(row, keys, page.values or (), page.ttls or ())
 
     return rows
+
+
+def versioned_of(decode: Decode[Out], decode_value: Callable[[bytes], Item]) -> RowsOf[tuple[Out, Item, int]]:
+    """Return a function that builds rows of (key, value, version), decoded."""
+
+    def row(key: bytes, value: bytes, version: int) -> tuple[Out, Item, int]:
+        return decode(key), decode_value(value), version
+
+    return lambda page, keys: map(row, keys, page.values or (), page.versions or ())
 
 
 def keys_of(decode: Decode[Out]) -> RowsOf[Out]:

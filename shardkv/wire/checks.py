@@ -186,6 +186,13 @@ def to_amount(by: object) -> int:
     return by
 
 
+def check_with_version(*, with_version: bool, keys_only: bool, with_ttl: bool) -> None:
+    """Raise InvalidArgument if a scan combines `with_version` with another shape of its rows."""
+    if with_version and (keys_only or with_ttl):
+        other = "keys_only" if keys_only else "with_ttl"
+        raise InvalidArgument(f"A scan cannot use both with_version and {other}.", hint="Omit one of them.")
+
+
 def check_limit(limit: int | None) -> int | None:
     """Check the `limit` of a scan or delete. Raises InvalidArgument."""
     if limit is not None and (isinstance(limit, bool) or not isinstance(limit, int) or limit < 0):

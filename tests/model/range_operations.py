@@ -55,7 +55,7 @@ def get_many(c):
 def scan(c):
     options, keys = _draw_range(c)
     options |= c.maybe(limit=c.rng.randrange(5), reverse=True) | c.maybe_partial("scan")
-    options |= c.maybe(keys_only=True) or c.maybe(with_ttl=True)
+    options |= c.maybe(keys_only=True) or c.maybe(with_ttl=True) or c.maybe(with_version=True)
     keys.sort(reverse="reverse" in options)
     scanning = c.call("scan", **options)
     found = c.drain(scanning)
@@ -67,6 +67,9 @@ def scan(c):
     if "with_ttl" in options:
         for key, _, seconds in found:
             c.check_ttl(key, seconds)
+    if "with_version" in options:
+        for key, value, version in found:
+            c.check_versioned(key, (value, version))
     if c.takes("scan", "cursor") and not scanning.missing:
         rest = c.drain(c.call("scan", cursor=scanning.cursor, keys_only=True)) if scanning.cursor else []
         assert expected + rest == keys

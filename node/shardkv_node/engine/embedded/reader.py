@@ -21,7 +21,7 @@ from shardkv.limits import Limits
 from shardkv.paths import expand_home
 from shardkv.units import ms_to_seconds
 from shardkv.value_codec import CheckedCodec, Item
-from shardkv.wire.checks import check_keys, check_limit, next_prefix, to_version
+from shardkv.wire.checks import check_keys, check_limit, check_with_version, next_prefix, to_version
 from shardkv.write_batch import Text, pack_text, pack_texts
 from shardkv_node.engine.embedded.expiry_guard import ExpiryGuard
 from shardkv_node.engine.readable_store import Get, GetMany, ReadableStore, StoreSnapshot
@@ -144,6 +144,7 @@ class EngineReader(ABC, Generic[Value]):
         reverse: bool = False,
         keys_only: Literal[False] = False,
         with_ttl: Literal[False] = False,
+        with_version: Literal[False] = False,
     ) -> Iterator[tuple[bytes, Value]]: ...
 
     @overload
@@ -157,6 +158,7 @@ class EngineReader(ABC, Generic[Value]):
         reverse: bool = False,
         keys_only: Literal[True],
         with_ttl: Literal[False] = False,
+        with_version: Literal[False] = False,
     ) -> Iterator[bytes]: ...
 
     @overload
@@ -170,7 +172,21 @@ class EngineReader(ABC, Generic[Value]):
         reverse: bool = False,
         keys_only: Literal[False] = False,
         with_ttl: Literal[True],
+        with_version: Literal[False] = False,
     ) -> Iterator[tuple[bytes, Value, float]]: ...
+    @overload
+    def scan(
+        self,
+        start: Text = b"",
+        stop: Text | None = None,
+        *,
+        prefix: Text | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: Literal[False] = False,
+        with_ttl: Literal[False] = False,
+        with_version: Literal[True],
+    ) -> Iterator[tuple[bytes, Value, int]]: ...
 
     def scan(
         self,
@@ -182,11 +198,13 @@ class EngineReader(ABC, Generic[Value]):
         reverse: bool = False,
         keys_only: bool = False,
         with_ttl: bool = False,
-    ) -> Iterator[tuple[bytes, Value]] | Iterator[bytes] | Iterator[tuple[bytes, Value, float]]:
+        with_version: bool = False,
+    ) -> Iterator[Any]:
         """Iterate over the (key, value) pairs of [start, stop) in key order.
 
         `prefix`: only keys that begin with it. `limit`: at most this many. `reverse`: the highest key first.
         `keys_only`: keys instead of pairs. `with_ttl`: (key, value, ttl), with what `ttl` returns for the key.
+        `with_version`: (key, value, version); see `get_versioned`.
 
         The scan reads page by page. A scan of an engine returns every key that exists throughout it exactly once; a key
         that is written during the scan may be missing. All pages of a snapshot show the same moment.
@@ -196,6 +214,12 @@ class EngineReader(ABC, Generic[Value]):
         low, high = pack_bounds(start, stop, prefix)
         check_limit(limit)
         self._check_usable()
+        if with_version:
+            check_with_version(with_version=with_version, keys_only=keys_only, with_ttl=with_ttl)
+            pages = self._pages(low, high, limit, reverse=reverse, with_versions=True)
+            return chain.from_iterable(
+                map(self._versioned_row, page.keys, page.values, page.versions or ()) for page in pages
+            )
         if with_ttl:
             if keys_only:
                 raise InvalidArgument("A scan takes keys_only or with_ttl, not both.")
@@ -224,6 +248,9 @@ class EngineReader(ABC, Generic[Value]):
     def _decode_all(self, values: Iterable[bytes | None]) -> Iterable[Any]:
         return values if self._codec is None else map(self._decode, values)
 
+    def _versioned_row(self, key: bytes, value: bytes, version: int) -> tuple[bytes, Value, int]:
+        return key, self._decode(value), version
+
     def _expiring_rows(self, page: ScanPage) -> Iterator[tuple[bytes, Value, float]]:
         """Iterate over a page `with_ttl`. Unlike a generator, this continues after an error of the codec."""
         now_ms = self._reads.time_ms()
@@ -236,7 +263,7 @@ class EngineReader(ABC, Generic[Value]):
     def _pages(
         self, start: bytes, stop: bytes | None, limit: int | None, *, reverse: bool = False, **columns: bool
     ) -> Iterator[ScanPage]:
-        """Yield the pages of a scan. `columns`: `keys_only` and `with_expiries` of `ReadableStore.scan_page`."""
+        """Yield the pages of a scan. `columns`: `keys_only`, `with_expiries` and `with_versions` of `scan_page`."""
         bytes_max = FIRST_PAGE_BYTES
         while limit is None or limit > 0:
             page = self._page(start, stop, limit=limit, bytes_max=bytes_max, reverse=reverse, **columns)

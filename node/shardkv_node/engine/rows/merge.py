@@ -16,7 +16,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import accumulate, compress, pairwise
-from operator import add, itemgetter
+from operator import add, attrgetter, itemgetter
 
 from shardkv.errors import InvalidArgument
 from shardkv.topology.bounds import own_rows
@@ -24,7 +24,6 @@ from shardkv.topology.documents import ShardDocument
 from shardkv_node.engine.rows.columns import (
     DELETE,
     EMPTY,
-    NO_EXPIRY,
     PUT,
     PUT_EXPIRING,
     Columns,
@@ -173,6 +172,7 @@ def merge_page(
     bytes_max: int,
     keys_only: bool,
     with_expiries: bool = False,
+    with_versions: bool = False,
     now_ms: Callable[[], int] = int,
     tablets: int = 1,
     shards: Mapping[int, ShardDocument] | None = None,
@@ -185,7 +185,7 @@ def merge_page(
     the time that expiries are compared with. `tablets`: number of tablets that the sources belong to. `shards`: by the
     `id` of a source, the shard outside of which its rows are skipped.
     """
-    page = ScanPage([], [], None, expiries=[] if with_expiries else None)
+    page = ScanPage([], [], None, expiries=[] if with_expiries else None, versions=[] if with_versions else None)
     if limit is not None and limit < 1:
         raise InvalidArgument(f"The limit of a page must be at least 1, got {limit}.")
     if stop is not None and start >= stop:
@@ -224,7 +224,9 @@ def merge_page(
         for _, low, high in parts:
             page.examined += high - low
         if page.expiries is not None:
-            page.expiries += _expiries_of(keys, parts)
+            page.expiries += _newest_numbers(keys, parts, attrgetter("expiries"))
+        if page.versions is not None:
+            page.versions += _newest_numbers(keys, parts, attrgetter("versions"))
         if len(keys) < found:
             # If no row of this round fits, the page still ends after the last row of the previous rounds.
             page.frontier = _frontier_after(page.keys[-1], start, stop, reverse=reverse)
@@ -310,13 +312,13 @@ def _nearest(
     return near, start, stop
 
 
-def _expiries_of(keys: list[bytes], parts: list[Part]) -> list[int]:
-    """Return the expiry of each of these live keys of one round."""
-    newest = dict.fromkeys(keys, NO_EXPIRY)
-    if any(columns.expiries for columns, _, _ in parts):
+def _newest_numbers(keys: list[bytes], parts: list[Part], column: Callable[[Columns], int | bytes]) -> list[int]:
+    """Return the expiry or the version, as `column` selects, of each of these live keys of one round."""
+    newest = dict.fromkeys(keys, 0)
+    if any(column(columns) for columns, _, _ in parts):
         for columns, low, high in parts:
             part = columns.slice(low, high)
-            newest.update(zip(part.keys, expand_u64(part.expiries, len(part)), strict=True))
+            newest.update(zip(part.keys, expand_u64(column(part), len(part)), strict=True))
     return list(map(newest.__getitem__, keys))
 
 

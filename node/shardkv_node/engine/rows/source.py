@@ -84,3 +84,5 @@ class ScanPage(msgspec.Struct):
     """Expiry of each key in milliseconds since 1970, or NO_EXPIRY. None unless requested."""
     has_strays: bool = False
     """Whether rows were skipped because they are outside the shard of their tablet."""
+    versions: list[int] | None = None
+    """Version of each key. None unless requested."""
