@@ -59,7 +59,10 @@ class ReadGate:
             self._send((incoming, reply, sum(map(len, filter(None, reply.values)))), tablets)
 
     def answer_call(self, incoming: Incoming, payload: Any, tablets: Collection[int], size: int = 0) -> None:
-        """Answer a call. Requires: the tablets are still served, and none of its steps was too early."""
+        """Answer a call, after a round trip to the followers that starts later than this call. No clock replaces it.
+
+        Requires: the tablets are still served, and none of its steps was too early.
+        """
         self._send((incoming, Answer(incoming[1].id, 0, payload), size), tablets)
 
     def _send(self, held: _Held, tablets: Collection[int]) -> None:
