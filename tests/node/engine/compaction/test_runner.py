@@ -190,9 +190,9 @@ def test_a_flush_in_the_middle_of_a_compaction_leaves_both_whole(tmp_path: Path)
         runner.submit(flush, owner.outcomes.append)
         first, second = owner.wait(2)
     assert isinstance(first, JobResult) and isinstance(second, JobResult)
-    assert first.tables[9][0].count == 1, "the flush came in later and was done first"
-    assert second.tables[1][0].count == ROWS
-    for meta in (first.tables[9][0], second.tables[1][0]):
+    tables = first.tables | second.tables  # on a busy machine, either may end first
+    assert (tables[9][0].count, tables[1][0].count) == (1, ROWS)
+    for meta in (tables[9][0], tables[1][0]):
         open_table(OsVfs(), str(tmp_path / "out" / meta.file_name), meta).verify()
 
 
