@@ -34,6 +34,7 @@ from shardkv.transport.channel import Channel
 from shardkv.wire.frames import Read, Rows, Values, Write, Written, route_of, shard_of
 from shardkv.wire.rows import join, join_key
 from shardkv_router.client_request import ClientRequest, NodeRequest, RowSlice
+from shardkv_router.combining import CombinedRequest
 from shardkv_router.node_calls import NodeCalls, NodeLinks, timeout_error, with_shard
 from shardkv_router.retry import Retry, Wait, draining_error, when_to_retry
 
@@ -194,13 +195,15 @@ class Forwarder:
         places = request.open_places(places)
         if not places:
             return
-        row_slice = request, places
         if isinstance(request.rows, Write):
             if isinstance(error, OutcomeUnknown):
                 error = with_shard(error, routes)
                 request.mark_unknown(places, error)
             elif isinstance(error, ProtocolError):  # it may have been applied
                 request.mark_unknown(places, with_shard(OutcomeUnknown(error.message), routes))
+        if isinstance(request, CombinedRequest) and not (places := self._separate(request, places)):
+            return
+        row_slice = request, places
         retry = when_to_retry(error, repeatable=request.repeatable, may_park=request.may_park)
         if retry is Retry.NEVER:
             self._fail(row_slice, error)
@@ -212,6 +215,11 @@ class Forwarder:
             self._park(row_slice, None)
         else:
             self._retry_on_new_topology(row_slice, routes)
+
+    def _separate(self, request: CombinedRequest, places: Sequence[int] | None) -> Sequence[int]:
+        """Place rows of a combined request again, for each member alone. Returns those that have to stay combined."""
+        self.place(request.separate(places), joined=False)
+        return request.open_places(places)
 
     def _retry_on_new_topology(self, row_slice: RowSlice, routes: Sequence[int]) -> None:
         """Retry rows once there is a newer topology than the one they were sent with, or after a pause."""
@@ -250,6 +258,10 @@ class Forwarder:
 
     def _park(self, row_slice: RowSlice, rows: Rows | None) -> None:
         request, places = row_slice
+        if isinstance(request, CombinedRequest):
+            if not (places := self._separate(request, places)):
+                return
+            row_slice, rows = (request, places), None
         if self._draining or not request.may_park or self._expired(request):
             self._fail_unavailable(row_slice)
             return

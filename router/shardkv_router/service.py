@@ -31,7 +31,9 @@ from shardkv.wire.messages import (
     raw,
 )
 from shardkv_router.client_request import ClientRequest, RowSlice
+from shardkv_router.combining import Combiner, is_plain
 from shardkv_router.forwarding import Forwarder
+from shardkv_router.protocols.text_connection import TextConnection
 from shardkv_router.ranges import Ranges
 from shardkv_router.scanner import Scanner
 
@@ -62,6 +64,7 @@ class RouterService:
         self._cluster_status = cluster_status
         self._call_meta = call_meta
         self._ranges = Ranges(forwarder)
+        self._combiner = Combiner(limits)
         self._handlers: dict[Op, Handler] = {
             Op.SCAN: self._scan,
             Op.COUNT: self._count,
@@ -85,6 +88,7 @@ class RouterService:
     def handle(self, batch: list[Incoming]) -> None:
         """Place the rows of all requests together, and start all other operations."""
         row_slices: list[RowSlice] = []
+        pipelined: list[ClientRequest] = []
         now = asyncio.get_running_loop().time()
         for connection, request, deadline in batch:
             try:
@@ -99,9 +103,15 @@ class RouterService:
                     continue
                 context = connection.contexts.get(request.ctx)
                 keyspace = self._keyspace_name(connection, request) if context is None else context.keyspace
-                row_slices.append((ClientRequest(connection, request, deadline, keyspace, now), None))
+                client_request = ClientRequest(connection, request, deadline, keyspace, now)
+                if len(request.keys) > 1 and isinstance(connection, TextConnection) and is_plain(request):
+                    pipelined.append(client_request)
+                else:
+                    row_slices.append((client_request, None))
             except ShardKVError as error:
                 connection.fail(request.id, error)
+        if pipelined:
+            row_slices += self._combiner.combine(pipelined, now)
         if row_slices:
             self._forwarder.place(row_slices)
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from shardkv.topology.view import Topology
 from shardkv.transport.slow_log import Explanation
 from shardkv.wire.frames import Call, Request
 from shardkv_router.client_request import RowSlice
+from shardkv_router.combining import CombinedRequest
 
 
 def explain(request: Request, awaited: Iterable[RowSlice], topology: Topology) -> Explanation:
@@ -15,7 +16,7 @@ def explain(request: Request, awaited: Iterable[RowSlice], topology: Topology) -
     if isinstance(request, Call):
         return Explanation(otherwise="node")
     keyspace, keys = "", list[bytes]()
-    for waiting, places in awaited:
+    for waiting, places in _of_clients(awaited):
         if waiting.rows is request:
             keyspace = waiting.keyspace
             keys += request.keys if places is None else map(request.keys.__getitem__, places)
@@ -25,3 +26,11 @@ def explain(request: Request, awaited: Iterable[RowSlice], topology: Topology) -
     shards = [view.shards[position] for position in set(view.positions(keys))]
     nodes = sorted({shard.node for shard in shards})
     return Explanation(keyspace, sorted(shard.id for shard in shards), nodes, otherwise="node")
+
+
+def _of_clients(row_slices: Iterable[RowSlice]) -> Iterator[RowSlice]:
+    for request, places in row_slices:
+        if isinstance(request, CombinedRequest):
+            yield from request.by_member(places)
+        else:
+            yield request, places
