@@ -11,6 +11,8 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any, TypeVar
 
+import pytest
+
 from shardkv.config import RouterSection
 from shardkv.control.cluster_state import NodeReport
 from shardkv.control.controller import Controller
@@ -98,6 +100,7 @@ class Cluster:
             sys.settrace(before)
 
 
+@pytest.mark.long
 async def test_a_keyspace_costs_the_same_beside_few_and_many_others() -> None:
     few, many = Cluster(FEW), Cluster(MANY)
     for step in ("create", "drop"):

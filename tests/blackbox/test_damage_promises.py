@@ -77,6 +77,7 @@ def test_verify_names_the_file_and_repair_leaves_the_damaged_store_as_it_is(heal
         assert ROWS // 2 < engine.count() < ROWS
 
 
+@pytest.mark.long
 def test_repair_saves_the_tables_that_a_cut_manifest_does_not_name(healthy: Path, tmp_path: Path) -> None:
     (manifest,) = files_of(healthy, "MANIFEST-*")
     size = manifest.stat().st_size

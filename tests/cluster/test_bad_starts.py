@@ -261,6 +261,7 @@ def test_what_is_fixed_when_a_cluster_is_made_cannot_be_changed(stopped: Cluster
         assert "cannot be changed after creation" in printed
 
 
+@pytest.mark.long
 def test_start_after_stop_brings_everything_back_with_the_larger_limits_of_its_file(stopped: ClusterWorld) -> None:
     (stopped.directory / "config.toml").write_text(LARGE_LIMITS)
     stopped.start()

@@ -111,7 +111,8 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WiredCluster]:
         yield found
 
 
-@pytest.mark.parametrize("starts", [1, pytest.param(3, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("starts", [1, 3])
 def test_a_node_on_an_old_copy_of_its_directory_serves_nothing(
     world: WiredCluster, tmp_path: Path, starts: int
 ) -> None:

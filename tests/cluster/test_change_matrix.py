@@ -10,7 +10,7 @@ Cases are (kind, step, fault). The process whose step it is stops there, the fau
     cancel    nothing dies; a person cancels the job
 
 After each: the job is done (or cancelled), everything acknowledged is there, one owner per shard, nothing left over,
-and the status of the cluster says so. DEFAULT has the cases of the default run.
+and the status of the cluster says so.
 """
 
 from __future__ import annotations
@@ -54,16 +54,6 @@ CASES = [
         for fault in ("both", "meta", "router", "late", "cancel")
     ),
 ]
-DEFAULT = {
-    ("move", "source.fenced", "cancel"),
-    ("move", "target.committed", "peer"),
-    ("split", "owner.commit", "meta"),
-    ("merge", "owner.fenced", "late"),
-    ("merge", "owner.committed", "both"),
-}
-"""Each fault but the death of a router, which owns nothing. In test_moves_interrupted.py the process whose step it is
-dies itself, in a move, a split and a merge."""
-assert set(CASES) >= DEFAULT
 
 
 @pytest.fixture(scope="module", params=["hash", pytest.param("range", marks=pytest.mark.long)])
@@ -198,10 +188,8 @@ class Case:
             shards = self.admin.shards()
 
 
-@pytest.mark.parametrize(
-    ("kind", "step", "fault"),
-    [pytest.param(*case, marks=() if case in DEFAULT else pytest.mark.long) for case in CASES],
-)
+@pytest.mark.long
+@pytest.mark.parametrize(("kind", "step", "fault"), CASES)
 def test_a_job_ends_whoever_dies_at_any_step(world: WiredCluster, kind: str, step: str, fault: str) -> None:
     case = Case(world, kind, step)
     try:

@@ -305,6 +305,7 @@ def test_a_forked_child_uses_none_of_its_parents_sockets(world: ClusterWorld) ->
         assert set(db.get_many(KEYS).values()) == {b"child"}
 
 
+@pytest.mark.long
 @EACH_WAY
 def test_with_the_routers_gone_keys_are_read_and_written_on(db: Any, world: ClusterWorld) -> None:
     wait_direct(db)

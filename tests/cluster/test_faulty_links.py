@@ -262,6 +262,7 @@ def check_told(told: list[Told]) -> None:
         assert one.error is None or isinstance(one.error, expected), str(one)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("fault", "connected"),
     [
@@ -276,6 +277,7 @@ def test_one_deadline_covers_connecting_and_waiting_for_a_router(
     check_told(told_during(world, fault, connected=connected)[0])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", NODE_FAULTS, ids=lambda fault: fault.__name__)
 def test_one_deadline_covers_waiting_in_the_router_retries_and_all_shards(
     world: WiredCluster, fault: Callable[[WiredCluster], None]
@@ -289,6 +291,7 @@ def test_one_deadline_covers_waiting_in_the_router_retries_and_all_shards(
     assert len(blind) < len(slow) / 2, f"neither shard nor node is named: {blind}"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "fault",
     [
@@ -305,6 +308,7 @@ def test_one_deadline_covers_nodes_and_the_way_through_a_router_in_direct_mode(
     check_told(told_during(world, fault, connected=True, direct=True)[0])
 
 
+@pytest.mark.long
 def test_one_deadline_covers_connecting_the_queue_retries_and_all_shards_together(world: WiredCluster) -> None:
     """Each takes so long that two of them are more than the timeout."""
     timeout_s = 3 * TIMEOUT_S
@@ -318,6 +322,7 @@ def test_one_deadline_covers_connecting_the_queue_retries_and_all_shards_togethe
     assert not [str(one) for one in told if one.error is None and one.what in ("get_many", "put_many", "scan", "count")]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["silent", *long_only("frozen")])
 def test_with_one_of_two_routers_silent_new_clients_are_served_within_their_timeout(
     world: WiredCluster, fault: str
@@ -501,7 +506,7 @@ def test_a_pool_waits_within_the_deadline_and_no_longer(world: WiredCluster) -> 
         began = time.monotonic()
         with pytest.raises(DeadlineExceeded, match="all 2 are in use"):
             db.get(KEYS[0], timeout=TIMEOUT_S)
-        assert 1 <= (time.monotonic() - began) / TIMEOUT_S < MARGIN
+        assert TIMEOUT_S <= time.monotonic() - began < 10, "the others hold their connections for 20 s"
         waiting = threading.Thread(target=lambda: results.append(db.get(b"nothing")), daemon=True)
         waiting.start()
         world.heal()

@@ -30,6 +30,8 @@ from tests.cluster.test_hostile_peers import unharmed
 from tests.worlds.cluster import ClusterWorld, cluster_world
 from tests.worlds.ports import connect
 
+pytestmark = pytest.mark.long
+
 MIB = 1 << 20
 TARGETS = ["node-1", "router-1"]
 CORPUS = sorted((Path(__file__).parent / "fuzz_corpus").iterdir())
@@ -326,7 +328,6 @@ def test_no_conversation_does_harm(world: ClusterWorld, name: str) -> None:
     fuzz(world, name, DEFAULT_INPUTS, derandomize=True)
 
 
-@pytest.mark.long
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", TARGETS)
 def test_twenty_thousand_conversations_do_no_harm(world: ClusterWorld, name: str) -> None:

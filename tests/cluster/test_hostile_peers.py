@@ -470,6 +470,7 @@ def test_who_stops_sending_is_let_go(world: ClusterWorld, name: str) -> None:
         assert stranger.closed()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", PROCESSES)
 def test_five_hundred_connections_at_once(world: ClusterWorld, name: str) -> None:
     with contextlib.ExitStack() as stack:
@@ -565,6 +566,7 @@ def test_one_read_of_a_large_value_many_times_is_refused_cheaply(
     assert memory.grown_bytes() < 150 * MIB, f"{memory.grown_bytes() // MIB} MiB"
 
 
+@pytest.mark.long
 def test_many_reads_of_a_large_value_do_not_cut_the_router_off(world: ClusterWorld) -> None:
     with world.client(timeout=20) as db:
         db.put("0-large", bytes(15 * MIB))

@@ -101,6 +101,7 @@ def test_ranges_are_covered_whole_while_processes_are_killed(world: ClusterWorld
         assert dict(db.scan(prefix="stay-")) == stay
 
 
+@pytest.mark.long
 @BOTH_MODES
 def test_what_could_not_be_deleted_is_told_with_what_was(world: ClusterWorld, partition: Partition) -> None:
     with world.client(timeout=30, keyspace=world.new_keyspace(partition, shards=6)) as db:
@@ -172,6 +173,7 @@ def no_restarts(world: ClusterWorld) -> Iterator[None]:
     world.kill("launcher", number=signal.SIGCONT)
 
 
+@pytest.mark.long
 def test_a_partial_result_lacks_what_it_says_and_nothing_else(world: ClusterWorld, no_restarts: None) -> None:
     keyspaces = [world.new_keyspace("hash"), world.new_keyspace("range")]
     for keyspace in keyspaces:

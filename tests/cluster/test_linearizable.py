@@ -68,7 +68,8 @@ def run(directory: Path, partition: str, seeds: Iterable[int], *, rounds: int, c
                 raise
 
 
-@pytest.mark.parametrize("partition", ["hash", pytest.param("range", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("partition", ["hash", "range"])
 def test_every_key_is_linearizable(tmp_path: Path, partition: str) -> None:
     run(tmp_path, partition, [1 if partition == "hash" else 2], rounds=1, clients=CLIENTS)
 

@@ -34,6 +34,7 @@ def nobody_suffers(world: ClusterWorld) -> Iterator[None]:
         yield
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("connections_max", [1, 16])
 def test_sixteen_threads_share_a_client(world: ClusterWorld, connections_max: int) -> None:
     surprises: list[BaseException] = []

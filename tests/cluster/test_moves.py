@@ -100,6 +100,7 @@ def other_node(shard: ShardDocument) -> str:
     return "node-1" if shard.node == "node-2" else "node-2"
 
 
+@pytest.mark.long
 def test_a_move_keeps_to_its_rate_and_ships_nothing_while_it_is_paused(world: WiredCluster) -> None:
     meta, rng = Meta(world.proxies["meta"].address), random.Random(3)
     rows = {b"big-%04d" % number: rng.randbytes(4000) for number in range(1000)}
@@ -139,6 +140,7 @@ def shard_of(meta: Meta, key: bytes) -> ShardDocument:
     return next(one for one in reversed(shards) if isinstance(one.start, int) or one.start <= key)
 
 
+@pytest.mark.long
 def test_a_store_that_went_back_changes_nothing(world: WiredCluster) -> None:
     """An old copy of the metadata store in place of the real one: nodes go on as they were, and lose nothing."""
     meta, rows, files = Meta(world.proxies["meta"].address), still_rows(), world.directory

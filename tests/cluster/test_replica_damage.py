@@ -32,6 +32,7 @@ def states(admin):
     return [each.state for each in admin.verify()]
 
 
+@pytest.mark.long
 def test_verify_finds_a_planted_difference(tmp_path):
     with filled(tmp_path) as (world, admin):
         with working(world), world.client() as db:

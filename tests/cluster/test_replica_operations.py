@@ -92,6 +92,7 @@ def command(world, *arguments):
     return subprocess.run(shardkv(*arguments, "--router", world.address), capture_output=True, text=True, check=False)
 
 
+@pytest.mark.long
 def test_a_keyspace_gains_replicas_survives_a_lost_disk_and_goes_back(tmp_path):
     with filled(tmp_path, replicas=1) as (world, admin), working(world):
         assert "add 12 replicas" in world.run("keyspace", "set", "default", "--replicas", "3", "--dry-run")

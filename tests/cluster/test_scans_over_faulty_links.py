@@ -20,12 +20,14 @@ from tests.cluster.test_faulty_links import CONFIG, IMPATIENT, restore
 from tests.worlds.proxy import Proxy
 from tests.worlds.wired_cluster import WiredCluster, wired_cluster
 
+pytestmark = pytest.mark.long
+
 MIB = 1 << 20
 ROWS, ROW_BYTES = 240, 64 * 1024
 """The keyspace to scan: 15 MiB, in as many pages."""
 
 
-@pytest.fixture(scope="module", params=["hash", pytest.param("range", marks=pytest.mark.long)])
+@pytest.fixture(scope="module", params=["hash", "range"])
 def world(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[WiredCluster]:
     directory = tmp_path_factory.mktemp(f"scans-{request.param}")
     with wired_cluster(directory, partition=request.param, config=CONFIG) as found:
@@ -135,7 +137,6 @@ def passed_bytes(router: Proxy, nodes: list[Proxy]) -> tuple[int, int]:
 
 
 @pytest.mark.parametrize("face", ["async", "sync"])
-@pytest.mark.long
 def test_scans_are_whole_and_exact_over_restarts_in_the_middle(
     world: WiredCluster, rows: dict[bytes, bytes], face: str
 ) -> None:
@@ -167,7 +168,7 @@ def test_scans_are_whole_and_exact_over_restarts_in_the_middle(
     assert found == sorted(rows.items(), reverse=reverse)
 
 
-@pytest.mark.parametrize("reverse", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.parametrize("reverse", [False, True])
 def test_a_cursor_goes_on_at_the_other_router_each_time_while_one_is_gone(
     world: WiredCluster, rows: dict[bytes, bytes], reverse: bool
 ) -> None:

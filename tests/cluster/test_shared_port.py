@@ -12,6 +12,8 @@ import pytest
 from shardkv import AsyncClient, Client
 from tests.worlds.cluster import ClusterWorld, cluster_world
 
+pytestmark = pytest.mark.long
+
 CLIENTS = 8
 """Enough that some are connected to the frozen router: the system distributes connections at random."""
 TIMEOUT_S = 60

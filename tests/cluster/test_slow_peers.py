@@ -25,6 +25,8 @@ from tests.cluster.test_hostile_peers import (
 )
 from tests.worlds.cluster import ClusterWorld, cluster_world, until
 
+pytestmark = pytest.mark.long
+
 CONFIG = """
 [limits]
 hello_timeout_ms = 500

@@ -65,6 +65,7 @@ ETCD_IS_AWAY = r"etcd(://| at http://).* (did not answer|cannot be reached)"
 """By the member that the metadata process asked last: one without a majority, or one that is down."""
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_etcd_is_named_when_it_is_the_cause(world: Hosts) -> None:
     wait_well(world)
@@ -86,6 +87,7 @@ def test_etcd_is_named_when_it_is_the_cause(world: Hosts) -> None:
     wait_well(world)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_without_any_metadata_process_a_router_says_what_it_sees_and_what_it_does_not(world: Hosts) -> None:
     wait_well(world)

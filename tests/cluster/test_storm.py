@@ -29,6 +29,7 @@ def told(counts: Counter[str]) -> str:
     return ", ".join(f"{number} {what}" for what, number in sorted(counts.items()))
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("weather", SHORT, ids=str)
 def test_a_storm_loses_undoes_and_repeats_nothing(tmp_path: Path, weather: Weather) -> None:

@@ -7,6 +7,7 @@ from tests.model.replicas import REPLICA_FAULTS, replicated_setup
 from tests.model.run import model_run
 
 
+@pytest.mark.long
 def test_every_operation_is_exact_through_failovers(tmp_path):
     with model_run(tmp_path, replicated_setup(1, nodes=3, brief=True)) as run:
         for fault in (REPLICA_FAULTS["frozen_primary"], REPLICA_FAULTS["wiped_node"], FAULTS["split"]):

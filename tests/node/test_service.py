@@ -105,6 +105,7 @@ async def test_values_of_all_shards_together_stop_at_the_size_of_a_frame(tmp_pat
         assert isinstance(error_of(await world.ask(reading)), BatchTooLarge)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("frame", [read, put])
 async def test_rows_of_thousands_of_unknown_shards_are_refused_quickly_and_not_kept_in_mind(
     tmp_path: Path, frame: Callable[..., Read | Write]

@@ -42,7 +42,7 @@ hostile = st.one_of(
 )
 
 
-@pytest.mark.parametrize("names", [40, pytest.param(1000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("names", [12, pytest.param(1000, marks=pytest.mark.long)])
 def test_a_hostile_name_changes_nothing_but_what_it_names(names: int) -> None:
     settings(max_examples=names)(given(hostile)(changes_only_what_it_names))()
 

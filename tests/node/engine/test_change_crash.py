@@ -186,6 +186,7 @@ def test_a_crash_before_any_operation_leaves_what_was_acknowledged_or_one_whole_
         check(vfs, driver, context=context)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("code", "sticky"), [(errno.EIO, False), *long_only((errno.ENOSPC, True))])
 def test_any_operation_may_fail_and_tablets_are_whole(code: int, sticky: bool) -> None:
     clean = CrashVfs()

@@ -67,6 +67,7 @@ def test_a_stall_is_one_however_often_it_is_asked_and_is_timed() -> None:
 
 def test_a_store_that_is_behind_slows_its_writers_and_says_so() -> None:
     store = open_store(CrashVfs(), replace(TINY, l0_slow_tables=1, memtable_bytes_max=8 * MIB))
+    store.admission.backpressure._monotonic = lambda: 0.0  # on a busy machine, the delay would pass during the write
     driver = Driver(store)
     driver.write([(b"k", b"v")])
     store.freezer.flush()

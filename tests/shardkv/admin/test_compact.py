@@ -99,6 +99,7 @@ def test_only_nodes_of_the_cluster_can_be_named(world: ClusterWorld) -> None:
         admin.compact(["node-1", "node-7"])
 
 
+@pytest.mark.long
 def test_a_node_that_is_down_is_named_and_the_others_are_compacted(world: ClusterWorld) -> None:
     overwrite(world)
     world.kill("launcher", "node-2")

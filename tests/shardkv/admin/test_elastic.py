@@ -174,6 +174,7 @@ def test_a_move_of_a_job_that_is_cancelled_leaves_the_shard_where_it_was(
         assert db.count() == KEYS
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("partition", ["hash", pytest.param("range", marks=pytest.mark.long)])
 def test_a_dead_node_is_given_up_only_by_its_name(tmp_path: Path, partition: Partition) -> None:
     shape = ("--shards", "6") if partition == "hash" else ("--split-at", "100", "--split-at", "200")

@@ -88,7 +88,7 @@ def test_a_plan_is_shown_and_a_balanced_cluster_left_alone(commands: Commands) -
     assert commands.json("job", "list")["jobs"] == before
 
 
-@pytest.mark.parametrize("partition", ["hash", "range"])
+@pytest.mark.parametrize("partition", ["hash", pytest.param("range", marks=pytest.mark.long)])
 def test_a_shard_is_moved_split_and_merged(
     world: ClusterWorld, commands: Commands, partition: Literal["hash", "range"]
 ) -> None:

@@ -324,6 +324,7 @@ def test_an_import_writes_a_batch_again_whose_outcome_is_unknown(run, router, tm
     assert len(router.store) == 50
 
 
+@pytest.mark.long
 def test_an_import_that_gives_up_says_how_to_go_on_and_nothing_about_single_keys(run, router, tmp_path, monkeypatch):
     monkeypatch.setattr(command, "RETRY_S", 0)
     monkeypatch.setattr(command, "BATCH_ROWS", 1)

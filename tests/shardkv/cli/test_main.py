@@ -113,6 +113,7 @@ def test_an_option_of_the_command_wins_over_one_before_it_and_that_over_the_envi
     assert run("--keyspace", "orders", "get", "k", "--router", here, "--keyspace", "default").out == b"v"
 
 
+@pytest.mark.long
 def test_every_command_and_client_means_the_same_cluster(run, monkeypatch, tmp_path):
     """The argument, else SHARDKV_ROUTER, else the cluster kept in ./shardkv-data, else the default port."""
     monkeypatch.chdir(tmp_path)

@@ -6,6 +6,8 @@ import os
 import signal
 import sys
 
+import pytest
+
 from shardkv import Admin
 from shardkv.cli.options import as_line
 from tests.worlds.cluster import until
@@ -49,6 +51,7 @@ def test_the_shell_completes_keys_and_remembers_lines(router, tmp_path):
         assert shown.process.wait(HANGS_S) == 0
 
 
+@pytest.mark.long
 def test_an_interrupted_import_says_how_far_it_came_and_resumes_above_its_bar(router, tmp_path):
     source = tmp_path / "in.jsonl"
     source.write_bytes(b"".join(as_line(b"k%05d" % number, b"v" * 50) for number in range(40_000)))
@@ -92,6 +95,7 @@ def test_delete_range_asks_and_takes_no_for_an_answer(tmp_path, router):
         assert len(router.store) == left
 
 
+@pytest.mark.long
 def test_a_job_shows_a_bar_and_goes_on_when_the_watching_is_interrupted(tmp_path, shared_cluster):
     keyspace = shared_cluster.new_keyspace(shards=1)
     with Admin(shared_cluster.address) as admin:

@@ -105,6 +105,7 @@ def test_scans_equal_a_sorted_dict_across_flushes(db):
     check()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("db", clients("hash async"), indirect=True)
 def test_values_larger_than_a_reply_may_be_together(db):
     value = bytes(23 * 1024 * 1024 // 2)
@@ -191,6 +192,7 @@ def test_a_node_that_hangs_holds_up_only_its_own_shards(world: ClusterWorld) -> 
         assert set(db.get_many(PROBES, timeout=30).values()) <= {b"v", b"w"}
 
 
+@pytest.mark.long
 def test_a_node_that_is_down_is_named_and_the_others_serve(world: ClusterWorld) -> None:
     nodes = node_of_each_probe(world)
     served = [key for key in PROBES if nodes[key] != "node-2"]

@@ -152,6 +152,7 @@ def test_a_paused_process_is_told_as_not_answering(world: ClusterWorld, run: Run
         world.kill("node-2", number=signal.SIGCONT)
 
 
+@pytest.mark.long
 def test_a_crash_loop_is_reported_with_its_reason_and_ends_when_the_reason_goes(world: ClusterWorld, run: Run) -> None:
     path = parse_address(world.address_of("meta"))[0]
     world.kill("launcher", number=signal.SIGSTOP)
@@ -190,6 +191,7 @@ def test_a_new_launcher_takes_over_what_the_killed_one_left(world: ClusterWorld)
     until(lambda: world.pid("node-2") != after["node-2"] and serving(world), what="the launcher goes on")
 
 
+@pytest.mark.long
 def test_processes_are_found_without_any_record_and_stopped_without_a_launcher(world: ClusterWorld) -> None:
     before = {name: world.pid(name) for name in world.records()}
     world.kill("launcher")
@@ -250,6 +252,7 @@ def test_a_start_without_one_node_serves_the_rest_and_the_node_as_soon_as_it_can
         assert command("cluster", "down", "--data-dir", data).returncode == 0
 
 
+@pytest.mark.long
 def test_a_configuration_from_standard_input_reaches_every_process(tmp_path: Path) -> None:
     data = tmp_path / "data"
     text = CONFIG + f"[limits]\nkey_bytes_max = '1K'\n[cluster]\nnodes = 1\nport = {free_port()}\ndata_dir = '{data}'\n"
@@ -286,6 +289,7 @@ def test_what_cannot_run_ends_the_start_with_its_own_sentence(tmp_path: Path) ->
     assert "was not running" in command("cluster", "down", "--data-dir", data).stdout
 
 
+@pytest.mark.long
 def test_a_second_ctrl_c_kills_what_will_not_stop(tmp_path: Path) -> None:
     with cluster_world(tmp_path, "--nodes", "1", config=CONFIG.replace("5000", "60000")) as world:
         until(lambda: "Try this" in world.output, timeout_s=HANGS_S)

@@ -234,6 +234,7 @@ async def put_until_applied(store: MetaStore, key: str, value: bytes) -> int:
             await asyncio.sleep(0.05)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("impatient")
 @pytest.mark.parametrize("how", ["killed", "stopped"])
 def test_one_member_of_three_may_go_whichever_it_is(three: EtcdWorld, how: str) -> None:
@@ -264,6 +265,7 @@ def test_one_member_of_three_may_go_whichever_it_is(three: EtcdWorld, how: str) 
     run(story(), 100)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("impatient")
 def test_a_follower_leaves_a_member_that_lost_the_majority(tmp_path: Path) -> None:
     async def story(world: EtcdWorld) -> None:

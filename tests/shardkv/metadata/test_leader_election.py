@@ -79,6 +79,7 @@ def test_of_several_one_leads_and_when_it_stops_another_does_at_once(run: Run) -
     run(story)
 
 
+@pytest.mark.long
 def test_a_leader_that_died_is_followed_within_its_lease(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     async def story(store: MetaStore) -> None:
         async def no_farewell(lease: int) -> None:
@@ -93,6 +94,7 @@ def test_a_leader_that_died_is_followed_within_its_lease(run: Run, monkeypatch: 
     run(story)
 
 
+@pytest.mark.long
 def test_a_leader_that_cannot_keep_its_lease_stops_in_time(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     async def story(store: MetaStore) -> None:
         async def cut_off(*_: object, **__: object) -> float:

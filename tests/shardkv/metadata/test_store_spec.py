@@ -184,6 +184,7 @@ class TestEveryBackEnd:
 
         run(story)
 
+    @pytest.mark.long
     def test_a_lease_that_is_kept_alive_lasts(self, run: Run) -> None:
         async def story(store: MetaStore) -> None:
             loop = asyncio.get_running_loop()

@@ -161,6 +161,7 @@ def put_all(engine: Engine, keys: list[bytes]) -> None:
         engine.put_many([(key, b"v" * 100) for key in keys[low : low + 1000]])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rows", [20_000, pytest.param(100_000, marks=pytest.mark.long)])
 def test_a_scan_over_nothing_but_deletes_is_not_slow(tmp_path: Path, rows: int) -> None:
     """Under three times a scan with no deletes: while they are in memory, and once they are in tables far under."""

@@ -342,6 +342,7 @@ def test_a_merge_that_does_not_come_to_its_end_leaves_both_and_no_file(
     assert table_paths(vfs) == {f"{STORE}/tables/{name}" for name in store.catalog.state.table_names()}
 
 
+@pytest.mark.long
 def test_tablets_are_merged_at_a_token_by_a_worker_process_on_a_real_disk(tmp_path: Path) -> None:
     posted: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
     store = Store.open(str(tmp_path / "store"), replace(DEEP, workers=1, durability="os"), post=posted.put)

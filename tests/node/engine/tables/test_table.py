@@ -134,7 +134,7 @@ def test_a_job_reads_each_partition_block_once(reverse: bool, monkeypatch: pytes
 
 
 @pytest.mark.parametrize("version", WRITERS)
-@pytest.mark.parametrize("alike", [True, False])
+@pytest.mark.parametrize("alike", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_every_flipped_byte_is_detected_or_harmless(version: int, alike: bool) -> None:
     vfs = CrashVfs()
     rows = dict.fromkeys(numbered(30), b"of one size") if alike else numbered(30)

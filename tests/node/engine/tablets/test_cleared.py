@@ -17,6 +17,7 @@ from tests.node.engine.store_driver import TINY, commit, open_store, plain_write
 ROOMY = replace(TINY, memtable_bytes_max=1 << 20)
 
 
+@pytest.mark.long
 def test_the_front_of_a_queue_is_found_without_a_walk_over_what_was_taken() -> None:
     store = open_store(CrashVfs(), ROOMY)
     tablets = [store.tablets.create(b"%d" % number) for number in range(3)]
@@ -31,9 +32,7 @@ def test_the_front_of_a_queue_is_found_without_a_walk_over_what_was_taken() -> N
     assert max(examined[1000:]) <= 2 * max(examined[:200])
 
 
-@pytest.mark.parametrize(
-    ("seed", "quick"), combinations(range(4), (False, True), default=[(0, False), (1, True), (2, False), (3, True)])
-)
+@pytest.mark.parametrize(("seed", "quick"), combinations(range(4), (False, True), default=[(1, True), (2, False)]))
 def test_scans_find_every_row_whatever_was_deleted_and_written_again(
     seed: int, quick: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

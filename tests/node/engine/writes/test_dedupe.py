@@ -477,7 +477,7 @@ def commit_group(store: Store, writes: list[WriteRequest]) -> None:
 OPTIONS = replace(TINY, memtable_bytes_max=3000)
 
 
-@pytest.mark.parametrize("percent", [0, 50, 100])
+@pytest.mark.parametrize("percent", [50, *(pytest.param(n, marks=pytest.mark.long) for n in (0, 100))])
 def test_after_a_crash_before_any_operation_a_write_sent_again_is_made_once(percent: int) -> None:
     callers: list[Callers] = []
     crashes: list[tuple[CrashVfs, Callers | None, str]] = []
