@@ -7,12 +7,11 @@ also skip them: a stray key would move the frontier of a page past other shards,
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import chain, islice
 from typing import Any
 
 from shardkv.errors import WrongShard
 from shardkv.topology.documents import ShardDocument
-from shardkv.topology.tokens import hash_token, hash_tokens
+from shardkv.topology.tokens import are_within, hash_token, hash_tokens
 from shardkv.topology.view import Topology
 from shardkv.wire.frames import EPOCH_BITS
 
@@ -22,7 +21,7 @@ def check_routed(topology: Topology, keys: Sequence[bytes], routes: Sequence[int
     first = topology.shards.get(routes[0] >> EPOCH_BITS)
     if len(keys) > 1 and first is not None:
         view = topology.keyspaces.get(first.keyspace)
-        if view is not None and list(map(view.routes.__getitem__, view.positions(keys))) == routes:
+        if view is not None and view.routes_of(keys) == routes:
             return
     for key, route in zip(keys, routes, strict=True):
         shard: Any = first if route == routes[0] else topology.shards.get(route >> EPOCH_BITS)
@@ -58,14 +57,15 @@ def own_rows(shards: Sequence[Any], runs: Sequence[Sequence[bytes]]) -> dict[int
 
     Returns the runs with stray keys, by index: the positions of their other keys.
     """
-    hashes, result = iter(hash_tokens([*chain.from_iterable(runs)])), {}
+    result = {}
     for index, (shard, keys) in enumerate(zip(shards, runs, strict=True)):
-        tokens: Sequence[Any] = [*islice(hashes, len(keys))]
         if shard is None:
             continue
         start, stop = shard.start, shard.stop
-        if type(start) is bytes:
-            tokens = keys
+        is_hashed = type(start) is int
+        if is_hashed and are_within(keys, start, stop):
+            continue
+        tokens: Sequence[Any] = [*hash_tokens(keys)] if is_hashed else keys
         if min(tokens) < start or (stop is not None and max(tokens) >= stop):
             result[index] = [row for row, one in enumerate(tokens) if one >= start and (stop is None or one < stop)]
     return result

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Sequence
-from itertools import compress
-from operator import itemgetter
 
 import msgspec
 
@@ -34,9 +32,6 @@ SHARDS_NAMED = 5
 DISPENSABLE = (UnavailableError, OutcomeUnknown, DeadlineExceeded)
 """Errors after which a partial answer skips the shard immediately. A request to a shard that is moving is retried."""
 
-_BYTES_WITH = [bytes(256)[:number] + b"\1" + bytes(255 - number) for number in range(256)]
-"""`numbers.translate(_BYTES_WITH[n])` returns a mask of the bytes that equal n."""
-
 
 class NodeRows(msgspec.Struct, gc=False):
     """The rows of a request that go to one node."""
@@ -57,26 +52,12 @@ def scatter(view: KeyspaceView, rows: Rows) -> list[NodeRows]:
         position = bisect_right(view.later_starts, view.token_of(keys[0]))
         rows.routes = [view.routes[position]]
         return [NodeRows(view.nodes[view.owners[position]], rows, None)]
-    select = itemgetter(*view.positions(keys))
-    rows.routes = list(select(view.routes))
+    rows.routes, parts = view.by_owner(keys)
     if isinstance(rows, Write) and rows.expected is not None and not rows.apart:
         _check_one_shard(view, keys, rows.routes)
-    owners: tuple[int, ...] = select(view.owners)
-    first_owner = owners[0]
-    if owners.count(first_owner) == len(owners):
-        return [NodeRows(view.nodes[first_owner], rows, None)]
-    parts = []
-    for owner, mask in _masks(owners, len(view.nodes)):
-        parts.append(NodeRows(view.nodes[owner], split(rows, mask), list(compress(range(len(keys)), mask))))
-    return parts
-
-
-def _masks(owners: Sequence[int], nodes: int) -> list[tuple[int, Sequence[int]]]:
-    """Return a mask of its rows for each owner."""
-    if nodes > len(_BYTES_WITH):
-        return [(owner, [one == owner for one in owners]) for owner in set(owners)]
-    numbers = bytes(owners)
-    return [(owner, numbers.translate(_BYTES_WITH[owner])) for owner in set(numbers)]
+    if len(parts) == 1:
+        return [NodeRows(view.nodes[next(iter(parts))], rows, None)]
+    return [NodeRows(view.nodes[owner], split(rows, mask), places) for owner, (mask, places) in sorted(parts.items())]
 
 
 def _check_one_shard(view: KeyspaceView, keys: Sequence[bytes], routes: Sequence[int]) -> None:

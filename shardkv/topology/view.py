@@ -8,8 +8,9 @@ Routing a key takes a single `bisect`.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Sequence
-from itertools import repeat
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import compress, repeat
+from operator import itemgetter
 from typing import Any
 
 import msgspec
@@ -45,7 +46,7 @@ from shardkv.topology.documents import (
     decode_document,
 )
 from shardkv.topology.shard_map import ShardMap
-from shardkv.topology.tokens import TOKEN_OF, TOKENS_OF, has_one_tag
+from shardkv.topology.tokens import TOKEN_OF, TOKENS_OF, compiled, has_one_tag
 from shardkv.topology.users import UserDocument
 from shardkv.wire.frames import route_of
 
@@ -64,6 +65,9 @@ TABLES = {
     USERS: "users",
 }
 """For each family of store keys, the attribute of `Topology` that has its documents."""
+
+_BYTES_WITH = [bytes(256)[:number] + b"\1" + bytes(255 - number) for number in range(256)]
+"""`numbers.translate(_BYTES_WITH[n])` returns a mask of the bytes that equal n."""
 
 
 class KeyspaceView:
@@ -96,6 +100,26 @@ class KeyspaceView:
     def positions(self, keys: Sequence[bytes]) -> list[int]:
         """Return the position of each key's shard in `shards`."""
         return list(map(bisect_right, repeat(self.later_starts), self._tokens(keys)))
+
+    def routes_of(self, keys: Sequence[bytes]) -> list[int]:
+        """Return the route of each key's shard."""
+        if compiled is not None:
+            return compiled.routes_of(keys, self.later_starts, self.routes)
+        return list(map(self.routes.__getitem__, self.positions(keys)))
+
+    def by_owner(self, keys: Sequence[bytes]) -> tuple[list[int], Mapping[int, tuple[Sequence[int], list[int]]]]:
+        """Return `routes_of` at least two keys, and for each of their `owners` a mask of its keys and their places."""
+        if compiled is not None:
+            return compiled.by_owner(keys, self.later_starts, self.routes, self.owners)
+        select = itemgetter(*self.positions(keys))
+        owners = select(self.owners)
+        if len(self.nodes) > len(_BYTES_WITH):
+            masks = {owner: bytes([one == owner for one in owners]) for owner in set(owners)}
+        else:
+            numbers = bytes(owners)
+            masks = {owner: numbers.translate(_BYTES_WITH[owner]) for owner in set(numbers)}
+        parts = {owner: (mask, list(compress(range(len(keys)), mask))) for owner, mask in masks.items()}
+        return list(select(self.routes)), parts
 
     def shards_in(self, start: bytes, stop: bytes | None) -> list[ShardDocument]:
         """Return the shards that may have keys in [start, stop), in token order."""

@@ -82,6 +82,18 @@ def test_the_second_run_is_quiet_and_installs_nothing(machine: Machine) -> None:
     assert machine.installs() == 1
 
 
+def test_each_changed_source_of_a_compiled_module_is_installed(machine: Machine) -> None:
+    machine.python(NEW_PYTHON)
+    sources = [source for top in ("shardkv", "node", "router") for source in (SCRIPT.parent / top).rglob("*.pyx")]
+    for source in sources:
+        machine.run()
+        copy = machine.root / source.relative_to(SCRIPT.parent)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        copy.write_text("changed")
+    machine.run()
+    assert machine.installs() == 1 + len(sources) > 1
+
+
 def test_changed_dependencies_are_installed(machine: Machine) -> None:
     machine.python(NEW_PYTHON)
     machine.run()

@@ -1,6 +1,6 @@
 """The memtable: the latest row of each key of a tablet, in memory until it is flushed to tables.
 
-A row is one packed cell (cells.py). How the cells are kept is private to this module.
+A row is one packed cell (cells.py). How the cells are kept is private to this module and rows/_writes.pyx.
 
 Invariants:
   - keys are never removed (a delete is a cell too), so the latest keys are the last ones of a dict;
@@ -61,6 +61,7 @@ class Memtable(RangeSource):
         "_keys_taken",
         "_order",
         "_unsorted_parts",
+        "dicts",
         "dropped",
         "get",
         "newest_view",
@@ -73,6 +74,8 @@ class Memtable(RangeSource):
         self._cells: dict[bytes, bytes] = {}
         """The part that takes new keys."""
         self._full_parts: list[dict[bytes, bytes]] = []
+        self.dicts: tuple[dict[bytes, bytes], ...] = (self._cells,)
+        """All parts, for the compiled writes. The first one takes new keys."""
         self.get: Callable[[bytes], bytes | None] = self._cells.get
         """Returns the cell of a key, or None. It is a C function while there is one part; do not keep it."""
         self.resident_bytes = 0
@@ -173,7 +176,7 @@ class Memtable(RangeSource):
         cells[key] = (_PUT_STAMP | version).to_bytes(CELL_HEADER_BYTES, "big") + value
 
     def count_puts(self, new: int, taken: int) -> None:
-        """Account for calls of `put_uncounted` that added `new` keys and use `taken` bytes."""
+        """Account for calls of `put_uncounted`, or compiled writes, that added `new` keys and use `taken` bytes."""
         self.resident_bytes += taken
         if new:
             self._look_after(new)
@@ -297,7 +300,8 @@ class Memtable(RangeSource):
             self._backlog += islice(reversed(self._cells), len(self._cells) - self._keys_taken)
         self._full_parts.append(self._cells)
         self._cells = {}
-        self.get = partial(_find_cell, (self._cells, *self._full_parts))
+        self.dicts = (self._cells, *self._full_parts)
+        self.get = partial(_find_cell, self.dicts)
         self._keys_taken = 0
 
     def _update_parts(self, keys: Sequence[bytes], packed: list[bytes]) -> None:

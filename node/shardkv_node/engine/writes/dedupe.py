@@ -42,7 +42,7 @@ from shardkv.topology.tokens import hash_token
 from shardkv.units import format_number
 from shardkv_node.engine.log.entries import RowsEntry, WriteId
 from shardkv_node.engine.memtable.cells import EXPIRING_HEADER_BYTES
-from shardkv_node.engine.rows.columns import PUT_EXPIRING, pack_u64
+from shardkv_node.engine.rows.columns import PUT_EXPIRING, compiled, pack_u64
 from shardkv_node.engine.tablets.tablet import Tablet
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
 
@@ -247,21 +247,13 @@ def plain_records(
 
     `seen`: (tablet, session) of all earlier writes in the group.
     """
-    hashes: Iterable[bytes] = map(xxh3_64_digest, writes.keys)
-    parts: Iterable[tuple[int, bytes, int, int, int, bytes]]
-    if writes.sizes is None:
-        parts = zip(writes.tablets, writes.sessions or (), writes.numbers, writes.versions, itertools.repeat(1), hashes)
-    else:
-        hash_at, ids = list(hashes).__getitem__, writes.sessions or ()
-        parts = [
-            (tablet, ids[at], writes.numbers[at], writes.versions[at], len(rows), b"".join(map(hash_at, rows)))
-            for at, tablet, rows in writes.parts()
-        ]
     owners: list[int] = []
     sessions: list[bytes] = []
     versions: list[int] = []
     records: list[bytes] = []
-    for number, session, write_number, version, size, digests in parts:
+    ids, write_numbers, write_versions = writes.sessions or (), writes.numbers, writes.versions
+    for at, number, digests in hashed_parts(writes):
+        session, write_number, version = ids[at], write_numbers[at], write_versions[at]
         dedupe_tablet = tablets[number].records
         if dedupe_tablet is None or (number, session) in seen:
             return None
@@ -273,10 +265,20 @@ def plain_records(
         owners.append(dedupe_tablet.number)
         sessions.append(session)
         versions.append(version)
-        records.append(_encode((write_number, version, size, None, None, digests)))
+        records.append(_encode((write_number, version, len(digests) // _HASH_BYTES, None, None, digests)))
     same_tablet = owners.count(owners[0]) == len(owners)
     column = versions[0] if versions[0] == versions[-1] else pack_u64(versions)
     return RowsEntry(owners[0] if same_tablet else owners, column, sessions, PUT_EXPIRING, end_ms, records)
+
+
+def hashed_parts(writes: PlainWrites) -> Iterable[tuple[int, int, bytes]]:
+    """Return (place of the write, tablet, joined hashes of its keys there) for each tablet of each write."""
+    if writes.sizes is None:
+        return zip(itertools.count(), writes.tablets, map(xxh3_64_digest, writes.keys))
+    if compiled is not None:
+        return compiled.hashed_parts(writes.tablets, writes.keys, writes.sizes)
+    hash_at = list(map(xxh3_64_digest, writes.keys)).__getitem__
+    return [(at, tablet, b"".join(map(hash_at, rows))) for at, tablet, rows in writes.parts()]
 
 
 def united(records: Sequence[bytes]) -> bytes:
