@@ -1,4 +1,4 @@
-"""`shardkv import`: stores the rows of a file in batches, and reports what it detected, skipped and replaced."""
+"""`shardkv import`: stores the rows of a file or a Redis in batches, and reports what it skipped and replaced."""
 
 from __future__ import annotations
 
@@ -17,6 +17,8 @@ import click
 from shardkv.cli.importing.checkpoint import Checkpoint
 from shardkv.cli.importing.lines import BadRow
 from shardkv.cli.importing.reader import Reader, ReadOptions
+from shardkv.cli.importing.redis_source import RedisSource
+from shardkv.cli.importing.redis_url import RedisUrl, is_url, parse_url
 from shardkv.cli.importing.repeated_keys import RepeatedKeys
 from shardkv.cli.importing.rows import Row
 from shardkv.cli.options import (
@@ -50,8 +52,15 @@ def _delimiter(text: str) -> str:
     return text
 
 
+class _FileOrUrl(click.Path):
+    """An existing file, or a URL, which must not appear in the message about a missing file."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return parse_url(value) if is_url(value) and not os.path.exists(value) else super().convert(value, param, ctx)
+
+
 @click.command("import")
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, allow_dash=True))
+@click.argument("file", type=_FileOrUrl(exists=True, dir_okay=False, allow_dash=True))
 @click.option("--format", type=click.Choice(["jsonl", "csv", "tsv"]), help="File format.  [default: detected]")
 @click.option("--key", metavar="COLUMN", help="Column to use as the key, or a template such as '{a}:{b}'.")
 @click.option("--prefix", default="", show_default=False, help="Prefix to add to every key.")
@@ -64,7 +73,7 @@ def _delimiter(text: str) -> str:
 @click.option("--resume", is_flag=True, help="Resume after the last acknowledged row.")
 @json_option("Print the number of rows as a JSON object.")
 @with_target
-def import_command(target: ClientOptions, /, file: str, *, resume: bool, **given: Any) -> None:
+def import_command(target: ClientOptions, /, file: str | RedisUrl, *, resume: bool, **given: Any) -> None:
     """Import FILE, one key per row. Pass `-` to read standard input.
 
     FILE holds JSON lines, a JSON array, CSV or TSV, and may be compressed with gzip.
@@ -74,6 +83,9 @@ def import_command(target: ClientOptions, /, file: str, *, resume: bool, **given
 
     If a row cannot be stored exactly as it is, the import stops and names the row. Rows stored until then stay.
 
+    FILE may also be the URL of a running Redis, redis://HOST:PORT/DB or rediss:// for TLS. That copies its strings with
+    their TTLs, and counts the keys of other types. The password comes from the URL or from REDISCLI_AUTH.
+
     \b
     Example:
       shardkv import users.jsonl
@@ -81,7 +93,13 @@ def import_command(target: ClientOptions, /, file: str, *, resume: bool, **given
       shardkv import cities.csv --key '{country}:{name}' --prefix city:
       shardkv import cities.csv --key '{country}:{name}' --prefix city: --resume
       shardkv export - | shardkv --router 10.0.0.5:7400 import -
+      shardkv import redis://10.0.0.9:6379/0
     """
+    if isinstance(file, RedisUrl):
+        if unfit := [name for name, value in {**given, "resume": resume}.items() if value and name != "prefix"]:
+            raise click.UsageError(f"--{unfit[0].replace('_', '-')} applies only to files; omit it.")
+        _import_redis(target, file, os.fsencode(given["prefix"]))
+        return
     name = "standard input" if file == "-" else file
     regular = file != "-" and os.path.isfile(file) and not file.startswith(("/dev/stdin", "/dev/fd/"))
     if resume and not regular:
@@ -160,6 +178,47 @@ def _load(
             for line in (*reader.notes(), *warning):
                 echo(line, err=True)
     return imported
+
+
+def _import_redis(target: ClientOptions, url: RedisUrl, prefix: bytes) -> None:
+    """Copy the strings of a Redis. One that shardkv cannot store is an error, after all others were copied."""
+    announce(target, f"Importing {url} into")
+    imported = Imported()
+    with target.client() as db, RedisSource(url, prefix) as source:
+        db.ping()
+        size, notes = source.size(), source.notes()
+        try:
+            with RowProgress("Importing", size) as progress:
+                for rows in source.batches():
+                    imported.expired += _store(db, rows, progress).count(False)
+                    imported.rows += len(rows)
+                    progress.show(source.seen, imported.rows)
+        except ShardKVError as error:
+            raise _with_progress(error, f"{imported} Run the same command to start over.") from error
+        except KeyboardInterrupt:
+            raise KeyboardInterrupt(f"{imported} Run the same command to start over.") from None
+    imported.rows += source.vanished
+    imported.expired += source.vanished
+    if url.database and target.keyspace == "default":
+        notes.append("Redis clients find these keys in database 0, which is the keyspace default.")
+    skipped = dict(source.other_types.most_common())
+    if skipped:
+        types = ", ".join(f"{count:,} {kind}" for kind, count in skipped.items())
+        notes.append(f"Skipped {counted(source.other_types.total(), 'key')} that shardkv has no type for: {types}.")
+    for note in notes:
+        echo(note, err=True)
+    if wants_json():
+        counts = {
+            "imported": imported.rows - imported.expired,
+            "expired": imported.expired,
+            "past_limits": source.unfit,
+        }
+        click.echo(as_json(counts | {"skipped": skipped}))
+    else:
+        click.echo(imported, err=True)
+    if source.unfit:
+        message = f"Could not store {counted(source.unfit, 'string')}, such as {'; '.join(source.unfit_examples)}."
+        raise InvalidArgument(message, hint="All other strings were imported. Split or rename these in Redis.")
 
 
 def _store(db: Client[bytes], rows: list[Row], progress: RowProgress) -> list[bool]:

@@ -24,12 +24,21 @@ MARKS = {  # UTF-32 first, because its mark starts with that of UTF-16
     codecs.BOM_UTF16_LE: "UTF-16-LE",
     codecs.BOM_UTF16_BE: "UTF-16-BE",
 }
+_FROM_REDIS = (
+    "Import from a running Redis: `shardkv import redis://HOST:PORT/DB`. If none has this data, start one on a copy "
+    "of its folder: `redis-server --port 6380 --dir FOLDER {}`."
+)
 NOT_TEXT = {
     rb"PK\x03\x04": ("a workbook or another zip archive", "Save the sheet as CSV, or unpack the archive."),
     rb"\xd0\xcf\x11\xe0": ("an Excel workbook", "Save the sheet as CSV."),
     rb"\x28\xb5\x2f\xfd": ("compressed with zstd", "Run `zstdcat FILE | shardkv import -`."),
     rb"\xfd7zXZ\x00": ("compressed with xz", "Run `xzcat FILE | shardkv import -`."),
     rb"BZh[1-9]1AY&SY": ("compressed with bzip2", "Run `bzcat FILE | shardkv import -`."),
+    rb"(?:#TS:\d+\r\n)?\*\d+\r\n\$\d+\r\n|file \S+ seq \d+ type [bhi]\b|(?s:REDIS.*aof-\w+\xc0\x01)": (
+        "an AOF file of Redis",
+        _FROM_REDIS.format("--appendonly yes") + " FOLDER contains appendonlydir or appendonly.aof.",
+    ),
+    rb"(?:REDIS\d{4}|VALKEY\d{3})[\xf4-\xff]": ("an RDB file of Redis", _FROM_REDIS.format("--dbfilename NAME")),
 }
 ENCODING_HINT = "Pass its encoding, such as --encoding cp1252, or save the file as UTF-8."
 
