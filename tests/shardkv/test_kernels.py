@@ -18,6 +18,7 @@ from shardkv.kernels import KERNELS, load_kernel
 ROOT = Path(__file__).parents[2]
 TWIN_TESTS = [
     "tests/node/engine/compaction/test_merger.py",
+    "tests/node/engine/tablets/test_compiled_gets.py",
     "tests/node/engine/writes/test_compiled_writes.py",
     "tests/shardkv/topology/test_compiled_routing.py",
 ]

@@ -10,6 +10,8 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from shardkv_node.engine.rows.columns import Columns
 from shardkv_node.engine.rows.source import RangeSource, Span
 from shardkv_node.engine.tables.meta import TableMeta
@@ -20,7 +22,7 @@ from shardkv_node.engine.tables.table_index import Slot
 class ClippedTable(RangeSource):
     """A row source with the read methods of `Table`. `meta` has the clip. Several views may share the table."""
 
-    __slots__ = ("_start", "_stop", "index", "meta", "table")
+    __slots__ = ("_start", "_stop", "blocks", "index", "meta", "table")
 
     def __init__(self, table: Table, meta: TableMeta) -> None:
         self.table = table
@@ -28,6 +30,7 @@ class ClippedTable(RangeSource):
         self.meta = meta
         self._start = meta.start
         self._stop = meta.high
+        self.blocks = replace(table.blocks, clip=(self._start, self._stop))
 
     def find_in(self, slot: Slot, key: bytes) -> tuple[Columns, int] | None:
         """As `Table.find_in`."""

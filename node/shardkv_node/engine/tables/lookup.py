@@ -45,14 +45,14 @@ class _Run:
 class TableLookup:
     """Lookup in a fixed set of tables."""
 
-    __slots__ = ("_ends", "_runs", "_segments")
+    __slots__ = ("_runs", "ends", "segments")
 
     def __init__(self, runs: Sequence[Table | ClippedTable | SortedRun]) -> None:
         """`runs`: newest first."""
         self._runs = [_Run(run) for run in runs]
-        self._ends = sorted(chain.from_iterable(run.ends for run in self._runs))
+        self.ends = sorted(chain.from_iterable(run.ends for run in self._runs))
         """By segment: its exclusive end."""
-        self._segments: list[tuple[_Part, ...] | None] = [*([None] * len(self._ends)), ()]
+        self.segments: list[tuple[_Part, ...] | None] = [*([None] * len(self.ends)), ()]
         """By segment: its partitions. None: not needed yet. The last entry is for keys above all ends."""
 
     def find(self, key: bytes) -> tuple[Columns, int] | None:
@@ -60,7 +60,7 @@ class TableLookup:
         the key."""
         h = xxh3_64_intdigest(key)
         high = h >> 32
-        for table, slot in self._parts(bisect_right(self._ends, key)):
+        for table, slot in self.parts(bisect_right(self.ends, key)):
             words = slot.filter
             word = table.index.filter_word(slot, high) if words is None else words[high * len(words) >> 32]
             if has_bits(word, h):
@@ -71,10 +71,10 @@ class TableLookup:
 
     def get(self, key: bytes) -> bytes | tuple[Columns, int] | None:
         """As `find`, but return only the value if the newest row is a put that never expires."""
-        number = bisect_right(self._ends, key)
-        parts = self._segments[number]
+        number = bisect_right(self.ends, key)
+        parts = self.segments[number]
         if parts is None:
-            parts = self._parts(number)
+            parts = self.parts(number)
         h = xxh3_64_intdigest(key)
         high, first = h >> 32, BITS[h & 63]
         for table, slot in parts:
@@ -86,15 +86,15 @@ class TableLookup:
                     return found
         return None
 
-    def _parts(self, number: int) -> tuple[_Part, ...]:
+    def parts(self, number: int) -> tuple[_Part, ...]:
         """Return the partitions of a segment."""
-        known = self._segments[number]
+        known = self.segments[number]
         if known is not None:
             return known
-        end, found = self._ends[number], list[_Part]()
+        end, found = self.ends[number], list[_Part]()
         for run in self._runs:
             place = bisect_left(run.ends, end)
             if place < len(run.ends):
                 found.append(run.parts[place])
-        parts = self._segments[number] = tuple(found)
+        parts = self.segments[number] = tuple(found)
         return parts

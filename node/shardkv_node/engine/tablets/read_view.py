@@ -50,6 +50,10 @@ class ClosedTables:
     def __init__(self, error: Callable[[], Exception]) -> None:
         self._error = error
 
+    @property
+    def ends(self) -> NoReturn:
+        raise self._error()
+
     def get(self, key: bytes) -> NoReturn:
         raise self._error()
 

@@ -61,5 +61,5 @@ def test_a_read_that_pauses_across_a_put_and_the_old_expiry_finds_the_key(tmp_pa
             engine.put("k", "new")
             return engine._store.time_ms() + 2_000_000
 
-        tablet._clock = after_a_pause
+        tablet.clock = after_a_pause
         assert read(engine)

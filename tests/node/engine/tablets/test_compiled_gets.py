@@ -1,0 +1,78 @@
+"""The compiled get returns what the one in Python does, and survives damaged blocks."""
+
+from __future__ import annotations
+
+import random
+from contextlib import suppress
+
+import pytest
+
+from shardkv.errors import Corruption
+from shardkv_node.engine import Engine, store
+from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING, Columns, pack_u64
+from shardkv_node.engine.tables.rows_body import EncodedRows
+from shardkv_node.engine.tablets.tablet import Tablet, compiled
+
+pytestmark = pytest.mark.skipif(compiled is None, reason="gets are not compiled")
+
+
+def open_engine(path, cache_bytes=0):
+    engine = Engine.open(path, durability="os", block_bytes=256, block_cache_bytes=cache_bytes, workers=0)
+    return engine, engine._store.tablets.find(engine._tablet)
+
+
+@pytest.mark.parametrize("seed", [*range(6), *(pytest.param(n, marks=pytest.mark.long) for n in range(6, 48))])
+def test_same_values(seed, tmp_path, monkeypatch):
+    chance, model = random.Random(seed), {}
+    sizes = [[12], [0, 3, 255, 256], [9] * 60 + [65535, 65536, 70000]][seed // 2 % 3]
+    prefix = chance.choice([b"", b"p" * 60, b"p" * 70])
+    keys = [prefix + bytes(chance.choices(b"\0\1a\xc4\xff", k=chance.choice([9, 1 + seed % 9]))) for _ in range(200)]
+    engine, tablet = open_engine(tmp_path, [0, 20_000, 1 << 24][seed % 3])
+    monkeypatch.setattr(Tablet, "stored_in_python", None)  # intact tables need no help
+    with engine:
+        for turn in range(4):
+            for key in chance.sample(keys, 70):
+                if seed % 2 and chance.random() < 0.2:
+                    model.pop(key, None)
+                    engine.delete(key)
+                else:
+                    model[key] = chance.randbytes(chance.choice(sizes))
+                    engine.put(key, model[key], ttl=chance.choice([None, 1000]) if seed % 2 else None)
+            if turn < 3:
+                engine.flush()
+            expected = list(map(model.get, keys))
+            assert list(map(tablet.get, keys)) == tablet.get_many(keys) == expected
+            assert list(map(tablet.get_in_python, keys)) == expected
+        for bytes_max in (0, 500, 1 << 30):
+            found = engine._store.get_rows([tablet.number] * len(keys), keys, bytes_max=bytes_max)
+            with monkeypatch.context() as patch:
+                patch.setattr(store, "compiled", None)
+                assert engine._store.get_rows([tablet.number] * len(keys), keys, bytes_max=bytes_max) == found
+
+
+def test_a_damaged_table_gives_the_error_that_python_gives(tmp_path):
+    engine, tablet = open_engine(tmp_path)
+    with engine:
+        engine.put(b"key", b"value")
+        engine.flush()
+        with open(next(tablet.tables()).path, "r+b") as file:
+            file.seek(file.read().index(b"value"))
+            file.write(b"V")
+        for get in (tablet.get, tablet.get_in_python):
+            with pytest.raises(Corruption, match="Bad block checksum"):
+                get(b"key")
+
+
+def test_damaged_bodies_do_not_crash():
+    kinds, expiries = bytes([PUT, DELETE, PUT_EXPIRING]), pack_u64([0, 0, 5])
+    rows = Columns([b"a", b"b", b"c"], kinds, pack_u64([1, 2, 3]), expiries, [b"v", b"", b"w"])
+    body, _ = EncodedRows(rows).body(0, 3)
+    found = [compiled.find_in_body(body, key, lambda: 4) for key in (b"a", b"b", b"c", b"d")]
+    assert found == [b"v", None, b"w", False]
+    assert compiled.find_in_body(body, b"c", lambda: 5) is None
+    for at in range(len(body)):
+        with pytest.raises(ValueError):
+            compiled.find_in_body(body[:at], b"c", int)
+        for byte in range(256):
+            with suppress(ValueError):
+                compiled.find_in_body(body[:at] + bytes([byte]) + body[at + 1 :], b"c", int)
