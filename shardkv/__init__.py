@@ -70,6 +70,7 @@ __all__ = [
     "StoreLocked",
     "StoreMismatch",
     "StorePoisoned",
+    "TransactionConflict",
     "UnavailableError",
     "UnknownKeyspace",
     "UnknownOperation",

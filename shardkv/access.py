@@ -13,12 +13,13 @@ from shardkv.topology.users import CLUSTER_RIGHTS, DATA_RIGHTS, Grant
 from shardkv.wire.checks import next_prefix
 from shardkv.wire.frames import Call
 from shardkv.wire.messages import READING_VERBS, Count, DeleteRange, Op, ScanRequest, decode_admin
+from shardkv.wire.transactions import Range
 
 OWNER = "owner"
 """The right of peers with the cluster's secret or its Unix socket. It cannot be granted."""
 
 OPERATION_RIGHTS: dict[int, str] = {
-    **dict.fromkeys((Op.SCAN, Op.COUNT, Op.ROUTES), "read"),
+    **dict.fromkeys((Op.SCAN, Op.COUNT, Op.ROUTES, Op.CLAIM, Op.RELEASE), "read"),
     Op.DELETE_RANGE: "write",
     **dict.fromkeys((Op.STATUS, Op.METRICS), "monitor"),
     **dict.fromkeys((Op.BACKUP_PREPARE, Op.BACKUP_PIN, Op.BACKUP_RESUME, Op.BACKUP_SHARD, Op.BACKUP_READ), "backup"),
@@ -72,6 +73,16 @@ class Rights:
             if prefix <= start and (end is None or (stop is not None and stop <= end)):
                 return
         raise self.denial(right, keyspace)
+
+    def check_transaction(
+        self, keyspace: str, written: Sequence[bytes], read: Sequence[bytes], ranges: Iterable[Range]
+    ) -> None:
+        """Raise AuthError unless it may write these keys, and read those keys and ranges."""
+        if written:
+            self.check_keys("write", keyspace, written)
+        self.check_keys("read", keyspace, read)
+        for start, stop in ranges:
+            self.check_range("read", keyspace, start, stop)
 
     def denial(self, right: str, keyspace: str | None = None) -> AuthError:
         """Return the error for a request that needs this right."""

@@ -12,6 +12,7 @@
       OutcomeUnknown                   a write may or may not have been applied
       ConditionFailed                  a write's condition did not hold; nothing was changed by this call
         LockHeld  LockLost
+      TransactionConflict              a transaction met other writes; nothing was changed by it
       ProtocolError
         LocalProtocolError             this side violated the protocol
         RemoteProtocolError            the peer violated it:  FrameTooLarge  VersionMismatch  ClusterMismatch
@@ -193,6 +194,13 @@ class LockLost(ConditionFailed):
     code = "lock_lost"
 
 
+class TransactionConflict(ShardKVError):
+    """A transaction met other writes to its keys. Nothing was written. `detail`: one such `key`, and the `attempts`."""
+
+    code = "transaction_conflict"
+    retriable = True
+
+
 class ProtocolError(ShardKVError):
     code = "protocol"
 
@@ -293,7 +301,7 @@ class LaunchError(ShardKVError):
     code = "launch"
 
 
-FINAL_REFUSALS = (ConditionFailed, InvalidNumber)
+FINAL_REFUSALS = (ConditionFailed, InvalidNumber, TransactionConflict)
 """Final refusals of a retried write with an id: no copy of the write will be applied later."""
 
 

@@ -10,11 +10,12 @@ from msgspec.structs import asdict
 
 from shardkv.control.replicas import majority, placed
 from shardkv.errors import InvalidArgument, ShardUnavailable
-from shardkv.topology.documents import REPLICA_COUNTS, REPLICATION, KeyspaceDocument, PendingPlacement, ShardDocument
+from shardkv.topology.documents import REPLICA_COUNTS, KeyspaceDocument, PendingPlacement, ShardDocument
 from shardkv.topology.remedies import Advice, Step, advice, refusal
 from shardkv.topology.tokens import place_keyspace
 from shardkv.topology.view import Topology
 from shardkv.units import counted
+from shardkv.wire.features import REPLICATION
 
 
 def upgrade_problem(topology: Topology) -> str:
@@ -22,20 +23,21 @@ def upgrade_problem(topology: Topology) -> str:
 
     An older program drops the fields that it does not know, and an older node would serve a replicated shard alone.
     """
-    outdated = _outdated(topology)
+    outdated = outdated_processes(topology, REPLICATION)
     return f"These processes run a version without replication: {', '.join(outdated)}." if outdated else ""
 
 
-def upgrade_hint(topology: Topology) -> Advice:
-    """Return what to do about an `upgrade_problem`."""
-    names = _outdated(topology)
+def upgrade_hint(topology: Topology, feature: int = REPLICATION) -> Advice:
+    """Return what to do about an `upgrade_problem`, or about processes without another feature."""
+    names = outdated_processes(topology, feature)
     gone = Step("remove_node" if names[0] in topology.members else "forget", names[:1])
     return advice(Step("upgrade", names), f". If {names[0]} is gone permanently, ", gone, ".")
 
 
-def _outdated(topology: Topology) -> list[str]:
+def outdated_processes(topology: Topology, feature: int) -> list[str]:
+    """Return the names of the registered processes without a feature."""
     tables = (topology.members, topology.routers, topology.metas)
-    return sorted(name for table in tables for name, each in table.items() if not each.features & REPLICATION)
+    return sorted(name for table in tables for name, each in table.items() if not each.features & feature)
 
 
 def check_replicas(topology: Topology, copies: int, nodes: int) -> None:

@@ -26,6 +26,7 @@ from shardkv.topology.view import KeyspaceView, Topology
 from shardkv.wire.frames import Rows, Write
 from shardkv.wire.messages import RoutesReply, ShardProblem
 from shardkv.wire.rows import split
+from shardkv.wire.transactions import is_commit
 
 SHARDS_NAMED = 5
 """Maximum number of shards listed in an error message."""
@@ -45,12 +46,17 @@ class NodeRows(msgspec.Struct, gc=False):
 def scatter(view: KeyspaceView, rows: Rows) -> list[NodeRows]:
     """Split a request into one part for each node, and set the `routes` of its rows.
 
-    Raises InvalidArgument for a write with expected versions that spans several shards.
+    A transaction goes to the shard of its home key. Raises InvalidArgument for any other write with expected versions
+    that spans several shards.
     """
     keys = rows.keys
     if len(keys) == 1:
         position = bisect_right(view.later_starts, view.token_of(keys[0]))
         rows.routes = [view.routes[position]]
+        return [NodeRows(view.nodes[view.owners[position]], rows, None)]
+    if isinstance(rows, Write) and isinstance(rows.kinds, bytes) and is_commit(rows):
+        position = view.position(keys[0])
+        rows.routes = [view.routes[position]] * len(keys)
         return [NodeRows(view.nodes[view.owners[position]], rows, None)]
     rows.routes, parts = view.by_owner(keys)
     if isinstance(rows, Write) and rows.expected is not None and not rows.apart:

@@ -19,9 +19,10 @@ from shardkv.errors import AuthError, InvalidArgument, ShardKVError, StaleEpoch,
 from shardkv.topology.users import ANONYMOUS, CLUSTER_RIGHTS, DATA_RIGHTS, Credential
 from shardkv.topology.view import Topology
 from shardkv.wire.checks import check_keys
-from shardkv.wire.frames import Call, Read, Request, route_of, shard_of
+from shardkv.wire.frames import Call, Read, Request, Write, route_of, shard_of
 from shardkv.wire.hello import login_required, password_needs_tls, tls_required
 from shardkv.wire.messages import AccessState, Login, Op, ScanRequest
+from shardkv.wire.transactions import ClaimRequest, check_claim, check_commit, is_commit
 
 if TYPE_CHECKING:
     from shardkv.transport.passwords import Passwords
@@ -171,6 +172,9 @@ class Guard:
         if not isinstance(request, Call):
             right = "read" if type(request) is Read else "write"
             if right not in rights.everywhere and self._role != "meta":  # which refuses all rows itself
+                if isinstance(request, Write) and is_commit(request):
+                    self._check_commit(connection, request, rights)
+                    return
                 if len(request.keys) > self._server.limits.operations_max:  # each key is compared with each grant
                     check_keys(request.keys, self._server.limits)
                 for keyspace in self._keyspaces(connection, request, request.routes, rights):
@@ -178,18 +182,33 @@ class Guard:
         elif rights is not _ALL and request.op in _OPERATIONS:  # no service has a handler for another number
             self._check_call(connection, request, rights)
 
+    def _check_commit(self, connection: ServerConnection, commit: Write, rights: Rights) -> None:
+        for keyspace in self._keyspaces(connection, commit, commit.routes, rights):
+            rights.check_keys("write", keyspace, ())
+            whole = check_commit(commit, self._server.limits)
+            rights.check_transaction(keyspace, whole.keys, whole.read_keys, whole.ranges)
+
+    def _check_claim(self, connection: ServerConnection, call: Call, rights: Rights) -> None:
+        claim = ClaimRequest.decode(call.payload)
+        check_claim(claim, self._server.limits)
+        for keyspace in self._keyspaces(connection, call, [route_of(*shard) for shard in claim.shards or ()], rights):
+            rights.check_transaction(keyspace, claim.exclusive, claim.keys, claim.ranges)
+
     def _check_call(self, connection: ServerConnection, call: Call, rights: Rights) -> None:
         right = right_of(call)
         if right in rights.everywhere:
             return
         if right not in DATA_RIGHTS or not rights.user:
             raise rights.denial(right)
+        if call.op == Op.CLAIM:
+            self._check_claim(connection, call, rights)
+            return
         routes = [] if call.route is None else [call.route]
         if call.op == Op.SCAN and self._role == "node":
             routes = [route_of(*shard) for shard in ScanRequest.decode(call.payload).shards or ()]
         for keyspace in self._keyspaces(connection, call, routes, rights):
             rights.check_keys(right, keyspace, ())  # before the payload is decoded
-            if call.op != Op.ROUTES:
+            if call.op not in (Op.ROUTES, Op.RELEASE):
                 rights.check_range(right, keyspace, *range_of(call))
 
     def _keyspaces(

@@ -30,6 +30,7 @@ from typing import Any
 import msgspec
 
 from shardkv.errors import AuthError, ClusterMismatch, RemoteProtocolError, VersionMismatch
+from shardkv.wire.features import FEATURES
 from shardkv.wire.messages import MAGIC, PROTOCOL_VERSION, Hello, Login, Op
 
 CHALLENGE_BYTES = 16
@@ -68,9 +69,12 @@ class Identity:
     tls: Any = field(default=None, repr=False, compare=False)
     """Its `shardkv.transport.tls.Tls`, for the transports; None: plain text."""
     login: Login | None = field(default=None, repr=False, compare=False)
+    required_features: int = field(default=0, compare=False)
+    """The features that the cluster uses. Nodes and routers without them are refused."""
 
     def hello(self, **fields: Any) -> Hello:
         """Create a hello. `fields`: other fields of `Hello`."""
+        fields.setdefault("features", 0 if self.role == "client" else FEATURES)
         return Hello(MAGIC, PROTOCOL_VERSION, self.role, self.name, self.cluster_id, self.incarnation, **fields)
 
 
@@ -137,10 +141,21 @@ def check_hello(me: Identity, peer: Hello, *, expected: Identity | None = None) 
             f"to cluster {me.cluster_id}.",
             hint="Check the addresses and the data directories.",
         )
+    if lacks_features(peer, me.required_features):
+        raise VersionMismatch(
+            f"The {peer.role} {peer.name!r} runs a version without transactions or watches, which this cluster has "
+            "enabled.",
+            hint=f"Install the version of the {me.role} {me.name!r} on it.",
+        )
     if expected is not None and (expected.role != peer.role or (expected.name and expected.name != peer.name)):
         raise RemoteProtocolError(
             f"Expected the {expected.role} {expected.name!r} at this address and met the {peer.role} {peer.name!r}."
         )
+
+
+def lacks_features(peer: Hello, required: int) -> bool:
+    """Return whether a peer is a node or router without one of these features."""
+    return peer.role in ("node", "router") and bool(required & ~peer.features)
 
 
 def answer_challenge(me: Identity, peer: Hello, challenge: bytes, fingerprint: bytes = b"") -> tuple[Hello, bytes]:

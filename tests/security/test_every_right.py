@@ -14,6 +14,7 @@ from shardkv.metadata.admin_handlers import AdminHandlers
 from shardkv.web.app import create_app
 from shardkv.wire.frames import Read, Write
 from shardkv.wire.messages import Context, Count, CountReply, DeleteRange, Kind, Op, RoutesRequest, ScanRequest
+from shardkv.wire.transactions import ClaimKind, ClaimRequest, commit_frame
 from shardkv_router.protocols import json_lines
 from shardkv_router.protocols.redis import table
 from tests.security.peers import Peer, call, route_on, web_of
@@ -34,14 +35,14 @@ ALLOWED = {
 CALLS = {
     "any": "HELLO AUTH CONTEXT",
     "login": "PING",
-    "routes": "ROUTES",
-    "read": "SCAN COUNT",
+    "routes": "ROUTES RELEASE",
+    "read": "CLAIM SCAN COUNT",
     "write": "DELETE_RANGE",
     "monitor": "STATUS METRICS META_ADMIN",
     "backup": "BACKUP_PREPARE BACKUP_PIN BACKUP_RESUME BACKUP_SHARD BACKUP_READ",
     "admin": "RESTORE_BEGIN RESTORE_WRITE RESTORE_INSTALL",
     "owner": """ACCESS_STATE COMPACT CURSOR META_READ META_TXN META_WATCH REPLICATE SNAPSHOT_BEGIN SNAPSHOT_DUMP
-        SNAPSHOT_FILE SNAPSHOT_CLOCK CHANGE_STEP COMPARE COMPARE_STEP""",
+        SNAPSHOT_FILE SNAPSHOT_CLOCK CHANGE_STEP COMPARE COMPARE_STEP PREPARE FINISH ASK""",
 }
 VERBS = {
     "monitor": "topology status nodes shards keyspaces jobs plan settings slow",
@@ -91,6 +92,17 @@ def route(world):
     return route_on(world, "node-1")
 
 
+def reservation(route, read=(), written=(), ranges=()):
+    shards = route and [divmod(route, 1 << 24)]
+    return ClaimRequest(ClaimKind.RESERVATION, bytes(24), [*read], [], [*written], [*ranges], 1, shards)
+
+
+def commit(route, written, read=(), ranges=()):
+    frame = commit_frame(dict.fromkeys(written, (Kind.PUT, b"", 0)), dict.fromkeys(read, 1), ranges)
+    frame.routes = route and [route] * len(frame.keys)
+    return frame
+
+
 def calls(route):
     payloads = {
         Op.CONTEXT: Context(9, "other", "admin", None),
@@ -98,6 +110,7 @@ def calls(route):
         Op.COUNT: Count(b"k", b"l"),
         Op.DELETE_RANGE: DeleteRange(b"k", b"l", None),
         Op.ROUTES: RoutesRequest(None, 0),
+        Op.CLAIM: reservation(route, read=[b"k"], ranges=[(b"k", b"l")]),
         Op.META_ADMIN: {"verb": "settings"},
     }
     for op in Op:
@@ -105,6 +118,10 @@ def calls(route):
             yield by_name(CALLS)[op.name], call(op, payloads.get(op), route=route)
     yield "read-all", call(Op.COUNT, Count(b"k", None), route=route)
     yield "read-all", call(Op.COUNT, Count(b"k", b"l", so_far=CountReply(0, None, [], [(1, b"a")])), route=route)
+    yield "read-all", call(Op.CLAIM, reservation(route, read=[b"k", b"a"]), route=route)
+    yield "read-all", call(Op.CLAIM, reservation(route, ranges=[(b"k", None)]), route=route)
+    yield "write", call(Op.CLAIM, reservation(route, written=[b"k"]), route=route)
+    yield "write-all", call(Op.CLAIM, reservation(route, written=[b"a"]), route=route)
     yield "write-all", call(Op.DELETE_RANGE, DeleteRange(b"k", b"l\0", None), route=route)
 
 
@@ -115,6 +132,9 @@ def test_wire(world, user, route, process):
     requests = [("write", Write(0, 0, 0, None, None, 0, kind, [b"k"], [b""], routes)) for kind in Kind]
     requests += [("read", Read(0, 0, 0, None, [b"k"], routes)), *calls(route)]
     requests += [("read-all", Read(0, 0, 0, None, [b"k", b"a"], route and routes * 2))]
+    requests += [("write", commit(route, [b"k"], [b"k1"], [(b"k", b"l")]))]
+    requests += [("write-all", commit(route, [b"k", b"z"], [b"k1"])), ("write-all", commit(route, [b"k"], [b"a"]))]
+    requests += [("write-all", commit(route, [b"k"], [b"k1"], [(b"k", None)]))]
     with Peer(world, process).greet(login) as peer:
         for need, request in requests:
             check(need, peer.denies(request), request)

@@ -1,0 +1,35 @@
+"""The keys of a dedupe tablet. Users cannot read its rows; replicas, moves and splits carry them with the shard.
+
+    write ids      session(16)                 the result of the session's last write; expires     dedupe.py
+                   session(16) "v"             the value that it popped; expires
+    transactions   00*8 "p" slot(2)            a prepared part                      transactions/stored.py of the node
+                   00*8 "c" slot(2)            a commit record
+                   00*8 "n" 0000               a number above all slots in use
+    watches        ff*16 letter rest           letter: any but "v"                                 history.py
+
+Length and letter tell the kinds apart, whatever bytes a session has. Slots are big-endian. These keys are on disk:
+never change them.
+"""
+
+from __future__ import annotations
+
+POPPED_SUFFIX = b"v"
+
+PART, RECORD = b"p", b"c"
+SLOTS_MAX = 1 << 16
+SLOT_COUNT_KEY = bytes(8) + b"n" + bytes(2)
+
+WATCH_PREFIX = b"\xff" * 16
+
+
+def slot_key(letter: bytes, slot: int) -> bytes:
+    """Return the key of a slot for a PART or a RECORD."""
+    return bytes(8) + letter + slot.to_bytes(2, "big")
+
+
+def is_of_transaction(key: bytes) -> bool:
+    return len(key) == len(SLOT_COUNT_KEY)
+
+
+def is_of_watch(key: bytes) -> bool:
+    return key.startswith(WATCH_PREFIX) and key[len(WATCH_PREFIX) :] not in (b"", POPPED_SUFFIX)

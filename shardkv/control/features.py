@@ -1,0 +1,48 @@
+"""`FeatureGate`: keeps transactions and watches off until every registered process knows them. Pure.
+
+Invariant: a feature that is enabled stays so. From then on the process talks to no node or router that lacks it
+(`Identity.required_features`): an earlier primary would ignore locks, and write without recording its changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from shardkv.control.placement import outdated_processes, upgrade_hint
+from shardkv.errors import InvalidArgument, UnavailableError
+from shardkv.topology.remedies import refusal
+from shardkv.topology.view import Topology
+from shardkv.wire.features import TRANSACTIONS, WATCH
+
+GATED = {TRANSACTIONS: "transactions and snapshots", WATCH: "watches"}
+
+
+class FeatureGate:
+    """The features that one process may use. `on_enabled` gets their bits before they are used, and may raise."""
+
+    def __init__(self, enabled: int = 0, on_enabled: Callable[[int], None] = lambda features: None) -> None:
+        self.enabled = enabled
+        self._on_enabled = on_enabled
+        self._topology = Topology()
+
+    def update(self, topology: Topology) -> None:
+        """Enable the features that all processes of a topology have. It must have a node."""
+        self._topology = topology
+        new = sum(
+            feature
+            for feature in GATED
+            if not self.enabled & feature and topology.members and not outdated_processes(topology, feature)
+        )
+        if new:
+            self._on_enabled(self.enabled | new)
+            self.enabled |= new
+
+    def require(self, feature: int) -> None:
+        """Raise InvalidArgument, with the names of the processes to upgrade, unless a feature is enabled."""
+        if self.enabled & feature:
+            return
+        names = outdated_processes(self._topology, feature)
+        if not names:
+            raise UnavailableError(f"This process has not enabled {GATED[feature]} yet.")
+        message = f"These processes run a version without {GATED[feature]}: {', '.join(names)}."
+        raise refusal(InvalidArgument, message, upgrade_hint(self._topology, feature), detail={"processes": names})

@@ -1,0 +1,246 @@
+"""The frame that commits a transaction, and the payloads of the calls 70 to 75. See PROTOCOL.md.
+
+A commit is a WRITE whose first row has the kind HOME. That row routes the whole frame. The other rows are the writes,
+a CHECK for each key that was only read, and a RANGE for each range that was read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from enum import IntEnum
+from itertools import repeat
+from typing import Annotated
+
+import msgspec
+
+from shardkv.errors import BatchTooLarge, InvalidArgument
+from shardkv.limits import Limits
+from shardkv.units import TTL_MS_MAX, parse_number
+from shardkv.wire.checks import CHECK, DELETE, INCR, PUT, check_keys, check_range, check_values
+from shardkv.wire.frames import KEEP_TTL, SESSION_ID_BYTES, Column, Message, Numbers, Write
+from shardkv.wire.messages import Bounded, IntColumn, Kind, Natural, ShortMessage
+
+HOME, RANGE = int(Kind.HOME), int(Kind.RANGE)
+RANGES_MAX = 100
+"""Maximum number of ranges that a transaction may read."""
+CLIENT_BYTES = 16
+OWNER_BYTES = CLIENT_BYTES + 8
+"""An owner is the random id of a client, followed by a number for one of its calls."""
+LEASE_MS_MAX = 2000
+
+Range = tuple[bytes, bytes | None]
+"""[start, stop); None: no end."""
+Change = tuple[int, bytes, int]
+"""Kind (PUT, DELETE or INCR), value, and `ttl_ms` as in a WRITE."""
+
+_Ranges = Annotated[list[Range], Bounded]
+_Owner = Annotated[bytes, msgspec.Meta(max_length=OWNER_BYTES)]
+_Id = Annotated[bytes, msgspec.Meta(max_length=16)]
+_HOME_BYTE = bytes((HOME,))
+
+
+class ClaimKind(IntEnum):
+    """What a CLAIM asks for. Never renumber."""
+
+    CHECK = 1
+    """Check that all these keys and ranges are as they were read, at one moment."""
+    RESERVATION = 2
+    """Keep other writers away from these keys and ranges, until the owner commits."""
+
+
+class ClaimRequest(Message):
+    """The payload of CLAIM."""
+
+    kind: ClaimKind
+    owner: _Owner
+    """May be empty in a check."""
+    keys: Column
+    """Keys that were read."""
+    expected: IntColumn
+    """In a check: the version of each of `keys`."""
+    exclusive: Column
+    """In a reservation: keys that will be written."""
+    ranges: _Ranges
+    lease_ms: Natural = 0
+    """How long the claims last. A check with 0 is released before it is answered; a router ignores it in a check."""
+    shards: Annotated[list[tuple[int, int]], Bounded] | None = None
+    """To a node: (shard, epoch) pairs, in token order."""
+
+
+class Claimed(Message):
+    tickets: Annotated[list[tuple[int, _Id]], Bounded]
+    """The route and the ticket of each claim that is held now."""
+
+
+class Release(Message):
+    """The payload of RELEASE. The answer is whether all claims of `tickets` were still held."""
+
+    owner: _Owner
+    """Unless it is empty, its reservations end too: on the nodes of `tickets`, or on all if there are none."""
+    tickets: Annotated[list[tuple[int, _Id]], Bounded]
+
+
+class Part(Message):
+    """What a transaction has read and writes in one shard."""
+
+    route: int
+    read_keys: Column = []
+    expected: IntColumn = []
+    ranges: _Ranges = []
+    keys: Column = []
+    kinds: Numbers = []
+    values: Column = []
+    ttl_ms: Numbers = []
+
+
+class Prepare(Message):
+    """The payload of PREPARE. The answer is `Prepared`."""
+
+    attempt: _Id
+    owner: _Owner
+    home_key: bytes
+    parts: Annotated[list[Part], Bounded]
+
+
+class Prepared(Message):
+    tickets: Column
+    """One for each part."""
+
+
+class Finish(Message):
+    attempt: _Id
+    tickets: Annotated[list[tuple[int, _Id | None]], Bounded]
+    """Routes, each with the ticket of the part to apply. nil: discard the parts of the attempt."""
+
+
+class Ask(ShortMessage):
+    """The payload of ASK. The answer is whether the attempt is running or has committed."""
+
+    route: int
+    attempt: _Id
+
+
+def commit_frame(
+    changes: Mapping[bytes, Change], reads: Mapping[bytes, int], ranges: Sequence[Range] = (), owner: bytes = b""
+) -> Write:
+    """Create the frame that commits at least one change, without a write id.
+
+    `reads`: the version of each key that was read, also of those found in `ranges`. `owner`: if it has reservations.
+    """
+    checked = [key for key in reads if key not in changes]
+    ranges = [(start, stop) for start, stop in ranges if stop is None or start < stop]
+    kinds, values, ttls = zip(*changes.values(), strict=True)
+    rest = len(checked) + len(ranges)
+    return Write(
+        id=0,
+        clock=0,
+        ctx=0,
+        deadline_ms=None,
+        sessions=None,
+        numbers=0,
+        kinds=bytes([HOME, *kinds, *[CHECK] * len(checked), *[RANGE] * len(ranges)]),
+        keys=[min(changes), *changes, *checked, *(start for start, _ in ranges)],
+        values=[owner, *values, *[b""] * len(checked), *(stop or b"" for _, stop in ranges)],
+        ttl_ms=[0, *ttls, *[0] * rest] if any(ttls) else 0,
+        expected=[None, *map(reads.get, [*changes, *checked]), *[None] * len(ranges)] if reads else None,
+    )
+
+
+def is_commit(write: Write) -> bool:
+    """Return whether a frame commits a transaction."""
+    return isinstance(write.kinds, bytes) and write.kinds[:1] == _HOME_BYTE
+
+
+def rows_of(commit: Write) -> Iterator[tuple[int, bytes, bytes, int, int | None]]:
+    """Return kind, key, value, TTL and expected version of each row after the first."""
+    assert isinstance(commit.kinds, bytes)
+    ttls = commit.ttl_ms if isinstance(commit.ttl_ms, list) else repeat(commit.ttl_ms)
+    rows = zip(commit.kinds, commit.keys, commit.values, ttls, commit.expected or repeat(None), strict=False)
+    next(rows)
+    return rows
+
+
+def check_commit(commit: Write, limits: Limits) -> Part:
+    """Check a frame that `is_commit`, in place of `check_write`, and return its contents. Raises RequestError."""
+    _check_shape(commit, limits)
+    whole = Part(0)
+    for kind, key, value, ttl_ms, version in rows_of(commit):
+        if kind == RANGE:
+            whole.ranges.append((key, value or None))
+            continue
+        if version is not None:
+            whole.read_keys.append(key)
+            whole.expected.append(version)
+        if kind == CHECK and version is None:
+            raise InvalidArgument("A write has a check without the version that its key must have.")
+        if kind != CHECK:
+            _check_change(kind, value, ttl_ms)
+            whole.keys.append(key)
+            whole.kinds.append(kind)
+            whole.values.append(value)
+            whole.ttl_ms.append(ttl_ms)
+    written = set(whole.keys)
+    if len(written) < len(whole.keys) or commit.keys[0] not in written:
+        raise InvalidArgument("A transaction must write its home key, and no key twice.")
+    if min(whole.expected, default=0) < 0:
+        raise InvalidArgument("A transaction expects a negative version.")
+    _check_sizes([*written.union(whole.read_keys)], whole.ranges, limits)
+    check_values(whole.values, limits)
+    return whole
+
+
+def _check_shape(commit: Write, limits: Limits) -> None:
+    count = len(commit.keys)
+    columns = (commit.kinds, commit.values, commit.ttl_ms, commit.expected)
+    if commit.apart or any(isinstance(column, bytes | list) and len(column) != count for column in columns):
+        raise InvalidArgument("The columns of a transaction must have the same length, and its rows cannot be apart.")
+    if count > 2 * limits.operations_max + RANGES_MAX + 1:
+        raise _too_many(count - 1, "keys", "operations_max", limits.operations_max)
+    session, number = commit.sessions, commit.numbers
+    if session is not None and not (
+        isinstance(session, bytes) and len(session) == SESSION_ID_BYTES and isinstance(number, int) and number > 0
+    ):
+        raise InvalidArgument(f"The id of a write is a session of {SESSION_ID_BYTES} bytes and a number from 1.")
+    if len(commit.values[0]) not in (0, OWNER_BYTES):
+        raise InvalidArgument(f"The owner of a transaction has {OWNER_BYTES} bytes, or none.")
+
+
+def _check_change(kind: int, value: bytes, ttl_ms: int) -> None:
+    if kind == DELETE:
+        if value or ttl_ms:
+            raise InvalidArgument("A write has a delete with a value or a TTL.")
+    elif kind not in (PUT, INCR):
+        raise InvalidArgument("A transaction can only put, delete and increment.")
+    elif not KEEP_TTL - TTL_MS_MAX <= ttl_ms <= TTL_MS_MAX:
+        raise InvalidArgument(f"A TTL must be from 1 to {TTL_MS_MAX} milliseconds, not {ttl_ms}.")
+    elif kind == INCR and parse_number(value) is None:
+        raise InvalidArgument("The amount of an increment must be a 64-bit integer in decimal.")
+
+
+def check_claim(claim: ClaimRequest, limits: Limits) -> None:
+    """Check the payload of a CLAIM. Raises RequestError."""
+    _check_sizes([*{*claim.keys, *claim.exclusive}], claim.ranges, limits)
+    if claim.kind is ClaimKind.CHECK and (len(claim.expected) != len(claim.keys) or claim.exclusive):
+        raise InvalidArgument("A check has a version for each of its keys, and no exclusive keys.")
+    if len(claim.owner) != OWNER_BYTES and (claim.owner or claim.kind is ClaimKind.RESERVATION):
+        raise InvalidArgument(f"The owner of a claim has {OWNER_BYTES} bytes.")
+    if claim.lease_ms > LEASE_MS_MAX:
+        raise InvalidArgument(f"A claim lasts at most {LEASE_MS_MAX} ms, not {claim.lease_ms}.")
+
+
+def _check_sizes(keys: Sequence[bytes], ranges: Sequence[Range], limits: Limits) -> None:
+    if len(keys) > limits.operations_max:
+        raise _too_many(len(keys), "keys", "operations_max", limits.operations_max)
+    if len(ranges) > RANGES_MAX:
+        raise _too_many(len(ranges), "ranges", "ranges_max", RANGES_MAX)
+    check_keys(keys, limits)
+    for start, stop in ranges:
+        check_range(start, stop, limits)
+
+
+def _too_many(count: int, what: str, name: str, limit: int) -> BatchTooLarge:
+    return BatchTooLarge(
+        f"A transaction has {count} {what}; the limit {name} is {limit}. Nothing was written.",
+        detail={"count": count, "limit": limit, "name": name},
+        hint="Split it into several transactions.",
+    )
