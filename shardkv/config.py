@@ -159,12 +159,19 @@ class EngineSection:
     """Size at which the manifest is replaced by a new one. Keep the default."""
 
 
+READ_LEASE_MS_MAX = 100
+"""A longer lease would gain little, and delay failovers."""
+
+
 class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     """The node program."""
 
     fence_abort_ms: Annotated[int, msgspec.Meta(ge=100, le=600_000)] = 2_000
     replication_log_bytes: BytesOrNone = 1024 * MIB
     replication_log_ms: Annotated[int, msgspec.Meta(ge=0)] = 3_600_000
+    read_lease_ms: Annotated[int, msgspec.Meta(ge=0, le=READ_LEASE_MS_MAX)] = 0
+    """For how long one round trip to the followers confirms further reads. 0: each read needs its own, and no guarantee
+    depends on the speed of clocks. See docs/replication.md."""
 
 
 class RouterSection(msgspec.Struct, frozen=True, kw_only=True):

@@ -38,6 +38,14 @@ def _unsupported(what: str) -> OSError:
     return OSError(errno.ENOTSUP, f"this system has no {what}")
 
 
+_UPTIME_CLOCK: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
+
+
+def uptime_s() -> float:
+    """Return the time on a clock that never steps. Unlike `time.monotonic`, it runs while the machine is suspended."""
+    return time.monotonic() if _UPTIME_CLOCK is None else time.clock_gettime(_UPTIME_CLOCK)
+
+
 # Files
 
 O_NOFOLLOW: int = getattr(os, "O_NOFOLLOW", 0)

@@ -48,6 +48,9 @@ class Replicas(Protocol):
     def propose(self, tablets: set[int], rows: list[RowsEntry], done: Callable[[set[int]], None]) -> None:
         """Replicate and apply the rows that were just sequenced. `done` gets the tablets with an unknown outcome."""
 
+    def is_leased(self, tablets: set[int]) -> bool:
+        """Return whether leases show that this node is still the primary of these tablets."""
+
     def confirm(self, tablets: set[int], done: Callable[[bool], None]) -> None:
         """Check that this node is still the primary of these tablets."""
 

@@ -2,7 +2,7 @@
 
 Two things can hold them back (P7 and P14 of replication/REPLICATION.md):
   - For a replicated shard, the reply is computed first, and sent once the followers have confirmed that this node is
-    still the primary. All replies of a tick share one round trip.
+    still the primary. All replies of a tick share one round trip. Gets and scans need none while it holds leases.
   - A write that is not applied yet may depend on a row that has expired since, as the extension of a lock does. A read
     would find the key gone, and a later one would find it again. So the read is repeated after that write.
 """
@@ -55,15 +55,28 @@ class ReadGate:
         """Answer a read with what was just read from these tablets."""
         if self.is_too_early(tablets):
             self._committer.after_group(partial(self._repeat, [incoming]))
+        elif self._is_leased(tablets):
+            incoming[0].answer(reply)
         else:
             self._send((incoming, reply, sum(map(len, filter(None, reply.values)))), tablets)
 
-    def answer_call(self, incoming: Incoming, payload: Any, tablets: Collection[int], size: int = 0) -> None:
-        """Answer a call, after a round trip to the followers that starts later than this call. No clock replaces it.
+    def answer_call(
+        self, incoming: Incoming, payload: Any, tablets: Collection[int], size: int = 0, *, by_lease: bool = False
+    ) -> None:
+        """Answer a call, after a round trip to the followers that starts later than this call.
 
-        Requires: the tablets are still served, and none of its steps was too early.
+        `by_lease`: read leases may replace that. Requires: the tablets are still served, and none of its steps was too
+        early.
         """
-        self._send((incoming, Answer(incoming[1].id, 0, payload), size), tablets)
+        reply = Answer(incoming[1].id, 0, payload)
+        if by_lease and self._is_leased(tablets):
+            incoming[0].answer(reply)
+        else:
+            self._send((incoming, reply, size), tablets)
+
+    def _is_leased(self, tablets: Collection[int]) -> bool:
+        replicated = self._committer.replicated.intersection(tablets)
+        return bool(replicated) and self._committer.replicas.is_leased(replicated)
 
     def _send(self, held: _Held, tablets: Collection[int]) -> None:
         replicated = self._committer.replicated.intersection(tablets)

@@ -70,7 +70,7 @@ class Replication:
         self._context, self._identity, self._settings = context, identity, settings
         self.storage = self._open_log()
         self.storage.on_failure = lambda error: on_fatal(context.store.health.poison(error))
-        self.host = NodeHost(context, self.storage)
+        self.host = NodeHost(context, self.storage, settings.read_lease_ms)
         self.core = self.host.core
         self._node = self.core.node
         self._snapshots = SnapshotSource(context, self._node)
@@ -266,6 +266,8 @@ class Replication:
         chains = [storage.chains[tablet] for tablet in tablets]
         self._context.ownership.expect([chain.shard for chain in chains], _SWITCH)
         failpoint("target.committed")
+        while any(self.core.leases.forbid(chain.shard) for chain in chains):
+            await asyncio.sleep(POLL_INTERVAL_S)
         await self.apply_through({chain: chain.end for chain in chains})
         storage.engine.next_version(max(chain.end.version for chain in chains))
         await self._context.synced()

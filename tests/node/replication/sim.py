@@ -30,7 +30,8 @@ CONNECTION_TIMEOUT_S = 3
 class Simulation:
     """The network, the metadata store and the clock."""
 
-    def __init__(self, seed, *, nodes=3, starts=(b"",), copies=3):
+    def __init__(self, seed, *, nodes=3, starts=(b"",), copies=3, lease_ms=0):
+        self.lease_ms = lease_ms
         self.random = random.Random(seed)
         self.unique = itertools.count(1).__next__
         self.now, self.events, self.counts = 0.0, [], Counter()
@@ -127,9 +128,11 @@ class Simulation:
 class Storm(Simulation):
     """Random clients, faults and changes."""
 
-    def __init__(self, seed):
+    def __init__(self, seed, lease_ms=0):
         nodes, copies = [(3, 3), (4, 3), (5, 3), (5, 3), (5, 5), (3, 1)][seed % 6]
-        super().__init__(seed, nodes=nodes, starts=(b"", b"c", b"e")[: 2 + seed // 6 % 2], copies=copies)
+        super().__init__(
+            seed, nodes=nodes, starts=(b"", b"c", b"e")[: 2 + seed // 6 % 2], copies=copies, lease_ms=lease_ms
+        )
 
     def run(self):
         for action, interval_s in ((self.request, 0.1), (self.fault, 1), (self.change, 1), (self.disk_fault, 2)):

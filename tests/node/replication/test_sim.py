@@ -34,6 +34,11 @@ def test_random_faults_and_changes_lose_nothing(seeds):
     }
 
 
+@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 120), marks=pytest.mark.long)], ids=str)
+def test_random_faults_with_leases_that_outlast_a_takeover(seeds):
+    assert sum((Storm(seed, lease_ms=2500).run() for seed in seeds), Counter())["leased reads"]
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("rule", MUTANTS)
 def test_a_missing_rule_is_noticed(rule, monkeypatch):

@@ -71,6 +71,10 @@ class Replicate(Message):
     following: list[int] = []
     """Shards for which the sender has a new tablet. Their primary need not wait for its next heartbeat."""
     disk: DiskState = WELL
+    lease_ms: int = 0
+    """Asks the follower not to serve these shards for this long (L3)."""
+    released: list[int] = []
+    """The routes (shard and epoch) of epochs that have ended at the sender, with their leases (L5)."""
 
 
 class Replicated(Message):
@@ -82,3 +86,5 @@ class Replicated(Message):
     """Why the whole request was refused; then there are no shards."""
     leaving: bool = False
     disk: DiskState = WELL
+    lease_ms: int = 0
+    """The lease that it has granted for the shards that are SYNCED or have a MISMATCH."""
