@@ -55,7 +55,7 @@ class Limits:
     output_timeout_ms: Count = 30_000
     """Time after which a connection is closed if the peer reads nothing of its replies."""
     idle_timeout_ms: Count = 300_000
-    """Time after which an idle connection is closed."""
+    """Time after which an idle connection is closed. For Redis and JSON connections, only if it is not the default."""
     silence_timeout_ms: Count = 10_000
     """Time after which a connection is reopened if the peer owes an answer and does not even answer a ping. Increase it
     for links slower than about a megabyte per second."""

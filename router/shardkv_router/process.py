@@ -28,10 +28,13 @@ from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, Op, decode_any
 from shardkv_router.forwarding import Forwarder
+from shardkv_router.key_counts import KeyCounts
 from shardkv_router.node_calls import NodeLinks
 from shardkv_router.protocols.backend import Backend
 from shardkv_router.protocols.cursors import Cursors
 from shardkv_router.protocols.recognizer import Recognizer
+from shardkv_router.protocols.redis.server import RedisServer
+from shardkv_router.ranges import Ranges
 from shardkv_router.registration import register_router, sign_off_router
 from shardkv_router.scanner import Scanner
 from shardkv_router.service import RouterService
@@ -65,14 +68,17 @@ class RouterProcess:
         self._links = NodeLinks(me=self.me, limits=settings.limits, on_usable=lambda: self._forwarder.retry_parked())
         self._forwarder = Forwarder(self._links, settings.options)
         scanner = Scanner(self._links, self._forwarder, settings.options)
-        self._protocols = Backend(settings.options, self._meta, Cursors(self.me))
+        timeout_s = settings.options.command_timeout_ms / 1000
+        key_counts = KeyCounts(Ranges(self._forwarder), scanner, lambda: self._topology, timeout_s)
+        redis = RedisServer(self.me, lambda: self._topology, settings.limits, key_counts)
+        self._protocols = Backend(settings.options, self._meta, Cursors(self.me), redis)
         self._service = RouterService(
             self._forwarder,
             scanner,
             settings.limits,
             self._status,
             lambda request, timeout_s: self._meta.admin(request, timeout_s=timeout_s),
-            more={Op.METRICS: self._answer_metrics, Op.CURSOR: self._protocols.cursors.answer},
+            more={Op.METRICS: self._answer_metrics, Op.CURSOR: self._protocols.cursors.answer, Op.REDIS: redis.answer},
         )
         self._server = Server(self._service, me=self.me, limits=settings.limits, requires_users=settings.requires_users)
         self._server.service_unready = lambda: "" if self._placed.is_set() else "Waiting for metadata and nodes."

@@ -188,7 +188,7 @@ class Meter:
         return ProcessMetrics(
             started_ms=self._started_ms,
             cpu_s=process_time(),
-            resident_bytes=_resident_bytes(),
+            resident_bytes=resident_bytes(),
             connections=connections,
             operations=self._operations,
             errors=dict(self._errors),
@@ -201,7 +201,7 @@ class Meter:
         )
 
 
-def _resident_bytes() -> int:
+def resident_bytes() -> int:
     import psutil  # only a process that is monitored pays for it
 
     return int(psutil.Process().memory_info().rss)

@@ -288,6 +288,11 @@ class ServerConnection(asyncio.Protocol, ABC):
         if self._transport is not None:
             self._transport.abort()
 
+    @property
+    def _may_stay_idle(self) -> bool:
+        """Whether `idle_timeout_ms` does not apply."""
+        return False
+
     def sweep(self, now: float) -> None:
         """Close the connection if its peer stalls or is idle, and answer requests past their deadline.
 
@@ -307,7 +312,11 @@ class ServerConnection(asyncio.Protocol, ABC):
             self._reject_peer(RemoteProtocolError(f"No hello came within {limits.hello_timeout_ms} ms."))
         elif (now - stalls.send_progress_at) * 1000 > limits.frame_timeout_ms:
             self._reject_peer(RemoteProtocolError(f"A frame was not complete within {limits.frame_timeout_ms} ms."))
-        elif not self._requests.by_id and (now - self._received_at) * 1000 > limits.idle_timeout_ms:
+        elif (
+            not self._requests.by_id
+            and (now - self._received_at) * 1000 > limits.idle_timeout_ms
+            and not self._may_stay_idle
+        ):
             self.close()
         elif not self._requests.by_id:
             self._requests.clear()  # a dict never shrinks, and there may be thousands of idle connections

@@ -58,7 +58,7 @@ class Cursors:
 
     def add(self, keyspace: str, position: bytes) -> int:
         """Return a new cursor, never 0, for the key at which a scan continues."""
-        cursor = _tag(self._me().name) << RANDOM_BITS | int.from_bytes(os.urandom(8)) >> 64 - RANDOM_BITS
+        cursor = router_tag(self._me().name) << RANDOM_BITS | int.from_bytes(os.urandom(8)) >> 64 - RANDOM_BITS
         self._unused.add(keyspace, cursor, position)
         return cursor
 
@@ -77,7 +77,7 @@ class Cursors:
     async def fetch(self, topology: Topology, keyspace: str, cursor: int) -> bytes | None:
         """Return the position of another router's cursor; None if that router does not know it or does not answer."""
         for name, router in topology.routers.items():
-            if _tag(name) != cursor >> RANDOM_BITS or name == self._me().name:
+            if router_tag(name) != cursor >> RANDOM_BITS or name == self._me().name:
                 continue
             channel = Channel([router.address], me=self._me, expected=Identity("router", name))
             channel.start()
@@ -92,5 +92,6 @@ class Cursors:
         return None
 
 
-def _tag(name: str) -> int:
+def router_tag(name: str) -> int:
+    """Return a hash of 16 bits, never 0."""
     return 1 + xxh3_64_intdigest(name.encode()) % 0xFFFF

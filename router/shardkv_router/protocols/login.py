@@ -23,6 +23,20 @@ class PeerLogin:
         """Whether the peer may do nothing before it logs in. Never true without `guard.checks_all`."""
         return self.guard.rights_of(self._peer) is None
 
+    @property
+    def user(self) -> str:
+        return self._peer.user
+
+    @property
+    def may_monitor(self) -> bool:
+        rights = self.guard.rights_of(self._peer)
+        return rights is not None and "monitor" in rights.everywhere
+
+    def prefixes(self, right: str, keyspace: str) -> tuple[bytes, ...]:
+        """Return the prefixes of the keys that the peer may read or write."""
+        rights = self.guard.rights_of(self._peer)
+        return () if rights is None else rights.prefixes(right, keyspace)
+
     def check_write(self, keyspace: str, keys: Sequence[bytes]) -> None:
         """Raise AuthError if the peer's grants lack one of these keys.
 

@@ -31,7 +31,7 @@ from shardkv_router.protocols.login import PeerLogin
 from shardkv_router.protocols.redis.parser import LINE_BYTES_MAX
 from shardkv_router.protocols.redis.session import RedisSession
 from shardkv_router.protocols.redis.table import is_redis_command
-from shardkv_router.protocols.text_connection import TextConnection
+from shardkv_router.protocols.text_connection import TextConnection, may_stay_idle
 from shardkv_router.protocols.wire_v1 import WireV1Connection
 
 Kind = Literal["wire", "wire_v1", "redis", "json_lines", "http", "tls"]
@@ -125,6 +125,10 @@ class Recognizer(FrameConnection):
         """
         options = self._backend.options
         return (options.redis or options.json_lines) and self.limits.hello_timeout_ms == DEFAULT_LIMITS.hello_timeout_ms
+
+    @property
+    def _may_stay_idle(self) -> bool:
+        return self._may_be_silent and may_stay_idle(self._server, self.handshake)
 
     def sweep(self, now: float) -> None:
         if not self._start.strip() and self._may_be_silent:

@@ -29,6 +29,7 @@ GETSET key value, GETDEL key, GETEX key, GETEX key flag, GETEX key EX s, GETEX k
 STRLEN key, GETRANGE key index index, INCR key, DECR key, INCRBY key number, DECRBY key number, INCRBYFLOAT key float,
 DEL key, DEL key key key, UNLINK key key, EXISTS key key, TOUCH key key, TYPE key, EXPIRE key s, PEXPIRE key ms,
 EXPIRE key s condition, EXPIREAT key at, PEXPIREAT key pat condition flag, TTL key, TTL key, PTTL key, PERSIST key,
+SETRANGE key index value, COPY tagged tagged, COPY tagged tagged REPLACE, EXPIRETIME key, PEXPIRETIME key,
 PING, PING value, ECHO value, NOTHING tagged number"""
 OTHERS = """KEYS pattern, KEYS pattern, DBSIZE, EXEC, DISCARD, UNWATCH, SELECT 16, SELECT y, CLIENT GETNAME, HELLO 4,
 CLIENT SETNAME key, AUTH key, AUTH key key, SCAN y, SCAN 0 COUNT 0, FLUSHDB, CONFIG GET databases, MEMORY USAGE none"""

@@ -15,6 +15,7 @@ from shardkv.config import RouterSection
 from shardkv.errors import Draining, OutcomeUnknown, Overloaded, ShardUnavailable
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.wire.frames import Read, Write, Written, problem, refused
+from shardkv.wire.redis import RedisTotals
 from shardkv_router.protocols.redis.session import RedisSession
 from shardkv_router.protocols.redis.transaction import Transaction
 from tests.router.protocols.conftest import FAST
@@ -22,6 +23,12 @@ from tests.router.protocols.peers import RedisPeer, needs, pack
 from tests.worlds.cluster import cluster_world, until
 
 KEYS = [f"key{number}" for number in range(20)]
+
+
+def backend():
+    return SimpleNamespace(
+        connection_ids=iter([1]), options=RouterSection(), redis=SimpleNamespace(totals=RedisTotals())
+    )
 
 
 @pytest.mark.parametrize(
@@ -39,7 +46,7 @@ KEYS = [f"key{number}" for number in range(20)]
 def test_loading_means_that_the_pipeline_may_be_sent_again(commands, error, code):
     """The first row of each write fails."""
     login = SimpleNamespace(guard=SimpleNamespace(checks_all=False))
-    session = RedisSession(SimpleNamespace(connection_ids=iter([1]), options=RouterSection()), DEFAULT_LIMITS, login)
+    session = RedisSession(backend(), DEFAULT_LIMITS, login)
     session.buffer += b"".join(map(pack, commands))
     steps = session.next_command(at_end=False)
     with pytest.raises(StopIteration) as end:
@@ -53,7 +60,7 @@ def test_a_read_beside_a_write_is_not_retried_if_the_pipeline_pauses_inside_a_co
     answers = {Read: refused(0, 0, Overloaded("Failed.")), Write: Written(0, 0, sums=[1])}
     first, second = map(pack, commands)
     for at in range(1, len(second)):
-        session, replies = RedisSession(SimpleNamespace(connection_ids=iter([1])), DEFAULT_LIMITS, login), b""
+        session, replies = RedisSession(backend(), DEFAULT_LIMITS, login), b""
         for piece in (first + second[:at], second[at:]):
             session.buffer += piece
             while (steps := session.next_command(at_end=False)) is not None:

@@ -37,7 +37,7 @@ def test_the_first_valid_write_creates_a_database_for_all_routers(world):
         other.send(pack("INCR n"))
         assert one.pipeline("MULTI", *(f"INCR {key}" for key in SPREAD), "EXEC")[-1] == [1] * 8
         assert other.read() == 1
-        assert b"db9:keys=9\r\n" in other("INFO keyspace")
+        assert b"db9:keys=9,expires=0,avg_ttl=0\r\n" in other("INFO keyspace")
 
 
 def test_a_lock_is_renewed_and_released_only_by_its_holder(redis):
@@ -124,8 +124,8 @@ def test_an_invalid_key_fails_alone_in_its_run(redis):
 
 
 def test_commands_before_the_end_of_input_or_a_protocol_error_are_answered(world, redis):
-    redis.send(pack("INCR n") + b"INCR n\r\n")
-    assert redis.stream.read() == b":1\r\n-ERR Protocol error: expected '*', got 'I'\r\n"
+    redis.send(pack("INCR n") + b"INCR n\r\nPOST / HTTP/1.1\r\nINCR n\r\n")
+    assert redis.stream.read() == b":1\r\n:2\r\n-ERR Protocol error: this port does not speak HTTP\r\n"
     with RedisPeer(world.address) as peer:
         peer.send(b'select 1\nset a "x\\x41 y"\nget a\n')
         peer.socket.shutdown(socket.SHUT_WR)

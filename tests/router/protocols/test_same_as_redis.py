@@ -27,6 +27,8 @@ def comparable(command, reply):
     name = command[0].upper()
     if name in ("TTL", "PTTL") and isinstance(reply, int) and reply > 0:
         return round(reply / STEP_S / (1000 if name == "PTTL" else 1))
+    if name in ("EXPIRETIME", "PEXPIRETIME") and isinstance(reply, int) and reply > 0:
+        return round((reply / (1000 if name == "PEXPIRETIME" else 1) - time.time()) / STEP_S)
     return sorted(reply) if name == "KEYS" and isinstance(reply, list) else reply
 
 

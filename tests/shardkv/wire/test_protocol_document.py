@@ -40,6 +40,7 @@ from shardkv.wire.frames import (
 )
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Count, Kind, Op, raw
+from shardkv.wire.redis import RedisRequest
 from shardkv_node.changes.replica_changes import ChangeReady, ChangeStep
 from shardkv_node.replication import snapshots
 from shardkv_node.replication.comparing import CompareProgress, CompareStep
@@ -118,6 +119,7 @@ PAYLOADS: dict[str, tuple[type[Message] | None, type[Message] | None]] = {
     "COMPACT": (messages.Compact, messages.CompactReply),
     "METRICS": (None, None),
     "CURSOR": (messages.CursorRequest, None),
+    "REDIS": (RedisRequest, None),
     "COMPARE": (Compare, None),
     "COMPARE_STEP": (CompareStep, CompareProgress),
     "META_READ": (messages.MetaRead, messages.MetaEntries),

@@ -1,15 +1,15 @@
-"""The state of a Redis client, and the commands about its connection and about the server."""
+"""The state of a Redis client, and the commands about its connection."""
 
 from __future__ import annotations
 
 import re
-from contextlib import suppress
+from math import ceil
 from time import time_ns
 from typing import Any
 
-from shardkv import __version__
 from shardkv.errors import AuthError
 from shardkv.limits import Limits
+from shardkv.transport.address import format_address
 from shardkv_router.protocols.backend import Backend
 from shardkv_router.protocols.login import PeerLogin
 from shardkv_router.protocols.redis.database import DATABASES, Database
@@ -17,28 +17,24 @@ from shardkv_router.protocols.redis.multi import Multi
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.patterns import Pattern
 from shardkv_router.protocols.redis.replies import OK, SYNTAX, RedisError, Verbatim, shown, to_integer, wrong_arity
-from shardkv_router.protocols.redis.scans import dbsize
-from shardkv_router.protocols.steps import Steps
+from shardkv_router.protocols.steps import Steps, wait_for
+from shardkv_router.protocols.text_connection import TextConnection, idle_timeout_ms
 
 REDIS_VERSION = "7.0.15"
 """The version whose replies these follow. Clients choose their commands by it."""
 CONFIG_PATTERNS_MAX = 64
 
 _NAME = re.compile(rb"[!-~]{0,1024}")
-_SECTIONS = {
-    "Server": [f"redis_version:{REDIS_VERSION}", f"shardkv_version:{__version__}", "redis_mode:standalone"],
-    "Memory": ["maxmemory:0", "maxmemory_policy:noeviction"],
-    "Persistence": ["loading:0"],
-    "Replication": ["role:master"],
-    "Cluster": ["cluster_enabled:0"],
-}
 
 
 class Client:
     """What a connection has selected and announced."""
 
+    link: TextConnection
+
     def __init__(self, backend: Backend, limits: Limits, login: PeerLogin) -> None:
         self.login = login
+        self.server = backend.redis
         self.id = next(backend.connection_ids)
         self.db = Database(backend, limits, login, 0)
         self.multi = Multi(limits)
@@ -122,10 +118,44 @@ class Client:
         self.labels[label] = text
         return OK
 
-    def describe(self, words: Words) -> Verbatim:
-        """CLIENT INFO"""
-        labels = b" ".join(map(b"=".join, self.labels.items()))
-        return Verbatim(b"id=%d %b db=%d resp=%d\n" % (self.id, labels, self.db.number, self.protocol))
+    def description(self) -> bytes:
+        """Return the line of CLIENT INFO and CLIENT LIST."""
+        link, multi = self.link, self.multi
+        fields = {
+            "id": self.id,
+            "addr": format_address(*link.remote_address),
+            "laddr": format_address(*link.local_address),
+            "name": self.labels[b"name"].decode(),
+            "age": int(link.age_s),
+            "idle": int(link.idle_s),
+            "flags": "x" if multi.is_open else "N",
+            "db": self.db.number,
+            "sub": 0,
+            "psub": 0,
+            "multi": multi.queued_count if multi.is_open else -1,
+            "user": self.login.user or "default",
+            "resp": self.protocol,
+            "lib-name": self.labels[b"lib-name"].decode(),
+            "lib-ver": self.labels[b"lib-ver"].decode(),
+            "router": self.server.me().name,
+        }
+        return " ".join(f"{name}={value}" for name, value in fields.items()).encode() + b"\n"
+
+    def list_clients(self, words: Words) -> Steps[Verbatim]:
+        """CLIENT LIST [TYPE type | ID id [id ...]]. Without the right `monitor`, only the user's own connections."""
+        option, ids = words[2].upper() if len(words) > 2 else b"", None
+        if option == b"TYPE" and len(words) == 4:
+            if words[3].lower() not in (b"normal", b"master", b"replica", b"slave", b"pubsub"):
+                raise RedisError(f"Unknown client type '{shown(words[3])}'")
+            if words[3].lower() != b"normal":
+                return Verbatim()
+        elif option == b"ID" and len(words) > 3:
+            ids = {b"id=%d" % to_integer(word, "Invalid client ID") for word in words[3:]}
+        elif len(words) > 2:
+            raise RedisError(SYNTAX)
+        clients = yield from wait_for(self.server.all_clients)
+        lines = [line for user, line in clients if user == self.login.user or self.login.may_monitor]
+        return Verbatim(b"".join(line for line in lines if ids is None or line.partition(b" ")[0] in ids))
 
     def config_get(self, words: Words) -> dict[bytes, bytes]:
         """CONFIG GET pattern [pattern ...]: the settings that tools ask for."""
@@ -137,27 +167,14 @@ class Client:
             b"databases": b"%d" % DATABASES,
             b"maxmemory": b"0",
             b"maxmemory-policy": b"noeviction",
-            b"timeout": b"%d" % (self.db.limits.idle_timeout_ms // 1000),
+            b"timeout": b"%d" % (ceil(idle_timeout_ms(self.db.limits) / 1000)),
+            b"maxclients": b"%d" % self.db.limits.connections_max,
         }
         return {name: settings[name] for word in words[2:] for name in Pattern(word.lower()).select(list(settings))}
 
 
 def no_login() -> RedisError:
     return RedisError("Authentication required.", "NOAUTH")
-
-
-def info(db: Database, words: Words) -> Steps[Verbatim]:
-    """INFO [section ...]. Clients send it when they connect, so only INFO KEYSPACE counts keys."""
-    wanted = {shown(word).title() for word in words[1:]}
-    everything = not wanted or wanted & {"All", "Default", "Everything"}
-    sections = {name: lines for name, lines in _SECTIONS.items() if everything or name in wanted}
-    if "Keyspace" in wanted:
-        sections["Keyspace"] = []
-        for number in range(DATABASES):
-            with suppress(AuthError):
-                if size := (yield from dbsize(Database(db.backend, db.limits, db.login, number), words)):
-                    sections["Keyspace"].append(f"db{number}:keys={size}")
-    return Verbatim("\r\n".join("\r\n".join([f"# {name}", *lines, ""]) for name, lines in sections.items()).encode())
 
 
 def ping(_: object, words: Words) -> bytes | str:

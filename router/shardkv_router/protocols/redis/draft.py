@@ -42,6 +42,10 @@ class Draft:
         """Groups of keys that must each be in one shard."""
         self._read_bytes = 0
 
+    @property
+    def value_bytes_max(self) -> int:
+        return self._limits.value_bytes_max
+
     def peek(self, key: bytes) -> Row:
         """Return the state of a key. If it exists, its value may be left empty."""
         row = self.changes.get(key)

@@ -67,3 +67,11 @@ def ttl(draft: Draft, words: Words) -> int:
     """TTL key"""
     ttl_ms = pttl(draft, words)
     return ttl_ms if ttl_ms < 0 else (ttl_ms + 500) // 1000
+
+
+def expiretime(draft: Draft, words: Words) -> int:
+    """EXPIRETIME, PEXPIRETIME key"""
+    ttl_ms = pttl(draft, words)
+    if ttl_ms < 0:
+        return ttl_ms
+    return (draft.now_ms + ttl_ms + 500) // 1000 if words[0].upper() == b"EXPIRETIME" else draft.now_ms + ttl_ms

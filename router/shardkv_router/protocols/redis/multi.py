@@ -33,6 +33,10 @@ class Multi:
         self._watch_failed = False
         return OK
 
+    @property
+    def queued_count(self) -> int:
+        return len(self._queued)
+
     def begin(self) -> str:
         if self.is_open:
             raise RedisError("MULTI calls can not be nested")

@@ -1,7 +1,7 @@
 """Splits the bytes from a Redis client into commands, each a sequence of words. Pure.
 
     command = "*" count CRLF ("$" length CRLF bytes CRLF)*
-            | words LF                                       inline, as typed; only before the first "*"
+            | words LF                                       inline, as typed
 
 Invariants: a count or length past its limit is refused from the header alone. A value is copied once, however it
 arrives. One call parses about WINDOW_BYTES, or one long word. The commands before an error are returned first.
@@ -44,7 +44,6 @@ class Parser:
         self._window_bytes = min(WINDOW_BYTES, self._word_bytes_max, limits.frame_bytes_max // 8)
         self._words: list[bytes] = []
         self._missing_words = 0
-        self._allows_inline = True
 
     @property
     def has_more(self) -> bool:
@@ -89,7 +88,6 @@ class Parser:
         except IndexError:
             return []
         del self.buffer[: len(window) - len(rest)]
-        self._allows_inline = False
         return [words] if commands == 1 else list(zip(*[iter(words)] * count, strict=True))
 
     def _take_line(self, at: int, commands: list[Words]) -> int | None:
@@ -101,7 +99,7 @@ class Parser:
                 return None
             if header[0] > WORDS_MAX:
                 raise _error("invalid multibulk length")
-            self._missing_words, self._allows_inline = max(0, header[0]), False
+            self._missing_words = max(0, header[0])
             return header[1]
         end = buffer.find(b"\n", at, at + LINE_BYTES_MAX)
         if end < 0:
@@ -109,8 +107,6 @@ class Parser:
                 raise _error("too big inline request")
             return None
         if line := bytes(buffer[at:end]).strip():
-            if not self._allows_inline:
-                raise _error(f"expected '*', got {chr(line[0])!a}")
             commands.append(_split_inline(line))
         return end + 1
 

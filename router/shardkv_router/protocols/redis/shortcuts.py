@@ -9,9 +9,10 @@ from shardkv.errors import InvalidNumber
 from shardkv.units import format_number
 from shardkv.wire.checks import DELETE, EXPIRE, INCR, check_keys
 from shardkv.wire.frames import KEEP_TTL, WANT_EXISTED, Write
-from shardkv_router.protocols.redis import expiry
+from shardkv_router.protocols.redis import expiry, strings
 from shardkv_router.protocols.redis.counters import amount_of
-from shardkv_router.protocols.redis.database import Database
+from shardkv_router.protocols.redis.database import DATABASES, Database
+from shardkv_router.protocols.redis.draft import Draft, Row
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.replies import NOT_AN_INTEGER, OVERFLOW, RedisError
 from shardkv_router.protocols.redis.transaction import OnDraft, Transaction
@@ -62,3 +63,19 @@ def expire(db: Database, words: Words) -> Steps[Any]:
         return (yield from delete(db, words[:2]))
     write = Write(0, 0, 0, None, None, 0, EXPIRE, [words[1]], [b""], want=WANT_EXISTED, ttl_ms=ttl_ms)
     return checked((yield from db.send(write))).existed[0]
+
+
+def copy(db: Database, words: Words) -> Steps[Any]:
+    """COPY source target [DB number] [REPLACE]. To another database it is a read, and then a write."""
+    number, replace = strings.copy_options(words)
+    if number is None or number == db.number:
+        return (yield from on_draft(db, strings.copy, [*words[:3], *[b"REPLACE"] * replace]))
+    if not 0 <= number < DATABASES:
+        raise RedisError("DB index is out of range")
+    rows: dict[bytes, Row] = {}
+    yield from db.read([words[1]], rows, values=True)
+
+    def put(draft: Draft, words: Words) -> bool:
+        return strings.put_copy(draft, words[2], rows[words[1]], replace=replace)
+
+    return (yield from on_draft(Database(db.backend, db.limits, db.login, number), put, words))

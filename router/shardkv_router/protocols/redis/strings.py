@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from shardkv_router.protocols.redis.draft import ABSENT, Draft
+from shardkv_router.protocols.redis.draft import ABSENT, Draft, Row
 from shardkv_router.protocols.redis.expiry import UNITS_MS, to_ttl_ms
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.replies import OK, SYNTAX, RedisError, to_integer, wrong_arity
@@ -131,6 +131,54 @@ def getrange(draft: Draft, words: Words) -> bytes:
         return b""
     first, last = (max(0, index + len(value)) if index < 0 else index for index in (first, last))
     return value[first : last + 1]
+
+
+def setrange(draft: Draft, words: Words) -> int:
+    """SETRANGE key offset value"""
+    offset, part = to_integer(words[2]), words[3]
+    if offset < 0:
+        raise RedisError("offset is out of range")
+    row = draft.get(words[1])
+    value = row.value or b""
+    if part:
+        if offset + len(part) > draft.value_bytes_max:
+            raise RedisError("string exceeds maximum allowed size (proto-max-bulk-len)")
+        value = value[:offset].ljust(offset, b"\0") + part + value[offset + len(part) :]
+        draft.put(words[1], value, row.ttl_ms)
+    return len(value)
+
+
+def copy_options(words: Words) -> tuple[int | None, bool]:
+    """Return the database that COPY names, if any, and whether it replaces the target."""
+    number, replace, rest = None, False, iter(words[3:])
+    for name in map(bytes.upper, rest):
+        if name == b"REPLACE":
+            replace = True
+        elif name == b"DB" and (word := next(rest, None)) is not None:
+            number = to_integer(word)
+        else:
+            raise RedisError(SYNTAX)
+    return number, replace
+
+
+def copy(draft: Draft, words: Words) -> bool:
+    """COPY source target [REPLACE]"""
+    number, replace = copy_options(words)
+    if number is not None:
+        raise RedisError("COPY with DB is not supported inside MULTI or a script. Send it separately.")
+    if words[1] == words[2]:
+        raise RedisError("source and destination objects are the same")
+    draft.inseparable.append([words[1], words[2]])
+    return put_copy(draft, words[2], draft.get(words[1]), replace=replace)
+
+
+def put_copy(draft: Draft, key: bytes, source: Row, *, replace: bool) -> bool:
+    """Store a row under `key`, and return whether that was done."""
+    is_taken = draft.exists(key) and not replace
+    if source.value is None or is_taken:
+        return False
+    draft.put(key, source.value, source.ttl_ms)
+    return True
 
 
 def delete(draft: Draft, words: Words) -> int:

@@ -6,10 +6,12 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from shardkv_router.protocols.redis import counters, expiry, scans, shortcuts, strings
-from shardkv_router.protocols.redis.client import Client, info, ping, time
+from shardkv_router.protocols.redis.client import Client, ping, time
 from shardkv_router.protocols.redis.database import Database
+from shardkv_router.protocols.redis.info import info
 from shardkv_router.protocols.redis.parser import Words
-from shardkv_router.protocols.redis.replies import OK, RedisError, shown, wrong_arity
+from shardkv_router.protocols.redis.patterns import Pattern
+from shardkv_router.protocols.redis.replies import OK, SYNTAX, RedisError, Verbatim, shown, wrong_arity
 from shardkv_router.protocols.redis.transaction import OnDraft
 from shardkv_router.protocols.steps import Steps
 
@@ -48,6 +50,8 @@ _COMMANDS = {
     b"GETDEL": Command(2, strings.getdel, writes=True),
     b"GETEX": Command(-2, strings.getex, writes=True, one_key=True),
     b"APPEND": Command(3, strings.append, writes=True, one_key=True),
+    b"SETRANGE": Command(4, strings.setrange, writes=True, one_key=True),
+    b"COPY": Command(-3, strings.copy, shortcuts.copy, writes=True),
     b"DEL UNLINK": Command(-2, strings.delete, shortcuts.delete, writes=True),
     b"DELIFEQ": Command(3, strings.delifeq, writes=True, one_key=True),
     b"INCR DECR": Command(2, counters.incr, shortcuts.incr, writes=True),
@@ -57,6 +61,8 @@ _COMMANDS = {
     b"PERSIST": Command(2, expiry.persist, writes=True),
     b"TTL": Command(2, expiry.ttl),
     b"PTTL": Command(2, expiry.pttl),
+    b"EXPIRETIME PEXPIRETIME": Command(2, expiry.expiretime),
+    b"RANDOMKEY": Command(1, on_database=scans.randomkey),
     b"SCAN": Command(-2, on_database=scans.scan),
     b"SCANRANGE": Command(-3, on_database=scans.scanrange),
     b"KEYS": Command(2, on_database=scans.keys),
@@ -78,12 +84,14 @@ _COMMANDS = {
     b"CLIENT|GETNAME": Command(2, on_client=lambda client, _: client.labels[b"name"] or None),
     b"CLIENT|SETINFO": Command(4, on_client=Client.set_info),
     b"CLIENT|ID": Command(2, on_client=lambda client, _: client.id),
-    b"CLIENT|INFO": Command(2, on_client=Client.describe),
+    b"CLIENT|INFO": Command(2, on_client=lambda client, _: Verbatim(client.description())),
+    b"CLIENT|LIST": Command(-2, on_client=Client.list_clients),
     b"CONFIG|GET": Command(-3, on_client=Client.config_get),
-    b"INFO": Command(-1, on_database=info),
+    b"INFO": Command(-1, on_client=info),
     b"COMMAND": Command(1, on_client=lambda *_: []),
     b"COMMAND|DOCS": Command(-2, on_client=lambda *_: {}),
     b"COMMAND|COUNT": Command(2, on_client=lambda *_: len(_NAMES)),
+    b"COMMAND|LIST": Command(-2, on_client=lambda _, words: _list_commands(words)),
 }
 COMMANDS: dict[bytes, Command] = {name: command for names, command in _COMMANDS.items() for name in names.split()}
 """By name; a subcommand is named as in CLIENT|ID."""
@@ -112,6 +120,18 @@ _REASONS = {
     "the router finds the shards. Connect as to a single Redis server.": b"CLUSTER SENTINEL",
 }
 _REFUSED = {name: reason for reason, names in _REASONS.items() for name in names.split()}
+
+
+def _list_commands(words: Words) -> list[bytes]:
+    """COMMAND LIST [FILTERBY PATTERN pattern | FILTERBY MODULE name | FILTERBY ACLCAT category]"""
+    names = sorted(map(bytes.lower, {*_NAMES, *COMMANDS}))
+    if len(words) == 2:
+        return names
+    if len(words) != 5 or words[2].upper() != b"FILTERBY" or words[3].upper() not in (b"PATTERN", b"MODULE", b"ACLCAT"):
+        raise RedisError(SYNTAX)
+    if words[3].upper() == b"ACLCAT":
+        raise RedisError("shardkv has no categories of commands. Filter by PATTERN.")
+    return Pattern(words[4].lower()).select(names) if words[3].upper() == b"PATTERN" else []
 
 
 def is_redis_command(name: bytes) -> bool:

@@ -1,0 +1,94 @@
+"""`RedisServer`: what the Redis connections of a router share, and its answers to the other routers."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from shardkv.errors import UnknownOperation
+from shardkv.limits import Limits
+from shardkv.topology.view import Topology
+from shardkv.transport.meter import resident_bytes
+from shardkv.transport.server_connection import ServerConnection
+from shardkv.wire.frames import Call
+from shardkv.wire.hello import Identity
+from shardkv.wire.redis import RedisRequest, RedisTotals
+from shardkv_router.protocols.redis.routers import OtherRouters
+from shardkv_router.refreshed import Refreshed
+
+if TYPE_CHECKING:
+    from shardkv_router.key_counts import KeyCounts
+    from shardkv_router.protocols.redis.client import Client
+
+RATE_WINDOW_S = 1.0
+
+
+class RedisServer:
+    """The clients and counters of this router."""
+
+    def __init__(
+        self, me: Callable[[], Identity], topology: Callable[[], Topology], limits: Limits, key_counts: KeyCounts
+    ) -> None:
+        self.me = me
+        self.key_counts = key_counts
+        self.routers = OtherRouters(me, topology)
+        self.clients: dict[int, Client] = {}
+        self.totals = RedisTotals(clients_max=limits.connections_max)
+        self.now = asyncio.get_running_loop().time
+        self.started_at = self.now()
+        self.run_id = os.urandom(20).hex()
+        self.resident_bytes_peak = 0
+        self._other_totals = Refreshed[dict[str, RedisTotals]](self._ask_totals, {}, lambda s: min(10 * s, 1.0))
+        self._rate, self._rate_since = 0, (self.started_at, 0)
+
+    def answer(self, connection: ServerConnection, request: Call, deadline: float | None) -> None:
+        """Answer the call REDIS."""
+        wanted = RedisRequest.decode(request.payload)
+        answer: Any
+        if wanted.verb == "totals":
+            answer = self._own_totals()
+        elif wanted.verb == "clients":
+            answer = self._own_clients()
+        else:
+            raise UnknownOperation(f"The call REDIS has no verb {wanted.verb[:60]!r}.")
+        connection.reply(request.id, answer)
+
+    async def all_clients(self) -> list[tuple[str, bytes]]:
+        """Return the user and description of each Redis connection of the routers that answer."""
+        others = await self.routers.ask(RedisRequest("clients"), list[tuple[str, bytes]])
+        return [client for clients in (self._own_clients(), *others.values()) for client in clients]
+
+    async def all_totals(self) -> RedisTotals:
+        """Return the sums over all routers."""
+        others = await self._other_totals.recent()
+        rows = map(msgspec.structs.astuple, (self._own_totals(), *others.values()))
+        totals = RedisTotals(*map(sum, zip(*rows, strict=True)))
+        self.resident_bytes_peak = max(self.resident_bytes_peak, totals.resident_bytes)
+        return totals
+
+    def rate(self, commands: int) -> int:
+        """Return the commands per second since an earlier call, given their current number."""
+        (since, before), now = self._rate_since, self.now()
+        if now - since >= RATE_WINDOW_S:
+            self._rate, self._rate_since = max(0, round((commands - before) / (now - since))), (now, commands)
+        return self._rate
+
+    async def _ask_totals(self) -> dict[str, RedisTotals]:
+        """A router that does not answer keeps its counters, so that the sums do not drop."""
+        before, names = self._other_totals.value, self.routers.names
+        silent = {name: msgspec.structs.replace(before[name], clients=0) for name in before.keys() & names}
+        return silent | await self.routers.ask(RedisRequest("totals"), RedisTotals)
+
+    def _own_totals(self) -> RedisTotals:
+        totals = self.totals
+        totals.clients = len(self.clients)
+        totals.cpu_user_s, totals.cpu_system_s = os.times()[:2]
+        totals.resident_bytes = resident_bytes()
+        return totals
+
+    def _own_clients(self) -> list[tuple[str, bytes]]:
+        return [(client.login.user, client.description()) for client in self.clients.values()]
