@@ -201,6 +201,10 @@ class _File:
         self._grow("reserve space for", size)
         self._file.reserve(size)
 
+    def write_zeros(self, start, stop):
+        self._vfs.operate()
+        self._file.write_zeros(start, stop)
+
     def trim(self):
         self._vfs.operate()
         self._file.trim()

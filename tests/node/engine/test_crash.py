@@ -97,8 +97,9 @@ def test_a_crash_before_any_operation_keeps_every_acknowledged_write_and_no_half
         last = vfs.journal[-1] if vfs.journal else "the start"
         crashes.append((vfs.crash(keep), frozen, f"crash after operation {vfs.operations} ({last}), {percent} % kept"))
 
-    whole = run_workload(SnapshotVfs(look), drivers.append)
-    stats = whole.store.stats()
+    disk = SnapshotVfs(look)
+    stats = run_workload(disk, drivers.append).store.stats()
+    assert any(line.startswith("write zeros") for line in disk.journal)
     assert stats["flushes"] > 3 and stats["compactions"] > 1  # the workload goes through everything
     assert len(crashes) > 25
     for vfs, driver, context in crashes:

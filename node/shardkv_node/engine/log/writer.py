@@ -38,6 +38,8 @@ JOINED_PAYLOAD_BYTES = 4096
 """Limits for joining payloads: up to 1,024 payloads of up to 4 KiB each become one, of 4 MiB at most."""
 COPIED_BYTES_MAX = 64 * 1024
 """Maximum size of a payload that is copied behind its group header. A longer one is written separately."""
+ZEROED_SYNC_BYTES_MAX = 32 * 1024
+"""Mean size of syncs up to which zeros are written ahead. Beyond it, writing all twice costs more than it saves."""
 _NEVER = 1 << 62
 _FIXARRAY = 0x90
 _ARRAY32_HEAD = 0xDD
@@ -80,10 +82,14 @@ class LogWriter:
         "_ahead_bytes",
         "_file",
         "_mark_end",
-        "_reserve_at",
+        "_prepare_at",
+        "_prepared",
+        "_reserved",
         "_sync_error",
         "_sync_lock",
+        "_syncs",
         "_write",
+        "_zeroed",
         "hlc",
         "number",
         "offset",
@@ -102,7 +108,11 @@ class LogWriter:
         self._mark_end = 0
         self._ahead_bytes = 0
         """Bytes to keep reserved after `offset`; 0: none."""
-        self._reserve_at = _NEVER
+        self._reserved = self._zeroed = 0
+        """The end of the reserved space, and of the zeros that were written there."""
+        self._prepared, self._syncs = file.offset, 0
+        """The offset at the last `_prepare`, and the number of syncs since."""
+        self._prepare_at = _NEVER
         self._sync_error: StorageError | None = None
         """The error of the first failed sync."""
         self._sync_lock = threading.Lock()
@@ -164,8 +174,8 @@ class LogWriter:
             self._write(payload)
         self.hlc = hlc
         self.offset = end = offset + GROUP_BYTES + size
-        if end > self._reserve_at:
-            self._reserve()
+        if end > self._prepare_at:
+            self._prepare()
         return end
 
     def reserve_ahead(self, size: int) -> None:
@@ -174,20 +184,34 @@ class LogWriter:
         This makes frequent syncs cheaper, because they do not have to store a new file length.
         """
         self._ahead_bytes = size
-        self._reserve()
+        self._prepare()
 
-    def _reserve(self) -> None:
+    def _prepare(self) -> None:
+        """Extend the reserve when it runs low, and write zeros into its next part while syncs are small.
+
+        Space that is only allocated reads as zeros too. But the first sync of each of its blocks must also store that
+        the block is in use, which doubles its time. Zeros are written a quarter of the reserve at a time: a sync of
+        much more would count as slow (syncer.py).
+        """
+        offset, step = self.offset, self._ahead_bytes // 4
+        are_small = self._syncs and offset - self._prepared <= self._syncs * ZEROED_SYNC_BYTES_MAX
         try:
-            self._file.reserve(self.offset + self._ahead_bytes)
+            if self._reserved - offset < 2 * step:
+                self._file.reserve(offset + self._ahead_bytes)
+                self._reserved = offset + self._ahead_bytes
+            if are_small:
+                self._file.write_zeros(max(self._zeroed, offset), offset + step)
+                self._zeroed = offset + step
         except StorageError:  # no space, or not supported: the file grows with each write instead
-            self._reserve_at = _NEVER
+            self._prepare_at = _NEVER
         else:
-            self._reserve_at = self.offset + self._ahead_bytes * 3 // 4
+            self._prepared, self._syncs = offset, 0
+            self._prepare_at = max(offset + step // 8, self._zeroed - step // 8)
 
     def trim(self) -> None:
         """Truncate the file at `offset`. After this, only a mark may be appended."""
         if self._ahead_bytes:
-            self._reserve_at = _NEVER
+            self._prepare_at = _NEVER
             self._file.trim()
 
     def sync(self) -> None:
@@ -208,6 +232,7 @@ class LogWriter:
         """Record that a finished sync covered the bytes before `offset`."""
         if offset > self.synced_offset:
             self.synced_offset = offset
+            self._syncs += 1
 
     @property
     def needs_sync(self) -> bool:

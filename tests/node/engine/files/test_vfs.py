@@ -282,6 +282,7 @@ def test_a_reserve_is_zeros_behind_what_is_written_until_it_is_trimmed(tmp_path:
     file.write(b"ghijkl")
     assert vfs.read_all(path) == b"abcdefghijkl"
     file.reserve(20)
+    file.write_zeros(file.offset, file.offset + 3)
     file.trim()
     assert vfs.read_all(path) == b"abcdefghijkl"
     file.close()

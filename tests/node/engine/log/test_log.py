@@ -251,3 +251,32 @@ def test_without_space_for_a_reserve_the_log_grows_as_it_is_written() -> None:
         log.append([put(number + 1)], 10 + number)
     assert vfs.size(PATH) == log.offset
     assert len(list(open_reader(vfs).groups())) == 20
+
+
+def synced_log(vfs, groups: int, size: int) -> LogWriter:
+    log = LogWriter.create(vfs, PATH, store_id=STORE_ID, number=2)
+    log.reserve_ahead(1 << 20)
+    for number in range(groups):
+        log.append_payload(b"x" * size, number)
+        log.sync()
+        log.note_synced(log.offset)
+    return log
+
+
+@pytest.mark.parametrize(("groups", "size", "times"), [(400, 5000, range(8, 11)), (20, 100_000, [0]), (9, 100, [0])])
+def test_zeros_are_written_only_ahead_of_many_small_syncs(groups, size, times) -> None:
+    vfs = CrashVfs()
+    log = synced_log(vfs, groups, size)
+    assert vfs.journal.count(f"write zeros to {PATH}.tmp") in times
+    assert vfs.read_all(PATH).count(b"x" * size) == groups
+    log.trim()
+    assert vfs.size(PATH) == log.offset
+
+
+def test_a_disk_too_full_for_the_zeros_still_takes_the_groups() -> None:
+    clean, vfs = CrashVfs(), CrashVfs()
+    synced_log(clean, 100, 5000)
+    vfs.fail_at(1 + clean.journal.index(f"write zeros to {PATH}.tmp"), errno=28)
+    synced_log(vfs, 100, 5000)
+    assert vfs.journal.count(f"write zeros to {PATH}.tmp") == 1
+    assert vfs.crash().read_all(PATH).count(b"x" * 5000) == 100
