@@ -15,7 +15,7 @@ from shardkv.write_batch import WriteBatch
 from shardkv_node.engine import Engine
 from shardkv_node.engine.files.vfs import ReadableFile
 from shardkv_node.engine.tables.block_cache import BlockCache
-from shardkv_node.engine.tables.row_cache import ROW_OVERHEAD_BYTES, SHARE, RowCache, RowCaches
+from shardkv_node.engine.tables.row_cache import ROW_OVERHEAD_BYTES, SHARE, RowCache, RowCaches, row_bytes
 from tests.node.engine.crash_vfs import CrashVfs
 
 
@@ -290,3 +290,17 @@ def test_a_row_of_a_frozen_memtable_is_not_cached_in_place_of_a_newer_one() -> N
     while cache.take_some():
         pass
     assert not cache.values
+
+
+def test_a_frozen_memtable_replaces_rows_but_does_not_grow_a_large_cache(monkeypatch) -> None:
+    monkeypatch.setattr("shardkv_node.engine.tables.row_cache.FILLED_ROWS_MAX", 3)
+    blocks = BlockCache(1 << 20)
+    rows = RowCaches(blocks).new()
+    for key in (b"kept", b"replaced", b"deleted"):
+        rows.hold(key, b"old")
+    frozen = {b"added": b"v", b"replaced": b"newer", b"deleted": None}
+    rows.note_frozen(frozen, frozen.get)
+    while rows.take_some():
+        pass
+    assert rows.values == {b"kept": b"old", b"replaced": b"newer"}
+    assert blocks.charged_bytes == sum(row_bytes(*row) for row in rows.values.items())
