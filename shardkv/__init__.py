@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from shardkv.errors import *
     from shardkv.limits import Limits
     from shardkv.locks import AsyncLock, Lock
+    from shardkv.transactions.aio import AsyncTransaction
+    from shardkv.transactions.sync import Transaction
     from shardkv.value_codec import Codec
     from shardkv.write_batch import WriteBatch
 
@@ -27,6 +29,7 @@ __all__ = [
     "Admin",
     "AsyncClient",
     "AsyncLock",
+    "AsyncTransaction",
     "AuthError",
     "BatchTooLarge",
     "Client",
@@ -70,6 +73,7 @@ __all__ = [
     "StoreLocked",
     "StoreMismatch",
     "StorePoisoned",
+    "Transaction",
     "TransactionConflict",
     "UnavailableError",
     "UnknownKeyspace",
@@ -87,12 +91,14 @@ _MODULES = {
     "AsyncClient": "shardkv.client.aio",
     "Client": "shardkv.client.sync",
     "AsyncLock": "shardkv.locks",
+    "AsyncTransaction": "shardkv.transactions.aio",
     "Codec": "shardkv.value_codec",
     "Limits": "shardkv.limits",
     "Lock": "shardkv.locks",
     "Missing": "shardkv.client.partial",
     "PartialCount": "shardkv.client.partial",
     "PartialDict": "shardkv.client.partial",
+    "Transaction": "shardkv.transactions.sync",
     "WriteBatch": "shardkv.write_batch",
 }
 

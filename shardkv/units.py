@@ -21,6 +21,9 @@ LEAST, MOST = -(1 << 63), (1 << 63) - 1
 TTL_MS_MAX = 1 << 52
 """Maximum TTL: 140,000 years. Its sum with the current time is far below 64 bits."""
 
+DEFAULT_TIMEOUT_S = 5.0
+TIMEOUT_S_MAX = 7 * 24 * 3600.0
+
 Ttl = float | timedelta
 """A TTL as programs pass it. A number is in seconds."""
 Ttls = Ttl | Sequence[Ttl]
@@ -78,6 +81,17 @@ def seconds_to_ms(ttl: Ttl) -> int:
         f"A TTL is a number of seconds greater than 0 and at most {TTL_MS_MAX // 1000}, not {ttl!r}.",
         hint="A key without a TTL never expires.",
     )
+
+
+def to_timeout_s(timeout: float | None, default: float) -> float:
+    """Return the timeout of a call in seconds; None: `default`. Raises InvalidArgument."""
+    if timeout is None:
+        return default
+    if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not 0 < timeout <= TIMEOUT_S_MAX:
+        raise InvalidArgument(
+            f"A timeout must be greater than 0 and at most {TIMEOUT_S_MAX:g} seconds, got {timeout!r}."
+        )
+    return float(timeout)
 
 
 def ms_to_seconds(ttl_ms: int) -> float:

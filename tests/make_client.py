@@ -1,4 +1,4 @@
-"""Makes the blocking `Client` (shardkv/client/sync.py) of the asyncio one (aio.py) and its runner (async_runner.py).
+"""Generates the blocking `Client` and its parts from their asyncio twins; `TWINS` lists the files.
 
     python -m tests.make_client
 
@@ -13,10 +13,13 @@ import subprocess
 import sys
 from pathlib import Path
 
-FOLDER = Path(__file__).resolve().parents[1] / "shardkv" / "client"
-MADE = "sync.py"
-SOURCES = ("async_runner.py", "aio.py")
-HEAD = """\"\"\"`Client`. Made of aio.py and async_runner.py by `python -m tests.make_client`: change those.\"\"\"
+FOLDER = Path(__file__).resolve().parents[1] / "shardkv"
+TWINS = {
+    "client/sync.py": ("Client", "async_runner.py", "aio.py"),
+    "transactions/sync.py": ("Transaction", "aio.py"),
+}
+"""By generated file: its main class, and the sources beside it."""
+HEAD = """\"\"\"`{}`. Made of {} by `python -m tests.make_client`: change those.\"\"\"
 
 from __future__ import annotations
 
@@ -29,23 +32,26 @@ CHANGES = [
     (r"(?m)^import asyncio\b", "import time"),
     (r"\bawait ", ""),
     (r"\basync (?=def|for|with)", ""),
-    (r"\bAwaitable\[None\]", "None"),
+    (r"\bAwaitable\[(\w+)\]", r"\1"),
+    (r"\brequire_awaitable\b", "require_result"),
+    (r"\btransactions\.aio\b", "transactions.sync"),
     (r"\bAsyncGenerator\[Page, None\]", "Iterator[Page]"),
     (r"\bAsyncGenerator, Awaitable, ", "Iterator, "),
     (r"\basync_(?=transport|runner)", "blocking_"),
     (r"\bAsync(?=Transport|Runner)", "Blocking"),
     (r"\basynccontextmanager\b", "contextmanager"),
-    (r"\b__a(enter|exit)__", r"__\1__"),
+    (r"\b__a(enter|exit|iter|next)__", r"__\1__"),
     (r"\bAn Async(?=Client|Lock)", "A "),
-    (r"\bAsync(?=Client|Iterator|Lock|Scan)", ""),
+    (r"(?:\b|(?<=Stop))Async(?=Client|Iterat|Lock|Scan|Transaction)", ""),
 ]
 
 
-def made() -> str:
-    """What the blocking client's file is to be."""
+def made(name: str) -> str:
+    """Return the text of a generated file."""
+    title, *sources = TWINS[name]
     imports, bodies = list[str](), list[str]()
-    for source in SOURCES:
-        text = (FOLDER / source).read_text()
+    for source in sources:
+        text = (FOLDER / name).with_name(source).read_text()
         lines = text.splitlines(keepends=True)
         found = [node for node in ast.parse(text).body if isinstance(node, ast.Import | ast.ImportFrom)]
         imports += ["".join(lines[node.lineno - 1 : node.end_lineno]) for node in found[1:]]
@@ -53,13 +59,14 @@ def made() -> str:
     text = re.sub(r"from shardkv\.client\.async_runner .*\n", "", "".join([*imports, *bodies]))
     for pattern, replacement in CHANGES:
         text = re.sub(pattern, replacement, text, flags=re.DOTALL)
-    text = HEAD + text
+    text = HEAD.format(title, " and ".join(sorted(sources))) + text
     ruff = [sys.executable, "-m", "ruff"]
     for command in (["check", "--fix", "--select", "I,F401,F811"], ["format"]):
-        arguments = [*ruff, *command, "--quiet", "--stdin-filename", str(FOLDER / MADE), "-"]
+        arguments = [*ruff, *command, "--quiet", "--stdin-filename", str(FOLDER / name), "-"]
         text = subprocess.run(arguments, input=text, capture_output=True, text=True, check=True).stdout
     return text
 
 
 if __name__ == "__main__":
-    (FOLDER / MADE).write_text(made())
+    for twin in TWINS:
+        (FOLDER / twin).write_text(made(twin))

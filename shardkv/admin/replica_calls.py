@@ -9,12 +9,12 @@ from collections.abc import Callable, Iterable, Iterator
 import msgspec
 
 from shardkv.admin.admin_connection import AdminConnection
-from shardkv.client.arguments import to_timeout_s
 from shardkv.control.comparison import Comparison
 from shardkv.control.planner import Plan
 from shardkv.control.recovery import Recovered
 from shardkv.control.status import Job, Shard, Status
 from shardkv.errors import DeadlineExceeded, UnavailableError
+from shardkv.units import to_timeout_s
 
 READY_POLL_S = 0.1
 COMPARE_ATTEMPTS = 3

@@ -5,23 +5,31 @@ Defines what each method takes and returns. `AsyncRunner` sends the requests, an
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Generic, Literal, cast, overload
 
 from typing_extensions import TypeVar
 
 from shardkv.client import requests
-from shardkv.client.arguments import DEFAULT_TIMEOUT_S, Decode, Out, as_given, as_text, to_keyspace
+from shardkv.client.arguments import Decode, Out, as_given, as_text, to_keyspace
 from shardkv.client.async_runner import AsyncRunner
 from shardkv.client.async_transport import AsyncTransport
 from shardkv.client.partial import PartialCount, PartialDict, wants_partial
 from shardkv.client.scan import AsyncScan, expiring_of, keys_of, pairs_of, plan_range, plan_scan, versioned_of
 from shardkv.client.target import DEFAULT_KEYSPACE, FilePath, to_target
+from shardkv.client.transaction_calls import Owners, call_for
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.locks import AsyncLock
-from shardkv.units import Ttl, Ttls, seconds_to_ms
+from shardkv.transactions.aio import AsyncTransaction, AsyncTransactionLoop, drive
+from shardkv.transactions.arguments import Conversion
+from shardkv.transactions.backend import Arguments, Result
+from shardkv.transactions.cluster import ClusterBackend
+from shardkv.transactions.retries import Retries
+from shardkv.units import DEFAULT_TIMEOUT_S, Ttl, Ttls, seconds_to_ms, to_timeout_s
 from shardkv.value_codec import Codec, CodecName, Item, to_codec
+from shardkv.wire.frames import Message
 from shardkv.write_batch import In, Text, WriteBatch
 
 Key = TypeVar("Key", str, bytes)
@@ -192,6 +200,7 @@ class AsyncClient(AsyncRunner, Generic[Out, Value, In]):
         self._limits = limits
         self._decode: Decode[Out] = cast(Decode[Out], as_text if decode_responses else as_given)
         self._decode_value: Callable[[bytes], Any] = self._decode if self._codec is None else self._codec.decode
+        self._owners = Owners()
 
     # One key
 
@@ -445,18 +454,25 @@ class AsyncClient(AsyncRunner, Generic[Out, Value, In]):
         batch: WriteBatch[In],
         *,
         if_versions: Mapping[str, int] | Mapping[bytes, int] | None = None,
+        atomic: bool = False,
         timeout: float | None = None,
     ) -> int | None:
         """Apply `batch` in one request, atomically per shard, and return the version of its operations.
 
         Returns None if the batch spans several shards or is empty; an empty batch is not sent and its conditions are
         not checked. `if_versions`: apply the batch only if each of these keys has this version (0: does not exist).
-        The keys need not be in the batch, but all keys must then be in the same shard, for example through a common
-        {tag}.
+        The keys need not be in the batch. `atomic`: apply all of the batch or nothing, as a transaction, whatever
+        shards its keys and conditions are in. Without it, conditions require that all keys are in one shard, for
+        example through a common {tag}.
 
         Raises BatchTooLarge if the batch does not fit in one request, ConditionFailed if a version differs, and
-        InvalidArgument, with the keys, if `if_versions` is used across shards.
+        InvalidArgument, with the keys, if `if_versions` is used across shards without `atomic`.
         """
+        if atomic:
+            changes, conditions = requests.atomic_write(batch, self._limits, if_versions=if_versions)
+            if self._codec is not None:
+                batch.require_codec()
+            return await drive(self._retries(timeout).write(changes, conditions), self._send)
         calls = requests.write(batch, self._limits, if_versions=if_versions)
         if self._codec is not None:
             batch.require_codec()
@@ -468,16 +484,69 @@ class AsyncClient(AsyncRunner, Generic[Out, Value, In]):
         self,
         *,
         if_versions: Mapping[str, int] | Mapping[bytes, int] | None = None,
+        atomic: bool = False,
         timeout: float | None = None,
     ) -> AsyncIterator[WriteBatch[In]]:
         """Collect puts and deletes, and apply them at exit, atomically per shard. An exception discards them.
 
-        `if_versions`: as in `write`.
+        `if_versions`, `atomic`: as in `write`.
         """
         self._check_open()
         batch: WriteBatch[Any] = WriteBatch(codec=self._codec)
         yield batch
-        await self.write(batch, if_versions=if_versions, timeout=timeout)
+        await self.write(batch, if_versions=if_versions, atomic=atomic, timeout=timeout)
+
+    # Transactions
+
+    async def transact(
+        self,
+        function: Callable[[AsyncTransaction[Out, Value, In], *Arguments], Awaitable[Result]],
+        /,
+        *args: *Arguments,
+        timeout: float | None = None,
+    ) -> Result:
+        """Call `function(tx, *args)`, commit its writes to `tx`, and return its result:
+
+            async def transfer(tx, source, target, amount):
+                if await tx.incr(source, -amount) < 0:
+                    raise ValueError("not enough money")
+                tx.add(target, amount)
+
+            await db.transact(transfer, "account:ann", "account:bob", 10)
+
+        Transactions are strictly serializable across all shards. An error of the function passes through, and nothing
+        is written. After a conflict the function is called again, so it should have no other effects. Calls on `db`
+        are not part of the transaction. `timeout` applies to each request, and no attempt starts after it.
+
+        Raises TransactionConflict if every attempt has met a conflict. After OutcomeUnknown, all writes are applied or
+        none.
+        """
+        return await self.transaction(timeout=timeout).run(function, *args)
+
+    def transaction(self, *, timeout: float | None = None) -> AsyncTransactionLoop[Out, Value, In]:
+        """Return the attempts of a transaction, like `transact` without a function:
+
+            async for attempt in db.transaction():
+                async with attempt as tx:
+                    tx.put("total", await tx.get("subtotal"))
+                    await tx.commit()
+
+        The loop repeats the block after a conflict. Leaving the block with writes, but without `commit` or `abort`,
+        raises InvalidArgument.
+        """
+        conversion = Conversion(self._decode, self._decode_value, self._codec)
+        return AsyncTransactionLoop(self._retries(timeout), self._send, conversion)
+
+    def _retries(self, timeout: float | None) -> Retries:
+        self._check_open()
+        timeout_s = to_timeout_s(timeout, self._timeout_s)
+        backend = ClusterBackend(self._owners.new(), self._limits, timeout_s)
+        return Retries(backend, self._limits, timeout_s, time.monotonic)
+
+    async def _send(self, request: Message, timeout_s: float) -> Any:
+        call = call_for(request)
+        await self._run_one(call, timeout_s)
+        return call.result
 
     # Ranges
 

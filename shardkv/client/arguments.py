@@ -23,9 +23,6 @@ Out = TypeVar("Out", bytes, str)
 Decode: TypeAlias = Callable[[bytes], Out]
 """Converts a stored value to what the user gets: bytes, or str with `decode_responses`."""
 
-DEFAULT_TIMEOUT_S = 5.0
-TIMEOUT_S_MAX = 7 * 24 * 3600.0
-
 
 def to_column(values: Iterable[Text], what: str) -> list[bytes]:
     """Convert several keys or values to bytes. A single str or bytes is rejected: iterating over it is a mistake."""
@@ -60,17 +57,6 @@ def to_addresses(addresses: str | Iterable[str] | None) -> list[Address]:
     if not found:
         raise InvalidArgument("A client needs at least one router address.", hint="For example 127.0.0.1:7400.")
     return found
-
-
-def to_timeout_s(timeout: float | None, default: float) -> float:
-    """Return the timeout of a call in seconds; None: `default`. Raises InvalidArgument."""
-    if timeout is None:
-        return default
-    if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not 0 < timeout <= TIMEOUT_S_MAX:
-        raise InvalidArgument(
-            f"A timeout must be greater than 0 and at most {TIMEOUT_S_MAX:g} seconds, got {timeout!r}."
-        )
-    return float(timeout)
 
 
 def to_keyspace(name: object) -> str:

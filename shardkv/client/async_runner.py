@@ -13,12 +13,12 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from typing import Any, NoReturn, Self, cast
 
 from shardkv.client import requests
-from shardkv.client.arguments import DEFAULT_TIMEOUT_S, to_timeout_s
 from shardkv.client.async_transport import AsyncTransport
 from shardkv.client.calls import ClientCall, State, WriteCall, raise_failure
 from shardkv.client.connection_pool import closed_error
 from shardkv.client.retries import Attempts, SessionPool
 from shardkv.client.scan import ScanPlan
+from shardkv.units import DEFAULT_TIMEOUT_S, to_timeout_s
 from shardkv.wire.messages import Page
 
 Exchange = Callable[[Sequence[ClientCall], float, float], Awaitable[None]]

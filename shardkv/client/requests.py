@@ -17,17 +17,18 @@ from shardkv.client.arguments import as_given, to_column
 from shardkv.client.calls import ClientCall, CountCall, PartialReadCall, ReadCall, WriteCall
 from shardkv.client.partial import Missing, PartialCount, PartialDict, missing_of
 from shardkv.client.range_delete import DeleteRangeCall
-from shardkv.client.scan import to_bounds
 from shardkv.errors import (
     BatchTooLarge,
     InvalidArgument,
     RemoteProtocolError,
 )
 from shardkv.limits import MIB, Limits
+from shardkv.transactions.arguments import changes_of, to_incr_ttl_ms
+from shardkv.transactions.changes import Change
 from shardkv.units import Ttl, Ttls, format_number, ms_to_seconds, to_ttl_ms
 from shardkv.value_codec import CheckedCodec, Item
-from shardkv.wire.checks import check_bounded, check_keys, check_limit, check_values, to_amount, to_version
-from shardkv.wire.frames import KEEP_TTL, WANT_EXISTED, WANT_NO_VALUES, WANT_TTLS, WANT_VERSIONS, Read, Write
+from shardkv.wire.checks import check_bounded, check_keys, check_limit, check_values, to_amount, to_bounds, to_version
+from shardkv.wire.frames import WANT_EXISTED, WANT_NO_VALUES, WANT_TTLS, WANT_VERSIONS, Read, Write
 from shardkv.wire.messages import NOTHING, Kind, Op, ShardProblem, decode_any
 from shardkv.write_batch import Text, WriteBatch, pack_text, ttl_column
 
@@ -127,9 +128,7 @@ def incr(key: Text, by: int, limits: Limits, *, ttl: Ttl | None = None, ttl_if_n
     """Build the call that increments the number of one key, for `sum_of`."""
     keys = [pack_text(key, "key")]
     check_keys(keys, limits)
-    if ttl is not None and ttl_if_new is not None:
-        raise InvalidArgument("An incr takes ttl or ttl_if_new, not both.")
-    ttl_ms = KEEP_TTL - to_ttl_ms(ttl_if_new) if ttl is None else to_ttl_ms(ttl)
+    ttl_ms = to_incr_ttl_ms(ttl, ttl_if_new)
     return WriteCall(_write(INCR, keys, [format_number(to_amount(by))], ttl_ms=ttl_ms))
 
 
@@ -218,8 +217,7 @@ def write(
     batch: WriteBatch[Any], limits: Limits, *, if_versions: Mapping[str, int] | Mapping[bytes, int] | None = None
 ) -> list[WriteCall]:
     """Build the call that applies a batch atomically per shard; none for an empty batch. Raises BatchTooLarge."""
-    if not isinstance(batch, WriteBatch):
-        raise InvalidArgument(f"write takes a WriteBatch, not {type(batch).__name__}.")
+    _require_batch(batch)
     keys, values = list(batch.keys), list(batch.values)
     if not keys:
         return []
@@ -247,6 +245,19 @@ def write(
         expected=[*[None] * len(keys), *versions_by_key.values()],
     )
     return [WriteCall(rows)]
+
+
+def atomic_write(
+    batch: WriteBatch[Any], limits: Limits, *, if_versions: Mapping[str, int] | Mapping[bytes, int] | None
+) -> tuple[dict[bytes, Change], dict[bytes, int]]:
+    """Return the changes and conditions of an atomic batch, for `Retries.write`."""
+    _require_batch(batch)
+    return changes_of(batch), {} if if_versions is None else _checked_versions(if_versions, limits)
+
+
+def _require_batch(batch: object) -> None:
+    if not isinstance(batch, WriteBatch):
+        raise InvalidArgument(f"write takes a WriteBatch, not {type(batch).__name__}.")
 
 
 def _checked_versions(if_versions: Mapping[str, int] | Mapping[bytes, int], limits: Limits) -> dict[bytes, int]:

@@ -35,7 +35,7 @@ from shardkv.client.partial import Missing, add_missing, missing_of, wants_parti
 from shardkv.errors import InvalidArgument, RemoteProtocolError
 from shardkv.limits import KIB, MIB, Limits
 from shardkv.value_codec import Item
-from shardkv.wire.checks import check_limit, check_range, check_with_version, next_prefix
+from shardkv.wire.checks import check_limit, check_range, check_with_version, to_bounds
 from shardkv.wire.messages import Page, ScanRequest
 from shardkv.write_batch import Text, pack_text
 
@@ -212,20 +212,6 @@ def plan_scan(
     )
     request.with_versions = bool(with_version)
     return ScanPlan(request, left, keyspace)
-
-
-def to_bounds(start: Text, stop: Text | None, prefix: Text | None, limits: Limits) -> tuple[bytes, bytes | None]:
-    """Return [start, stop), limited to `prefix`. The result may be empty, with stop <= start. Raises InvalidRange."""
-    low = pack_text(start, "range start")
-    high = None if stop is None else pack_text(stop, "range stop")
-    check_range(low, high, limits)
-    if prefix is not None:
-        within = pack_text(prefix, "prefix")
-        check_range(within, None, limits)
-        end = next_prefix(within)
-        low = max(low, within)
-        high = end if high is None else high if end is None else min(high, end)
-    return low, high
 
 
 def plan_range(

@@ -10,7 +10,7 @@ from typing import Any, Generic, Literal, NoReturn, Self, cast, overload
 from typing_extensions import TypeVar
 
 from shardkv.client import requests
-from shardkv.client.arguments import DEFAULT_TIMEOUT_S, Decode, Out, as_given, as_text, to_keyspace, to_timeout_s
+from shardkv.client.arguments import Decode, Out, as_given, as_text, to_keyspace
 from shardkv.client.blocking_transport import BlockingTransport
 from shardkv.client.calls import ClientCall, State, WriteCall, raise_failure
 from shardkv.client.connection_pool import closed_error
@@ -18,10 +18,17 @@ from shardkv.client.partial import PartialCount, PartialDict, wants_partial
 from shardkv.client.retries import Attempts, SessionPool
 from shardkv.client.scan import Scan, ScanPlan, expiring_of, keys_of, pairs_of, plan_range, plan_scan, versioned_of
 from shardkv.client.target import DEFAULT_KEYSPACE, FilePath, to_target
+from shardkv.client.transaction_calls import Owners, call_for
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.locks import Lock
-from shardkv.units import Ttl, Ttls, seconds_to_ms
+from shardkv.transactions.arguments import Conversion
+from shardkv.transactions.backend import Arguments, Result
+from shardkv.transactions.cluster import ClusterBackend
+from shardkv.transactions.retries import Retries
+from shardkv.transactions.sync import Transaction, TransactionLoop, drive
+from shardkv.units import DEFAULT_TIMEOUT_S, Ttl, Ttls, seconds_to_ms, to_timeout_s
 from shardkv.value_codec import Codec, CodecName, Item, to_codec
+from shardkv.wire.frames import Message
 from shardkv.wire.messages import Page
 from shardkv.write_batch import In, Text, WriteBatch
 
@@ -310,6 +317,7 @@ class Client(BlockingRunner, Generic[Out, Value, In]):
         self._limits = limits
         self._decode: Decode[Out] = cast(Decode[Out], as_text if decode_responses else as_given)
         self._decode_value: Callable[[bytes], Any] = self._decode if self._codec is None else self._codec.decode
+        self._owners = Owners()
 
     # One key
 
@@ -557,18 +565,25 @@ class Client(BlockingRunner, Generic[Out, Value, In]):
         batch: WriteBatch[In],
         *,
         if_versions: Mapping[str, int] | Mapping[bytes, int] | None = None,
+        atomic: bool = False,
         timeout: float | None = None,
     ) -> int | None:
         """Apply `batch` in one request, atomically per shard, and return the version of its operations.
 
         Returns None if the batch spans several shards or is empty; an empty batch is not sent and its conditions are
         not checked. `if_versions`: apply the batch only if each of these keys has this version (0: does not exist).
-        The keys need not be in the batch, but all keys must then be in the same shard, for example through a common
-        {tag}.
+        The keys need not be in the batch. `atomic`: apply all of the batch or nothing, as a transaction, whatever
+        shards its keys and conditions are in. Without it, conditions require that all keys are in one shard, for
+        example through a common {tag}.
 
         Raises BatchTooLarge if the batch does not fit in one request, ConditionFailed if a version differs, and
-        InvalidArgument, with the keys, if `if_versions` is used across shards.
+        InvalidArgument, with the keys, if `if_versions` is used across shards without `atomic`.
         """
+        if atomic:
+            changes, conditions = requests.atomic_write(batch, self._limits, if_versions=if_versions)
+            if self._codec is not None:
+                batch.require_codec()
+            return drive(self._retries(timeout).write(changes, conditions), self._send)
         calls = requests.write(batch, self._limits, if_versions=if_versions)
         if self._codec is not None:
             batch.require_codec()
@@ -580,16 +595,69 @@ class Client(BlockingRunner, Generic[Out, Value, In]):
         self,
         *,
         if_versions: Mapping[str, int] | Mapping[bytes, int] | None = None,
+        atomic: bool = False,
         timeout: float | None = None,
     ) -> Iterator[WriteBatch[In]]:
         """Collect puts and deletes, and apply them at exit, atomically per shard. An exception discards them.
 
-        `if_versions`: as in `write`.
+        `if_versions`, `atomic`: as in `write`.
         """
         self._check_open()
         batch: WriteBatch[Any] = WriteBatch(codec=self._codec)
         yield batch
-        self.write(batch, if_versions=if_versions, timeout=timeout)
+        self.write(batch, if_versions=if_versions, atomic=atomic, timeout=timeout)
+
+    # Transactions
+
+    def transact(
+        self,
+        function: Callable[[Transaction[Out, Value, In], *Arguments], Result],
+        /,
+        *args: *Arguments,
+        timeout: float | None = None,
+    ) -> Result:
+        """Call `function(tx, *args)`, commit its writes to `tx`, and return its result:
+
+            def transfer(tx, source, target, amount):
+                if tx.incr(source, -amount) < 0:
+                    raise ValueError("not enough money")
+                tx.add(target, amount)
+
+            db.transact(transfer, "account:ann", "account:bob", 10)
+
+        Transactions are strictly serializable across all shards. An error of the function passes through, and nothing
+        is written. After a conflict the function is called again, so it should have no other effects. Calls on `db`
+        are not part of the transaction. `timeout` applies to each request, and no attempt starts after it.
+
+        Raises TransactionConflict if every attempt has met a conflict. After OutcomeUnknown, all writes are applied or
+        none.
+        """
+        return self.transaction(timeout=timeout).run(function, *args)
+
+    def transaction(self, *, timeout: float | None = None) -> TransactionLoop[Out, Value, In]:
+        """Return the attempts of a transaction, like `transact` without a function:
+
+            for attempt in db.transaction():
+                with attempt as tx:
+                    tx.put("total", tx.get("subtotal"))
+                    tx.commit()
+
+        The loop repeats the block after a conflict. Leaving the block with writes, but without `commit` or `abort`,
+        raises InvalidArgument.
+        """
+        conversion = Conversion(self._decode, self._decode_value, self._codec)
+        return TransactionLoop(self._retries(timeout), self._send, conversion)
+
+    def _retries(self, timeout: float | None) -> Retries:
+        self._check_open()
+        timeout_s = to_timeout_s(timeout, self._timeout_s)
+        backend = ClusterBackend(self._owners.new(), self._limits, timeout_s)
+        return Retries(backend, self._limits, timeout_s, time.monotonic)
+
+    def _send(self, request: Message, timeout_s: float) -> Any:
+        call = call_for(request)
+        self._run_one(call, timeout_s)
+        return call.result
 
     # Ranges
 

@@ -82,7 +82,7 @@ def _check_one_shard(view: KeyspaceView, keys: Sequence[bytes], routes: Sequence
     raise InvalidArgument(
         f"All keys of a write with conditions must be in one shard; these are in {len(shards)}: {', '.join(examples)}.",
         detail={"shards": sorted(shards)},
-        hint=hint,
+        hint=f"Pass atomic=True to write across shards. {hint}",
     )
 
 

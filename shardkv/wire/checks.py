@@ -15,7 +15,7 @@ from shardkv.limits import Limits
 from shardkv.units import LEAST, MOST, TTL_MS_MAX, in_range, parse_number
 from shardkv.wire.frames import KEEP_TTL, SESSION_ID_BYTES, Read, Write
 from shardkv.wire.messages import Kind
-from shardkv.write_batch import Text
+from shardkv.write_batch import Text, pack_text
 
 VERSION_MAX = (1 << 64) - 1
 PUT, DELETE, INCR, CHECK = int(Kind.PUT), int(Kind.DELETE), int(Kind.INCR), int(Kind.CHECK)
@@ -220,6 +220,20 @@ def check_range(start: bytes, stop: bytes | None, limits: Limits) -> None:
                 f"A bound of a range is {len(bound)} bytes long; the limit is {limits.key_bytes_max} bytes.",
                 detail={"bytes": len(bound), "limit": limits.key_bytes_max},
             )
+
+
+def to_bounds(start: Text, stop: Text | None, prefix: Text | None, limits: Limits) -> tuple[bytes, bytes | None]:
+    """Return [start, stop), limited to `prefix`. The result may be empty, with stop <= start. Raises InvalidRange."""
+    low = pack_text(start, "range start")
+    high = None if stop is None else pack_text(stop, "range stop")
+    check_range(low, high, limits)
+    if prefix is not None:
+        within = pack_text(prefix, "prefix")
+        check_range(within, None, limits)
+        end = next_prefix(within)
+        low = max(low, within)
+        high = end if high is None else high if end is None else min(high, end)
+    return low, high
 
 
 def check_bounded(

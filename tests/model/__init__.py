@@ -9,7 +9,7 @@ ones. When the fault has ended and late requests have arrived, each caller compa
 Callers that compete for a key are the subject of tests/cluster/test_linearizable.py.
 
     to add                  write
-    an operation or option  a function with `@operation` in operations.py or range_operations.py
+    an operation or option  a function with `@operation` in one of the files *operations.py
     a fault                 a generator with `@fault` in faults.py, or a `Fault` in `Setup.faults`
     a kind of cluster       a `Setup` (run.py) with its `cluster`, `config` and client options
     a final check           a function in `Setup.final_checks`
@@ -17,4 +17,6 @@ Callers that compete for a key are the subject of tests/cluster/test_linearizabl
 
 import pytest
 
-pytest.register_assert_rewrite("tests.model.caller", "tests.model.operations", "tests.model.range_operations")
+pytest.register_assert_rewrite(
+    *(f"tests.model.{name}" for name in ("caller", "operations", "range_operations", "transaction_operations"))
+)

@@ -2,7 +2,8 @@
 
 import pytest
 
-import tests.model.range_operations  # noqa: F401 - registers its operations
+import tests.model.range_operations
+import tests.model.transaction_operations  # noqa: F401 - both register their operations
 from shardkv_node.engine import Engine
 from shardkv_node.engine.memtable.memtable import PART_ROWS
 from tests.model.caller import Caller, SwapCase

@@ -5,7 +5,19 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any, assert_type
 
-from shardkv import Admin, AsyncClient, Client, Limits, Missing, PartialCount, PartialDict, ShardKVError, WriteBatch
+from shardkv import (
+    Admin,
+    AsyncClient,
+    AsyncTransaction,
+    Client,
+    Limits,
+    Missing,
+    PartialCount,
+    PartialDict,
+    ShardKVError,
+    Transaction,
+    WriteBatch,
+)
 from shardkv.admin import Job, Keyspace, Plan
 from shardkv_node.engine import Engine
 
@@ -177,3 +189,22 @@ async def codecs() -> None:
     with Engine.open("data", codec=Floats()) as engine, engine.snapshot() as snapshot:
         assert_type(engine.pop("k"), float | None)
         assert_type(next(snapshot.scan()), tuple[bytes, float])
+
+
+def transfer(tx: Transaction[bytes, Any, Any], source: str, amount: int) -> int:
+    tx.put(source, {"amount": amount})
+    return tx.incr(source, -amount)
+
+
+async def read(tx: AsyncTransaction[str]) -> list[tuple[str, str, int]]:
+    assert_type(await tx.get("k", 0), str | int)
+    return [row async for row in tx.scan(with_version=True)]
+
+
+async def transactions(db: Client[bytes, Any, Any], aio: AsyncClient[str], engine: Engine) -> None:
+    assert_type(db.transact(transfer, "a", 1, timeout=1), int)
+    assert_type(await aio.transact(read), list[tuple[str, str, int]])
+    for attempt in engine.transaction():
+        with attempt as tx:
+            assert_type(tx.get_many(["k"]), dict[str, bytes | None])
+            assert_type(next(tx.scan(keys_only=True)), bytes)

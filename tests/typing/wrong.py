@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from shardkv import Admin, AsyncClient, Client, Codec, WriteBatch
+from shardkv import Admin, AsyncClient, Client, Codec, Transaction, WriteBatch
 
 
 def mistakes(db: Client[bytes], text: Client[str], batch: WriteBatch) -> None:
@@ -46,3 +46,12 @@ def codecs(floats: Codec[float]) -> None:
     db.put("k", "text")  # wrong
     with db.batch() as batch:
         batch.put("k", "text")  # wrong
+
+
+def store(tx: Transaction, number: int) -> None:
+    tx.put("k", number)  # wrong
+
+
+def transactions(db: Client[bytes]) -> None:
+    db.transact(store, 1)
+    db.transact(store, "1")  # wrong

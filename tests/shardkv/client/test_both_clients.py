@@ -38,9 +38,9 @@ from tests.shardkv.client.dict_router import DictRouter
 from tests.shardkv.client.faces import FACES, open_face
 
 
-def test_the_blocking_client_is_made_of_the_other():
-    made = make_client.made()
-    assert (make_client.FOLDER / make_client.MADE).read_text() == made, "run `python -m tests.make_client`"
+@pytest.mark.parametrize("name", make_client.TWINS)
+def test_the_blocking_client_is_made_of_the_other(name):
+    assert (make_client.FOLDER / name).read_text() == make_client.made(name), "run `python -m tests.make_client`"
 
 
 def test_one_key(db):

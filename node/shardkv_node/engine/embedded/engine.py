@@ -16,6 +16,7 @@ from __future__ import annotations
 import os
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Generic, Self, overload
@@ -25,7 +26,11 @@ from shardkv.errors import ConfigError, InvalidArgument, ShardKVError, StoreClos
 from shardkv.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.limits import Limits
 from shardkv.locks import Lock
-from shardkv.units import Ttl, Ttls, from_ttl_ms, seconds_to_ms, to_ttl_ms
+from shardkv.transactions.arguments import Conversion
+from shardkv.transactions.backend import Arguments, Result
+from shardkv.transactions.retries import Retries
+from shardkv.transactions.sync import Transaction, TransactionLoop
+from shardkv.units import DEFAULT_TIMEOUT_S, Ttl, Ttls, from_ttl_ms, seconds_to_ms, to_timeout_s, to_ttl_ms
 from shardkv.value_codec import Codec, CodecName, Item, to_codec
 from shardkv.wire.checks import check_bounded, check_keys, check_limit, check_values, to_amount
 from shardkv.write_batch import In, Text, WriteBatch, pack_text
@@ -42,9 +47,11 @@ from shardkv_node.engine.embedded.reader import (
     pack_path,
     pair_columns,
 )
+from shardkv_node.engine.embedded.transactions import EngineBackend, EngineParts, limits_of, send_nothing
 from shardkv_node.engine.files.vfs import OsVfs, Vfs, reported
 from shardkv_node.engine.manifest.recovery import RecoveryReport
 from shardkv_node.engine.options import Options
+from shardkv_node.engine.readable_store import StoreSnapshot
 from shardkv_node.engine.rows.columns import DELETE, NO_EXPIRY, PUT, PUT_EXPIRING, expand_kinds, pack_u64
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.store_health import COMPACTION, FLUSH
@@ -137,6 +144,10 @@ class Engine(EngineReader[Value], Generic[Value, In]):
             self._commits = GroupCommit(self._store, self._tablet, self._gate, self._progress)
             self._guard = self._commits.guard
             self._find, self._find_many = self._store.getters(self._tablet)
+        self._parts = EngineParts(
+            self._store, self._tablet, self._gate, self._commits, self._check_usable, self._pin, self._submit
+        )
+        self._transaction_limits = limits_of(self._limits)
         self._stopped = threading.Event()
         call_on_fork(self)
         if options.workers:  # without workers, compactions would run in this thread and block all others
@@ -298,11 +309,14 @@ class Engine(EngineReader[Value], Generic[Value, In]):
         """Return a lock for the threads of this program, kept in the store; see `shardkv.Client.lock`."""
         return Lock(self, name, ttl=ttl, wait=wait)
 
-    def write(self, batch: WriteBatch[In], *, if_versions: Mapping[Any, int] | None = None) -> int:
+    def write(
+        self, batch: WriteBatch[In], *, if_versions: Mapping[Any, int] | None = None, atomic: bool = False
+    ) -> int:
         """Apply all operations of a batch atomically and in order; return their version.
 
         `if_versions`: apply it only if each of these keys, in the batch or not, has this version (0: does not exist).
-        Raises `ConditionFailed` otherwise. An empty batch checks nothing and returns 0.
+        Raises `ConditionFailed` otherwise. An empty batch checks nothing and returns 0. `atomic`: accepted as by the
+        clients; every batch of an engine is atomic.
         """
         if not isinstance(batch, WriteBatch):
             raise InvalidArgument(f"Expected a WriteBatch, got {type(batch).__name__}.")
@@ -325,14 +339,14 @@ class Engine(EngineReader[Value], Generic[Value, In]):
         return write.version
 
     @contextmanager
-    def batch(self, *, if_versions: Mapping[Any, int] | None = None) -> Iterator[WriteBatch[In]]:
+    def batch(self, *, if_versions: Mapping[Any, int] | None = None, atomic: bool = False) -> Iterator[WriteBatch[In]]:
         """Collect puts and deletes, and apply all of them at the end of the block:
 
             with engine.batch() as batch:
                 batch.put("user:1", "Alice")
                 batch.delete("user:2")
 
-        An exception in the block applies none. `if_versions`: as in `write`.
+        An exception in the block applies none. `if_versions`, `atomic`: as in `write`.
         """
         self._check_usable()
         batch: WriteBatch[Any] = WriteBatch(codec=self._codec)
@@ -410,6 +424,28 @@ class Engine(EngineReader[Value], Generic[Value, In]):
                 removed += sum(write.existed or ())
         return removed
 
+    # --- transactions ---
+
+    def transact(
+        self,
+        function: Callable[[Transaction[bytes, Value, In], *Arguments], Result],
+        /,
+        *args: *Arguments,
+        timeout: float | None = None,
+    ) -> Result:
+        """Call `function(tx, *args)` as a transaction, and return its result; see `shardkv.Client.transact`.
+
+        From the third attempt on, the writes of other threads wait for it, for at most 2 seconds.
+        """
+        return self.transaction(timeout=timeout).run(function, *args)
+
+    def transaction(self, *, timeout: float | None = None) -> TransactionLoop[bytes, Value, In]:
+        """Return the attempts of a transaction, for a loop; see `shardkv.Client.transaction`."""
+        self._check_usable()
+        timeout_s = to_timeout_s(timeout, DEFAULT_TIMEOUT_S)
+        retries = Retries(EngineBackend(self._parts), self._transaction_limits, timeout_s, time.monotonic)
+        return TransactionLoop(retries, send_nothing, Conversion(bytes, self._decode, self._codec))
+
     # --- reading ---
 
     def snapshot(self) -> Snapshot[Value]:
@@ -420,6 +456,9 @@ class Engine(EngineReader[Value], Generic[Value, In]):
 
         Close it after use: until then, it keeps files on disk and writes in memory.
         """
+        return Snapshot(self, self._pin())
+
+    def _pin(self) -> StoreSnapshot:
         self._check_usable()
         with self._mutex, self._gate:
             snapshot = self._store.snapshot((self._tablet,))
@@ -427,7 +466,7 @@ class Engine(EngineReader[Value], Generic[Value, In]):
                 snapshot.close()
                 with self._commits.paused():
                     snapshot = self._store.snapshot((self._tablet,))
-            return Snapshot(self, snapshot)
+            return snapshot
 
     # --- maintenance ---
 

@@ -1,0 +1,175 @@
+"""Transactions of an embedded engine: each attempt reads from a snapshot, and commits with one conditional write.
+
+Invariant: the commit checks versions and ranges, and computes sums, when its group is sequenced. So it shares a sync
+with other writes, and sees those ahead of it in the group.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass, replace
+from itertools import chain
+from typing import Any, NoReturn
+
+from shardkv.errors import InvalidNumber, ShardKVError
+from shardkv.limits import DEFAULT_LIMITS, Limits
+from shardkv.transactions.backend import Steps, immediately
+from shardkv.transactions.changes import ABSENT, StoredRow, applied
+from shardkv.transactions.footprint import Footprint, changed
+from shardkv.wire.checks import INCR
+from shardkv.wire.messages import Page, ScanRequest
+from shardkv_node.engine.embedded.fast_path import StoreGate
+from shardkv_node.engine.embedded.group_commit import GroupCommit
+from shardkv_node.engine.embedded.turns import Turn
+from shardkv_node.engine.readable_store import StoreSnapshot
+from shardkv_node.engine.rows.columns import DELETE, NO_EXPIRY, PUT, PUT_EXPIRING, pack_u64
+from shardkv_node.engine.store import Store
+from shardkv_node.engine.writes.derived import CurrentRow, DependentWrite
+from shardkv_node.engine.writes.write_request import WriteRequest
+
+OPTIMISTIC_ATTEMPTS = 2
+"""Attempts before a transaction holds back the writes of other threads."""
+
+
+@dataclass(frozen=True, slots=True)
+class EngineParts:
+    """What transactions use of an engine. Its three functions raise `StoreClosed`."""
+
+    store: Store
+    tablet: int
+    gate: StoreGate
+    commits: GroupCommit
+    check_usable: Callable[[], None]
+    pin: Callable[[], StoreSnapshot]
+    submit: Callable[[WriteRequest], None]
+
+
+class EngineBackend:
+    """The `Backend` of one call. Its operations yield no requests."""
+
+    def __init__(self, parts: EngineParts) -> None:
+        self._parts = parts
+        self._snapshot: StoreSnapshot | None = None
+        self._turn: Turn | None = None
+        self._conflicts = 0
+
+    def read(self, keys: list[bytes]) -> Steps[list[StoredRow]]:
+        snapshot = self._pinned()
+        with self._parts.gate.mutex:
+            rows = [snapshot.get_row(self._parts.tablet, key) for key in keys]
+        return immediately([ABSENT if row is None else StoredRow(*row) for row in rows])
+
+    def page(self, scan: ScanRequest) -> Steps[Page]:
+        snapshot, tablets = self._pinned(), (self._parts.tablet,)
+        while True:
+            with self._parts.gate.mutex:  # released between the steps, so that other threads can continue
+                if snapshot.ready_to_scan(tablets):
+                    page = snapshot.scan_page(
+                        tablets,
+                        scan.start,
+                        scan.stop,
+                        reverse=scan.reverse,
+                        limit=scan.limit,
+                        bytes_max=scan.page_bytes,
+                        keys_only=scan.keys_only,
+                        with_expiries=True,
+                        with_versions=True,
+                    )
+                    break
+        ttls = [_ttl_ms(expiry, snapshot.time_ms()) for expiry in page.expiries or ()]
+        return immediately(Page(page.keys, page.values, page.frontier, None, [], ttls, page.versions))
+
+    def verify(self, footprint: Footprint, omitted: Collection[bytes]) -> Steps[None]:
+        return immediately(None)  # a snapshot shows one moment
+
+    def commit(self, footprint: Footprint) -> Steps[int | None]:
+        self._unpin()  # or the write would first save the rows that it replaces
+        write = _Commit(self._parts, footprint)
+        yield from ()  # its errors belong to the steps
+        self._parts.submit(write)
+        return write.version
+
+    def reserve(self, footprint: Footprint, last_attempt_s: float, timeout_s: float) -> Steps[bool]:
+        self._conflicts += 1
+        if self._conflicts >= OPTIMISTIC_ATTEMPTS:
+            gate, commits = self._parts.gate, self._parts.commits
+            with gate.mutex, gate:
+                self._turn = commits.turns.take(timeout_s)
+                if self._turn is not None:
+                    commits.wait_until_idle(self._turn.ends_at)
+        return immediately(self._turn is not None)
+
+    def release(self) -> Steps[None]:
+        self._unpin()
+        if self._turn is not None:
+            with self._parts.gate.mutex:
+                self._parts.commits.turns.leave(self._turn)
+            self._turn = None
+        return immediately(None)
+
+    def _pinned(self) -> StoreSnapshot:
+        self._parts.check_usable()
+        if self._snapshot is None:
+            self._snapshot = self._parts.pin()
+        return self._snapshot
+
+    def _unpin(self) -> None:
+        if self._snapshot is not None:
+            with self._parts.gate.mutex:
+                self._snapshot.close()
+            self._snapshot = None
+
+
+class _Commit(DependentWrite):
+    """The write that commits an attempt."""
+
+    __slots__ = ("_footprint", "_store")
+
+    def __init__(self, parts: EngineParts, footprint: Footprint) -> None:
+        changes = footprint.writes.values()
+        kinds = bytes([DELETE if change.kind == DELETE else PUT for change in changes])
+        super().__init__(parts.tablet, list(footprint.writes), kinds, [change.value for change in changes])
+        self.conditions, self.want_existed = list(footprint.versions.items()), True
+        self._store, self._footprint = parts.store, footprint
+
+    def complete(self, current: CurrentRow, written: Collection[bytes]) -> ShardKVError | None:
+        footprint = self._footprint
+        if footprint.ranges:
+            for key in chain(filter(footprint.in_ranges, written), self._stored_keys()):
+                if not footprint.versions.get(key) and current(key) is not None:
+                    return changed(key)
+        now_ms, rows = self._store.time_ms(), []
+        for key, change in footprint.writes.items():
+            found = current(key) if change.kind == INCR else None
+            before = ABSENT if found is None else StoredRow(found[0], 0, _ttl_ms(found[1], now_ms))
+            try:
+                rows.append(applied(key, before, change))
+            except InvalidNumber as error:
+                return error
+        self.values = [row.value or b"" for row in rows]
+        if any(row.ttl_ms for row in rows):
+            self.kinds = bytes([DELETE if row.value is None else PUT_EXPIRING if row.ttl_ms else PUT for row in rows])
+            self.expiries = pack_u64([now_ms + row.ttl_ms if row.ttl_ms else NO_EXPIRY for row in rows])
+        return None
+
+    def _stored_keys(self) -> Iterator[bytes]:
+        for first, stop in self._footprint.ranges:
+            start: bytes | None = first
+            while start is not None:
+                page = self._store.scan_page((self.tablet,), start, stop, keys_only=True)
+                yield from page.keys
+                start = page.frontier
+
+
+def _ttl_ms(expiry: int, now_ms: int) -> int:
+    return max(1, expiry - now_ms) if expiry else 0
+
+
+def limits_of(engine: Limits) -> Limits:
+    """Return the limits of an engine's transactions: as many keys as in a cluster."""
+    return replace(engine, operations_max=DEFAULT_LIMITS.operations_max)
+
+
+def send_nothing(request: Any, timeout_s: float) -> NoReturn:
+    """The `Send` of an engine."""
+    raise AssertionError("An engine's transaction sends no requests.")

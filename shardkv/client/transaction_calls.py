@@ -1,0 +1,70 @@
+"""The calls that send the requests of `shardkv.transactions.cluster`. Without I/O.
+
+Invariant: a TransactionConflict ends a call. Only a new attempt can overcome it.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+
+from shardkv.client.calls import ClientCall, PageCall, ReadCall, State, WriteCall
+from shardkv.errors import ShardKVError, TransactionConflict
+from shardkv.forks import SAME_PROCESS, call_on_fork, notice_fork
+from shardkv.wire.checks import DELETE, INCR, PUT
+from shardkv.wire.frames import Message, Problem, Read, Write
+from shardkv.wire.messages import Op, ScanRequest, decode_any
+from shardkv.wire.rows import Gathered
+from shardkv.wire.transactions import CLIENT_BYTES, OWNER_BYTES, Claimed, ClaimRequest, rows_of
+
+
+class Owners:
+    """Names the calls of one client, for their reservations. A forked child is another client."""
+
+    def __init__(self) -> None:
+        self.on_fork()
+        call_on_fork(self)
+
+    def on_fork(self) -> None:
+        self._client, self._numbers = os.urandom(CLIENT_BYTES), itertools.count()
+
+    def new(self) -> bytes:
+        """Return the owner for a new call."""
+        if not SAME_PROCESS[0]:
+            notice_fork()
+        return self._client + next(self._numbers).to_bytes(OWNER_BYTES - CLIENT_BYTES, "big")
+
+
+class _EndsWithConflict(ClientCall):
+    def on_refusal(self, error: ShardKVError) -> None:
+        super().on_refusal(error)
+        self._end_after_conflict()
+
+    def _end_after_conflict(self) -> None:
+        if isinstance(self.error, TransactionConflict):
+            self.state = State.FAILED
+
+
+class CommitCall(_EndsWithConflict, WriteCall):
+    """The commit of a transaction. All its rows have one outcome."""
+
+    def _on_problems(self, problems: list[Problem], gathered: Gathered) -> None:
+        super()._on_problems(problems, gathered)
+        self._end_after_conflict()
+
+    def counts(self) -> tuple[int, int, int]:
+        writes = sum(row[0] in (PUT, DELETE, INCR) for row in rows_of(self.rows))
+        return (writes, 0, 0) if self.state is State.DONE else (0, 0, writes) if self.unknown else (0, writes, 0)
+
+
+def call_for(request: Message) -> ClientCall:
+    """Return the call that sends a request. Its `result` is the answer."""
+    if isinstance(request, Read):
+        return ReadCall(request)
+    if isinstance(request, Write):
+        return CommitCall(request)
+    if isinstance(request, ScanRequest):
+        return PageCall(request)
+    if isinstance(request, ClaimRequest):
+        return _EndsWithConflict(Op.CLAIM, request, Claimed.decode)
+    return ClientCall(Op.RELEASE, request, decode_any)

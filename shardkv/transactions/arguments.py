@@ -1,0 +1,121 @@
+"""Conversion between what the function of a transaction passes and gets, and the rows of an `Attempt`."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from itertools import repeat
+from typing import Any, NamedTuple, TypeVar
+
+from shardkv.errors import InvalidArgument
+from shardkv.transactions.backend import Result
+from shardkv.transactions.changes import UNCOMMITTED, Change, StoredRow
+from shardkv.units import Ttl, ms_to_seconds, to_ttl_ms
+from shardkv.value_codec import CheckedCodec
+from shardkv.wire.checks import PUT
+from shardkv.wire.frames import KEEP_TTL
+from shardkv.write_batch import WriteBatch, pack_text
+
+Key = TypeVar("Key")
+
+
+class Conversion(NamedTuple):
+    """How a client or an engine converts keys and values."""
+
+    decode_key: Callable[[bytes], Any]
+    decode_value: Callable[[bytes], Any]
+    codec: CheckedCodec | None
+
+    def puts(self, pairs: Iterable[tuple[object, object]], ttl: Ttl | None) -> dict[bytes, Change]:
+        """Return the change for each (key, value)."""
+        ttl_ms, codec = to_ttl_ms(ttl), self.codec
+        return {
+            pack_text(key, "key"): Change(PUT, codec.encode(value) if codec else pack_text(value, "value"), ttl_ms)
+            for key, value in pairs
+        }
+
+    def result(self, row: StoredRow, default: object, *, with_version: bool) -> object:
+        """Return the result of a `get`."""
+        version = _version_of(row) if with_version else 0
+        if row.value is None:
+            return default
+        return (self.decode_value(row.value), version) if with_version else self.decode_value(row.value)
+
+    def shape(self, *, keys_only: bool, with_ttl: bool, with_version: bool) -> Callable[[bytes, StoredRow], Any]:
+        """Return the function that builds a row of a scan."""
+        if bool(keys_only) + bool(with_ttl) + bool(with_version) > 1:
+            raise InvalidArgument("A scan takes only one of keys_only, with_ttl and with_version.")
+        decode_key, decode_value, _ = self
+        if keys_only:
+            return lambda key, row: decode_key(key)
+        if with_ttl:
+            return lambda key, row: (decode_key(key), decode_value(row.value or b""), ms_to_seconds(row.ttl_ms))
+        if with_version:
+            return lambda key, row: (decode_key(key), decode_value(row.value or b""), _version_of(row))
+        return lambda key, row: (decode_key(key), decode_value(row.value or b""))
+
+
+def _version_of(row: StoredRow) -> int:
+    if row.version == UNCOMMITTED:
+        raise InvalidArgument(
+            "A key that the transaction has written has no version before the commit.",
+            hint="Omit with_version, or read the key before you write it.",
+        )
+    return row.version
+
+
+def to_keys(keys: Iterable[Key]) -> list[Key]:
+    """Copy keys to a list. Raises InvalidArgument for a single one."""
+    if isinstance(keys, str | bytes | bytearray | memoryview) or not isinstance(keys, Iterable):
+        raise InvalidArgument(f"Expected a list of keys, got {type(keys).__name__}.")
+    return list(keys)
+
+
+def to_pairs(mapping: Mapping[Any, Any]) -> Iterable[tuple[object, object]]:
+    """Return the items of a mapping. Raises InvalidArgument for anything else."""
+    if not isinstance(mapping, Mapping):
+        raise InvalidArgument(f"put_many takes a mapping of keys to values, not {type(mapping).__name__}.")
+    return mapping.items()
+
+
+def to_incr_ttl_ms(ttl: Ttl | None, ttl_if_new: Ttl | None) -> int:
+    """Return the TTL of an INCR row."""
+    if ttl is not None and ttl_if_new is not None:
+        raise InvalidArgument("An incr takes ttl or ttl_if_new, not both.")
+    return KEEP_TTL - to_ttl_ms(ttl_if_new) if ttl is None else to_ttl_ms(ttl)
+
+
+def changes_of(batch: WriteBatch[Any]) -> dict[bytes, Change]:
+    """Return the last change of each key of a batch."""
+    kinds = batch.kinds
+    changes = map(Change, repeat(kinds) if isinstance(kinds, int) else kinds, batch.values, batch.ttls_ms or repeat(0))
+    return dict(zip(batch.keys, changes, strict=True))
+
+
+def require_awaitable(result: Awaitable[Result]) -> Awaitable[Result]:
+    """Return what the function of an `AsyncClient` returned. Raises InvalidArgument if it is no coroutine."""
+    if not inspect.isawaitable(result):
+        raise InvalidArgument(
+            "The function of this transaction must be a coroutine function. Nothing was written.",
+            hint="Define it with `async def`.",
+        )
+    return result
+
+
+def require_result(result: Result) -> Result:
+    """Return what a blocking function returned. Raises InvalidArgument if it has not run yet."""
+    if inspect.iscoroutine(result):
+        result.close()
+        raise InvalidArgument(
+            "The function of this transaction is a coroutine function. Nothing was written.",
+            hint="Define it without `async`, or use AsyncClient.",
+        )
+    return result
+
+
+def misused_loop() -> InvalidArgument:
+    """Return the error for a loop that does not enter each of its attempts once."""
+    return InvalidArgument(
+        "Each attempt of a transaction must be entered once.",
+        hint="Write `for attempt in db.transaction():`, and in the loop `with attempt as tx:`.",
+    )

@@ -1,0 +1,51 @@
+"""`Backend`: what one call of `transact` needs from a cluster or an engine."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Generator
+from typing import Any, Protocol, TypeAlias, TypeVar, TypeVarTuple
+
+from shardkv.transactions.changes import StoredRow
+from shardkv.transactions.footprint import Footprint
+from shardkv.wire.frames import Message
+from shardkv.wire.messages import Page, ScanRequest
+
+Arguments = TypeVarTuple("Arguments")
+Result = TypeVar("Result")
+Steps: TypeAlias = Generator[tuple[Message, float], Any, Result]
+"""An operation. It yields each request with its timeout in seconds; the driver sends in the answer, or throws in the
+error. The driver retries as it does for plain calls, but never after a TransactionConflict."""
+
+
+class Backend(Protocol):
+    """`verify` and `commit` raise ConditionFailed if a read is outdated, and TransactionConflict for any conflict."""
+
+    def read(self, keys: list[bytes]) -> Steps[list[StoredRow]]:
+        """Return the row of each key."""
+        ...
+
+    def page(self, scan: ScanRequest) -> Steps[Page]:
+        """Return the first page of a scan."""
+        ...
+
+    def verify(self, footprint: Footprint, omitted: Collection[bytes]) -> Steps[None]:
+        """Check that all reads show one moment. `omitted`: a key that was read alone, after all others."""
+        ...
+
+    def commit(self, footprint: Footprint) -> Steps[int | None]:
+        """Apply the writes if all reads still hold. Returns their version, if they have a common one."""
+        ...
+
+    def reserve(self, footprint: Footprint, last_attempt_s: float, timeout_s: float) -> Steps[bool]:
+        """Hold back other writers of these keys and ranges for the next attempt. Returns whether that succeeded."""
+        ...
+
+    def release(self) -> Steps[None]:
+        """End an attempt, and its reservation."""
+        ...
+
+
+def immediately(result: Result) -> Steps[Result]:
+    """Return the steps of an operation that needs no request."""
+    yield from ()
+    return result

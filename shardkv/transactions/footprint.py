@@ -1,0 +1,105 @@
+"""What an attempt has read and written.
+
+Invariants: the ranges are sorted, and neither overlap nor touch; every key that was found in them has a version; a
+footprint is within the limits, and a refused addition leaves it as it was.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Collection, Mapping
+from operator import itemgetter
+
+from shardkv.errors import BatchTooLarge, TransactionConflict
+from shardkv.transactions.changes import Change, combined
+from shardkv.wire.transactions import RANGES_MAX, Range
+
+
+class Footprint:
+    """The reads and writes of an attempt, of at most `keys_max` keys."""
+
+    __slots__ = ("keys", "keys_max", "ranges", "versions", "writes")
+
+    def __init__(self, keys_max: int) -> None:
+        self.keys_max = keys_max
+        self.keys: set[bytes] = set()
+        """All keys that were read or written."""
+        self.versions: dict[bytes, int] = {}
+        """The version of each key that was read; 0: it did not exist."""
+        self.ranges: list[Range] = []
+        self.writes: dict[bytes, Change] = {}
+
+    def require_room(self, keys: Collection[bytes]) -> None:
+        """Raise BatchTooLarge unless these keys can be added."""
+        if len(self.keys) + len(keys) > self.keys_max and len(self.keys.union(keys)) > self.keys_max:
+            raise BatchTooLarge(
+                f"A transaction may read or write {self.keys_max} keys (operations_max); this one has more.",
+                detail={"limit": self.keys_max, "name": "operations_max"},
+                hint="Pass a limit to its scans, or use several transactions. A snapshot reads any number of keys.",
+            )
+
+    def add_reads(self, versions: Mapping[bytes, int], span: Range | None = None) -> None:
+        """Add keys that were read; with `span`, all keys that exist in it.
+
+        Raises BatchTooLarge, and TransactionConflict if they contradict earlier reads.
+        """
+        self.require_room(versions)
+        ranges = self.ranges if span is None else merged([*self.ranges, span])
+        if len(ranges) > RANGES_MAX:
+            raise BatchTooLarge(
+                f"A transaction may read {RANGES_MAX} separate ranges (ranges_max); this one reads more.",
+                detail={"limit": RANGES_MAX, "name": "ranges_max"},
+                hint="Scan one range that covers several of them, or use several transactions.",
+            )
+        if self.versions or self.ranges:
+            for key, version in versions.items():
+                if self.expected(key) not in (None, version):
+                    raise changed(key)
+        self.keys.update(versions)
+        self.versions.update(versions)
+        self.ranges = ranges
+
+    def add_writes(self, changes: Mapping[bytes, Change]) -> None:
+        """Add writes. Raises BatchTooLarge, InvalidNumber."""
+        self.require_room(changes)
+        self.writes |= {key: combined(key, self.writes.get(key), change) for key, change in changes.items()}
+        self.keys.update(changes)
+
+    def expected(self, key: bytes) -> int | None:
+        """Return the version that the reads imply for a key. None: they say nothing about it."""
+        version = self.versions.get(key)
+        return 0 if version is None and self.ranges and self.in_ranges(key) else version
+
+    def in_ranges(self, key: bytes) -> bool:
+        """Return whether one of the ranges contains `key`."""
+        place = bisect_right(self.ranges, key, key=itemgetter(0))
+        return place > 0 and contains(self.ranges[place - 1], key)
+
+    def union(self, other: Footprint) -> Footprint:
+        """Return the keys and ranges of both, or `other` if they exceed the limits."""
+        both = Footprint(self.keys_max)
+        both.keys, both.ranges = self.keys | other.keys, merged([*self.ranges, *other.ranges])
+        both.versions, both.writes = self.versions | other.versions, self.writes | other.writes
+        return both if len(both.keys) <= self.keys_max and len(both.ranges) <= RANGES_MAX else other
+
+
+def contains(span: Range, key: bytes) -> bool:
+    """Return whether a range contains a key."""
+    return span[0] <= key and (span[1] is None or key < span[1])
+
+
+def merged(ranges: list[Range]) -> list[Range]:
+    """Sort ranges, and join those that overlap or touch."""
+    result: list[Range] = []
+    for start, stop in sorted(ranges, key=itemgetter(0)):
+        if not result or ((end := result[-1][1]) is not None and end < start):
+            result.append((start, stop))
+        elif end is not None and (stop is None or stop > end):
+            result[-1] = result[-1][0], stop
+    return result
+
+
+def changed(key: bytes | None) -> TransactionConflict:
+    """Return the error for a key that no longer is as it was read."""
+    what = "A key" if key is None else f"The key {key[:40]!r}"
+    return TransactionConflict(f"{what} changed during the transaction. Nothing was written.", detail={"key": key})
