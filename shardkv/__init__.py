@@ -39,6 +39,7 @@ __all__ = [
     "ConditionFailed",
     "ConfigError",
     "Corruption",
+    "CursorExpired",
     "DeadlineExceeded",
     "DiskFull",
     "Draining",

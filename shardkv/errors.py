@@ -3,7 +3,7 @@
     ShardKVError                       code, retriable, detail, hint
       RequestError                     the request is invalid; the same call will fail again
         InvalidArgument  InvalidKey  KeyTooLarge  ValueTooLarge  BatchTooLarge  InvalidRange
-        InvalidNumber  UnknownKeyspace  UnknownOperation  ClientClosed
+        InvalidNumber  UnknownKeyspace  UnknownOperation  ClientClosed  CursorExpired
       RoutingError                     sent to the wrong process: refresh the topology and retry until the deadline
         WrongShard  StaleEpoch  ShardFenced
       UnavailableError                 temporarily unavailable: retry with backoff
@@ -109,6 +109,12 @@ class UnknownOperation(RequestError):
 
 class ClientClosed(RequestError):
     code = "client_closed"
+
+
+class CursorExpired(RequestError):
+    """A watch cannot continue without missing changes. Start again with `initial=True`, and with empty state."""
+
+    code = "cursor_expired"
 
 
 class RoutingError(ShardKVError):

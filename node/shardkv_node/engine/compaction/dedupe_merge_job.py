@@ -3,6 +3,9 @@
 Both sides are read in the order of session ids, with one row per session. If both have a session, their records are
 merged (`dedupe.united`). If only the newest tables are read, a session that one side lacks is looked up in all tables
 of that side. Invariant: for every session whose records have not expired, the highest number is kept.
+
+The history for watches is merged in the same way, by `history_rows.merged_row`. Its rows do not expire, but are
+deleted, so a pass also writes deletes. The rows of transactions are skipped: none is left when a shard is fenced.
 """
 
 from __future__ import annotations
@@ -12,13 +15,25 @@ from collections.abc import Iterable, Iterator, Sequence
 from shardkv_node.engine.compaction.compaction import OPEN_FILES_MAX, open_runs
 from shardkv_node.engine.compaction.job import CompactionInput, DedupeMergeJob
 from shardkv_node.engine.files.vfs import Vfs
-from shardkv_node.engine.rows.columns import EMPTY, PUT_EXPIRING, Columns, collapse, expand_u64, pack_u64
+from shardkv_node.engine.rows.columns import (
+    DELETE,
+    EMPTY,
+    NO_EXPIRY,
+    PUT,
+    PUT_EXPIRING,
+    Columns,
+    collapse,
+    expand_u64,
+    pack_u64,
+)
 from shardkv_node.engine.rows.merge import merge_newest, merge_rounds
 from shardkv_node.engine.tables.block_cache import BlockCache
 from shardkv_node.engine.tables.lookup import TableLookup
 from shardkv_node.engine.tables.open_files import OpenFiles
 from shardkv_node.engine.tables.output import TableOutput
+from shardkv_node.engine.writes import history_rows
 from shardkv_node.engine.writes.dedupe import united
+from shardkv_node.engine.writes.hidden_keys import is_of_transaction, is_of_watch
 
 LEFT, RIGHT = 0, 1
 _GATHER_BYTES = 256 * 1024
@@ -31,12 +46,12 @@ def run_dedupe_merge(vfs: Vfs, job: DedupeMergeJob, output: TableOutput) -> None
         sides = [_Side(vfs, runs, files, side, job.now_ms) for side, runs in ((LEFT, job.left), (RIGHT, job.right))]
         lookups = _Lookups(vfs, job.looked_up, files, job.now_ms)
         for parts in merge_rounds(sides, b"", None):
-            output.add(job.tablet, _merge_sides(lookups.complete(parts)))
+            output.add(job.tablet, _merge_sides(lookups.complete(parts), job.boundary))
 
 
 class _Side:
-    """The newest dedupe records of one tablet, a row source. All rows are of the same kind, so `kinds` has the side
-    instead."""
+    """The newest dedupe records of one tablet, a row source. `kinds` has the side instead: a row is deleted or
+    expired if its value is empty."""
 
     def __init__(
         self, vfs: Vfs, runs: Sequence[Sequence[CompactionInput]], files: OpenFiles, side: int, now_ms: int
@@ -47,7 +62,7 @@ class _Side:
 
     def chunks(self, start: bytes, stop: bytes | None) -> Iterator[Columns]:
         for parts in merge_rounds(self._runs, start, stop, gather_bytes=_GATHER_BYTES):
-            rows = merge_newest(parts, drop_tombstones=True, now_ms=self._now_ms)
+            rows = merge_newest(parts, drop_tombstones=False, now_ms=self._now_ms)
             if rows.keys:
                 yield Columns(rows.keys, self._side, rows.versions, rows.expiries, rows.values)
 
@@ -81,7 +96,7 @@ class _Lookups:
         found: _Rows = {}
         for session in sorted(sessions):
             columns, row = lookup.find(session) or (EMPTY, 0)
-            if len(columns) and columns.kind(row) == PUT_EXPIRING and columns.expiry(row) > self._now_ms:
+            if len(columns) and (columns.kind(row) == PUT or columns.expiry(row) > self._now_ms):
                 found[session] = (columns.version(row), columns.expiry(row), columns.values[row])
         return found
 
@@ -91,18 +106,28 @@ def _rows_of(parts: Sequence[Columns]) -> tuple[_Rows, _Rows]:
     for part in parts:
         n = len(part)
         columns = zip(expand_u64(part.versions, n), expand_u64(part.expiries, n), part.values, strict=True)
-        rows[part.kind(0)].update(zip(part.keys, columns, strict=True))
+        rows[part.kind(0)].update(
+            (key, row)
+            for key, row in zip(part.keys, columns, strict=True)
+            if (row[2] or is_of_watch(key)) and not is_of_transaction(key)
+        )
     return rows
 
 
-def _merge_sides(sides: tuple[_Rows, _Rows]) -> Columns:
-    """Merge both sides into one row per session."""
-    merged: dict[bytes, _Row] = {}
-    for session in sides[LEFT].keys() | sides[RIGHT].keys():
-        versions, expiries, records = zip(*(side[session] for side in sides if session in side), strict=True)
-        merged[session] = max(versions), max(expiries), united(records)
-    sessions = sorted(merged)
-    versions, expiries, records = zip(*map(merged.__getitem__, sessions), strict=True)
+def _merge_sides(sides: tuple[_Rows, _Rows], boundary: bytes | int) -> Columns:
+    """Merge both sides into one row per key."""
+    keys = sorted(sides[LEFT].keys() | sides[RIGHT].keys())
+    merged: list[tuple[int, int, int, bytes]] = []
+    for key in keys:
+        versions, expiries, values = zip(*(side[key] for side in sides if key in side), strict=True)
+        if is_of_watch(key):
+            value = history_rows.merged_row(key, [side[key][2] if key in side else b"" for side in sides], boundary)
+            merged.append((PUT if value else DELETE, max(versions), NO_EXPIRY, value))
+        else:
+            merged.append((PUT_EXPIRING, max(versions), max(expiries), united(values)))
+    if not merged:
+        return EMPTY
+    kinds, versions, expiries, values = zip(*merged, strict=True)
     return Columns(
-        sessions, PUT_EXPIRING, collapse(pack_u64(versions), 8), collapse(pack_u64(expiries), 8), list(records)
+        keys, collapse(bytes(kinds), 1), collapse(pack_u64(versions), 8), collapse(pack_u64(expiries), 8), list(values)
     )

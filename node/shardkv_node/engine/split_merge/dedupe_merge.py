@@ -36,7 +36,7 @@ class DedupeMerge:
     """Merge of the dedupe records of two tablets. `begin` passes until it is not `behind`, then the last one. Runs one
     job at a time."""
 
-    def __init__(self, core: StoreCore, sources: tuple[Tablet, Tablet], merged: int) -> None:
+    def __init__(self, core: StoreCore, sources: tuple[Tablet, Tablet], merged: int, boundary: bytes | int) -> None:
         self.passes = 0
         """Number of passes started."""
         self.levels: list[list[TableMeta]] = [[] for _ in range(PASSES_MAX)]
@@ -44,6 +44,7 @@ class DedupeMerge:
         self._catalog, self._jobs, self._flusher = core.catalog, core.jobs, core.flusher
         self._sources = sources
         self._merged = merged
+        self._boundary = boundary
         self._tracked: list[int | None] = [None, None]
         """By side: number of the dedupe tablet whose flushes are tracked; None: it does not exist yet."""
         self._unread: list[list[TableMeta]] = [[], []]
@@ -80,6 +81,7 @@ class DedupeMerge:
             left=self._jobs.inputs(runs[0]),
             right=self._jobs.inputs(runs[1]),
             looked_up=(looked_up[0], looked_up[1]),
+            boundary=self._boundary,
         )
         self._jobs.submit(job, partial(self._on_pass_done, pinned, level, on_done))
         return True

@@ -1,0 +1,132 @@
+"""The payloads of WATCH, and the parts of a cursor. See PROTOCOL.md, and WATCH.md in the node's `watch` package."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import msgspec
+
+from shardkv.errors import CursorExpired, InvalidArgument, InvalidRange, ShardKVError
+from shardkv.limits import Limits
+from shardkv.wire.checks import check_range
+from shardkv.wire.frames import Message
+from shardkv.wire.messages import Bounded, Name, Natural, ShardProblem
+
+PUT, DELETE, EXPIRE = 1, 2, 3
+"""Kinds of changes. Stored in change rows: never renumber."""
+
+KEEP_MS_MIN, KEEP_MS_MAX = 10_000, 7 * 24 * 3600 * 1000
+WAIT_MS_MAX = 60_000
+PAGE_BYTES_MAX = 1024 * 1024
+
+Change = tuple[int, bytes, int, int, bytes]
+"""Version, key, kind, expiry in ms since 1970 or 0, and value."""
+Position = tuple[Natural, Natural]
+"""A place in a chain of change rows: shard id and version."""
+Span = tuple[Any, Any]
+"""A half-open range of keys or of hash tokens. Its end is None if it has none."""
+
+
+class Part(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The progress of a watch in the tokens [low, high)."""
+
+    low: int | bytes | None
+    """None only in the first call: all tokens that the watched keys can have."""
+    high: int | bytes | None
+    position: Position | None = None
+    """None: not started."""
+    frontier: bytes | None = None
+    """The first key that is not listed yet. None: nothing is left to list."""
+    after: tuple[Natural, bytes] | None = None
+    """Version and key of the last change that was taken, if that is beyond `position`."""
+
+
+class WatchRequest(Message):
+    """A request for the changes of [start, stop) that follow `parts`."""
+
+    start: bytes
+    stop: bytes | None
+    parts: Annotated[list[Part], Bounded]
+    keys_only: bool
+    keep_ms: int
+    wait_ms: Natural
+    page_bytes: Natural
+    cluster_id: Name | None = None
+    shards: Annotated[list[tuple[Natural, Natural]], Bounded] | None = None
+    """To a node: shard and epoch of each part."""
+    confirm: bool = False
+    """Answer without waiting for changes, with a page for each part, and only as the confirmed primary."""
+
+
+class WatchPage(Message):
+    """The events between `part` and `following`, which covers the same tokens: first `changes`, then `listed`."""
+
+    part: Part
+    following: list[Part]
+    changes: list[Change] = []
+    listed: list[Change] = []
+    at_head: bool = False
+
+
+class WatchAnswer(Message):
+    pages: list[WatchPage] = []
+    groups: list[list[Part]] = []
+    """From a router, instead of pages: the same parts, cut at the bounds of shards and grouped by node."""
+    problems: list[ShardProblem] = []
+    time_ms: int = 0
+    """The clock with which the expiries in the pages compare."""
+    cluster_id: str | None = None
+    """With `groups`."""
+
+
+def check_watch(request: WatchRequest, limits: Limits) -> None:
+    """Raise InvalidRange, KeyTooLarge or InvalidArgument for a request that no server accepts."""
+    check_range(request.start, request.stop, limits)
+    if request.start == request.stop:
+        raise InvalidRange("The range of the watch is empty.", hint="Its stop must be above its start.")
+    if not KEEP_MS_MIN <= request.keep_ms <= KEEP_MS_MAX:
+        raise InvalidArgument(f"`keep` must be from 10 seconds to 7 days, got {request.keep_ms / 1000:g} seconds.")
+    if not request.parts:
+        raise InvalidArgument("A watch must have at least one part.")
+
+
+def has_tokens_like(part: Part, bound: int | bytes) -> bool:
+    """Return whether the tokens of a part are of the same kind as the bound of a shard."""
+    return type(part.low) is type(bound) and (part.high is None or type(part.high) is type(bound))
+
+
+def problem_of(shard: int, part: Part, error: ShardKVError) -> ShardProblem:
+    """Return why a part cannot be served now."""
+    detail = {**error.detail, "start": part.low, "stop": part.high}
+    return ShardProblem(shard, error.code, error.message, detail, error.hint)
+
+
+def is_one_key(start: bytes, stop: bytes | None) -> bool:
+    """Return whether `start` is the only key in [start, stop)."""
+    return stop == start + b"\0"
+
+
+def overlap(one: Span, other: Span) -> Span | None:
+    """Return what two spans have in common; None: nothing."""
+    low = max(one[0], other[0])
+    high = other[1] if one[1] is None else one[1] if other[1] is None else min(one[1], other[1])
+    return (low, high) if high is None or low < high else None
+
+
+def contains(outer: Span, inner: Span) -> bool:
+    return bool(outer[0] <= inner[0] and (outer[1] is None or (inner[1] is not None and inner[1] <= outer[1])))
+
+
+def outside(span: Span, hole: Span) -> list[Span]:
+    """Return what is left of a span without the hole: up to two spans, in order."""
+    common = overlap(span, hole)
+    if common is None:
+        return [span]
+    return [piece for piece in ((span[0], common[0]), (common[1], span[1])) if piece[0] not in (piece[1], None)]
+
+
+def cursor_expired(reason: str) -> CursorExpired:
+    return CursorExpired(
+        f"The watch cannot continue from its cursor: {reason}",
+        hint="Start a new watch with initial=True, and build your state from scratch.",
+    )
