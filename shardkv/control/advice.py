@@ -13,7 +13,7 @@ from shardkv.control.placement import upgrade_hint, upgrade_problem
 from shardkv.control.replica_status import has_user_data, listed, only_copies, replica_advice
 from shardkv.control.restore import stagings
 from shardkv.errors import InvalidArgument
-from shardkv.topology.history import OUTDATED_HINT
+from shardkv.topology.history import OUTDATED_HINT, has_ended
 from shardkv.topology.remedies import Advice, Step, advice, advice_of
 from shardkv.units import counted
 
@@ -147,18 +147,30 @@ def _node_advice(cluster: ClusterState, node: Node) -> Iterator[Advice]:
             (Step("recover", names, destroys_only_copy=True), "."),
         )
     if node.kept and node.state == "serving":
+        yield from _kept_advice(cluster, node)
+
+
+def _kept_advice(cluster: ClusterState, node: Node) -> Iterator[Advice]:
+    shards, problem = cluster.topology.shards, f"Node {node.name} keeps data of "
+    unknown = [each for each in node.kept if each not in shards and not has_ended(cluster.topology, each)]
+    if known := [each for each in node.kept if each not in unknown]:
         yield advice(
-            f"Node {node.name} keeps data of {listed(node.kept)}, which it does not own. It is deleted "
-            "automatically once the shards in its range are served. Data that the metadata does not know, after a "
-            "rebuild or a restore of it, stays: check before deleting anything."
+            f"{problem}{listed(known)}, which it does not own. It is deleted automatically once the shards in its "
+            "range are served."
+        )
+    if unknown:
+        yield advice(
+            f"{problem}{listed(unknown)}, which the metadata does not know since it was rebuilt or restored. That may "
+            "be the only copy, so it stays. To take it out of the cluster, ",
+            (_removal(cluster, node.name), ". The data is then left in the node's directory."),
         )
 
 
 def _absent_advice(cluster: ClusterState, node: Node) -> Advice:
     names, held = [node.name], [*filter(has_user_data, cluster.topology.shards.held_by(node.name))]
     if any(shard.doubt is not None for shard in held):
-        has, lost = ", and may have the latest copy of shards in doubt", advice()
-    elif sole := sum(shard.isr == names for shard in held):
+        return _doubted_advice(node)
+    if sole := sum(shard.isr == names for shard in held):
         has = f", and has the only copy of {counted(sole, 'shard')}"
         recover = Step("recover", names, destroys_only_copy=True)
         lost = advice("If its data is lost, ", recover, ", and ", Step("restore"), " if you have a backup.")
@@ -170,6 +182,19 @@ def _absent_advice(cluster: ClusterState, node: Node) -> Advice:
         has, lost = "", advice("If it is gone permanently, ", _removal(cluster, node.name), ".")
     found = advice(f"Node {node.name} does not answer{has}. ", _restart_hint(node), lost)
     return Advice(found.text.rstrip(), found.steps)
+
+
+def _doubted_advice(node: Node) -> Advice:
+    """The launcher gives an absent node an empty directory, on which no restart helps."""
+    problem = f"Node {node.name} does not answer, and may have the latest copy of shards in doubt. "
+    if node.started_by != "launcher":
+        found = advice(problem, _restart_hint(node))
+        return Advice(found.text.rstrip(), found.steps)
+    return advice(
+        (problem, Step("start", [node.name]), " on its original data directory: run `shardkv cluster down`, put that "),
+        "directory in the place of the new one, and start the cluster again. If it is there already, ",
+        f"`shardkv cluster logs {node.name}` shows the cause.",
+    )
 
 
 def _removal(cluster: ClusterState, node: str) -> Step:

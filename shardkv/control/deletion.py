@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from shardkv.control.changes import TransactionBuilder
 from shardkv.control.node_report import NodeReport
 from shardkv.topology.documents import SHARD_IDS_KEY, SHARDS, ShardDocument
-from shardkv.topology.history import rebuilds
+from shardkv.topology.history import history_of
 from shardkv.topology.id_ranges import contains, united
 from shardkv.topology.view import Topology
 
@@ -30,7 +30,7 @@ def unconfirmed_heirs(heirs: Sequence[ShardDocument], in_sync_here: Iterable[int
 
 def confirmed_by(report: NodeReport, topology: Topology) -> set[int]:
     """Return the shards that a node serves as their primary, by the documents in `topology` or later ones."""
-    if report.history not in (None, rebuilds(topology)):  # the revisions of two histories do not compare
+    if report.history not in (None, history_of(topology)):  # the revisions of two histories do not compare
         return set()
     served = (topology.shards[each.shard] for each in report.shards if each.shard in topology.shards)
     return {

@@ -12,7 +12,7 @@ from shardkv.control.node_report import NodeReport, TabletReport
 from shardkv.control.replica_status import listed
 from shardkv.control.survivors import Survey
 from shardkv.topology.documents import NODES, ShardDocument
-from shardkv.topology.history import rebuilds
+from shardkv.topology.history import history_of
 from shardkv.topology.remedies import Advice, Step, advice
 from shardkv.wire.messages import MetaTxn
 
@@ -23,7 +23,7 @@ def survey_of(cluster: ClusterState, *, for_doubts: bool) -> Survey:
     reports = [last.report for name, last in sorted(cluster.last_reports.items()) if cluster.is_up(name)]
     disks, tablets = dict[str, str](), defaultdict[int, list[tuple[str, TabletReport]]](list)
     for report in filter(None, reports):
-        if not for_doubts or has_testified(report, rebuilds(topology)):
+        if not for_doubts or has_testified(report, history_of(topology)):
             disks[report.name] = topology.nodes[report.name].disk
             for tablet in _tablets_of(cluster, report):
                 tablets[tablet.shard].append((report.name, tablet))

@@ -34,7 +34,7 @@ from shardkv.topology.documents import (
     ShardDocument,
     ShardIdsDocument,
 )
-from shardkv.topology.history import REBUILD_COUNTER, rebuilds
+from shardkv.topology.history import NEWS_COUNTER, REBUILD_COUNTER, history_of, rebuilds
 from shardkv.topology.id_ranges import contains, united
 from shardkv.topology.remedies import Step, refusal
 from shardkv.topology.view import Topology
@@ -95,8 +95,8 @@ def news(current: Topology, saved: Topology) -> Iterator[Documents]:
 def news_txn(current: Topology, saved: Topology) -> MetaTxn | None:
     """Return the transaction with the next news of a node that has missed a rebuild. None: it has no more.
 
-    It starts a new history, since other nodes would take its shards for outdated ones. Raises StoreMismatch if a part
-    does not fit into a transaction.
+    It is counted, since other nodes would take its shards for outdated ones. Raises StoreMismatch if a part does not
+    fit into a transaction.
     """
     if saved.cluster is None or rebuilds(current) <= rebuilds(saved):
         return None
@@ -111,7 +111,8 @@ def news_txn(current: Topology, saved: Topology) -> MetaTxn | None:
             builder.delete(key) if document is None else builder.put(key, document)
     if not builder:
         return None
-    builder.put(REBUILD_COUNTER, CounterDocument(rebuilds(current) + 1))
+    builder.require_unchanged(REBUILD_COUNTER)
+    builder.put(NEWS_COUNTER, CounterDocument(history_of(current) - rebuilds(current) + 1))
     return builder.txn()
 
 

@@ -3,6 +3,7 @@
 The revision of a store cannot tell. That of etcd goes back in a restore, jumps ahead with `--bump-revision`, and rises
 with the writes of other applications. But within one history, shard ids are never reused, a deleted shard never
 returns, and an epoch has one owner and never decreases. Only `meta rebuild` starts a new history, and it counts itself.
+The news of a node that missed it is counted too, and may replace only shards in doubt.
 
 Jobs, settings and registrations are not compared: no data depends on them.
 """
@@ -12,10 +13,12 @@ from __future__ import annotations
 import msgspec
 
 from shardkv.topology.documents import SHARD_ID_COUNTER, SHARDS
+from shardkv.topology.id_ranges import contains
 from shardkv.topology.remedies import Step, advice
 from shardkv.topology.view import Topology
 
 REBUILD_COUNTER = "counters/rebuild"
+NEWS_COUNTER = "counters/news"
 OUTDATED_HINT = advice("It was probably restored from an old backup. ", Step("rebuild"), ".")
 
 
@@ -26,7 +29,14 @@ def lost_change(known: Topology, offered: Topology) -> str:
     ids_used = _count(known, SHARD_ID_COUNTER)
     if _count(offered, SHARD_ID_COUNTER) < ids_used:
         return f"It is from before shard {ids_used - 1} was created."
+    if history_of(offered) < history_of(known):
+        return "It lacks what a node has added since the last rebuild."
+    has_news = history_of(offered) > history_of(known)
     for number in sorted(offered.shards.changed_since(known.shards)):
+        if has_news and _may_be_news(known, offered, number):
+            continue
+        if has_news and number not in offered.shards and not has_ended(offered, number):
+            return f"It lacks shard {number}."
         if number not in known.shards:
             if number < ids_used and not _is_planned(known, number):
                 return f"It has shard {number}, which was split, merged or dropped."
@@ -55,8 +65,26 @@ def stays_outdated(known: Topology, offered: Topology, disputed: set[int]) -> bo
 
 
 def rebuilds(topology: Topology) -> int:
-    """Return the number of the history. It rises with each rebuild, and when a returning node adds its news."""
+    """Return a number that rises with each rebuild."""
     return _count(topology, REBUILD_COUNTER)
+
+
+def history_of(topology: Topology) -> int:
+    """Return a number that rises with each rebuild, and when a returning node adds its news."""
+    return rebuilds(topology) + _count(topology, NEWS_COUNTER)
+
+
+def _may_be_news(known: Topology, offered: Topology, number: int) -> bool:
+    was = known.shards.get(number)
+    if was is None:
+        return not contains(known.shard_ids.retired, number)
+    return was.doubt is not None or (was.dropped and number not in offered.shards)
+
+
+def has_ended(topology: Topology, shard: int) -> bool:
+    """Return whether a topology knows that a shard was split, merged, dropped or replaced."""
+    is_parent = any(shard in each.parents for each in topology.shards.with_parents.values())
+    return is_parent or contains(topology.shard_ids.retired, shard)
 
 
 def _count(topology: Topology, key: str) -> int:
