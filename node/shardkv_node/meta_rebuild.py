@@ -31,7 +31,7 @@ from shardkv.control.rebuilding import Documents
 from shardkv.control.survivors import Survey
 from shardkv.control.terms import TERM_GAP, granted_term, skip_terms
 from shardkv.data_directory import DirectoryLock, make_directory, sync_directory
-from shardkv.errors import InvalidArgument, StorageError
+from shardkv.errors import Corruption, InvalidArgument, StorageError
 from shardkv.metadata.sqlite_store import SqliteStore
 from shardkv.metadata.store import EMBEDDED, LOCK_FILE, StoreSpec, parse_store, wall_ms
 from shardkv.topology.documents import (
@@ -43,14 +43,16 @@ from shardkv.topology.documents import (
     ShardDocument,
     encode_document,
 )
-from shardkv.topology.history import REBUILD_COUNTER, lost_change, rebuilds
+from shardkv.topology.history import REBUILD_COUNTER, history_of, lost_change
 from shardkv.topology.view import Topology
+from shardkv.units import counted
 from shardkv.wire.messages import MetaPut
+from shardkv_node.changes.tablet_index import tablet_report
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.manifest.identity import read_identity
 from shardkv_node.engine.manifest.manifest import read_current, read_manifest
 from shardkv_node.engine.tools.store_paths import NODE_FILE, NODE_STORE, offline
-from shardkv_node.replication.offline import is_repaired, log_ends
+from shardkv_node.replication.offline import is_repaired, read_chains
 from shardkv_node.state_files import TOPOLOGY_FILE, FenceFile, NodeFile, NodeIdentity, read_topology
 
 META = "meta"
@@ -73,6 +75,8 @@ class Report:
     """By node whose loss was accepted: its shards, which other nodes own now."""
     kept: str = ""
     """Path of the previous metadata store."""
+    damaged: dict[str, str] = field(default_factory=dict)
+    """By node with a damaged log, whose data counts as missing: the damage."""
 
     def as_json(self) -> str:
         return msgspec.json.encode(self).decode()
@@ -80,19 +84,21 @@ class Report:
     def as_text(self) -> str:
         lines = [
             f"The metadata store of cluster {self.cluster_id} is made again from {', '.join(self.nodes)}: "
-            f"{self.shards} shards, as of revision {self.revision}. Keyspaces, jobs and settings of the last second "
-            "before may be missing."
+            f"{counted(self.shards, 'shard')}, as of revision {self.revision}. Keyspaces, jobs and settings of the "
+            "last second before may be missing."
         ]
         if self.kept:
             lines.append(f"The one that was there is in {self.kept}.")
+        for node, damage in self.damaged.items():
+            lines.append(f"The data of node {node} counts as missing. {damage} Its start names the remedy.")
         for node, shards in self.missing.items():
             lines.append(
-                f"In doubt: node {node} may have had the newest data of {len(shards)} shards, which is not here. "
-                "Start the cluster: they are served once the node runs on its original directory. If that is lost, "
-                f"run `shardkv cluster recover --accept-data-loss {node}`."
+                f"In doubt: node {node} may have had the newest data of {counted(len(shards), 'shard')}, which is not "
+                "here. Start the cluster: that data is served once the node runs on its original directory. If that is "
+                f"lost, run `shardkv cluster recover --accept-data-loss {node}`."
             )
         for node, shards in self.given.items():
-            lines.append(f"{len(shards)} shards of {node} were given to other nodes, as older copies or empty.")
+            lines.append(f"Other nodes continue {counted(len(shards), 'shard')} of {node}, from older copies or empty.")
         return "\n".join(lines)
 
 
@@ -105,7 +111,8 @@ class _Node:
     fences: set[Fence]
     revision: int
     store: NodeDocument | None = None
-    """What the node would register about its store; None: it has none."""
+    """What the node would register about its store; None: it has none, or a log is damaged."""
+    damage: str = ""
     tablets: list[TabletReport] = field(default_factory=list)
 
     @property
@@ -128,6 +135,7 @@ def rebuild(
         newest = _newest(root, nodes)
         assert newest.cluster is not None
         report = Report(newest.cluster.cluster_id, [node.name for node in nodes], newest.revision)
+        report.damaged = {node.name: node.damage for node in nodes if node.damage}
         topology = _rebuilt(newest, nodes, {*accepted}, report)
         puts = [MetaPut(key, encode_document(each)) for key, each in topology.changed_since(Topology()).items() if each]
         seen = [newest.revision, *(node.revision for node in nodes)]
@@ -154,12 +162,16 @@ def _read_node(directory: Path, locks: ExitStack) -> _Node:
     node = _Node(known, saved.view() if saved and is_ours else None, fences.all, fences.revision)
     if store_id is not None:
         state, _ = read_manifest(vfs, store, read_current(vfs, store), store_id)
-        repairs, ends = known.repairs + is_repaired(vfs, store), log_ends(vfs, store)
+        try:
+            chains = read_chains(vfs, store, state)
+        except Corruption as error:  # the node cannot start, so it counts as absent
+            node.damage = error.message
+            return node
+        repairs = known.repairs + (chains is None or is_repaired(vfs, store))  # as the node will at its start
         node.store = NodeDocument(node.name, store_id.hex(), known.incarnation, "", 0, repairs=repairs, term=state.term)
         for number, tablet in state.tablets.items():
             if not tablet.records_of and (label := parse_label(tablet.label)) is not None:
-                end = (ends[number].epoch, ends[number].version) if number in ends else None
-                node.tablets.append(TabletReport(label.shard, label.since, label.change, end))
+                node.tablets.append(tablet_report(label, (chains or {}).get(number)))
     return node
 
 
@@ -225,7 +237,7 @@ def _merged(newest: Topology, nodes: list[_Node]) -> Topology:
         topology = _with(topology, {key: document for part in parts for key, document in part.items()})
     gaps = 1 + sum(name < min(node.name for node in nodes) for name in topology.nodes)
     counters = rebuilding.skipped_ids(topology, gaps, [node.store.term for node in nodes if node.store is not None])
-    return _with(topology, counters | {REBUILD_COUNTER: CounterDocument(max(rebuilds(newest) + 1, wall_ms()))})
+    return _with(topology, counters | {REBUILD_COUNTER: CounterDocument(max(history_of(newest) + 1, wall_ms()))})
 
 
 def _with(topology: Topology, documents: Documents) -> Topology:

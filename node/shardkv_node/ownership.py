@@ -53,6 +53,8 @@ class Ownership:
         """Maps shards that are about to be served to the id of their change."""
         self.on_expected_resolved: Callable[[], None] = lambda: None
         """Called when expected shards are served, or no longer expected."""
+        self.disk_problem: Callable[[int | None], str] = lambda shard: ""
+        """Names the full or slow disks that a shard has copies on."""
         self.revision = 0
         """Revision of the topology that is in effect."""
 
@@ -186,6 +188,8 @@ class Ownership:
             )
         if shard in self.expected:
             return ShardPending(f"Shard {shard} is about to be served by node {self._node}.", detail=detail)
+        if disks := self.disk_problem(shard):
+            detail["disks"] = disks
         if shard in self._refused:
             kind, message, more = self._refused[shard]
             return kind(message, detail={**detail, **more})

@@ -204,6 +204,7 @@ class Forwarder:
         if isinstance(request, CombinedRequest) and not (places := self._separate(request, places)):
             return
         row_slice = request, places
+        self._links.note_refusal(error)
         retry = when_to_retry(error, repeatable=request.repeatable, may_park=request.may_park)
         if retry is Retry.NEVER:
             self._fail(row_slice, error)

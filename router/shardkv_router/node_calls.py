@@ -21,6 +21,7 @@ from shardkv.errors import (
     InvalidArgument,
     OutcomeUnknown,
     RemoteProtocolError,
+    RoutingError,
     ShardKVError,
     ShardUnavailable,
     StaleEpoch,
@@ -57,11 +58,13 @@ class NodeLinks:
         """Channels by node name. If one is `writable`, the node is connected and accepts requests."""
         self._incarnations: dict[str, int] = {}
         self._closing = Tasks()
+        self._disks: dict[int, str] = {}
+        """By shard: the full or slow disks that its last refusal named."""
         self._topology = Topology()
 
     def update(self, topology: Topology) -> None:
         """Open and close channels according to a newer topology."""
-        self._topology = topology
+        self._topology, self._disks = topology, {}
         addresses = {node.name: node.address for node in topology.members.values() if node.address}
         for name, peer in list(self.peers.items()):
             if name not in addresses or peer.addresses != [parse_address(addresses[name])]:
@@ -115,12 +118,21 @@ class NodeLinks:
             return f"Node {node} refuses requests for it."
         return f"Node {node} does not read its requests." if peer.connected else peer.last_problem.message
 
+    def note_refusal(self, error: ShardKVError) -> None:
+        """Remember what a node said about disks, for the error that ends the wait."""
+        if isinstance(error, RoutingError | ShardUnavailable) and isinstance(shard := error.detail.get("shard"), int):
+            self._disks[shard] = str(error.detail.get("disks", ""))
+
+    def _reason(self, shard: ShardDocument) -> str:
+        disks = self._disks.get(shard.id, "") if self.usable(shard.node) else ""
+        return f"{self.problem(shard.node)} {disks}".rstrip()
+
     def unavailable(self, shard: ShardDocument | None) -> ShardUnavailable:
         """Return the error for a shard that is unavailable."""
         if shard is not None and shard.min_isr > 1:
             return self._replicas_unavailable(shard)
         node, shard_id = (shard.node, shard.id) if shard is not None else (None, None)
-        reason = self.problem(node) if node is not None else "No node owns it."
+        reason = self._reason(shard) if shard is not None else "No node owns it."
         return ShardUnavailable(
             f"Shard {shard_id} is unavailable: {reason}",
             detail={"shard": shard_id, "node": node},
@@ -132,7 +144,7 @@ class NodeLinks:
         intact = filter(self.usable, intact_members(shard, self._topology.nodes))
         missing = sorted({*shard.holders} - {*filter(self._is_registered, intact)})
         return ShardUnavailable(
-            f"Shard {shard.id} is unavailable: {self.problem(shard.node)} It needs {shard.min_isr} in-sync replicas; "
+            f"Shard {shard.id} is unavailable: {self._reason(shard)} It needs {shard.min_isr} in-sync replicas; "
             f"last in sync: {', '.join(isr)}; missing or behind: {', '.join(missing) or 'none known'}.",
             detail={"shard": shard.id, "node": shard.node, "missing": missing},
             hint="See `shardkv cluster status`. Start the missing nodes, on empty directories if theirs are lost. Only "
@@ -221,6 +233,7 @@ class NodeCalls:
             if self.draining:
                 raise unknown_error or draining_error()
             if not await self.pause(wait):
+                self._links.note_refusal(problem)
                 reason = problem if isinstance(problem, UnavailableError) else self._links.unavailable(shard)
                 raise unknown_error or reason
         try:

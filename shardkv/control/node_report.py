@@ -28,6 +28,8 @@ class TabletReport(msgspec.Struct, frozen=True, array_like=True):
     change: str = ""
     end: tuple[int, int] | None = None
     """The epoch and version at the end of its log. None: it does not use the replication log."""
+    data_end: tuple[int, int] | None = None
+    """The same without empty batches that may not have committed. None: as `end`."""
 
 
 class ChangeReport(msgspec.Struct, frozen=True):

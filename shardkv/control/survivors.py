@@ -83,14 +83,20 @@ def settled(shard: ShardDocument, survey: Survey) -> ShardDocument | None:
 
 
 def latest(shard: ShardDocument, copies: Copies) -> str:
-    """Return the node with the latest writes. Only the positions count: the saved primary and ISR may be outdated."""
-    return max(sorted(copies), key=lambda node: (_progress(shard, node, copies[node]), node == shard.node))
+    """Return the node with the latest writes. Only the positions count: the saved primary and ISR may be outdated.
+
+    An epoch that has only begun counts for nothing, since its primary may have forgotten writes.
+    """
+    return max(
+        sorted(copies),
+        key=lambda node: (_progress(shard, node, copies[node]), copies[node].end or (), node == shard.node),
+    )
 
 
 def _progress(shard: ShardDocument, node: str, copy: TabletReport) -> tuple[int, int]:
     if copy.end is None and shard.min_isr == 1 and node == shard.node and _is_listed(shard, node, copy):
         return shard.epoch + EPOCH_GAP, 0  # it has not started its log, so no other copy has had a batch
-    return copy.end or (0 if copy.change else copy.since - 1, 0)
+    return copy.data_end or copy.end or (0 if copy.change else copy.since - 1, 0)
 
 
 def _out_of_doubt(shard: ShardDocument, survey: Survey) -> ShardDocument:
@@ -145,7 +151,11 @@ def _needs_tablet(shard: ShardDocument, entry: Replica, survey: Survey) -> bool:
 def _parent_copies(shard: ShardDocument, survey: Survey) -> Copies:
     """The newest tablet that each node has of the shards from which this one was split or merged."""
     found = [each for parent in shard.parents for each in survey.tablets.get(parent, ()) if not each[1].change]
-    return dict(sorted(found, key=lambda each: each[1].end or (each[1].since, 0)))
+    return dict(sorted(found, key=lambda each: _reach(each[1])))
+
+
+def _reach(copy: TabletReport) -> tuple[int, int]:
+    return copy.data_end or copy.end or (copy.since, 0)
 
 
 # An accepted loss
@@ -169,7 +179,7 @@ def after_loss(shard: ShardDocument, survey: Survey, term: int) -> tuple[ShardDo
         return _with_only_member(after, node, since, survey), "older" if intact else "repaired"
     after = replace(after, owned_since=after.epoch, source=after.node)
     if parents:
-        node = max(sorted(parents), key=lambda name: parents[name].end or (parents[name].since, 0))
+        node = max(sorted(parents), key=lambda name: _reach(parents[name]))
         return _with_only_member(replace(after, last_change=SALVAGED), node, after.epoch, survey), "older"
     takers = [node for node in after.holders if node in survey.disks] or survey.takers
     if not takers:

@@ -16,10 +16,11 @@ from collections.abc import Callable, Sequence
 
 from shardkv.control.node_steps import is_newest_directory
 from shardkv.control.replicas import copies_of
+from shardkv.control.terms import highest_term
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, StorageError, StoreMismatch, UnavailableError
 from shardkv.metadata.client import MetaClient
 from shardkv.metadata.replacement import check_replacement
-from shardkv.topology.documents import NODES, NodeDocument, decode_document, encode_document
+from shardkv.topology.documents import NODES, TERM_COUNTER, NodeDocument, decode_document, encode_document
 from shardkv.topology.remedies import Step, advice, refusal
 from shardkv.topology.view import Topology
 from shardkv.transport.loop import Backoff
@@ -84,8 +85,18 @@ async def registered_incarnation(client: MetaClient, name: str) -> int:
             await backoff.pause()
 
 
-async def _topology(client: MetaClient) -> Topology:
-    found = await client.read("")
+async def term_in_use(client: MetaClient) -> int:
+    """Return the highest store term that is registered or granted; retry until the metadata store is available."""
+    backoff = Backoff()
+    while True:
+        try:
+            return max([highest_term(await _topology(client, prefix)) for prefix in (NODES, TERM_COUNTER)])
+        except _RETRIED_ERRORS:
+            await backoff.pause()
+
+
+async def _topology(client: MetaClient, prefix: str = "") -> Topology:
+    found = await client.read(prefix)
     return Topology().with_entries(found.revision, [(each.key, each.value, each.revision) for each in found.entries])
 
 

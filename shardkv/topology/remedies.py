@@ -117,6 +117,12 @@ def refusal(kind: type[E], message: str, *hint: Part, detail: dict[str, Any] | N
     return kind(message, hint=joined.text, detail={**(detail or {}), "steps": msgspec.to_builtins(joined.steps)})
 
 
+def advised(error: ShardKVError, *hint: Part) -> None:
+    """Replace the hint of an error, and its steps."""
+    joined = advice(*hint)
+    error.hint, error.detail = joined.text, {**error.detail, "steps": msgspec.to_builtins(joined.steps)}
+
+
 def advice_of(error: ShardKVError) -> Advice:
     """Return the text of an error, and the steps that it advises."""
     return Advice(str(error), msgspec.convert(error.detail.get("steps", []), list[Step]))

@@ -39,7 +39,7 @@ from shardkv.control.node_steps import (
 )
 from shardkv.errors import DiskFull, StorageError
 from shardkv.topology.documents import ShardDocument
-from shardkv.topology.history import rebuilds
+from shardkv.topology.history import history_of
 from shardkv.topology.view import Topology
 from shardkv.transport.loop import Tasks, until_first
 from shardkv.transport.server import reply_with
@@ -49,7 +49,7 @@ from shardkv_node.changes.change_task import ChangeTask, SplitMergeTask
 from shardkv_node.changes.replica_changes import ChangeReady, ChangeStep, ReplicaChange, ReplicaMove, ReplicaSplitMerge
 from shardkv_node.changes.salvage import Salvager
 from shardkv_node.changes.sweeper import Sweeper
-from shardkv_node.changes.tablet_index import TabletIndex
+from shardkv_node.changes.tablet_index import TabletIndex, tablet_report
 from shardkv_node.changes.topology_diff import TopologyDiff, diff_topology, full_diff
 from shardkv_node.replication.links import peer_name
 from shardkv_node.replication.replication import Replication
@@ -392,8 +392,8 @@ class Reconciler:
 
     @property
     def history(self) -> int | None:
-        """The rebuild counter of the view that was carried out."""
-        return None if self._carried_out is None else rebuilds(self._carried_out)
+        """`history_of` the view that was carried out."""
+        return None if self._carried_out is None else history_of(self._carried_out)
 
     def idle_tablets(self) -> list[TabletReport]:
         """Return the tablets with which a shard could continue: those in doubt, no longer listed, or called lost."""
@@ -402,9 +402,7 @@ class Reconciler:
         tablets, chains, found = self._tablets, self._replication.storage.chains, []
         for name in tablets.labels_of(sorted({*doubted, *self.kept, *lost})):
             if (label := parse_label(name)) is not None:
-                chain = chains.get(tablets.number_of(name))
-                end = None if chain is None else (chain.end.epoch, chain.end.version)
-                found.append(TabletReport(label.shard, label.since, label.change, end))
+                found.append(tablet_report(label, chains.get(tablets.number_of(name))))
         return found
 
     @property

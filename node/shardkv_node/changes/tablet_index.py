@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from shardkv.control.node_report import TabletReport
 from shardkv.control.node_steps import Label, parse_label
 from shardkv.shared_map import SharedMap
+from shardkv_node.replication.log.chain import Chain
 
 NO_SHARD = -1
 """Stands for the shard of tablets whose label has an unknown format."""
@@ -54,3 +56,11 @@ class TabletIndex:
 
 def _shard_of(label: Label | None) -> int:
     return NO_SHARD if label is None else label.shard
+
+
+def tablet_report(label: Label, chain: Chain | None) -> TabletReport:
+    """Describe a tablet for the choice of the copy with which a shard continues."""
+    if chain is None:
+        return TabletReport(label.shard, label.since, label.change)
+    end, data_end = ((each.epoch, each.version) for each in (chain.end, chain.data_end))
+    return TabletReport(label.shard, label.since, label.change, end, data_end)

@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import os
 from collections import deque
+from collections.abc import Iterator
 
 from shardkv.errors import Corruption, StorageError, UnsupportedFormat
 from shardkv_node.engine.files.damage import damage_of
 from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.manifest.identity import read_identity
+from shardkv_node.engine.manifest.manifest import ManifestState
+from shardkv_node.engine.manifest.recovery import RecoveryReport, Replay
 from shardkv_node.engine.tools.store_paths import NODE_STORE
 from shardkv_node.engine.tools.verify import VerifyReport
-from shardkv_node.replication.log.records import Position
+from shardkv_node.replication.log.chain import Chain
+from shardkv_node.replication.log.records import Record
 from shardkv_node.replication.log.recovery import (
     DIRECTORY,
     REPAIR_MARK,
     read_records,
+    recover,
     replay,
     segment_numbers,
     segment_path,
@@ -54,15 +59,25 @@ def mark_repaired(vfs: Vfs, store: str, repaired: str) -> bool:
     return has_replicas
 
 
-def log_ends(vfs: Vfs, store: str) -> dict[int, Position]:
-    """Return the last position of each tablet, committed or not. Raises StorageError."""
-    directory, store_id = _log_of(vfs, store), read_identity(vfs, store)
-    if directory is None or store_id is None:
+def read_chains(vfs: Vfs, store: str, state: ManifestState) -> dict[int, Chain] | None:
+    """Return the chain of each tablet, as a start would find it. None: a log was shortened. Raises StorageError."""
+    directory = _log_of(vfs, store)
+    if directory is None:
         return {}
+    engine = Replay(vfs, store, state, RecoveryReport())
+    engine.run()
+    versions = dict[int, int]()
+    for number, tablet in state.tablets.items():
+        owner = tablet.records_of or number
+        versions[owner] = max(versions.get(owner, 0), engine.last_versions[number])
+    return recover(_newest_records(vfs, directory, state.store_id), versions.get)
+
+
+def _newest_records(vfs: Vfs, directory: str, store_id: bytes) -> Iterator[Record]:
     numbers = segment_numbers(vfs, directory)
     if not numbers:
         raise Corruption("Missing replication log", path=directory, offset=0, expected="a file", got="no file")
-    return {tablet: chain.end for tablet, chain in replay(read_records(vfs, directory, numbers[-1], store_id)).items()}
+    return read_records(vfs, directory, numbers[-1], store_id)
 
 
 def verify_log(vfs: Vfs, store: str, report: VerifyReport) -> VerifyReport:
@@ -74,7 +89,8 @@ def verify_log(vfs: Vfs, store: str, report: VerifyReport) -> VerifyReport:
     report.files += len(numbers)
     report.bytes += sum(vfs.size(segment_path(directory, number)) for number in numbers)
     try:
-        log_ends(vfs, store)
+        if (store_id := read_identity(vfs, store)) is not None:
+            replay(_newest_records(vfs, directory, store_id))
     except StorageError as error:
         report.problems.append(damage_of(error, directory, lost="the latest writes of replicated shards"))
     for number in numbers[:-1]:

@@ -18,8 +18,10 @@ from time import monotonic
 from typing import Any
 
 from shardkv.config import NodeSection
+from shardkv.control.replicas import copies_of
 from shardkv.errors import Corruption, ShardUnavailable, StorageError
 from shardkv.limits import KIB
+from shardkv.topology.remedies import Step, advised
 from shardkv.topology.view import Topology
 from shardkv.transport.server import Handler
 from shardkv.transport.server_connection import ServerConnection
@@ -51,10 +53,6 @@ SEGMENT_KEPT_BYTES = 256 * KIB
 """A smaller segment is not worth ending for its room."""
 _SWITCH = "log"
 """In place of a change: a shard starts or stops using the log. Its requests wait until the view is carried out."""
-MOVE_ASIDE_HINT = (
-    "Move the node's directory aside, and start the node on an empty one: it fetches its shards from the other "
-    "replicas. Keep the old directory until then; it may hold the last copy."
-)
 
 
 class Replication:
@@ -105,20 +103,21 @@ class Replication:
                 raise Corruption("Missing replication log", path=directory, offset=0, expected="a file", got="no file")
             return Storage(segments, store.committed, loop.call_soon, self._on_shortened)
         except Corruption as error:
-            error.hint = MOVE_ASIDE_HINT
+            fetches = ": it fetches its shards from the other replicas. Keep the old directory until then; it may hold "
+            wipe = Step("wipe_directory", [self._identity.file.name])
+            advised(error, "Move the node's directory aside, and ", wipe, fetches, "the last copy.")
             raise
 
     def _on_shortened(self) -> None:
-        log.error(
-            "replication_log_shortened hint=%r", "The replicas of this node count as lost, and are fetched again."
-        )
+        log.error("log_shortened hint=%r", "The replicas of this node count as lost, and are fetched again.")
         self._identity.note_repair()
 
     async def run(self) -> None:
         """Let time pass for the protocol, and delete old segments, until cancelled."""
         trimmed_at = monotonic()
         while True:
-            if not (self._node.replicas or self.storage.segments.closed or self.host.links) and self._comparer.is_idle:
+            has_work = self._node.replicas or self.storage.segments.closed or self.host.links or self._node.disk.problem
+            if not has_work and self._comparer.is_idle:
                 self._has_replicas.clear()
                 await self._has_replicas.wait()
             await asyncio.sleep(TICK_S)
@@ -151,8 +150,7 @@ class Replication:
             if self.storage.segments.end_early(SEGMENT_KEPT_BYTES):
                 self.storage.probe()
             if store.log.segment.offset > SEGMENT_KEPT_BYTES:
-                with suppress(StorageError):
-                    store.freezer.flush_soon()
+                self._flush()
 
     def _trim_log(self, elapsed_s: float) -> None:
         """Delete segments beyond the limits. They give way before the disk reaches its reserve."""
@@ -246,7 +244,9 @@ class Replication:
         engine, starts = self._context.store.committed, []
         for tablet in tablets.values():
             self._context.committer.withdraw(tablet)
-        await self._context.between_groups(lambda: None)
+        # No checkpoint vouches for direct writes (P20), but the engine notices if a closed segment is shortened.
+        grows = any(engine.last_version(tablet) and copies_of(each.document) > 1 for each, tablet in tablets.items())
+        await self._context.between_groups(self._flush if grows else lambda: None)
         await self._context.synced()
         for replica, tablet in tablets.items():
             document, last_version = replica.document, engine.last_version(tablet)
@@ -259,6 +259,10 @@ class Replication:
                 self.core.lose(replica)
         failpoint("source.log")
         self.storage.begin(starts)
+
+    def _flush(self) -> None:
+        with suppress(StorageError):
+            self._context.store.freezer.flush_soon()
 
     async def bypass_log(self, tablets: Sequence[int]) -> None:
         """Prepare tablets for direct writes: this node has their only replica now, so all its batches commit."""

@@ -36,20 +36,22 @@ def rows_after(chain: Chain, previous: Position) -> Position | None:
 
 def is_obsolete(chain: Chain, position: Position) -> bool:
     """Return whether a later epoch has served without the batch at this position, so that it never committed."""
-    return position.epoch < (rows_after(chain, chain.applied) or chain.applied).epoch
+    return position.epoch < chain.data_end.epoch
 
 
 def awaited_witnesses(node: NodeState, leader: Leader) -> list[str]:
     """Return the members that a primary must hear before it may go on with learners instead (P18)."""
     document, topology = leader.replica.document, node.topology
-    if leader.replica.proven or node.now * 1000 > topology.settings.replace_after_ms:
+    if leader.replica.proven:
         return []
     members = [progress for progress in leader.followers if progress.in_sync]
-    silent = [progress.peer.name for progress in members if progress.match < leader.first]
+    silent = [progress.peer for progress in members if progress.match < leader.first]
     if len(members) - len(silent) >= document.min_isr - 1:
         return []
     expected = {*intact_members(document, topology.nodes)} - {document.change.leaving if document.change else ""}
-    return [name for name in silent if name in expected and desired_state(topology, name) == "active"]
+    given_up_at = node.now - topology.settings.replace_after_ms / 1000
+    recent = (peer.name for peer in silent if max(peer.heard, peer.known_since) >= given_up_at)
+    return [name for name in recent if name in expected and desired_state(topology, name) == "active"]
 
 
 def is_usurper(node: NodeState, replica: LocalReplica, sender: str, epoch: int) -> bool:

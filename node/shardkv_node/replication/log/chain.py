@@ -11,7 +11,7 @@ from collections.abc import Iterable
 import msgspec
 
 from shardkv_node.engine.log.entries import RowsEntry
-from shardkv_node.replication.log.records import Group, Link, Position, TabletPosition
+from shardkv_node.replication.log.records import NO_ROWS, Group, Link, Position, TabletPosition
 
 EPOCHS_KEPT = 16
 """A replica that has missed more epochs than this needs a snapshot."""
@@ -36,12 +36,14 @@ class Batch(msgspec.Struct, eq=False, gc=False):
 class Chain:
     """The batches of one tablet. *Pending* ones are logged, but not applied to the engine yet."""
 
-    __slots__ = ("applied", "committed", "end", "epoch_ends", "pending", "shard", "tablet")
+    __slots__ = ("applied", "committed", "end", "engine_min", "epoch_ends", "pending", "shard", "tablet")
 
     def __init__(self, start: TabletPosition) -> None:
         self.shard, self.tablet = start.shard, start.tablet
         self.epoch_ends = dict(start.epoch_ends)
         """The last applied version of each recent epoch."""
+        self.engine_min = start.engine_min
+        """A version that the tablet has reached in the engine, unless the last batch had no rows for it."""
         self.applied = self.end = Position(*max(start.epoch_ends.items()))
         self.pending: deque[Batch] = deque()
         self.committed = 0
@@ -52,8 +54,16 @@ class Chain:
         """The commit index: the version of the last batch that is known to be committed."""
         return (self.pending[self.committed - 1].position if self.committed else self.applied).version
 
-    def checkpoint(self) -> TabletPosition:
-        return TabletPosition(self.shard, self.tablet, dict(self.epoch_ends))
+    @property
+    def data_end(self) -> Position:
+        """The end without pending empty batches. A primary logs one before any replica has confirmed its log."""
+        with_rows = (batch.position for batch in reversed(self.pending) if batch.group.record.rows != NO_ROWS)
+        return next(with_rows, self.applied)
+
+    def checkpoint(self, last_version: int = 0) -> TabletPosition:
+        """`last_version`: of the tablet. A restart may lower it within its group, so it is not stored itself."""
+        engine_min = self.engine_min if self.engine_min <= last_version else 0
+        return TabletPosition(self.shard, self.tablet, dict(self.epoch_ends), engine_min)
 
     def count_through(self, position: Position) -> int | None:
         """Return the number of pending batches up to a position. None: it is neither pending nor the applied one."""

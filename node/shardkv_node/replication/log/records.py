@@ -7,7 +7,7 @@ torn tails and damage. Each payload is a msgpack array of records, which are arr
     group       = [1, time_ms, version, [link*], rows]
     link        = [shard, epoch, previous:position, tablet, dedupe tablet or 0]
     rows        = bytes: a msgpack array of `RowsEntry`, with the tablet numbers of the primary
-    checkpoint  = [2, [[shard, local tablet, {epoch: version}]*]]
+    checkpoint  = [2, [[shard, local tablet, {epoch: version}, engine_min]*]]
     end         = [3, shard, local tablet, position]
     position    = [epoch, version]
 
@@ -88,6 +88,8 @@ class TabletPosition(msgspec.Struct, array_like=True):
     shard: int
     tablet: int
     epoch_ends: dict[int, int]
+    engine_min: int = 0
+    """A version that the tablet has reached in the engine (P20)."""
 
 
 class Checkpoint(msgspec.Struct, array_like=True, tag=2):

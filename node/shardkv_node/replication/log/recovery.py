@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 
 from shardkv.errors import Corruption
@@ -49,17 +49,21 @@ def read_records(vfs: Vfs, directory: str, number: int, store_id: bytes) -> Iter
         yield from records
 
 
-def replay(records: Iterable[Record]) -> dict[int, Chain]:
+def replay(records: Iterable[Record], reached: dict[int, int] | None = None) -> dict[int, Chain]:
     """Return the chain of each tablet from its last checkpoint on, with all batches pending.
 
     The tablet may not exist: a checkpoint is written before a snapshot is installed, and stays after a drop.
+    `reached` gets the highest version of each tablet. That of a replaced tablet can lie beyond its end, since the
+    batches for its successor supersede its own.
     """
+    reached = {} if reached is None else reached
     by_shard: dict[int, dict[int, Chain]] = defaultdict(dict)
     groups: list[LoggedGroup] = []
     for record in records:
         if isinstance(record, Checkpoint):
             for start in record.tablets:
                 by_shard[start.shard][start.tablet] = Chain(start)
+                reached[start.tablet] = max(start.engine_min, *start.epoch_ends.values())
         elif isinstance(record, End):
             by_shard[record.shard].pop(record.tablet, None)
         else:
@@ -68,9 +72,23 @@ def replay(records: Iterable[Record]) -> dict[int, Chain]:
                 for chain in by_shard[link.shard].values():
                     if chain.count_through(link.previous) is not None:
                         chain.append(link, groups[-1])
+                        reached[chain.tablet] = max(reached[chain.tablet], record.version)
     for serial, group in enumerate(groups, -len(groups)):  # before the records of this start
         group.serial = serial
     return {tablet: chain for chains in by_shard.values() for tablet, chain in chains.items()}
+
+
+def recover(records: Iterable[Record], last_version_of: Callable[[int], int | None]) -> dict[int, Chain] | None:
+    """Return the chains of the tablets that exist. None: this log or that of the engine has lost its end (P20)."""
+    chains, reached = {}, dict[int, int]()
+    for tablet, chain in replay(records, reached).items():
+        last_version = last_version_of(tablet)
+        if last_version is not None:
+            if is_shortened(chain.engine_min, last_version, reached[tablet]):
+                return None
+            skip_applied(chain, last_version)
+            chains[tablet], chain.engine_min = chain, last_version
+    return chains
 
 
 def skip_applied(chain: Chain, last_version: int) -> None:
@@ -83,6 +101,6 @@ def skip_applied(chain: Chain, last_version: int) -> None:
         chain.note_applied()
 
 
-def is_shortened(chain: Chain, last_version: int) -> bool:
-    """Return whether the engine has rows beyond the end of the log, which was synced before it got them (P20)."""
-    return last_version > chain.end.version
+def is_shortened(engine_min: int, last_version: int, log_max: int) -> bool:
+    """The engine is synced before a checkpoint, and the log before the engine gets its rows."""
+    return last_version < engine_min or last_version > log_max
