@@ -4,9 +4,11 @@ import logging
 
 from shardkv import errors
 from shardkv.control.node_steps import label_on
+from shardkv_node.replication.comparing import ABANDONED_S
 from tests.simulation import scheduler
 
-CLEAN_UP_S = 15.0
+CLEAN_UP_S = ABANDONED_S + 5
+"""An interrupted comparison keeps its tables for the longest time."""
 
 
 class LogChecker(logging.Handler):

@@ -164,6 +164,7 @@ class Cluster:
     def _on_entries(self, revision, entries, *, whole):
         before = Topology() if whole else self.topology
         self.topology = before.with_entries(revision, [(entry.key, entry.value) for entry in entries])
+        self.copies.excuse_unwitnessed(before, self.topology)
         self.copies.observe(self.topology)
         for name in self.nodes:
             if self.is_removed(name):

@@ -6,6 +6,7 @@ other by splits and merges are one family; the same mark in another family is in
 
 from contextlib import suppress
 
+from shardkv.control.keyspaces import desired_state
 from shardkv.control.node_steps import parse_label
 from shardkv.errors import StorageError
 from shardkv.topology.tokens import TOKEN_OF
@@ -46,6 +47,33 @@ class Copies:
                 self._dropped.add(shard.id)
             elif self.lost_nodes and not self.intact(topology, shard, disks_only=not at_a_loss):
                 self._lost_ranges[shard.keyspace, keyspace.partition, shard.start, shard.stop] = None
+
+    def excuse_unwitnessed(self, before, topology):
+        """Excuse the loss if a replica that went back in time leads, and all who could tell are given up."""
+        for number in topology.shards.changed_since(before.shards) if self._lost_replicas else ():
+            was, now = before.shards.get(number), topology.shards.get(number)
+            if was is None or now is None or was.isr == now.isr or now.doubt is not None:
+                continue
+            intact, leaving = self.intact(before, was), was.change.leaving if was.change else ""
+            is_reverted = was.node in {*self.intact(before, was, disks_only=True)} - {*intact}
+            goes_on = {*now.isr} - {*was.isr} or not {*now.isr} & {*intact}
+            if is_reverted and goes_on and all(self._is_given_up(before, name, was) for name in {*intact} - {leaving}):
+                scheduler.note(f"UNWITNESSED shard {number} on {was.node}, without {intact}")
+                self.lost_nodes.update(intact)
+                self._lost_replicas = {each for each in self._lost_replicas if each[:2] != (number, was.node)}
+                self._lost_replicas |= {(number, each.node, each.since) for each in was.replicas if each.node in intact}
+                covers = _covers(before.keyspace_documents[was.keyspace].partition, was.start, was.stop)
+                self.acknowledged -= set(filter(covers, self.acknowledged))
+                lose = Action("lose", was.keyspace)
+                self._cluster.history.add_event(lose, scheduler.peek(), is_known=True, covers=covers)
+
+    def _is_given_up(self, topology, witness, shard):
+        """Whether a node is being removed, or has not answered the primary for `replace_after_ms`."""
+        process = self._cluster.machines[shard.node].process
+        primary = process and process._replication.core.node
+        peer = primary and primary.peers.get(witness)
+        silent_s = primary.now - max(peer.heard, 0) if peer else 0
+        return desired_state(topology, witness) != "active" or 1000 * silent_s >= topology.settings.replace_after_ms
 
     def _family(self, shard):
         while (relative := self._relatives.get(shard, shard)) != shard:
@@ -109,7 +137,8 @@ class Copies:
         if name not in self._open:
             return self._held.get(name, set())
         store, storage = self._open[name]
-        copies = _copies_in(store, list(store.tablets.labels))
+        tablets = store.catalog.tablets  # after a kill in the middle of a change, the labels differ
+        copies = _copies_in(store, [number for number in tablets if not tablets[number].records_of])
         for chain in storage.chains.values():
             for rows in (batch.group.record.rows for batch in chain.pending if batch.group.record.rows != NO_ROWS):
                 data = bytes(rows)
@@ -154,7 +183,7 @@ def _copies_in(store, numbers):
     copies = set()
     for number in numbers:
         with suppress(StorageError):
-            shard = parse_label(store.tablets.labels[number]).shard
+            shard = parse_label(store.catalog.tablets[number].label).shard
             keys = store.scan_page([number], b"", None, keys_only=True, bytes_max=1 << 30).keys
             copies |= {(shard, key) for key in keys if MARK in key}
     return copies

@@ -227,13 +227,13 @@ class Faults:
 
     @fault
     def shorten_log(self, name, seconds):
-        """The replication log. A node does not always notice that the log of its store was shortened."""
+        """The replication log, or that of the store."""
         directory = self._machines[name].directory
         if self._has_spare_copies(name) and not self._machines[name].last_used:
             self._cluster.copies.lose(name, whole_disk=False)
             self.kill(name, seconds)
             self._machines[name].disk.settle()
-            for path in sorted(directory.glob(f"{DIRECTORY}/*"))[-1:]:
+            for path in sorted(directory.glob(rng.choice([f"{DIRECTORY}/*", "store/wal/*"])))[-1:]:
                 size = int(len(path.read_bytes().rstrip(b"\0")) * rng.random())
                 note(f"SHORTENED {path} to {size} bytes")
                 os.truncate(path, size)

@@ -5,7 +5,7 @@ from contextlib import contextmanager, nullcontext
 from shardkv import errors
 from tests.simulation import checks, scheduler
 from tests.simulation.clients import COUNTERS, OTHER, REGISTERS
-from tests.simulation.cluster import SPARE
+from tests.simulation.cluster import RESTART_S, SPARE
 from tests.simulation.history import Action
 from tests.simulation.scheduler import note, rng
 
@@ -185,7 +185,11 @@ class Operations:
         backup, target, replicas = self.last_restore
         with self._recorded(Action("copy", target, other=f"{backup}/default")):
             options = {"keyspace": "default", "as_name": target, "replace": True, "replicas": replicas}
-            note(f"RESTORED {self._admin.restore_backup(LOCATION, backup, **options)}")
+            restored = self._admin.restore_backup(LOCATION, backup, **options)
+            note(f"RESTORED {restored}")
+            for name in restored.unreached:  # as it advises; they start again like after any exit
+                self._cluster.kill(name)
+                scheduler.after(RESTART_S, self._cluster.start, name)
 
     # Losses
 

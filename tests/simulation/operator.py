@@ -16,6 +16,8 @@ PATIENCE_S = 4.0
 """How long the operator waits before the first step, and after each one."""
 TIME_MAX_S = 120.0
 TRIES_MAX = 3
+KEPT = "keeps data of"
+"""The operator ignores this advice, which would hide data that is left on a disk."""
 
 
 class Operator:
@@ -36,7 +38,7 @@ class Operator:
                 scheduler.found(f"The cluster does not become ready. {problem} The advice is:{texts or ' none'}")
             elif scheduler.peek() >= next_step_at or self._cluster.metadata_lost:
                 note(f"NOT READY {problem} {[each.text for each in remedies]}")
-                if any(self._follow(each.steps) for each in remedies):
+                if any(self._follow(each.steps) for each in remedies if KEPT not in each.text):
                     next_step_at = scheduler.peek() + PATIENCE_S
             scheduler.run(1)
         return False
@@ -54,7 +56,7 @@ class Operator:
         ]
         try:
             status = self._admin.wait_ready(timeout=0.001)
-            problem = " ".join(each.text for each in status.remedies if each.steps)
+            problem = " ".join(each.text for each in status.remedies if each.steps and KEPT not in each.text)
         except errors.DeadlineExceeded as error:
             problem, status = error.message, None
         try:
@@ -88,6 +90,8 @@ class Operator:
             case "start" | "restart" if any(machine.last_used for machine in present):
                 return partial(self._each, self._start_on_last_directory, present)
             case "restart" if any(machine.runs for machine in present):
+                return partial(self._each, self._restart, present)
+            case "stop" if any(machine.runs for machine in present):
                 return partial(self._each, self._restart, present)
             case "wipe_directory" if present and lost.issuperset(names):
                 return partial(self._each, self._wipe, present)

@@ -8,6 +8,7 @@ from shardkv.backup import switch
 from shardkv.control import (
     changes,
     deletion,
+    doubts,
     healing,
     node_steps,
     placement,
@@ -17,6 +18,7 @@ from shardkv.control import (
     terms,
 )
 from shardkv.metadata import registration
+from shardkv.topology import history
 from shardkv_node.changes import reconciler
 from shardkv_node.changes.change_task import Fencer, SplitMergeTask
 from shardkv_node.changes.reconciler import Reconciler
@@ -25,9 +27,13 @@ from shardkv_node.engine.split_merge import rewrite
 from shardkv_node.engine.split_merge.splitter import Splitter
 from shardkv_node.metadata_guard import MetadataGuard
 from shardkv_node.process import NodeProcess
+from shardkv_node.replication import offline
 from shardkv_node.replication.copy_check import CopyCheck
 from shardkv_node.replication.core.primary import Primary
 from shardkv_node.replication.host import NodeHost
+from shardkv_node.replication.log import recovery
+from shardkv_node.replication.log.chain import Chain
+from shardkv_node.replication.replication import Replication
 from shardkv_node.runtime.resolver import ChangeResolver
 from shardkv_node.state_files import FenceFile
 
@@ -56,7 +62,8 @@ class Removal:
 def _code_of(function, source):
     names = {}
     exec("from __future__ import annotations\n" + source, vars(sys.modules[function.__module__]), names)
-    return names[function.__name__].__code__
+    found = names[function.__name__]
+    return getattr(found, "fget", found).__code__
 
 
 def _returns(function, value):
@@ -73,6 +80,7 @@ _SERVE_AGAIN = """
     log.info("""
 _SAME_EPOCH = "msgspec.structs.replace(replicas.next_epoch(shard, problem), epoch=shard.epoch)"
 _PREDICT_FIRST = "step and self._views.predict(txn, self._views.newest.revision + 1)\n        try:"
+_WITH_NEWS = "return _count(topology, NEWS_COUNTER) + "
 _IS_LEAVING = "node in cluster.topology.wanted and cluster.topology.wanted[node].state != 'active'"
 
 DELETED, WRONG, WENT_BACK = "deleted the last copy", "is not linearizable", "went back"
@@ -165,6 +173,9 @@ REMOVALS = {
         _returns(switch.check_following, None),
         _returns(switch.check_switched, []),
     ),
+    "switched/before": Removal(
+        "restore_while_a_node_is_cut_from_the_metadata", "has replaced", _returns(switch.check_following, None)
+    ),
     "switched/after": Removal("owner_misses_the_swap_of_a_restore", WRONG, _returns(switch.check_switched, [])),
     "unwritten": Removal(
         "interrupted_restore_is_repeated_after_writes", "has later writes", _returns(switch.is_unwritten, True)
@@ -194,6 +205,16 @@ REMOVALS = {
         "intact copies do not serve",
         (survivors.latest, "return max(", "return shard.node if shard.node in copies else max("),
     ),
+    "by-data": Removal(
+        "rebuild_after_a_reverted_primary_began_an_epoch",
+        "intact copies do not serve",
+        (Chain.data_end.fget, "return next(with_rows, self.applied)", "return self.end"),
+    ),
+    "news-first/testimony": Removal("news_is_slower_than_the_report", WRONG, _returns(doubts.has_testified, True)),
+    "news-counted": Removal("news_reaches_outdated_metadata", "news hides", (history.rebuilds, "return ", _WITH_NEWS)),
+    "skipped-ids/epochs": Removal(
+        "absent_node_has_seen_later_epochs", LEFT, (survivors._out_of_doubt, " + EPOCH_GAP", "")
+    ),
     "news-first": Removal(
         "rebuild_without_the_node_that_has_the_newest_shards", LEFT, _returns(rebuilding.news_txn, None)
     ),
@@ -204,6 +225,17 @@ REMOVALS = {
         "news_of_a_keyspace_comes_after_its_name_was_taken", DELETED, _returns(rebuilding.skipped_ids, {})
     ),
     "granted-terms": Removal("recover_after_a_restore_was_dropped", WENT_BACK, _returns(terms.granted_term, 0)),
+    "P20/engine": Removal("shortened_log_of_the_store", "differ", (recovery.is_shortened, "< engine_min", "< 0")),
+    "P20/rebuild": Removal(
+        "rebuild_from_a_shortened_log_and_a_stale_follower",
+        "trusts a shortened log",
+        (offline.read_chains, "versions.get)", "lambda tablet: 0)"),
+    ),
+    "P21": Removal(
+        "reverted_primary_outlasts_its_witness", WENT_BACK, (NodeProcess._serve, "await term_in_use(self._meta)", "0")
+    ),
+    "S7": Removal("logs_give_way_at_the_reserve", "keeps its logs", _returns(Replication._make_room, None)),
+    "S2/idle": Removal("full_node_loses_its_last_replica", STUCK, (Replication.run, " or self._node.disk.problem", "")),
     "running-first": Removal(
         "new_keyspace_beside_a_dead_node", "Cannot connect to node-1", _returns(placement.running_first, "active")
     ),
@@ -211,13 +243,8 @@ REMOVALS = {
         "node_dies_after_its_removal_failed", "waits in vain", _returns(healing.is_drained, _IS_LEAVING)
     ),
 }
-"""`a+b`: two rules that back each other up. `a/b`: a part of a rule. The last two are rules of placement and repair."""
+"""`a+b`: two rules that back each other up. `a/b`: a part of a rule. The last ones are from REPLICATION.md,
+placement and repair."""
 
-NOT_NOTICED = {
-    "exact-epoch": "It has no removal: an owner that may serve at all may serve at any epoch.",
-    "complete-revision": "It has no scenario: a node that a drop did not wait for still deletes by retired-ids.",
-    "skipped-ids/epochs": "No scenario fails without `survivors.EPOCH_GAP`: unserved-only refuses the later epochs.",
-    "news-first/testimony": "No scenario fails without `doubts.has_testified`.",
-    "switched/before": "Without `check_following`, `check_switched` still fails the restore, but after the swap.",
-}
-"""Rules, and parts of rules, whose removal the simulation does not notice."""
+NOT_NOTICED = {"exact-epoch": "commit-confirmed", "complete-revision": "retired-ids"}
+"""Rules that only save work, each with the rule that keeps the data safe without it."""

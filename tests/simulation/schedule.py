@@ -46,10 +46,7 @@ def run_schedule(mix):
         segment_bytes=rng.choice([2000, 1 << 24]),
         sync_s=rng.choice([0.0005, 0.003, 0.02]),
     )
-    replace_after_ms = rng.choice([6000, 600_000])
-    if {"revert_disk", "shorten_log"} & {*faults}:  # their witnesses must return in time: see docs/guarantees.md
-        replace_after_ms = 600_000
-    story = Story(shape, replace_after_ms=replace_after_ms)
+    story = Story(shape, replace_after_ms=rng.choice([6000, 600_000]))
     pace_s = rng.choice([1.5, 3, 6])
 
     def strike(name):

@@ -5,7 +5,9 @@ from contextlib import suppress
 from functools import partial
 
 from shardkv import AsyncClient
+from shardkv.admin import Step
 from shardkv.topology.documents import SHARDS
+from shardkv.topology.history import NEWS_COUNTER
 from tests.simulation import network, scheduler
 from tests.simulation.clients import OTHER, REFUSALS
 from tests.simulation.cluster import ROUTERS, Shape
@@ -309,7 +311,7 @@ def news_of_a_split_comes_after_its_loss_was_accepted():
 
 
 def news_of_a_keyspace_comes_after_its_name_was_taken():
-    """The tablet stays, until its disk is lost."""
+    """The tablet stays, until the advice takes its node out of the cluster."""
     story, owner, other = _only_copy()
     run(1.5)
     story.clients.stop()
@@ -324,7 +326,9 @@ def news_of_a_keyspace_comes_after_its_name_was_taken():
     story.write_everywhere(OTHER)
     story.faults.heal()
     run(4)
-    story.faults.lose_machine(other, FOREVER_S)
+    steps = [step for each in story.admin.status().remedies for step in each.steps]
+    expect(steps == [Step("remove_node", [other])], f"The advice is {steps}.")
+    story.operate("remove_node", other)
     return story
 
 
@@ -368,4 +372,45 @@ def news_of_a_split_comes_after_its_keyspace_was_dropped():
     story.cluster.bring_up(other)
     run(2)
     story.operate("drop_keyspace")
+    return story
+
+
+def news_is_slower_than_the_report():
+    story, owner, other = _only_copy(etcd=True)
+    run(1.5)
+    story.cluster.take_down(other)
+    _split(story)
+    story.cluster.bring_up(other)
+    _rebuild_without(story, owner)
+    run(2)
+    store = story.cluster.store
+
+    async def txn(compares, puts, *arguments, apply=store.txn, **options):
+        if any(put.key == NEWS_COUNTER for put in puts):
+            await asyncio.sleep(LATE_S)
+        return await apply(compares, puts, *arguments, **options)
+
+    store.txn = txn
+    story.faults.heal()
+    run(LATE_S + 3)
+    return story
+
+
+def absent_node_has_seen_later_epochs():
+    story = Story(Shape(nodes=3, replicas=1, shards=1))
+    story.clients.stop()
+    story.write_everywhere()
+    [owner] = story.replicas_of_first_shard()
+    other, stale = sorted({*story.cluster.nodes} - {owner})
+    run(1.5)
+    story.cluster.take_down(stale)
+    for target in (other, owner, other, owner):
+        story.admin.wait_job(story.admin.move_shard(1, target).id, timeout=20)
+    run(1.5)
+    story.cluster.copies.lose(owner, whole_disk=True)
+    story.cluster.bring_up(stale)
+    story.faults.take_away(other, FOREVER_S)
+    _rebuild_without(story, owner)
+    run(7)
+    story.operations.recover([owner])
     return story

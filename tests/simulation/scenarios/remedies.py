@@ -119,6 +119,8 @@ def restore_while_a_node_is_cut_from_the_metadata():
     run(7)
     story.write_everywhere()
     story.operate("restore_backup", "default")
+    shard = story.cluster.topology.shards.get(1)
+    expect(shard and not shard.dropped, "The restore has replaced data that a node keeps serving.")
     run(3)
     return story
 

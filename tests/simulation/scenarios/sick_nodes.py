@@ -1,9 +1,14 @@
 """A node runs, but its disk is full or slow, or its clock steps."""
 
+import re
+from functools import partial
+
+from shardkv import Client
 from tests.simulation import scheduler
-from tests.simulation.cluster import Shape
+from tests.simulation.cluster import ROUTERS, Shape
+from tests.simulation.operations import attempt
 from tests.simulation.scheduler import run
-from tests.simulation.story import Story, expect
+from tests.simulation.story import FOREVER_S, Story, expect
 
 HANDOVER_S = 10
 
@@ -77,4 +82,49 @@ def clock_steps_while_connections_are_idle():
         story.clients.quiet = False
     run(2)
     story.expect_no_failures(since=0)
+    return story
+
+
+def logs_give_way_at_the_reserve():
+    story = Story(Shape(shards=1, memtable_bytes=1 << 24))
+    story.clients.stop()
+    with Client(ROUTERS) as db:
+        for _ in range(8):
+            db.put("large", bytes([1]) * 100_000)
+        db.delete("large")
+    machine = story.cluster.machines["node-1"]
+    machine.disk.room = 4 << 20
+    run(6)
+    logs = [*machine.directory.glob("store/wal/*"), *machine.directory.glob("replication/*")]
+    expect(all(len(log.read_bytes().rstrip(b"\0")) < 100_000 for log in logs), "The full node keeps its logs.")
+    machine.disk.room = None
+    return story
+
+
+def error_names_the_full_disk_of_a_learner():
+    story = Story(Shape(shards=1))
+    story.clients.stop()
+    _, dead, full = story.replicas_of_first_shard()
+    story.cluster.machines[full].disk.room = 1 << 20
+    story.wait(lambda: full not in story.cluster.topology.shards[1].isr)
+    story.write_everywhere()
+    story.faults.kill(dead, FOREVER_S)
+    run(3)
+    with Client(ROUTERS, timeout=2) as db:
+        for call in (partial(db.get, "key"), db.count):
+            error = str(attempt(call))
+            expect(re.search(f"Node {full}: .*disk", error), f"The error does not name the disk: {error}")
+    story.cluster.machines[full].disk.room = None
+    return story
+
+
+def full_node_loses_its_last_replica():
+    story = Story(Shape(shards=1))
+    story.clients.stop()
+    disk = story.cluster.machines[full := story.replicas_of_first_shard()[-1]].disk
+    disk.room = 1 << 20
+    story.wait(lambda: full not in story.cluster.topology.shards[1].isr)
+    story.admin.wait_job(story.admin.set_replicas("default", 1).id, timeout=20)
+    run(3)
+    disk.room = None
     return story
