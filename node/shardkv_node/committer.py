@@ -7,7 +7,8 @@ reached when all writes submitted before it are answered.
 The rows of replicated shards go to the replication log instead, which applies them once all required replicas have
 them. The store has no group in flight during that wait: two nodes that follow each other would deadlock.
 
-While the store is stalled or slows down writers, writes wait in a `WriteQueue`.
+While the store is stalled or slows down writers, writes wait in a `WriteQueue`. Those that meet a claim leave their
+group, and wait in the `ClaimTable`.
 
 A failed write or sync of the log is fatal: `on_fatal` runs, and the affected writes end in OutcomeUnknown. It is also
 fatal if a logged group cannot be applied: memory and log then differ, and only recovery can fix that.
@@ -24,6 +25,7 @@ from typing import Protocol
 from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError, StorageError
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.transport.loop import tick_of
+from shardkv_node.claims.table import ClaimTable
 from shardkv_node.engine.log.entries import RowsEntry, select_rows
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteGroup, WriteRequest
@@ -71,6 +73,9 @@ class Committer:
         self._queue = WriteQueue(limits, store.value_bytes)
         self._busy = False
         """Whether a group is between log and apply."""
+        self.in_flight: Sequence[WriteRequest | PlainWrites] = ()
+        """The writes of that group."""
+        self.claims = ClaimTable(self)
         self._holds = 0
         self._must_sync = store.options.durability == "always"
         self._form_scheduled = False
@@ -89,6 +94,10 @@ class Committer:
     def idle(self) -> bool:
         """Whether no write is queued or between log and apply."""
         return not self._busy and not self._queue.items
+
+    def writes_hidden_rows(self, tablet: int) -> bool:
+        """Return whether the group in progress changes hidden rows of a tablet."""
+        return any(isinstance(each, WriteRequest) and each.tablet == tablet and each.hidden for each in self.in_flight)
 
     def submit(self, write: WriteRequest, deadline: float | None) -> None:
         """Queue a write. Its `done` runs when it was applied or has failed. `deadline` is an absolute `loop.time()`.
@@ -114,6 +123,11 @@ class Committer:
         else:
             self._submit(writes, writes.count)
 
+    def submit_first(self, writes: Sequence[WriteRequest]) -> None:
+        """Queue writes that have waited for a claim, ahead of the others."""
+        self._queue.add_first(writes)
+        self._schedule()
+
     def barrier(self, reached: Callable[[], None]) -> None:
         """Call `reached` when the `done` of every write submitted before has run. This may be immediately."""
         if self.idle:
@@ -125,6 +139,10 @@ class Committer:
         """Sequence none of the writes to a tablet that were submitted so far. They fail with ShardFenced."""
         self.replicated.discard(tablet)
         self.restricted.discard(tablet)
+        self._queue.withdraw(tablet)
+
+    def withdraw_queued(self, tablet: int) -> None:
+        """Do the same for a tablet that may stay `replicated`."""
         self._queue.withdraw(tablet)
 
     def after_group(self, call: Callable[[], None]) -> None:
@@ -177,7 +195,9 @@ class Committer:
 
     def _commit(self, writes: list[WriteRequest | PlainWrites], *, is_ready: bool = False) -> None:
         """Log these writes as one group, then sync and apply it. `is_ready`: the store is known to be ready."""
-        if self.restricted and not (writes := self._unrestricted(writes)):
+        if (self.restricted and not (writes := self._unrestricted(writes))) or (
+            self.claims.queues and not (writes := self.claims.admit(writes))
+        ):
             self._schedule()
             return
         try:
@@ -196,10 +216,10 @@ class Committer:
             return
         self.groups += 1
         self.writes += group.made
-        self._busy, self.read_limits = True, group.read_limits
+        self._busy, self.in_flight, self.read_limits = True, writes, group.read_limits
         if replicated:
             self.replicas.propose(replicated, group.rows, partial(self._on_replicated, group, local))
-        if self._must_sync and local.rows:
+        if (self._must_sync or group.sync) and local.rows:
             self._store.log.start_sync(partial(self._apply, local), may_block=True)
         elif local.rows or not replicated:
             self._apply(local)
@@ -264,7 +284,7 @@ class Committer:
             self._end_group()
 
     def _end_group(self) -> None:
-        self._busy = False
+        self._busy, self.in_flight = False, ()
         if self.read_limits or self._after_group:
             self.read_limits = {}
             while self._after_group:

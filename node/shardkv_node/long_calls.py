@@ -1,7 +1,8 @@
 """Long calls over many rows: they run in short steps, round robin. COUNT and DELETE_RANGE in one shard are such calls.
 COMPACT is answered at once, with the progress of a run in the background.
 
-A call is a generator. It yields after each step, and sends its reply before it ends.
+A call is a generator. It yields after each step, and sends its reply before it ends. If it yields a future, its next
+step waits for that.
 
 Invariants: between two steps the event loop handles all other requests; while there are reads or writes of rows, steps
 use at most about half of the time. A call stops when its connection is closed. Each call must limit the duration of its
@@ -13,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -27,6 +28,7 @@ from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.checks import check_range
 from shardkv.wire.frames import Call, shard_of
 from shardkv.wire.messages import Compact, CompactReply, Count, CountReply, DeleteRange, DeleteRangeReply
+from shardkv_node.claims.table import LockWait
 from shardkv_node.committer import Committer
 from shardkv_node.engine.rows.columns import DELETE
 from shardkv_node.engine.rows.source import ScanPage
@@ -45,6 +47,10 @@ SHARE_TIME_S = 0.1
 """Time after the last read or write of rows for which steps use only half of the time."""
 
 
+Stepped = Iterator["asyncio.Future[None] | None"]
+"""A long call."""
+
+
 class Steps:
     """The long calls of a node. `row_requests`: returns the number of requests for rows so far."""
 
@@ -53,9 +59,9 @@ class Steps:
         self._count_row_requests = row_requests
         self._last_row_requests = 0
         self._share_time_until = 0.0
-        self._calls: deque[tuple[ServerConnection, int, Iterator[None]]] = deque()
+        self._calls: deque[tuple[ServerConnection, int, Stepped]] = deque()
 
-    def start(self, connection: ServerConnection, request_id: int, call: Iterator[None]) -> None:
+    def start(self, connection: ServerConnection, request_id: int, call: Stepped) -> None:
         """Start a call. An exception that it raises is sent as the reply to the request."""
         self._calls.append((connection, request_id, call))
         if len(self._calls) == 1:
@@ -67,7 +73,9 @@ class Steps:
         connection, request_id, call = self._calls[0]
         has_more = not connection.closed and _run_step(connection, request_id, call, self._on_error)
         self._calls.popleft()
-        if has_more:
+        if isinstance(has_more, asyncio.Future):
+            has_more.add_done_callback(lambda _: self.start(connection, request_id, call))
+        elif has_more:
             self._calls.append((connection, request_id, call))
         if not self._calls:
             return
@@ -81,12 +89,11 @@ class Steps:
 
 
 def _run_step(
-    connection: ServerConnection, request_id: int, call: Iterator[None], on_error: Callable[[ShardKVError], None]
-) -> bool:
-    """Run one step of a call. Returns False if the call has ended."""
+    connection: ServerConnection, request_id: int, call: Stepped, on_error: Callable[[ShardKVError], None]
+) -> asyncio.Future[None] | bool:
+    """Run one step of a call. Returns False if the call has ended, else the future that it waits for, or True."""
     try:
-        next(call)
-        return True
+        return next(call) or True
     except StopIteration:
         return False
     except ShardKVError as error:
@@ -136,17 +143,16 @@ class RangeSteps:
 
     def _count(
         self, connection: ServerConnection, request: Call, request_args: Count, deadline: float | None
-    ) -> Iterator[None]:
+    ) -> Stepped:
         total, frontier = 0, request_args.start
         for step in range(1, COUNT_STEPS + 1):
-            while (page := self._page(request.route, frontier, request_args.stop, STEP_ROWS)) is None:
-                yield
+            page = yield from self._page(request.route, frontier, request_args.stop, STEP_ROWS)
             total += len(page.keys)
             if page.frontier is None or step == COUNT_STEPS:
                 self._reveal(connection, request, deadline, CountReply(total, page.frontier))
                 return
             frontier = page.frontier
-            yield
+            yield None
 
     def _reveal(self, connection: ServerConnection, request: Call, deadline: float | None, reply: object) -> None:
         self._gate.answer_call((connection, request, deadline), reply, [self._ownership.tablets[request.route or 0]])
@@ -161,11 +167,10 @@ class RangeSteps:
 
     def _delete(
         self, connection: ServerConnection, request: Call, request_args: DeleteRange, deadline: float | None
-    ) -> Iterator[None]:
+    ) -> Stepped:
         """Delete the keys of one step, in an atomic write."""
         limit = STEP_ROWS if request_args.limit is None else min(request_args.limit, STEP_ROWS)
-        while (page := self._page(request.route, request_args.start, request_args.stop, limit)) is None:
-            yield
+        page = yield from self._page(request.route, request_args.start, request_args.stop, limit)
         if not page.keys and not (request_args.session and request_args.again):
             self._reveal(connection, request, deadline, DeleteRangeReply(0, page.frontier))
             return
@@ -177,16 +182,25 @@ class RangeSteps:
             write.is_attempt, write.again = True, request_args.again
         self._committer.submit(write, deadline)
 
-    def _page(self, route: int | None, start: bytes, stop: bytes | None, limit: int) -> ScanPage | None:
-        """Return the next keys; None: try again in the next step. Raises the error if the shard is not served."""
-        tablet = self._ownership.tablet_at(route)
-        if not self._store.ready_to_scan([tablet]):
-            return None
-        shards = [self._topology().shards.get(shard_of(route or 0))]
-        page = self._store.scan_page(
-            [tablet], start, stop, limit=limit, bytes_max=STEP_BYTES, keys_only=True, shards=shards
-        )
-        return None if self._gate.is_too_early([tablet]) else page
+    def _page(
+        self, route: int | None, start: bytes, stop: bytes | None, limit: int
+    ) -> Generator[asyncio.Future[None] | None, None, ScanPage]:
+        """Return the next keys, after as many steps as that takes. Raises the error if the shard is not served."""
+        claims = self._committer.claims
+        wait: LockWait | None = None
+        while True:
+            tablet, lock = self._ownership.tablet_at(route), None
+            if self._store.ready_to_scan([tablet]):
+                shards = [self._topology().shards.get(shard_of(route or 0))]
+                page = self._store.scan_page(
+                    [tablet], start, stop, limit=limit, bytes_max=STEP_BYTES, keys_only=True, shards=shards
+                )
+                if tablet in claims.queues:
+                    wait = wait or claims.new_wait()
+                    lock = wait.for_range([tablet], start, page.frontier or stop)
+                if lock is None and not self._gate.is_too_early([tablet]):
+                    return page
+            yield lock
 
 
 def _answer_delete(connection: ServerConnection, request_id: int, frontier: bytes | None, write: WriteRequest) -> None:

@@ -4,6 +4,8 @@ Invariant: a request is accepted only for a shard that is served, at exactly its
 the old data of a shard that moved away. `shardkv.control.node_steps` decides which shards are served.
 This module also counts the rows read and written in each shard, with one call per request.
 
+A *period* lasts from `serve` until the node stops serving the shard, for whatever reason.
+
 A shard is *expected* from when this node sends the transaction that makes it the owner until it serves the shard. Other
 processes may learn of that transaction a few milliseconds earlier; their requests raise `ShardPending` and are held.
 """
@@ -12,12 +14,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from itertools import chain
 
-from shardkv.errors import ShardFenced, ShardKVError, ShardUnavailable, StaleEpoch, WrongShard
+from shardkv.errors import ShardFenced, ShardKVError, ShardUnavailable, StaleEpoch, StorageError, WrongShard
 from shardkv.wire.frames import EPOCH_BITS, route_of, shard_of
-
-_EPOCH, _TABLET = range(2)
 
 _STARTING = ""
 """In place of a change: the shard is expected because this node is its new primary."""
@@ -30,13 +31,39 @@ class ShardPending(ShardFenced):
     """The shard is about to be served here, unless the change is aborted."""
 
 
+@dataclass(slots=True, eq=False)
+class Period:
+    """A time in which this node serves a shard without a break."""
+
+    shard: int
+    epoch: int
+    tablet: int
+    is_settled: bool
+    """Whether all writes of earlier periods have ended. If not, the shard takes no writes, and one of those may still
+    be applied. That ends the period."""
+    is_open: bool = True
+
+    @property
+    def route(self) -> int:
+        return route_of(self.shard, self.epoch)
+
+    def require_open(self) -> None:
+        """Raise ShardFenced if the period has ended."""
+        if not self.is_open:
+            raise ShardFenced(f"The node stopped serving shard {self.shard} during the request.")
+
+
 class Ownership:
     """The shards of a node. It is queried once per request."""
 
     def __init__(self, node: str) -> None:
         self._node = node
-        self._served: dict[int, tuple[int, int]] = {}
-        """Maps shards to (epoch, tablet)."""
+        self._served: dict[int, Period] = {}
+        """By shard."""
+        self.on_begin: list[Callable[[Period], None]] = []
+        """Called before a period starts. If one raises StorageError, the shard is not served."""
+        self.on_end: list[Callable[[Period], None]] = []
+        """Called when a period has ended. They must answer no request before they return."""
         self.tablets: dict[int, int] = {}
         """Maps the routes of served shards to tablets. A lookup here also checks shard and epoch."""
         self._row_counts: Counter[int] = Counter()
@@ -61,16 +88,21 @@ class Ownership:
     @property
     def shards(self) -> dict[int, int]:
         """Served shards, with their epochs."""
-        return {shard: served[_EPOCH] for shard, served in self._served.items()}
+        return {shard: served.epoch for shard, served in self._served.items()}
 
     # Updates
 
-    def serve(self, shard: int, epoch: int, tablet: int) -> None:
-        """Serve a shard from now on, only at this epoch."""
+    def serve(self, shard: int, epoch: int, tablet: int, *, is_settled: bool = True) -> None:
+        """Serve a shard from now on, only at this epoch, in a new period."""
         self._stop_serving(shard)
-        self._served[shard] = (epoch, tablet)
+        self._served[shard] = period = Period(shard, epoch, tablet, is_settled)
         self.tablets[route_of(shard, epoch)] = tablet
         self._refused.pop(shard, None)
+        try:
+            for call in self.on_begin:
+                call(period)
+        except StorageError as error:
+            self.lose(shard, f"Node {self._node} cannot read the locks of shard {shard}: {error.message}")
 
     def stop(self, shard: int) -> None:
         """Stop serving a shard."""
@@ -82,8 +114,10 @@ class Ownership:
         """Stop serving a shard at its current epoch, but keep its row count."""
         served = self._served.pop(shard, None)
         if served is not None:
-            route = route_of(shard, served[_EPOCH])
+            route, served.is_open = served.route, False
             del self.tablets[route]
+            for call in self.on_end:
+                call(served)
             self._earlier_row_counts[shard] = self._earlier_row_counts.get(shard, 0) + self.row_counts.pop(route, 0)
 
     def fence(self, shard: int, epoch: int) -> None:
@@ -126,17 +160,27 @@ class Ownership:
     def epoch_of(self, shard: int) -> int | None:
         """Return the epoch at which a shard is served; None: it is not served."""
         served = self._served.get(shard)
-        return None if served is None else served[_EPOCH]
+        return None if served is None else served.epoch
 
     # Queries
+
+    def period_of(self, shard: int) -> Period | None:
+        """Return the period in which a shard is served; None: it is not served."""
+        return self._served.get(shard)
+
+    def period_at(self, route: int) -> Period:
+        """Return the period of a route. Raises the errors of `tablet_of`."""
+        if route not in self.tablets:
+            raise self.refusals([route])[route]
+        return self._served[shard_of(route)]
 
     def tablet_of(self, shard: int | None, epoch: int | None) -> int:
         """Return the tablet of a shard at an epoch. Raises WrongShard, StaleEpoch, ShardFenced, ShardUnavailable."""
         served = self._served.get(shard) if shard is not None else None
-        if served is None or served[_EPOCH] != epoch:
+        if served is None or served.epoch != epoch:
             raise self._refusal(shard, epoch)
         self.row_counts[route_of(shard or 0, epoch)] += 1
-        return served[_TABLET]
+        return served.tablet
 
     def tablet_at(self, route: int | None) -> int:
         """Return the tablet of a route. See `tablet_of`."""
@@ -174,14 +218,14 @@ class Ownership:
         """Return the tablet of each served shard, and the number of rows read or written so far."""
         counts, earlier = self.row_counts, self._earlier_row_counts
         return {
-            shard: (tablet, counts.get(route_of(shard, epoch), 0) + earlier.get(shard, 0))
-            for shard, (epoch, tablet) in self._served.items()
+            shard: (served.tablet, counts.get(served.route, 0) + earlier.get(shard, 0))
+            for shard, served in self._served.items()
         }
 
     def _refusal(self, shard: int | None, epoch: int | None) -> ShardKVError:
         detail = {"shard": shard, "node": self._node}
         if shard in self._served:
-            held = self._served[shard][_EPOCH]
+            held = self._served[shard].epoch
             return StaleEpoch(
                 f"Shard {shard} is at epoch {held} on node {self._node}, the request names {epoch}.",
                 detail={**detail, "epoch": held},

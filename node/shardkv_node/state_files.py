@@ -33,6 +33,8 @@ FORMAT = 1
 """The format of each file."""
 FORMAT_WITH_LOG = 2
 """The format of `node.json` once the node has a replication log. Earlier versions then refuse the directory."""
+FORMAT_WITH_FEATURES = 3
+"""The format of `node.json` once the cluster has enabled transactions or watches. Version 0.2.0 refuses it."""
 STARTS_KEPT = 100
 """Ids of registered starts that a node remembers. A restored backup of the metadata store has an earlier one."""
 
@@ -56,12 +58,20 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
     belongs to this directory, it has one of them."""
     repairs: int = 0
     """How often `store repair` has changed the store. Each time, the node's replicas count as lost."""
+    features: int = 0
+    """From format 3: the bits of `shardkv.wire.features` that the node has enabled."""
+    replication_log: bool = False
+    """From format 3: whether the node has a replication log. In format 2 it always has one."""
+
+    @property
+    def has_replication_log(self) -> bool:
+        return self.format == FORMAT_WITH_LOG or self.replication_log
 
 
 def needs_replication_log(vfs: Vfs, directory: str) -> bool:
     """Return whether a directory is that of a node with a replication log."""
-    file = _read(vfs, os.path.join(directory, IDENTITY_FILE), NodeFile, FORMAT_WITH_LOG)
-    return file is not None and file.format >= FORMAT_WITH_LOG
+    file = _read(vfs, os.path.join(directory, IDENTITY_FILE), NodeFile, FORMAT_WITH_FEATURES)
+    return file is not None and file.has_replication_log
 
 
 class NodeIdentity:
@@ -80,7 +90,7 @@ class NodeIdentity:
         """Its contents."""
 
     def _load(self, name: str) -> NodeFile:
-        stored_file = _read(self._vfs, self._path, NodeFile, FORMAT_WITH_LOG)
+        stored_file = _read(self._vfs, self._path, NodeFile, FORMAT_WITH_FEATURES)
         if stored_file is None:
             return NodeFile(format=FORMAT, name=check_name(name, "node"), cluster_id=None, incarnation=0)
         if stored_file.name != name:
@@ -103,11 +113,17 @@ class NodeIdentity:
 
     @property
     def has_replication_log(self) -> bool:
-        return self.file.format >= FORMAT_WITH_LOG
+        return self.file.has_replication_log
 
     def note_replication_log(self) -> None:
         """Record that the node has a replication log, and must not start without it."""
-        self._store(msgspec.structs.replace(self.file, format=FORMAT_WITH_LOG))
+        number = max(self.file.format, FORMAT_WITH_LOG)
+        self._store(msgspec.structs.replace(self.file, format=number, replication_log=True))
+
+    def note_features(self, features: int) -> None:
+        """Record that these features are enabled. A version without them must not start in this directory."""
+        file = msgspec.structs.replace(self.file, replication_log=self.has_replication_log)
+        self._store(msgspec.structs.replace(file, format=FORMAT_WITH_FEATURES, features=features))
 
     def note_repair(self) -> None:
         self._store(msgspec.structs.replace(self.file, repairs=self.file.repairs + 1))

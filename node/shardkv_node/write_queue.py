@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from time import monotonic
 
 from shardkv.errors import DeadlineExceeded, Overloaded, ShardFenced, ShardKVError
@@ -75,11 +75,21 @@ class WriteQueue:
             self._backlogged_group = -1
         keys = write.keys
         size = sum(map(len, keys)) + sum(map(len, write.values)) + OPERATION_BYTES * len(keys) + WRITE_BYTES * count
+        if type(write) is WriteRequest and write.hidden:
+            size += sum(map(len, filter(None, write.hidden.values())))
         if self._queued_bytes >= self._stalled_bytes_max or self._queued + count > self._stalled_writes_max:
             self._check_backlog(size)
         self.items.append((write, count, size))
         self._queued += count
         self._queued_bytes += size
+
+    def add_first(self, writes: Sequence[WriteRequest]) -> None:
+        """Queue writes again that have waited elsewhere, ahead of all others. They are never refused for their size."""
+        for write in reversed(writes):
+            size = sum(map(len, write.keys)) + sum(map(len, write.values)) + WRITE_BYTES
+            self.items.appendleft((write, 1, size))
+            self._queued += 1
+            self._queued_bytes += size
 
     def add_barrier(self, reached: Callable[[], None]) -> None:
         """Call `reached` when the group after all writes so far is taken."""

@@ -89,7 +89,10 @@ class RouterProcess:
         """Return the identity of this process. The cluster id is None until the first topology."""
         cluster = self._topology.cluster
         cluster_id = cluster.cluster_id if cluster else None
-        return Identity("router", self._settings.name, cluster_id, secret=self._settings.secret, tls=self._settings.tls)
+        settings, features = self._settings, self._service.features.enabled if cluster else 0
+        return Identity(
+            "router", settings.name, cluster_id, secret=settings.secret, tls=settings.tls, required_features=features
+        )
 
     async def run(self, stop: asyncio.Event) -> int:
         """Serve until `stop` is set. Raises ShardKVError if the start fails."""

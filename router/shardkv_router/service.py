@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from shardkv.control.features import FeatureGate
 from shardkv.errors import InvalidArgument, ShardKVError, UnavailableError
 from shardkv.limits import Limits
 from shardkv.topology.scatter import build_routes_reply
@@ -76,6 +77,7 @@ class RouterService:
         }
         self._tasks = Tasks()
         self.topology = Topology()
+        self.features = FeatureGate()
         self._routes_replies: dict[tuple[str, tuple[bytes, ...]], msgspec.Raw] = {}
         """Encoded routes by keyspace and writable prefixes, for the current topology."""
         self.counts = {"read": 0, "write": 0, **{op.name.lower(): 0 for op in self._handlers}}
@@ -83,6 +85,7 @@ class RouterService:
 
     def update(self, topology: Topology) -> None:
         self.topology = topology
+        self.features.update(topology)
         self._routes_replies.clear()
 
     def handle(self, batch: list[Incoming]) -> None:

@@ -17,11 +17,13 @@ import os
 import uuid
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from shardkv.control.features import FeatureGate
 from shardkv.errors import InvalidArgument, MetadataUnavailable, OutcomeUnknown, StoreMismatch, StorePoisoned
 from shardkv.logs import event
 from shardkv.metadata.admin_handlers import AdminHandlers
@@ -309,8 +311,14 @@ async def _serve_cluster(store: MetaStore, cluster: ClusterDocument, options: Me
         poisoned.set()
         stop.set()
 
+    def me_as_server() -> Identity:
+        """A node or router that lacks a feature of all the others may not register."""
+        features = FeatureGate()
+        features.update(service.topology)
+        return replace(identity, required_features=features.enabled)
+
     service = MetaService(store, me=lambda: identity, on_poisoned=on_poisoned)
-    server = Server(service, me=lambda: identity, limits=options.limits, requires_users=options.requires_users)
+    server = Server(service, me=me_as_server, limits=options.limits, requires_users=options.requires_users)
     service.metrics = lambda: server.meter.report(len(server.connections), {"transactions": service.txns})
     server.service_unready = service.unready
     listing = MetaRegistration(store, options.name)

@@ -346,10 +346,14 @@ class Reconciler:
         return [step for step in serves if step.shard not in unlisted]
 
     async def _serve(self, serves: Sequence[Serve]) -> None:
-        tablets = self._tablets
+        tablets, ownership = self._tablets, self._context.ownership
         for step in serves:
-            if not self._context.fences.holds(step.shard, step.epoch):
-                self._context.ownership.serve(step.shard, step.epoch, tablets.number_of(step.label))
+            tablet, period = tablets.number_of(step.label), ownership.period_of(step.shard)
+            if period is None or (period.epoch, period.tablet) != (step.epoch, tablet):
+                if self._context.committer.writes_hidden_rows(tablet):
+                    await self._context.between_groups(lambda: None)  # T7
+                if not self._context.fences.holds(step.shard, step.epoch):
+                    ownership.serve(step.shard, step.epoch, tablet)
             await self._yield_to_loop()
 
     async def _yield_to_loop(self) -> None:

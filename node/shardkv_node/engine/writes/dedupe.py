@@ -44,12 +44,12 @@ from shardkv_node.engine.log.entries import RowsEntry, WriteId
 from shardkv_node.engine.memtable.cells import EXPIRING_HEADER_BYTES
 from shardkv_node.engine.rows.columns import PUT_EXPIRING, compiled, pack_u64
 from shardkv_node.engine.tablets.tablet import Tablet
+from shardkv_node.engine.writes.hidden_keys import POPPED_SUFFIX
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
 
 RETENTION_MS = 25 * 3600 * 1000
 """How long a record is kept. This exceeds the maximum timeout of a request (server.DEADLINE_MS_MAX)."""
 _HASH_BYTES = 8
-_POPPED_SUFFIX = b"v"
 
 _Bound = bytes | int | None
 
@@ -118,7 +118,7 @@ def find(token: WriteId, tablet: Tablet, new_records: Records) -> DedupeRecord |
     if record is None or number > record.number:
         return None
     if record.popped_until_ms and record.popped is None:
-        _load_popped(record, _stored(tablet.records, session + _POPPED_SUFFIX))
+        _load_popped(record, _stored(tablet.records, session + POPPED_SUFFIX))
     return record
 
 
@@ -234,7 +234,7 @@ def rows_of(new_records: Records, tablet: int, version: int, now_ms: int) -> Row
     for session, record in new_records.items():
         if record.popped_until_ms and record.popped is not None:
             rows[session] = msgspec.structs.replace(record, popped=None)
-            rows[session + _POPPED_SUFFIX] = DedupeRecord(record.number, 0, 1, keys=record.keys, popped=record.popped)
+            rows[session + POPPED_SUFFIX] = DedupeRecord(record.number, 0, 1, keys=record.keys, popped=record.popped)
             popped_ends.append(record.popped_until_ms)
     expiries = pack_u64([end_ms] * len(new_records) + popped_ends) if popped_ends else end_ms
     return RowsEntry(tablet, version, list(rows), PUT_EXPIRING, expiries, list(map(_encode, rows.values())))

@@ -7,7 +7,7 @@ can it be acknowledged.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import repeat
@@ -44,6 +44,20 @@ class WriteRequest:
     """With a write id: whether it may have been sent before, so that a permanent refusal is recorded too."""
     is_attempt: bool = False
     """With a write id: its number counts attempts, not writes; see writes/dedupe.py. `keys` may then be empty."""
+    is_whole: bool = False
+    """With a write id: if any of its keys was recorded, none of its rows is applied. The others get version 0."""
+    refusal: ShardKVError | None = None
+    """Refuse it with this error, unless its write id has a result."""
+    hidden: Mapping[bytes, bytes | None] | None = None
+    """Rows for the dedupe tablet, applied with the others (hidden_keys.py). None deletes. `keys` may then be empty."""
+    sync: bool = False
+    """Whether the owner of the store syncs its group before applying it, whatever `durability` says."""
+    uses_reserve: bool = False
+    """Whether a nearly full disk accepts it, like deletes."""
+    read_limit: int = NO_EXPIRY
+    """The earliest expiry among the rows on which its sender relies: see `WriteGroup.read_limits`."""
+    is_claimed: bool = False
+    """For the owner of the store: whether it has made sure that no lock is in the way."""
     want_existed: bool = False
     add: int | None = None
     """For a write with one PUT: its value is the number stored under the key (0 if none) plus this, computed at
@@ -72,14 +86,16 @@ class WriteRequest:
     """With `want_existed`: whether the key of each operation existed just before it."""
     popped: bytes | None = None
     """With `pops`: the deleted value, or None if the key did not exist."""
+    is_repeat: bool = False
+    """Whether its write id had a result, so that it changed nothing, or only the rows that were new."""
     applied: bool = False
     """Whether it is visible, and as durable as the options require."""
     error: Exception | None = None
 
     @property
     def deletes_only(self) -> bool:
-        """Whether it only deletes keys."""
-        return deletes_only(self.kinds)
+        """Whether it only deletes keys, or counts as such a write."""
+        return self.uses_reserve or (self.hidden is None and deletes_only(self.kinds))
 
     @property
     def needs_value(self) -> bool:
@@ -181,6 +197,8 @@ class WriteGroup(msgspec.Struct, eq=False):
     the group is applied, reads of the tablet must wait; see write_reads.py."""
     clock: int = 0
     """The hybrid clock when it was sequenced."""
+    sync: bool = False
+    """Whether one of the accepted writes has `sync`."""
 
     def tablets(self) -> set[int]:
         """Return the tablets of all writes, including the refused ones."""

@@ -1,0 +1,190 @@
+"""`ClaimQueue`: the claims on one shard, and the order in which they are granted. Pure.
+
+Invariant: a claim is granted when no claim that clashes with it is granted or ahead of it. The exception is a cut,
+which ignores reservations.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from itertools import chain
+
+from shardkv.wire.transactions import Range
+
+
+class Purpose(Enum):
+    """What a claim is for."""
+
+    LOCK = auto()
+    """A part of a transaction (T1), or a check of what it has read (T16)."""
+    CUT = auto()
+    """The moment of a snapshot or backup (T17)."""
+    RESERVATION = auto()
+    """The next attempt of a transaction (T20)."""
+    WRITE = auto()
+    """A plain write that has met a claim (T4). Plain writes never wait for each other here."""
+
+
+@dataclass(slots=True, eq=False)
+class Claim:
+    """Shared keys and ranges, and exclusive keys, of one tablet."""
+
+    purpose: Purpose
+    tablet: int
+    shared: set[bytes] = field(default_factory=set)
+    exclusive: set[bytes] = field(default_factory=set)
+    ranges: Sequence[Range] = ()
+    owner: bytes = b""
+    """The call of `transact` that it belongs to. Its locks pass its reservations."""
+    waits: bool = True
+    """If not, it waits only for claims that are ending, and is refused if any other is in its way."""
+    decided: Callable[[bool], None] = lambda granted: None
+    """Called once by the owner of the queue: with whether the claim was granted."""
+
+    is_granted: bool = False
+    is_ending: bool = False
+    """Whether it waits only for a write that is already queued."""
+    has_ttl: bool = False
+    """Whether it depends on a row that expires (T3)."""
+    obstacle: bytes = b""
+    """A key because of which it waited or was refused."""
+    number: int = 0
+    """Rises with each grant of a node. 0: it was granted in an earlier period."""
+    granted_at: float = 0.0
+    on_end: list[Callable[[], None]] = field(default_factory=list)
+    _sorted: list[bytes] = field(default_factory=list)
+
+    def clash(self, other: Claim) -> bytes | None:
+        """Return a key that keeps both claims from being held together, or None."""
+        if self.owner and self.owner == other.owner and Purpose.RESERVATION in (self.purpose, other.purpose):
+            return None
+        return self._written_key_of(other) or other._written_key_of(self)
+
+    def _written_key_of(self, other: Claim) -> bytes | None:
+        if not (self.exclusive.isdisjoint(other.exclusive) and self.exclusive.isdisjoint(other.shared)):
+            return min(self.exclusive & other.exclusive or self.exclusive & other.shared)
+        for start, stop in other.ranges:
+            if key := self.exclusive_key_in(start, stop):
+                return key
+        return None
+
+    def exclusive_key_in(self, start: bytes, stop: bytes | None) -> bytes | None:
+        """Return its first exclusive key in [start, stop), or None."""
+        if len(self._sorted) != len(self.exclusive):  # keys are only added
+            self._sorted = sorted(self.exclusive)
+        place = bisect_left(self._sorted, start)
+        is_inside = place < len(self._sorted) and (stop is None or self._sorted[place] < stop)
+        return self._sorted[place] if is_inside else None
+
+
+class ClaimQueue:
+    """The granted and the waiting claims of one shard. Call `advance` after `remove`."""
+
+    def __init__(self) -> None:
+        self.holders: dict[Claim, None] = {}
+        """Granted claims other than plain writes."""
+        self._writes: dict[Claim, None] = {}
+        """Granted plain writes."""
+        self.waiting: dict[Claim, None] = {}
+        """In their order: cuts, locks whose owner has a reservation, then the others as they came."""
+
+    def __bool__(self) -> bool:
+        return bool(self.holders or self._writes or self.waiting)
+
+    def __iter__(self) -> Iterator[Claim]:
+        return chain(self.holders, self._writes, self.waiting)
+
+    def __contains__(self, claim: Claim) -> bool:
+        return claim in self.holders or claim in self._writes or claim in self.waiting
+
+    def add(self, claim: Claim) -> bool | None:
+        """Queue a claim. Returns whether it was granted or refused; None: it waits."""
+        ahead = [*self.waiting]
+        if claim.purpose is Purpose.CUT or (claim.owner and self.reservations_of(claim.owner)):
+            ahead = [each for each in ahead if each.purpose is Purpose.CUT]
+        decision = self._decide(claim, ahead)
+        if decision is None and len(ahead) < len(self.waiting):
+            self.waiting = dict.fromkeys([*ahead, claim, *self.waiting])
+        elif decision is None:
+            self.waiting[claim] = None
+        return decision
+
+    def add_write(self, claim: Claim) -> None:
+        """Queue a plain write that clashes with one of `obstacles_to_writes`."""
+        self.waiting[claim] = None
+
+    def grant(self, claim: Claim) -> None:
+        """Hold a claim, whatever else is held."""
+        claim.is_granted = True
+        if claim.purpose is Purpose.WRITE:
+            claim.is_ending, self._writes[claim] = True, None
+        else:
+            self.holders[claim] = None
+
+    def remove(self, claim: Claim) -> None:
+        claim.is_granted = False
+        for claims in (self.holders, self._writes, self.waiting):
+            claims.pop(claim, None)
+
+    def advance(self) -> list[tuple[Claim, bool]]:
+        """Grant or refuse the waiting claims that need not wait any longer. Returns them with the decisions."""
+        decided, ahead, ahead_of_writes = [], list[Claim](), list[Claim]()
+        for claim in self.waiting:
+            is_write = claim.purpose is Purpose.WRITE
+            decision = self._decide(claim, ahead_of_writes if is_write else ahead)
+            if decision is not None:
+                decided.append((claim, decision))
+                continue
+            ahead.append(claim)
+            if not is_write:
+                ahead_of_writes.append(claim)
+        self.waiting = dict.fromkeys(ahead)
+        return decided
+
+    def _decide(self, claim: Claim, ahead: Sequence[Claim]) -> bool | None:
+        must_wait = False
+        for other in self._rivals(claim, ahead):
+            if key := claim.clash(other):
+                claim.obstacle, must_wait = key, True
+                if claim.waits:
+                    break
+                if not other.is_ending:
+                    return False
+        if must_wait:
+            return None
+        self.grant(claim)
+        return True
+
+    def _rivals(self, claim: Claim, ahead: Sequence[Claim]) -> Iterator[Claim]:
+        if claim.purpose is Purpose.CUT:
+            return chain(self.locks(), self._writes)
+        return chain(self.holders, () if claim.purpose is Purpose.WRITE else self._writes, ahead)
+
+    def obstacles_to_writes(self) -> list[Claim]:
+        """Return the claims that a new plain write must not clash with (T4)."""
+        return [*self.holders, *(claim for claim in self.waiting if claim.purpose is not Purpose.WRITE)]
+
+    def locks(self) -> Iterator[Claim]:
+        """Return the granted locks."""
+        return (claim for claim in self.holders if claim.purpose is Purpose.LOCK)
+
+    def reservations_of(self, owner: bytes) -> list[Claim]:
+        """Return the granted reservations of an owner."""
+        return [claim for claim in self.holders if claim.owner == owner and claim.purpose is Purpose.RESERVATION]
+
+    def lock_expiring(self, lock: Claim, keys: set[bytes]) -> bool:
+        """Make these keys of a granted lock exclusive (T3). Returns False if another lock has one of them."""
+        lock.exclusive |= keys
+        lock.has_ttl = True
+        for other in self.locks():
+            if other is not lock and (key := lock.clash(other)):
+                lock.obstacle = key
+                return False
+        return True
+
+    def locks_for_reads(self, since: int) -> Iterator[Claim]:
+        """Return the locks that a read waits for if it arrived after the grant with number `since` (T5)."""
+        return (lock for lock in self.locks() if lock.number <= since or lock.has_ttl)

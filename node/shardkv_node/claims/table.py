@@ -1,0 +1,350 @@
+"""`ClaimTable`: the claims of all shards of a node, and the plain writes and reads that wait for them (T4, T5).
+
+Invariants: `queues` has only tablets with a claim, so that one test spares all other requests. A claim ends with the
+period in which it was made, and so do the queued writes that rely on it (T8).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from time import monotonic
+from typing import Protocol
+
+from shardkv.errors import ShardFenced, TransactionConflict
+from shardkv.metrics import Span
+from shardkv.transport.loop import tick_of
+from shardkv_node.claims.queue import Claim, ClaimQueue, Purpose
+from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
+from shardkv_node.ownership import Period
+from shardkv_node.write_queue import complete
+
+WAIT_S = 1.5
+"""How long a plain request or a commit waits for claims."""
+WAITS_KEPT = 256
+
+Writes = WriteRequest | PlainWrites
+
+
+class Groups(Protocol):
+    """The committer, as the claims see it."""
+
+    in_flight: Sequence[Writes]
+
+    def after_group(self, call: Callable[[], None]) -> None: ...
+
+    def submit_first(self, writes: Sequence[WriteRequest]) -> None: ...
+
+    def withdraw_queued(self, tablet: int) -> None: ...
+
+
+class ClaimTable:
+    """The claims of one node."""
+
+    def __init__(self, groups: Groups) -> None:
+        self._groups = groups
+        self._loop = asyncio.get_running_loop()
+        self._tick = tick_of(self._loop)
+        self.queues: dict[int, ClaimQueue] = {}
+        """By tablet."""
+        self.grants = 0
+        self._changed: dict[int, None] = {}
+        """Tablets whose queue advances at the end of this tick."""
+        self._granted_writes: list[WriteRequest] = []
+        self._in_flight: tuple[Sequence[Writes], dict[int, Claim]] = ((), {})
+        """A group, and what it writes in each tablet."""
+        self._waits: deque[tuple[int, Span]] = deque(maxlen=WAITS_KEPT)
+        """Recent times in which a request waited for a claim, with its tablet."""
+
+    # Claims
+
+    def add(self, period: Period, claim: Claim) -> None:
+        """Queue a claim. Its `decided` may run before this returns."""
+        if not period.is_open:
+            claim.decided(False)  # noqa: FBT003 - a callback
+            return
+        queue = self._queue_of(period.tablet)
+        if self._groups.in_flight:
+            self._wait_for_group(queue, claim)
+        decision = queue.add(claim)
+        if decision is not None:
+            self._report(claim, granted=decision)
+
+    async def acquire(self, period: Period, claim: Claim, timeout_s: float | None = WAIT_S) -> None:
+        """Wait until a claim is granted. Raises TransactionConflict, and ShardFenced if the period ends."""
+        self.add(period, claim)
+        if not claim.is_granted and claim in self.queues.get(period.tablet, ()):
+            started, decided = monotonic(), asyncio.Event()
+            claim.decided = lambda _: decided.set()
+            timer = None if timeout_s is None else self._loop.call_later(timeout_s, self.refuse, claim)
+            try:
+                await decided.wait()
+            finally:
+                if timer is not None:
+                    timer.cancel()
+            self.note_wait(period.tablet, started)
+        period.require_open()
+        if not claim.is_granted:
+            raise conflict_of(claim)
+
+    def cut(self, period: Period, start: bytes, stop: bytes | None, decided: Callable[[bool], None]) -> Claim:
+        """Claim a range for a snapshot (T17), as `add` does. Only the end of the period refuses it."""
+        claim = Claim(Purpose.CUT, period.tablet, ranges=[(start, stop)], decided=decided)
+        self.add(period, claim)
+        return claim
+
+    def restore(self, lock: Claim) -> None:
+        """Hold a lock of an earlier period again (T7)."""
+        lock.granted_at = monotonic()
+        self._queue_of(lock.tablet).grant(lock)
+
+    def release(self, claim: Claim) -> bool:
+        """End a granted or waiting claim, unless it has ended. Returns whether it was held."""
+        queue, was_held = self.queues.get(claim.tablet), claim.is_granted
+        if queue is not None and claim in queue:
+            queue.remove(claim)
+            _end(claim)
+            self.note_change(claim.tablet)
+        return was_held
+
+    def refuse(self, claim: Claim) -> None:
+        """Refuse a claim if it still waits."""
+        queue = self.queues.get(claim.tablet)
+        if queue is not None and claim in queue.waiting:
+            self.release(claim)
+            claim.decided(False)  # noqa: FBT003 - a callback
+
+    def end_period(self, period: Period) -> None:
+        """End all claims on a shard. It calls nothing at once, because the caller is in the middle of a change."""
+        queue = self.queues.pop(period.tablet, None)
+        if queue is None:
+            return
+        self._groups.withdraw_queued(period.tablet)
+        for claim in queue:
+            claim.is_granted = False
+            self._loop.call_soon(_end, claim)
+        for claim in queue.waiting:
+            self._loop.call_soon(claim.decided, False)  # noqa: FBT003 - a callback
+
+    def is_locked(self, tablet: int, key: bytes) -> bool:
+        """Return whether a transaction has a key locked exclusively."""
+        queue = self.queues.get(tablet)
+        return queue is not None and any(key in lock.exclusive for lock in queue.locks())
+
+    def note_change(self, tablet: int) -> None:
+        """Decide about the waiting claims of a tablet again, at the end of the tick."""
+        queue = self.queues.get(tablet)
+        if queue is not None and queue.waiting:
+            if not self._changed:
+                self._tick.defer(self._advance)
+            self._changed[tablet] = None
+        elif not queue:
+            self.queues.pop(tablet, None)
+
+    def _queue_of(self, tablet: int) -> ClaimQueue:
+        queue = self.queues.get(tablet)
+        if queue is None:
+            queue = self.queues[tablet] = ClaimQueue()
+        return queue
+
+    def _advance(self) -> None:
+        changed, self._changed = self._changed, {}
+        for tablet in changed:
+            queue = self.queues.get(tablet)
+            decided = [] if queue is None else queue.advance()
+            if not queue:
+                self.queues.pop(tablet, None)
+            for claim, granted in decided:
+                self._report(claim, granted=granted)
+        if self._granted_writes:
+            writes, self._granted_writes = self._granted_writes, []
+            self._groups.submit_first(writes)
+
+    def _report(self, claim: Claim, *, granted: bool) -> None:
+        self.grants += 1
+        claim.number, claim.granted_at = self.grants, monotonic()
+        claim.decided(granted)
+
+    # Plain writes
+
+    def _wait_for_group(self, queue: ClaimQueue, claim: Claim) -> None:
+        """Let a new claim wait for the group in flight, if they clash. Later groups pass `admit`."""
+        writes = self._groups.in_flight
+        if self._in_flight[0] is not writes:
+            self._in_flight = writes, _claims_of(writes)
+            self._groups.after_group(partial(self._forget_group, self._in_flight))
+        written = self._in_flight[1].get(claim.tablet)
+        if written is not None and not written.is_granted and claim.clash(written):
+            queue.grant(written)
+
+    def _forget_group(self, group: tuple[Sequence[Writes], dict[int, Claim]]) -> None:
+        if self._in_flight is group:
+            self._in_flight = (), {}
+        for claim in group[1].values():
+            self.release(claim)
+
+    def admit(self, writes: Sequence[Writes]) -> list[Writes]:
+        """Return the writes that may be in the next group. The others wait, and are submitted again."""
+        kept: list[Writes] = []
+        obstacles: dict[int, list[Claim]] = {}
+
+        def is_blocked(claim: Claim) -> bool:
+            if claim.tablet not in obstacles:
+                obstacles[claim.tablet] = self.queues[claim.tablet].obstacles_to_writes()
+                if claim.tablet in self._changed:  # writes that are about to be granted keep their turn
+                    obstacles[claim.tablet] += self.queues[claim.tablet].waiting
+            return any(map(claim.clash, obstacles[claim.tablet]))
+
+        for batch in writes:
+            if isinstance(batch, PlainWrites):
+                claimed = self.queues.keys() & batch.tablets
+                keys = set(batch.keys) if claimed else set()
+                if not any(is_blocked(Claim(Purpose.WRITE, tablet, exclusive=keys)) for tablet in claimed):
+                    kept.append(batch)
+                    continue
+            for write in batch.apart() if isinstance(batch, PlainWrites) else (batch,):
+                if not write.is_claimed and write.tablet in self.queues and is_blocked(claim := _claim_of(write)):
+                    self._divert(write, claim)
+                else:
+                    kept.append(write)
+        return kept
+
+    def _divert(self, write: WriteRequest, claim: Claim) -> None:
+        started, done = monotonic(), write.done
+        timer = self._loop.call_later(WAIT_S, self.refuse, claim)
+
+        def on_done(write: WriteRequest) -> None:
+            self.release(claim)
+            if done is not None:
+                done(write)
+
+        def on_decided(granted: bool) -> None:  # noqa: FBT001 - a callback
+            timer.cancel()
+            self.note_wait(write.tablet, started)
+            if granted:
+                write.is_claimed, write.done = True, on_done
+                self._granted_writes.append(write)
+            else:
+                complete(write, still_locked())
+
+        claim.decided = on_decided
+        self.queues[write.tablet].add_write(claim)
+
+    # Plain reads
+
+    def new_wait(self) -> LockWait:
+        """Start the wait of a read. It ignores most locks that are granted from now on."""
+        return LockWait(self)
+
+    def note_wait(self, tablet: int, started: float) -> None:
+        self._waits.append((tablet, (started, monotonic())))
+
+    def recent_waits(self, tablets: Collection[int]) -> list[Span]:
+        """Return the recent times in which some request waited for a claim on these tablets. They do not overlap."""
+        spans: list[Span] = []
+        for start, stop in sorted(span for tablet, span in self._waits if tablet in tablets):
+            if spans and start <= spans[-1][1]:
+                spans[-1] = spans[-1][0], max(stop, spans[-1][1])
+            else:
+                spans.append((start, stop))
+        return spans
+
+
+class LockWait:
+    """The wait of one read, scan or count for exclusive locks on what it covers (T5)."""
+
+    def __init__(self, table: ClaimTable) -> None:
+        self._table = table
+        self._since = table.grants
+        self._left_s = WAIT_S
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the request may not wait any longer."""
+        return self._left_s <= 0
+
+    def locked_rows(self, tablets: Sequence[int | None], keys: Sequence[bytes]) -> dict[int, Claim]:
+        """Return the places of the rows that must wait, each with its lock."""
+        queues = self._table.queues
+        found: dict[int, Claim] = {}
+        for tablet in queues.keys() & tablets:
+            for lock in queues[tablet].locks_for_reads(self._since):
+                if not lock.exclusive.isdisjoint(keys):
+                    rows = enumerate(zip(tablets, keys, strict=True))
+                    found.update((at, lock) for at, row in rows if row[0] == tablet and row[1] in lock.exclusive)
+        return found
+
+    def for_range(self, tablets: Sequence[int], start: bytes, stop: bytes | None) -> asyncio.Future[None] | None:
+        """Return what to wait for before reading a range again; None: it is not locked. Raises ShardFenced."""
+        queues = self._table.queues
+        for tablet in queues.keys() & tablets:
+            for lock in queues[tablet].locks_for_reads(self._since):
+                if lock.exclusive_key_in(start, stop):
+                    if self.is_over:
+                        raise still_locked()
+                    return self.for_lock(lock)
+        return None
+
+    def for_lock(self, lock: Claim) -> asyncio.Future[None]:
+        """Return a future that completes when the lock has ended, or the wait is over."""
+        loop, started = asyncio.get_running_loop(), monotonic()
+        ended: asyncio.Future[None] = loop.create_future()
+
+        def end() -> None:
+            timer.cancel()
+            self._left_s -= monotonic() - started
+            self._table.note_wait(lock.tablet, started)
+            if not ended.done():
+                ended.set_result(None)
+
+        def give_up() -> None:
+            lock.on_end.remove(end)
+            self._left_s = 0
+            end()
+
+        timer = loop.call_later(self._left_s, give_up)
+        lock.on_end.append(end)
+        return ended
+
+
+def _end(claim: Claim) -> None:
+    calls, claim.on_end = claim.on_end, []
+    for call in calls:
+        call()
+
+
+def _claim_of(write: WriteRequest) -> Claim:
+    return Claim(Purpose.WRITE, write.tablet, {key for key, _ in write.conditions}, set(write.keys))
+
+
+def _claims_of(writes: Sequence[Writes]) -> dict[int, Claim]:
+    """Return one claim for each tablet, on the keys of these writes."""
+    tablets: set[int] = set()
+    for write in writes:
+        tablets.update(write.tablets if isinstance(write, PlainWrites) else (write.tablet,))
+    claims = {tablet: Claim(Purpose.WRITE, tablet) for tablet in tablets}
+    for write in writes:
+        if isinstance(write, PlainWrites):
+            for tablet, key in zip(write.tablets, write.keys, strict=True):
+                claims[tablet].exclusive.add(key)
+        else:
+            claims[write.tablet].exclusive.update(write.keys)
+            claims[write.tablet].shared.update(key for key, _ in write.conditions)
+    return claims
+
+
+def still_locked() -> ShardFenced:
+    """Return the error for a plain request that has waited too long. All releases retry it."""
+    message = "A transaction holds a lock on one of the keys."
+    return ShardFenced(message, detail={"locked": True}, hint="Retry; it ends when all its shards are available.")
+
+
+def conflict_of(claim: Claim) -> TransactionConflict:
+    """Return the error for a claim that was refused."""
+    return TransactionConflict(
+        f"The key {claim.obstacle[:40]!r} is in use by another transaction or write. Nothing was written.",
+        detail={"key": claim.obstacle},
+        hint="Run the transaction again.",
+    )
