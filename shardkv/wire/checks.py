@@ -15,6 +15,7 @@ from shardkv.limits import Limits
 from shardkv.units import LEAST, MOST, TTL_MS_MAX, in_range, parse_number
 from shardkv.wire.frames import KEEP_TTL, SESSION_ID_BYTES, Read, Write
 from shardkv.wire.messages import Kind
+from shardkv.wire.spans import next_prefix as next_prefix
 from shardkv.write_batch import Text, pack_text
 
 VERSION_MAX = (1 << 64) - 1
@@ -198,12 +199,6 @@ def check_limit(limit: int | None) -> int | None:
     if limit is not None and (isinstance(limit, bool) or not isinstance(limit, int) or limit < 0):
         raise InvalidArgument(f"A limit must be an integer >= 0, got {limit!r}.")
     return limit
-
-
-def next_prefix(prefix: bytes) -> bytes | None:
-    """Return the smallest key above all keys that start with `prefix`, or None if there is none."""
-    kept = prefix.rstrip(b"\xff")
-    return kept[:-1] + bytes((kept[-1] + 1,)) if kept else None
 
 
 def check_range(start: bytes, stop: bytes | None, limits: Limits) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 
@@ -23,8 +23,6 @@ Change = tuple[int, bytes, int, int, bytes]
 """Version, key, kind, expiry in ms since 1970 or 0, and value."""
 Position = tuple[Natural, Natural]
 """A place in a chain of change rows: shard id and version."""
-Span = tuple[Any, Any]
-"""A half-open range of keys or of hash tokens. Its end is None if it has none."""
 
 
 class Part(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -99,30 +97,6 @@ def problem_of(shard: int, part: Part, error: ShardKVError) -> ShardProblem:
     """Return why a part cannot be served now."""
     detail = {**error.detail, "start": part.low, "stop": part.high}
     return ShardProblem(shard, error.code, error.message, detail, error.hint)
-
-
-def is_one_key(start: bytes, stop: bytes | None) -> bool:
-    """Return whether `start` is the only key in [start, stop)."""
-    return stop == start + b"\0"
-
-
-def overlap(one: Span, other: Span) -> Span | None:
-    """Return what two spans have in common; None: nothing."""
-    low = max(one[0], other[0])
-    high = other[1] if one[1] is None else one[1] if other[1] is None else min(one[1], other[1])
-    return (low, high) if high is None or low < high else None
-
-
-def contains(outer: Span, inner: Span) -> bool:
-    return bool(outer[0] <= inner[0] and (outer[1] is None or (inner[1] is not None and inner[1] <= outer[1])))
-
-
-def outside(span: Span, hole: Span) -> list[Span]:
-    """Return what is left of a span without the hole: up to two spans, in order."""
-    common = overlap(span, hole)
-    if common is None:
-        return [span]
-    return [piece for piece in ((span[0], common[0]), (common[1], span[1])) if piece[0] not in (piece[1], None)]
 
 
 def cursor_expired(reason: str) -> CursorExpired:
