@@ -28,13 +28,13 @@ BALLAST = {b"ballast:%d" % number: b"%05d" % number * 200 for number in range(15
 class MixedCluster(WiredCluster):
     """Each process runs the last release until it is upgraded."""
 
-    upgraded = frozenset()
+    commit, upgraded = SECOND, frozenset()
 
     def restart(self, name, **environment):
         if name in self.upgraded:
             super().restart(name, **environment)
             return
-        command = [release(SECOND).python, "-I", "-m", *self._commands[name], "--config", str(self._config)]
+        command = [release(self.commit).python, "-I", "-m", *self._commands[name], "--config", str(self._config)]
         with (self.directory / f"{name}.out").open("ab") as output:
             self._processes[name] = subprocess.Popen(
                 command, cwd=self.directory, env=os.environ | environment, stdout=output, stderr=output

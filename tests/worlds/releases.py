@@ -23,6 +23,8 @@ ROOT = Path(__file__).parents[2]
 CACHE = Path(sys.prefix) / "releases"
 FIRST, SECOND = "c7a054f", "84aae8c"
 """Both call themselves 0.1.0. They speak versions 1 and 2 of the wire protocol."""
+THIRD = "a31cc32d"
+"""Version 0.2.0, the first with replication."""
 
 
 @dataclass(frozen=True)

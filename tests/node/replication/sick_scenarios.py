@@ -30,6 +30,15 @@ def idle_follower_is_rolled_back(s):
     assert s.shard.replica_on("C").since > 1
 
 
+def follower_is_rolled_back_while_heartbeats_only_list_its_shard(s):
+    s.c.disk.take_snapshot()
+    s.write(s.a)
+    s.wait(1)
+    s.c.roll_back(0.01)
+    s.wait(3)
+    assert s.shard.replica_on("C").since > 1
+
+
 def primary_is_rolled_back(s):
     s.a.disk.take_snapshot()
     s.write(s.a)

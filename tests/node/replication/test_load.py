@@ -3,11 +3,13 @@
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from shardkv.errors import DiskFull
 from shardkv.limits import DEFAULT_LIMITS, MIB
 from shardkv_node.engine.log.entries import RowsEntry
 from shardkv_node.engine.rows.columns import PUT
+from shardkv_node.replication.core import membership
 from shardkv_node.replication.download import Download
 from shardkv_node.replication.log import storage
 from tests.node.replication.scenarios import Scenario
@@ -26,6 +28,51 @@ def test_a_tick_examines_no_shard_while_all_is_well_or_a_node_stays_away():
     examined.reset_mock()
     world.wait(2)
     assert not examined.called
+
+
+def appends_sent(world, seconds):
+    """Wait, and return the number of positions that A has sent in the meantime."""
+    world.a.send = send = Mock(wraps=world.a.send)
+    world.wait(seconds)
+    return sum(len(call.args[1].shards) for call in send.call_args_list)
+
+
+def test_heartbeats_give_no_positions_of_idle_shards_until_a_follower_restarts():
+    world = Scenario()
+    world.wait(1)
+    assert not appends_sent(world, 5) and (world.shard.epoch, world.shard.isr) == (1, ["A", "B", "C"])
+    world.restart(world.b)
+    assert appends_sent(world, 1) and world.b.state.replicas[1].proven
+    world.wait(3)
+    assert not appends_sent(world, 1)
+
+
+def test_a_follower_that_ignores_the_list_of_idle_shards_gets_their_positions():
+    world = Scenario()
+    world.wait(1)
+
+    def receive_as_in_0_2_0(sender, request, reply, receive=world.b.core.receive):
+        receive(sender, replace(request, quiet=[]), lambda answer: reply(replace(answer, unquiet=None)))
+
+    world.b.core.receive = receive_as_in_0_2_0
+    assert appends_sent(world, 5) >= 19 and (world.shard.epoch, world.shard.isr) == (1, ["A", "B", "C"])
+
+
+def test_a_node_with_many_replicas_searches_them_less_often_only_while_all_nodes_are_well(monkeypatch):
+    def failover_s(cut):
+        world = Scenario()
+        world.wait(1)
+        search = world.b.core.membership._search = Mock(wraps=world.b.core.membership._search)
+        world.wait(2)
+        searches, started = search.call_count, world.now
+        world.connect("BCM") if cut else world.a.crash(100)
+        while not world.b.state.replicas[1].deciding:
+            world.wait(0.01)
+        return world.now - started, searches
+
+    few = [failover_s(cut) for cut in (False, True)]
+    monkeypatch.setattr(membership, "MANY_REPLICAS", 0)
+    assert [failover_s(cut) for cut in (False, True)] == [(seconds, searches // 4) for seconds, searches in few]
 
 
 def test_a_follower_that_answers_for_other_shards_only_is_removed():

@@ -82,7 +82,7 @@ class Leases:
         self._used.pop(leader, None)
         for progress in leader.followers:
             if progress.was_asked:
-                self._released.setdefault(progress.peer.name, []).append(route_of(leader.chain.shard, leader.epoch))
+                self._released.setdefault(progress.peer.name, []).append(leader.route)
 
     def send_releases(self) -> None:
         node, released, self._released = self._node, self._released, {}

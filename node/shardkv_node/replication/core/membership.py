@@ -36,6 +36,8 @@ OVERDUE_S = 3.0
 """A follower leaves the ISR if it is silent for the first time, or lacks a batch for the second."""
 HANDOVER_HOLD_S = 1.0
 """A primary serves again if its handover takes longer. That is safe, because the successor is required."""
+MANY_REPLICAS, SEARCH_INTERVAL_S = 1000, 0.5
+"""A node with more replicas looks through all of them only this often, as long as it and its peers are well."""
 
 _Decision = tuple[str, ShardDocument]
 """The name of a counter, and the next document."""
@@ -49,10 +51,24 @@ class Membership:
         self._primary = primary
         self.counts = Counter(takeovers=0, handovers=0, isr_shrinks=0, isr_expands=0)
         """Applied decisions by kind."""
+        self._unsettled: list[LocalReplica] = []
         primary.on_due = lambda leaders: self.decide([leader.replica for leader in leaders])
 
     def unsettled(self) -> list[LocalReplica]:
         """Return the replicas for which time can make something due. With thousands, a tick cannot examine all."""
+        node = self._node
+        if len(node.replicas) <= MANY_REPLICAS or node.now % SEARCH_INTERVAL_S == 0 or not self._all_are_well():
+            self._unsettled = self._search()
+        else:
+            self._unsettled = [each for each in self._unsettled if node.replicas.get(each.document.id) is each]
+        return self._unsettled
+
+    def _all_are_well(self) -> bool:
+        node = self._node
+        has_trouble = node.leaving or node.disk.problem
+        return not (has_trouble or any(peer.disk.problem or self._is_down(peer) for peer in node.peers.values()))
+
+    def _search(self) -> list[LocalReplica]:
         node, doubted, serving = self._node, self._doubted_leaders(), Phase.SERVING
         led = [
             leader.replica

@@ -75,6 +75,8 @@ class Replicate(Message):
     """Asks the follower not to serve these shards for this long (L3)."""
     released: list[int] = []
     """The routes (shard and epoch) of epochs that have ended at the sender, with their leases (L5)."""
+    quiet: list[int] = []
+    """Only in a heartbeat: the routes of shards whose `Append` would repeat the last one."""
 
 
 class Replicated(Message):
@@ -88,3 +90,5 @@ class Replicated(Message):
     disk: DiskState = WELL
     lease_ms: int = 0
     """The lease that it has granted for the shards that are SYNCED or have a MISMATCH."""
+    unquiet: list[int] | None = None
+    """Those of `quiet` that need their `Append`. None from version 0.2.0, which does not read `quiet`."""
