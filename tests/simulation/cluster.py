@@ -9,7 +9,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from shardkv import Admin
-from shardkv.config import RouterSection
+from shardkv.config import NodeSection, RouterSection
 from shardkv.errors import ShardKVError
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.metadata import service
@@ -46,6 +46,8 @@ class Shape:
     memtable_bytes: int = 64 << 10
     segment_bytes: int = 1 << 24
     sync_s: float = 0.003
+    lease_ms: int = 0
+    """With read leases, the clocks of the machines run at different speeds."""
 
 
 class Machine:
@@ -93,6 +95,8 @@ class Cluster:
 
     def add_machine(self, name):
         self.machines[name] = Machine(name, self.shape.sync_s)
+        if self.shape.lease_ms:
+            self.machines[name].clock.set_speed(rng.choice([1, scheduler.SPEED_MAX]))
         self.nodes += [name] if name.startswith("node") else []
         self.start(name)
 
@@ -152,7 +156,10 @@ class Cluster:
             memtable_bytes_max=shape.memtable_bytes,
             disk_reserve_bytes=DISK_RESERVE_BYTES,
         )
-        settings = NodeSettings(**common, meta=meta, data_dir=str(machine.directory), engine=engine, host=name)
+        node = NodeSection(read_lease_ms=shape.lease_ms)
+        settings = NodeSettings(
+            **common, meta=meta, data_dir=str(machine.directory), engine=engine, node=node, host=name
+        )
         machine.process = NodeProcess(settings, SimulatedVfs(machine.disk, machine.loop), threads.Syncer)
         self.copies.watch(machine, machine.process._store, machine.process._replication.storage)
         return machine.process.run(stop)

@@ -1,4 +1,4 @@
-"""Each rule of SHARD_CHANGES.md, removed from the real code by edits of its source, and a scenario that notices it."""
+"""Each rule of SHARD_CHANGES.md and of read leases, removed by edits of the real code, and a scenario that notices."""
 
 import inspect
 import sys
@@ -29,7 +29,9 @@ from shardkv_node.metadata_guard import MetadataGuard
 from shardkv_node.process import NodeProcess
 from shardkv_node.replication import offline
 from shardkv_node.replication.copy_check import CopyCheck
+from shardkv_node.replication.core.leases import Leases
 from shardkv_node.replication.core.primary import Primary
+from shardkv_node.replication.core.replicator import Replicator
 from shardkv_node.replication.host import NodeHost
 from shardkv_node.replication.log import recovery
 from shardkv_node.replication.log.chain import Chain
@@ -236,6 +238,29 @@ REMOVALS = {
     ),
     "S7": Removal("logs_give_way_at_the_reserve", "keeps its logs", _returns(Replication._make_room, None)),
     "S2/idle": Removal("full_node_loses_its_last_replica", STUCK, (Replication.run, " or self._node.disk.problem", "")),
+    "L1": Removal(
+        "primary_with_a_lease_is_suspended",
+        WRONG,
+        (Leases.cover, "now >= until or clock_ms >= until_ms", "not until_ms"),
+    ),
+    "L1/request": Removal(
+        "lease_arrives_late",
+        WRONG,
+        (Leases.take, "asked.at", "self._node.host.uptime_s()"),
+        (Leases.take, "asked.clock_ms", "self._node.storage.engine.time_ms()"),
+    ),
+    "L2": Removal("successor_grants_no_leases", WRONG, (Leases.cover, "in leader.required", "in leader.required[:1]")),
+    "L3": Removal("primary_with_a_lease_is_cut_off", WRONG, _returns(Replicator._must_wait, False)),
+    "L3/margin": Removal("primary_with_a_lease_is_cut_off", WRONG, (Leases._end_of, "MARGIN * ", "")),
+    "L3/only-copy": Removal(
+        "successor_becomes_the_only_copy_during_a_lease", WRONG, (Replication.bypass_log, "while any(", "while 0 and (")
+    ),
+    "L4": Removal("successor_restarts_during_a_lease", WRONG, (Leases.forbid, "self._earlier_until", "-inf")),
+    "L5": Removal("shard_is_handed_over_during_a_lease", "waits for a lease", _returns(Leases.send_releases, None)),
+    "L5/epoch": Removal("release_of_an_earlier_epoch_arrives_late", WRONG, (Leases.release, "[0] == route", "[0]")),
+    "L6": Removal(
+        "clock_of_the_primary_steps_during_a_lease", "has returned", (Leases.cover, " or clock_ms >= until_ms", "")
+    ),
     "running-first": Removal(
         "new_keyspace_beside_a_dead_node", "Cannot connect to node-1", _returns(placement.running_first, "active")
     ),

@@ -45,6 +45,7 @@ def run_schedule(mix):
         memtable_bytes=rng.choice([64 << 10, 1 << 20]),
         segment_bytes=rng.choice([2000, 1 << 24]),
         sync_s=rng.choice([0.0005, 0.003, 0.02]),
+        lease_ms=rng.choice([0, 0, 100, 1000]),
     )
     story = Story(shape, replace_after_ms=rng.choice([6000, 600_000]))
     pace_s = rng.choice([1.5, 3, 6])

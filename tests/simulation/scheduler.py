@@ -13,6 +13,8 @@ from collections import deque
 
 START_S = 1000.0
 WALL_START_S = 1_800_000_000
+SPEED_MAX = 1.09
+"""Of a clock. Leases allow for 1.1."""
 
 rng = random.Random()
 findings = []
@@ -165,9 +167,16 @@ class Handle:
 
 
 class Clock:
-    """The wall clock of a machine."""
+    """The wall clock of a machine, and the clock of its leases. Only that one runs at its own speed."""
 
     offset_s = 0.0
+    _speed, _gained_s = 1.0, 0.0
+
+    def uptime_s(self):
+        return now() * self._speed + self._gained_s
+
+    def set_speed(self, speed):
+        self._speed, self._gained_s = speed, self._gained_s + peek() * (self._speed - speed)
 
 
 class Loop(asyncio.AbstractEventLoop):

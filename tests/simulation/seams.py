@@ -59,6 +59,7 @@ def _replace_threads_and_sockets():
     disk_room.ROOM_BYTES = 4096
     blocking_connection.open_socket = lambda address, tls, deadline: (network.BlockingSocket(address, deadline), None)
     system.has_kernel_timeouts = lambda sock: False
+    system.uptime_s = lambda: scheduler.current().clock.uptime_s()
     system.wait_ready = network.wait_ready
     system.allocate = lambda file, offset, size: os.ftruncate(file, max(offset + size, os.fstat(file).st_size))
 

@@ -1,4 +1,4 @@
-"""The simulation notices the removal of each rule of SHARD_CHANGES.md."""
+"""The simulation notices the removal of each rule of SHARD_CHANGES.md, and of those for read leases."""
 
 import re
 import subprocess
@@ -21,7 +21,9 @@ def test_every_rule_has_a_removal_that_fits_the_code_or_a_reason():
     text = (ROOT / "shardkv/control/SHARD_CHANGES.md").read_text()
     tables = "".join(re.findall(r"^\| name \| rule \|.*\n.*\n((?:\|.*\n)+)", text, re.MULTILINE))
     rules = {*re.findall(r"^\| ([\w-]+)", tables, re.MULTILINE)}
-    assert {"compared", "retired-ids", "frozen"} <= rules
+    text = (ROOT / "node/shardkv_node/replication/REPLICATION.md").read_text()
+    rules |= {*re.findall(r"^\| (L\d+) ", text, re.MULTILINE)}
+    assert {"compared", "retired-ids", "frozen", "L1"} <= rules
     assert rules <= {rule for name in REMOVALS for rule in name.split("+")} | NOT_NOTICED.keys()
     assert all(removal.compile() for removal in REMOVALS.values())
 
