@@ -15,7 +15,9 @@ from shardkv.version import __version__ as __version__
 if TYPE_CHECKING:
     from shardkv.admin.admin import Admin
     from shardkv.client.aio import AsyncClient
+    from shardkv.client.async_snapshot import AsyncSnapshot
     from shardkv.client.partial import Missing, PartialCount, PartialDict
+    from shardkv.client.snapshot import Snapshot
     from shardkv.client.sync import Client
     from shardkv.errors import *
     from shardkv.limits import Limits
@@ -29,6 +31,7 @@ __all__ = [
     "Admin",
     "AsyncClient",
     "AsyncLock",
+    "AsyncSnapshot",
     "AsyncTransaction",
     "AuthError",
     "BatchTooLarge",
@@ -68,6 +71,8 @@ __all__ = [
     "RoutingError",
     "ShardKVError",
     "ShardUnavailable",
+    "Snapshot",
+    "SnapshotLost",
     "StaleEpoch",
     "StorageError",
     "StoreClosed",
@@ -92,6 +97,8 @@ _MODULES = {
     "AsyncClient": "shardkv.client.aio",
     "Client": "shardkv.client.sync",
     "AsyncLock": "shardkv.locks",
+    "AsyncSnapshot": "shardkv.client.async_snapshot",
+    "Snapshot": "shardkv.client.snapshot",
     "AsyncTransaction": "shardkv.transactions.aio",
     "Codec": "shardkv.value_codec",
     "Limits": "shardkv.limits",

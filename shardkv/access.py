@@ -13,6 +13,7 @@ from shardkv.topology.users import CLUSTER_RIGHTS, DATA_RIGHTS, Grant
 from shardkv.wire.checks import next_prefix
 from shardkv.wire.frames import Call
 from shardkv.wire.messages import READING_VERBS, Count, DeleteRange, Op, ScanRequest, decode_admin
+from shardkv.wire.snapshot import InSnapshot, OpenSnapshot
 from shardkv.wire.transactions import Range
 
 OWNER = "owner"
@@ -20,6 +21,7 @@ OWNER = "owner"
 
 OPERATION_RIGHTS: dict[int, str] = {
     **dict.fromkeys((Op.SCAN, Op.COUNT, Op.ROUTES, Op.CLAIM, Op.RELEASE), "read"),
+    **dict.fromkeys((Op.OPEN_SNAPSHOT, Op.IN_SNAPSHOT), "read"),
     Op.DELETE_RANGE: "write",
     **dict.fromkeys((Op.STATUS, Op.METRICS), "monitor"),
     **dict.fromkeys((Op.BACKUP_PREPARE, Op.BACKUP_PIN, Op.BACKUP_RESUME, Op.BACKUP_SHARD, Op.BACKUP_READ), "backup"),
@@ -119,6 +121,11 @@ def right_of(call: Call) -> str:
 
 def range_of(call: Call) -> tuple[bytes, bytes | None]:
     """Return the range of keys that a scan, count or range delete can reach. Raises InvalidArgument."""
+    if call.op in (Op.OPEN_SNAPSHOT, Op.IN_SNAPSHOT):
+        whole = (
+            OpenSnapshot.decode(call.payload) if call.op == Op.OPEN_SNAPSHOT else InSnapshot.decode(call.payload).name
+        )
+        return whole.start, whole.stop
     if call.op == Op.COUNT:
         count = Count.decode(call.payload)
         positions = [position for _, position in count.so_far.left] if count.so_far else []

@@ -13,6 +13,7 @@
       ConditionFailed                  a write's condition did not hold; nothing was changed by this call
         LockHeld  LockLost
       TransactionConflict              a transaction met other writes; nothing was changed by it
+      SnapshotLost                     a snapshot has ended; take a new one
       ProtocolError
         LocalProtocolError             this side violated the protocol
         RemoteProtocolError            the peer violated it:  FrameTooLarge  VersionMismatch  ClusterMismatch
@@ -205,6 +206,12 @@ class TransactionConflict(ShardKVError):
 
     code = "transaction_conflict"
     retriable = True
+
+
+class SnapshotLost(ShardKVError):
+    """A snapshot can no longer be read. The message says why."""
+
+    code = "snapshot_lost"
 
 
 class ProtocolError(ShardKVError):

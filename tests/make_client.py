@@ -16,6 +16,7 @@ from pathlib import Path
 FOLDER = Path(__file__).resolve().parents[1] / "shardkv"
 TWINS = {
     "client/sync.py": ("Client", "async_runner.py", "aio.py"),
+    "client/snapshot.py": ("Snapshot", "async_snapshot.py"),
     "transactions/sync.py": ("Transaction", "aio.py"),
 }
 """By generated file: its main class, and the sources beside it."""
@@ -27,6 +28,8 @@ from __future__ import annotations
 
 CHANGES = [
     (r"# Client: ", ""),
+    (r" *@opening\n", ""),
+    (r"\basync_(?=snapshot)|\bAsync(?=Snapshot)", ""),
     (r"\basyncio\.get_running_loop\(\)\.time\(\)", "time.monotonic()"),
     (r"\basyncio\.sleep\b", "time.sleep"),
     (r"(?m)^import asyncio\b", "import time"),

@@ -76,7 +76,6 @@ class Committer:
         self.in_flight: Sequence[WriteRequest | PlainWrites] = ()
         """The writes of that group."""
         self.claims = ClaimTable(self)
-        self._holds = 0
         self._must_sync = store.options.durability == "always"
         self._form_scheduled = False
         store.maintenance.on_progress = self._schedule
@@ -114,7 +113,6 @@ class Committer:
         """
         if (
             not self._busy
-            and not self._holds
             and not self._queue.items
             and self._store.admission.ready()
             and not (self.replicated and self.replicas.throttled)
@@ -149,18 +147,6 @@ class Committer:
         """Run `call` when the group in progress has ended. Requires: there is one."""
         self._after_group.append(call)
 
-    def hold(self, reached: Callable[[], None]) -> None:
-        """Start no group until `release`; writes queue. `reached` runs when the group in progress has ended."""
-        self._holds += 1
-        if self._busy:
-            self.after_group(reached)
-        else:
-            reached()
-
-    def release(self) -> None:
-        self._holds -= 1
-        self._schedule()
-
     def _submit(self, write: WriteRequest | PlainWrites, count: int) -> None:
         refusal = self._store.admission.refusal(deletes_only=True)  # puts are checked when their group is formed
         if refusal is not None:
@@ -178,7 +164,7 @@ class Committer:
     def _form_group(self, *, paused: bool = False) -> None:
         """Form a group from the queue and commit it."""
         self._form_scheduled = False
-        if self._busy or self._holds or not self._queue.items or self._store.admission.stalled:
+        if self._busy or not self._queue.items or self._store.admission.stalled:
             return
         delay_s = self._store.admission.delay_s()
         if self.replicated and not paused and self.replicas.throttled:

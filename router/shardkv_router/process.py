@@ -39,6 +39,7 @@ from shardkv_router.registration import register_router, sign_off_router
 from shardkv_router.scanner import Scanner
 from shardkv_router.service import RouterService
 from shardkv_router.slow_requests import explain
+from shardkv_router.snapshots import Snapshots
 
 log = logging.getLogger(__name__)
 
@@ -67,14 +68,15 @@ class RouterProcess:
         self._meta = MetaClient(settings.meta, me=self.me, limits=settings.limits)
         self._links = NodeLinks(me=self.me, limits=settings.limits, on_usable=lambda: self._forwarder.retry_parked())
         self._forwarder = Forwarder(self._links, settings.options)
-        scanner = Scanner(self._links, self._forwarder, settings.options)
+        scanner = Scanner(self._links, self._forwarder.calls, settings.options)
         timeout_s = settings.options.command_timeout_ms / 1000
-        key_counts = KeyCounts(Ranges(self._forwarder), scanner, lambda: self._topology, timeout_s)
+        key_counts = KeyCounts(Ranges(self._forwarder.calls), scanner, lambda: self._topology, timeout_s)
         redis = RedisServer(self.me, lambda: self._topology, settings.limits, key_counts)
         self._protocols = Backend(settings.options, self._meta, Cursors(self.me), redis)
         self._service = RouterService(
             self._forwarder,
             scanner,
+            Snapshots(self._links, self._forwarder.calls, settings.options, settings.limits),
             settings.limits,
             self._status,
             lambda request, timeout_s: self._meta.admin(request, timeout_s=timeout_s),

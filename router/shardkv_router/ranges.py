@@ -24,7 +24,6 @@ from shardkv.topology.scatter import DISPENSABLE, missing_shard
 from shardkv.topology.view import KeyspaceView
 from shardkv.wire.frames import SESSION_ID_BYTES
 from shardkv.wire.messages import Count, CountReply, CountSoFar, DeleteRange, DeleteRangeReply, Op
-from shardkv_router.forwarding import Forwarder
 from shardkv_router.node_calls import NodeCalls, ShardReplaced
 from shardkv_router.scanner import gather_all
 
@@ -41,8 +40,8 @@ ATTEMPT_BITS = 32
 class Ranges:
     """Counts and deletes ranges, for all requests of a router."""
 
-    def __init__(self, forwarder: Forwarder) -> None:
-        self._calls = forwarder.calls
+    def __init__(self, calls: NodeCalls) -> None:
+        self._calls = calls
 
     async def count(
         self, view: Callable[[], KeyspaceView], request: Count, deadline: float | None, is_cancelled: Callable[[], bool]

@@ -30,12 +30,13 @@ from shardkv.errors import (
     ShardKVError,
     UnavailableError,
 )
+from shardkv.limits import Limits
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.scatter import DISPENSABLE, as_read, missing_shard
 from shardkv.topology.view import KeyspaceView, Topology
+from shardkv.wire.checks import check_range
 from shardkv.wire.messages import Op, Page, ScanRequest
-from shardkv_router.forwarding import Forwarder
-from shardkv_router.node_calls import NodeLinks
+from shardkv_router.node_calls import NodeCalls, NodeLinks
 from shardkv_router.retry import Retry, Wait, draining_error, latest_answer_time, when_to_retry
 
 Errors = tuple[type[ShardKVError], ...]
@@ -51,9 +52,9 @@ _AWAY = (RoutingError, UnavailableError, OutcomeUnknown)
 class Scanner:
     """Builds pages for all scans of a router."""
 
-    def __init__(self, links: NodeLinks, forwarder: Forwarder, options: RouterSection) -> None:
+    def __init__(self, links: NodeLinks, calls: NodeCalls, options: RouterSection) -> None:
         self._links = links
-        self._forwarder = forwarder
+        self._calls = calls
         self._options = options
         self._loop = asyncio.get_running_loop()
 
@@ -66,7 +67,7 @@ class Scanner:
         """
         now = self._loop.time()
         answer_by = now + self._options.park_ms / 1000 if deadline is None else latest_answer_time(deadline, now)
-        calls, wait = self._forwarder.calls, Wait(now, self._options.park_ms, answer_by)
+        calls, wait = self._calls, Wait(now, self._options.park_ms, answer_by)
         skippable = DISPENSABLE if scan.partial else ()
         while True:
             try:
@@ -155,7 +156,7 @@ class Scanner:
         """Request a page of these shards from their node. Raises its errors, or ShardUnavailable."""
         pairs = [(shard.id, shard.epoch) for shard in shards]
         node_scan = replace(scan, limit=limit, page_bytes=page_bytes, shards=pairs, partial=False)
-        page = Page.decode(await self._forwarder.calls.call_once(shards, Op.SCAN, node_scan, deadline))
+        page = Page.decode(await self._calls.call_once(shards, Op.SCAN, node_scan, deadline))
         if page.shards != [shard.id for shard in shards]:
             node = shards[0].node
             raise RemoteProtocolError(f"Node {node} was queried for shards {pairs} but answered for {page.shards}.")
@@ -164,6 +165,15 @@ class Scanner:
                 f"Node {shards[0].node} cannot return versions in a scan.", hint="Upgrade it to 0.3.0 or later."
             )
         return page
+
+
+def check_scan(scan: ScanRequest, limits: Limits) -> ScanRequest:
+    """Check a client's request, and cut its limit to that of a page. Raises RequestError."""
+    check_range(scan.start, scan.stop, limits)
+    if scan.limit < 1 or scan.page_bytes < 1:
+        raise InvalidArgument("A scan must request at least one row and one byte.")
+    scan.limit = min(scan.limit, limits.operations_max)
+    return scan
 
 
 async def _page_or_error(request: Coroutine[Any, Any, Page], skippable: Errors) -> Page | ShardKVError:

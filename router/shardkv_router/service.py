@@ -20,6 +20,7 @@ from shardkv.transport.loop import Tasks
 from shardkv.transport.server import Handler, handler_of, reply_with, unknown_operation
 from shardkv.transport.server_connection import Incoming, ServerConnection
 from shardkv.wire.checks import check_range, check_read, check_write
+from shardkv.wire.features import TRANSACTIONS
 from shardkv.wire.frames import Call, Read, Request, Write
 from shardkv.wire.messages import (
     Count,
@@ -31,12 +32,14 @@ from shardkv.wire.messages import (
     ScanRequest,
     raw,
 )
+from shardkv.wire.snapshot import InSnapshot, OpenSnapshot
 from shardkv_router.client_request import ClientRequest, RowSlice
 from shardkv_router.combining import Combiner, is_plain
 from shardkv_router.forwarding import Forwarder
 from shardkv_router.protocols.text_connection import TextConnection
 from shardkv_router.ranges import Ranges
-from shardkv_router.scanner import Scanner
+from shardkv_router.scanner import Scanner, check_scan
+from shardkv_router.snapshots import Snapshots
 
 DEFAULT_KEYSPACE = "default"
 ClusterStatus = Callable[[], Any]
@@ -54,6 +57,7 @@ class RouterService:
         self,
         forwarder: Forwarder,
         scanner: Scanner,
+        snapshots: Snapshots,
         limits: Limits,
         cluster_status: ClusterStatus,
         call_meta: CallMeta | None = None,
@@ -61,15 +65,18 @@ class RouterService:
     ) -> None:
         self._forwarder = forwarder
         self._scanner = scanner
+        self._snapshots = snapshots
         self._limits = limits
         self._cluster_status = cluster_status
         self._call_meta = call_meta
-        self._ranges = Ranges(forwarder)
+        self._ranges = Ranges(forwarder.calls)
         self._combiner = Combiner(limits)
         self._handlers: dict[Op, Handler] = {
             Op.SCAN: self._scan,
             Op.COUNT: self._count,
             Op.DELETE_RANGE: self._delete_range,
+            Op.OPEN_SNAPSHOT: self._open_snapshot,
+            Op.IN_SNAPSHOT: self._in_snapshot,
             Op.STATUS: self._status,
             Op.ROUTES: self._routes,
             Op.META_ADMIN: self._admin,
@@ -138,11 +145,7 @@ class RouterService:
     def _scan(self, connection: ServerConnection, request: Call, deadline: float | None) -> None:
         keyspace = self._keyspace_name(connection, request)
         self.topology.keyspace(keyspace)
-        scan = ScanRequest.decode(request.payload)
-        check_range(scan.start, scan.stop, self._limits)
-        if scan.limit < 1 or scan.page_bytes < 1:
-            raise InvalidArgument("A scan must request at least one row and one byte.")
-        scan.limit = min(scan.limit, self._limits.operations_max)
+        scan = check_scan(ScanRequest.decode(request.payload), self._limits)
         page = self._scanner.page(lambda: self.topology, keyspace, scan, deadline)
         self._reply_with(connection, request.id, page)
 
@@ -173,6 +176,16 @@ class RouterService:
             return await self._ranges.delete(view, args, deadline)
 
         self._reply_with(connection, request.id, delete())
+
+    def _open_snapshot(self, connection: ServerConnection, request: Call, deadline: float | None) -> None:
+        self.features.require(TRANSACTIONS)
+        keyspace, args = self._keyspace_name(connection, request), OpenSnapshot.decode(request.payload)
+        self._reply_with(connection, request.id, self._snapshots.open(keyspace, args, deadline))
+
+    def _in_snapshot(self, connection: ServerConnection, request: Call, deadline: float | None) -> None:
+        keyspace, args = self._keyspace_name(connection, request), InSnapshot.decode(request.payload.copy())
+        answer = self._snapshots.answer(keyspace, args, deadline, lambda: connection.closed)
+        self._reply_with(connection, request.id, answer)
 
     def _status(self, connection: ServerConnection, request: Call, deadline: float | None) -> None:
         self._reply_with(connection, request.id, self._cluster_status())

@@ -16,7 +16,7 @@ import sys
 import tempfile
 import time
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import IO, TYPE_CHECKING
@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 
 ROWS_PER_UPDATE = 1_000
 """Rows between two updates of the progress bar."""
+SNAPSHOT_KEEP_S = 600
+"""How long the reader of a pipe may pause."""
 OTHER_FORMATS = {
     *(".csv", ".tsv", ".xls", ".xlsx", ".ods", ".json", ".xml", ".yaml", ".yml", ".toml", ".parquet", ".sql"),
     *(".db", ".sqlite", ".rdb", ".zip", ".tar", ".tgz", ".bz2", ".xz", ".zst", ".lz4"),
@@ -46,10 +48,11 @@ DESCRIPTORS = ("/dev/stdout", "/dev/stderr", "/dev/fd/", "/proc/self/fd/")
 
 @click.command()
 @click.option("--prefix", type=BYTES, help="Only keys that begin with this.")
+@click.option("--snapshot", is_flag=True, help="Export one moment, with whole transactions.")
 @click.argument("file", type=click.Path(dir_okay=False, readable=False, writable=True, allow_dash=True))
 @json_option("Print the number of rows as a JSON object.")
 @with_target
-def export(target: ClientOptions, file: str, *, prefix: bytes | None) -> None:
+def export(target: ClientOptions, file: str, *, prefix: bytes | None, snapshot: bool) -> None:
     """Export one keyspace to FILE as JSON lines, in key order. Pass `-` to write to standard output.
 
     Binary data is written as base64, in "key_b64" and "value_b64". The row of a key with a TTL has "expires_at_ms", a
@@ -68,7 +71,7 @@ def export(target: ClientOptions, file: str, *, prefix: bytes | None) -> None:
             # The bar could disturb the output of a terminal, or of the next command in a pipe.
             to_file = stat.S_ISREG(os.fstat(out.fileno()).st_mode)
             with _compressed(out, file) as packed, RowProgress("Exporting", None, visible=to_file) as progress:
-                rows = _write_rows(db, prefix, packed, progress)
+                rows = (_write_snapshot if snapshot else _write_current)(db, prefix, packed, progress)
             if not rows and not _is_stream(file) and _has_content(file):
                 raise InvalidArgument(
                     f"Nothing to export. {file} is not empty and was not overwritten.",
@@ -81,10 +84,22 @@ def export(target: ClientOptions, file: str, *, prefix: bytes | None) -> None:
         _name_other_keyspaces(db)
 
 
-def _write_rows(db: Client[bytes], prefix: bytes | None, out: IO[bytes], progress: RowProgress) -> int:
+def _write_current(db: Client[bytes], prefix: bytes | None, out: IO[bytes], progress: RowProgress) -> int:
+    return _write_rows(db.scan(prefix=prefix, with_ttl=True), time.time, out, progress)
+
+
+def _write_snapshot(db: Client[bytes], prefix: bytes | None, out: IO[bytes], progress: RowProgress) -> int:
+    with db.snapshot(prefix=prefix, keep=SNAPSHOT_KEEP_S) as snapshot:
+        taken_at = time.time()
+        return _write_rows(snapshot.scan(with_ttl=True), lambda: taken_at, out, progress)
+
+
+def _write_rows(
+    scan: Iterable[tuple[bytes, bytes, float]], ttls_from: Callable[[], float], out: IO[bytes], progress: RowProgress
+) -> int:
     rows, on_terminal = 0, out.isatty()
-    for key, value, ttl in db.scan(prefix=prefix, with_ttl=True):
-        line = as_line(key, value, None if ttl == math.inf else ttl + time.time())
+    for key, value, ttl in scan:
+        line = as_line(key, value, None if ttl == math.inf else ttl + ttls_from())
         out.write(escaped_bytes(line, json=True) if on_terminal else line)
         rows += 1
         if rows == 1:

@@ -12,10 +12,12 @@ from typing import Any, Generic, Literal, cast, overload
 
 from typing_extensions import TypeVar
 
-from shardkv.client import requests
+from shardkv.client import requests, snapshot_calls
 from shardkv.client.arguments import Decode, Out, as_given, as_text, to_keyspace
 from shardkv.client.async_runner import AsyncRunner
+from shardkv.client.async_snapshot import AsyncSnapshot
 from shardkv.client.async_transport import AsyncTransport
+from shardkv.client.opening import opening
 from shardkv.client.partial import PartialCount, PartialDict, wants_partial
 from shardkv.client.scan import AsyncScan, expiring_of, keys_of, pairs_of, plan_range, plan_scan, versioned_of
 from shardkv.client.target import DEFAULT_KEYSPACE, FilePath, to_target
@@ -496,7 +498,7 @@ class AsyncClient(AsyncRunner, Generic[Out, Value, In]):
         yield batch
         await self.write(batch, if_versions=if_versions, atomic=atomic, timeout=timeout)
 
-    # Transactions
+    # Transactions and snapshots
 
     async def transact(
         self,
@@ -547,6 +549,37 @@ class AsyncClient(AsyncRunner, Generic[Out, Value, In]):
         call = call_for(request)
         await self._run_one(call, timeout_s)
         return call.result
+
+    @opening
+    async def snapshot(
+        self,
+        start: Text = b"",
+        stop: Text | None = None,
+        *,
+        prefix: Text | None = None,
+        keep: Ttl = 60,
+        timeout: float | None = None,
+    ) -> AsyncSnapshot[Out, Value]:
+        """Return the keys in [start, stop) as they are at one moment of this call, with whole transactions:
+
+            async with db.snapshot(prefix="account:") as snapshot:
+                total = sum([int(balance) async for _, balance in snapshot.scan()])
+
+        `prefix`: only keys with this prefix. `keep`: it ends this many seconds after its last read, at most 3,600.
+        Close it sooner: until then, the nodes keep the rows that were overwritten since. Taking it pauses the writes to
+        its range for a moment. Raises Overloaded if a node has too many snapshots.
+        """
+        call = snapshot_calls.open_call(start, stop, prefix, keep, self._limits)
+        await self._run_one(call, timeout)
+        return AsyncSnapshot(
+            call.result,
+            self._run,
+            self._pages,
+            keyspace=self.keyspace,
+            limits=self._limits,
+            decode=self._decode,
+            decode_value=self._decode_value,
+        )
 
     # Ranges
 

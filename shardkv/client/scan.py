@@ -66,6 +66,7 @@ class ScanPlan:
         self._request = request
         self._keyspace = keyspace
         self._remaining_rows = limit
+        self.new_call: Callable[[ScanRequest], PageCall] = PageCall
         self.with_ttl = request.with_ttls
         """Whether pages have TTLs. Such pages are not prefetched, because their TTLs would be outdated."""
         self._unread_after_page = _range_or_none((request.start, request.stop))
@@ -115,7 +116,7 @@ class ScanPlan:
         assert self._unread_after_page is not None
         start, stop = self._unread_after_page
         rows = PAGE_ROWS if self._remaining_rows is None else min(self._remaining_rows, PAGE_ROWS)
-        return PageCall(msgspec.structs.replace(self._request, start=start, stop=stop, limit=rows))
+        return self.new_call(msgspec.structs.replace(self._request, start=start, stop=stop, limit=rows))
 
     def take(self, page: Page) -> None:
         """Record what `page` covered. `unread` then has its keys, cut to the limit.

@@ -9,7 +9,7 @@ from typing import Any, Generic, Literal, NoReturn, Self, cast, overload
 
 from typing_extensions import TypeVar
 
-from shardkv.client import requests
+from shardkv.client import requests, snapshot_calls
 from shardkv.client.arguments import Decode, Out, as_given, as_text, to_keyspace
 from shardkv.client.blocking_transport import BlockingTransport
 from shardkv.client.calls import ClientCall, State, WriteCall, raise_failure
@@ -17,6 +17,7 @@ from shardkv.client.connection_pool import closed_error
 from shardkv.client.partial import PartialCount, PartialDict, wants_partial
 from shardkv.client.retries import Attempts, SessionPool
 from shardkv.client.scan import Scan, ScanPlan, expiring_of, keys_of, pairs_of, plan_range, plan_scan, versioned_of
+from shardkv.client.snapshot import Snapshot
 from shardkv.client.target import DEFAULT_KEYSPACE, FilePath, to_target
 from shardkv.client.transaction_calls import Owners, call_for
 from shardkv.limits import DEFAULT_LIMITS, Limits
@@ -607,7 +608,7 @@ class Client(BlockingRunner, Generic[Out, Value, In]):
         yield batch
         self.write(batch, if_versions=if_versions, atomic=atomic, timeout=timeout)
 
-    # Transactions
+    # Transactions and snapshots
 
     def transact(
         self,
@@ -658,6 +659,36 @@ class Client(BlockingRunner, Generic[Out, Value, In]):
         call = call_for(request)
         self._run_one(call, timeout_s)
         return call.result
+
+    def snapshot(
+        self,
+        start: Text = b"",
+        stop: Text | None = None,
+        *,
+        prefix: Text | None = None,
+        keep: Ttl = 60,
+        timeout: float | None = None,
+    ) -> Snapshot[Out, Value]:
+        """Return the keys in [start, stop) as they are at one moment of this call, with whole transactions:
+
+            with db.snapshot(prefix="account:") as snapshot:
+                total = sum([int(balance) for _, balance in snapshot.scan()])
+
+        `prefix`: only keys with this prefix. `keep`: it ends this many seconds after its last read, at most 3,600.
+        Close it sooner: until then, the nodes keep the rows that were overwritten since. Taking it pauses the writes to
+        its range for a moment. Raises Overloaded if a node has too many snapshots.
+        """
+        call = snapshot_calls.open_call(start, stop, prefix, keep, self._limits)
+        self._run_one(call, timeout)
+        return Snapshot(
+            call.result,
+            self._run,
+            self._pages,
+            keyspace=self.keyspace,
+            limits=self._limits,
+            decode=self._decode,
+            decode_value=self._decode_value,
+        )
 
     # Ranges
 

@@ -11,12 +11,16 @@ DUMP = "dump"
 
 class BackupPin(Message):
     routes: IntColumn
+    is_mark: bool = False
+    """Pin nothing: only the versions are wanted."""
 
 
 class BackupPinned(Message):
     store_id: str
     term: int
     """The node's store term."""
+    versions: IntColumn = []
+    """The last version of each shard."""
 
 
 class BackupShard(Message):

@@ -54,7 +54,7 @@ async def clients_of(*nodes: Node, count: int = 1, shards: int = 2, **options: A
         async def nothing() -> None:
             return None
 
-        service = RouterService(world.forwarder, world.scanner, DEFAULT_LIMITS, nothing)
+        service = RouterService(world.forwarder, world.scanner, world.snapshots, DEFAULT_LIMITS, nothing)
         service.update(world.topology)
         me = Identity("router", "router-1")
         server = Server(service, me=lambda: me)

@@ -45,6 +45,7 @@ from shardkv_router.forwarding import Forwarder
 from shardkv_router.node_calls import NodeLinks
 from shardkv_router.ranges import Ranges
 from shardkv_router.scanner import Scanner
+from shardkv_router.snapshots import Snapshots
 
 Answer = Callable[["Node", ServerConnection, Request], None]
 Refusal = Callable[[int, int, bytes], ShardKVError | None]
@@ -247,8 +248,9 @@ class RouterWorld:
         me = Identity("router", "router-1")
         self.links = NodeLinks(me=lambda: me, limits=limits, on_usable=self._usable)
         self.forwarder = Forwarder(self.links, options)
-        self.scanner = Scanner(self.links, self.forwarder, options)
-        self.ranges = Ranges(self.forwarder)
+        self.scanner = Scanner(self.links, self.forwarder.calls, options)
+        self.snapshots = Snapshots(self.links, self.forwarder.calls, options, DEFAULT_LIMITS)
+        self.ranges = Ranges(self.forwarder.calls)
         self.loop = asyncio.get_running_loop()
         self.topology = Topology()
         self._ids = 1000

@@ -14,6 +14,7 @@ from shardkv.metadata.admin_handlers import AdminHandlers
 from shardkv.web.app import create_app
 from shardkv.wire.frames import Read, Write
 from shardkv.wire.messages import Context, Count, CountReply, DeleteRange, Kind, Op, RoutesRequest, ScanRequest
+from shardkv.wire.snapshot import InSnapshot, OpenSnapshot, SnapshotName
 from shardkv.wire.transactions import ClaimKind, ClaimRequest, commit_frame
 from shardkv_router.protocols import json_lines
 from shardkv_router.protocols.redis import table
@@ -36,13 +37,13 @@ CALLS = {
     "any": "HELLO AUTH CONTEXT",
     "login": "PING",
     "routes": "ROUTES RELEASE",
-    "read": "CLAIM SCAN COUNT",
+    "read": "CLAIM SCAN COUNT OPEN_SNAPSHOT IN_SNAPSHOT",
     "write": "DELETE_RANGE",
     "monitor": "STATUS METRICS META_ADMIN",
     "backup": "BACKUP_PREPARE BACKUP_PIN BACKUP_RESUME BACKUP_SHARD BACKUP_READ",
     "admin": "RESTORE_BEGIN RESTORE_WRITE RESTORE_INSTALL",
     "owner": """ACCESS_STATE COMPACT CURSOR REDIS META_READ META_TXN META_WATCH REPLICATE SNAPSHOT_BEGIN SNAPSHOT_DUMP
-        SNAPSHOT_FILE SNAPSHOT_CLOCK CHANGE_STEP COMPARE COMPARE_STEP PREPARE FINISH ASK""",
+        SNAPSHOT_FILE SNAPSHOT_CLOCK CHANGE_STEP COMPARE COMPARE_STEP PREPARE FINISH ASK KEEP CUT END_CUT READ_CUT""",
 }
 VERBS = {
     "monitor": "topology status nodes shards keyspaces jobs plan settings slow",
@@ -111,11 +112,15 @@ def calls(route):
         Op.DELETE_RANGE: DeleteRange(b"k", b"l", None),
         Op.ROUTES: RoutesRequest(None, 0),
         Op.CLAIM: reservation(route, read=[b"k"], ranges=[(b"k", b"l")]),
+        Op.OPEN_SNAPSHOT: OpenSnapshot(b"k", b"l", 1),
+        Op.IN_SNAPSHOT: InSnapshot(SnapshotName(b"k", b"l", bytes(16)), None),
         Op.META_ADMIN: {"verb": "settings"},
     }
     for op in Op:
         if op is not Op.HELLO:
             yield by_name(CALLS)[op.name], call(op, payloads.get(op), route=route)
+    yield "read-all", call(Op.OPEN_SNAPSHOT, OpenSnapshot(b"k", None, 1), route=route)
+    yield "read-all", call(Op.IN_SNAPSHOT, InSnapshot(SnapshotName(b"", b"l", bytes(16)), None), route=route)
     yield "read-all", call(Op.COUNT, Count(b"k", None), route=route)
     yield "read-all", call(Op.COUNT, Count(b"k", b"l", so_far=CountReply(0, None, [], [(1, b"a")])), route=route)
     yield "read-all", call(Op.CLAIM, reservation(route, read=[b"k", b"a"]), route=route)

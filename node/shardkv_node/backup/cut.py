@@ -1,10 +1,8 @@
-"""`Cut`: this node's shards at the moment of a backup.
+"""`Cut`: this node's shards at the moment of a backup. ../snapshots/cuts.py says why the nodes show one moment.
 
-The command pins all nodes, and resumes them only when all have answered. No node commits a write between its pin and
-its resume, so together the pins are the cluster at the moment of the last one.
+A backup has no hidden rows. It needs none: under the cut, every transaction is applied in all its shards or in none.
 
-Invariants: writes are held for at most HOLD_S. Nothing can be read from a cut whose hold ended early, or whose shards
-another node may have served in the meantime.
+Invariant: nothing can be read from pins whose cut was not confirmed.
 """
 
 from __future__ import annotations
@@ -18,72 +16,53 @@ import google_crc32c
 from msgspec.structs import replace
 
 from shardkv.errors import Corruption, DiskFull, InvalidArgument, ShardUnavailable, StorageError
-from shardkv.wire.backup import DUMP, BackupPiece, BackupPinned, BackupRead, PinnedShard
-from shardkv.wire.frames import encode, shard_of
+from shardkv.wire.backup import DUMP, BackupPiece, BackupPin, BackupPinned, BackupRead, PinnedShard
+from shardkv.wire.frames import encode
 from shardkv_node.backup.dump_file import DumpFile
 from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.tables.meta import TableMeta
 from shardkv_node.engine.transfer.outgoing import TabletPin
 from shardkv_node.runtime.failpoints import failpoint
-from shardkv_node.runtime.node_context import NodeContext, called_back
+from shardkv_node.runtime.node_context import NodeContext
+from shardkv_node.snapshots.cuts import HeldCut
 
-HOLD_S = 0.5
 DISK_CHECK_INTERVAL_S = 1.0
 
 
 class Cut:
     """The pins of one connection. Call `pin`, `resume`, any others, and `close`."""
 
-    def __init__(self, context: NodeContext, routes: list[int]) -> None:
+    def __init__(self, context: NodeContext, request: BackupPin) -> None:
         self._context = context
-        self._routes = routes
+        self._request = request
+        self._held = HeldCut(context, request.routes, b"", None)
         self._node = context.me().name
         self._loop = asyncio.get_running_loop()
         self._pins: dict[int, TabletPin] = {}
         self._dumps: dict[int, DumpFile] = {}
-        self._hold: asyncio.TimerHandle | None = None
-        self._confirmed = False
         self._read_so_far = ("", 0, 0)
         """The path of the table that is being read, the next offset, and the checksum up to there."""
         self._ended = ""
 
     async def pin(self) -> BackupPinned:
-        """Hold writes, and pin the shards. A served shard has no pending batch once the current group has ended."""
-        context = self._context
-        self._tablets()
-        self._hold = self._loop.call_later(HOLD_S, self.close, f"not all nodes were pinned within {HOLD_S:g} s")
-        await called_back(context.committer.hold)
-        await context.between_groups(self._pin_tablets)
-        if not self._is_disk_full():  # otherwise, a backup would be impossible when it is needed most
-            self._watch_disk()
+        """Hold writes, and pin the shards."""
+        store = self._context.store
+        versions = await self._held.take(self._pin_tablets)
+        self._watch(was_full=self._is_disk_full())
         failpoint("backup.pinned")
-        return BackupPinned(context.store.store_id.hex(), context.store.catalog.state.term)
+        return BackupPinned(store.store_id.hex(), store.catalog.state.term, versions)
 
-    def _pin_tablets(self) -> None:
-        for shard, tablet in self._tablets().items():
-            self._pins[shard] = pin = self._context.store.outgoing.pin_tablet(tablet)
+    def _pin_tablets(self, tablets: dict[int, int]) -> list[int]:
+        """Return the last version of each."""
+        store = self._context.store
+        for shard, tablet in tablets.items() if not self._request.is_mark else ():
+            self._pins[shard] = pin = store.outgoing.pin_tablet(tablet)
             self._dumps[shard] = DumpFile(pin)
-
-    def _tablets(self) -> dict[int, int]:
-        """Return the tablet of each shard. Raises the error that a request for one of them would get."""
-        self._check_open()
-        ownership = self._context.ownership
-        for error in ownership.refusals(self._routes).values():
-            raise error
-        return {shard_of(route): ownership.tablets[route] for route in self._routes}
+        return [store.tablets.find(tablet).last_version for tablet in tablets.values()]
 
     async def resume(self) -> None:
-        """End the hold, and confirm, as for a read, that this node was the primary throughout."""
-        committer = self._context.committer
-        replicated = committer.replicated.intersection(self._tablets().values())
-        self._end_hold()
+        await self._held.release()
         failpoint("backup.resumed")
-        if replicated:
-            confirmed: asyncio.Future[bool] = self._loop.create_future()
-            committer.replicas.confirm(replicated, confirmed.set_result)
-            if not await asyncio.shield(confirmed):
-                raise ShardUnavailable(f"The followers of node {self._node} did not confirm that it is the primary.")
-        self._confirmed = True
 
     def describe(self, shard: int) -> PinnedShard:
         manifest = replace(self._pinned(shard).manifest, records_version=0, records=[])
@@ -123,7 +102,7 @@ class Cut:
 
     def _pinned(self, shard: int) -> TabletPin:
         self._check_open()
-        if not self._confirmed or shard not in self._pins:
+        if not self._held.is_confirmed or shard not in self._pins:
             raise InvalidArgument(f"Shard {shard} was not pinned and resumed on this connection.")
         return self._pins[shard]
 
@@ -134,21 +113,18 @@ class Cut:
     def _is_disk_full(self) -> bool:
         return isinstance(self._context.store.admission.refusal(), DiskFull)
 
-    def _watch_disk(self) -> None:
-        if not self._ended:
-            if self._is_disk_full():
-                self.close("its disk is full")
-            self._loop.call_later(DISK_CHECK_INTERVAL_S, self._watch_disk)
-
-    def _end_hold(self) -> None:
-        if self._hold is not None:
-            self._hold.cancel()
-            self._hold = None
-            self._context.committer.release()
+    def _watch(self, *, was_full: bool) -> None:
+        """A disk that was full before does not end it: a backup would be impossible when it is needed most."""
+        if self._held.failure:
+            self.close(self._held.failure)
+        elif not was_full and self._is_disk_full():
+            self.close("its disk is full")
+        elif self._pins:
+            self._loop.call_later(DISK_CHECK_INTERVAL_S, partial(self._watch, was_full=was_full))
 
     def close(self, reason: str = "a call failed") -> None:
         self._ended = self._ended or reason
-        self._end_hold()
+        self._held.abandon(reason)
         for pin in self._pins.values():
             pin.close()
 

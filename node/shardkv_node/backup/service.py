@@ -92,7 +92,7 @@ class BackupService:
     async def _pin(self, connection: ServerConnection, call: Call) -> wire.BackupPinned:
         self._end_session(connection)
         connection.has_priority = True  # the writes that it holds must not delay its BACKUP_RESUME
-        self._sessions[connection] = cut = Cut(self._context, wire.BackupPin.decode(call.payload).routes)
+        self._sessions[connection] = cut = Cut(self._context, wire.BackupPin.decode(call.payload))
         return await cut.pin()
 
     async def _describe(self, connection: ServerConnection, call: Call) -> wire.PinnedShard:

@@ -15,7 +15,7 @@ import shardkv.wire
 from shardkv.control.comparison import Compare
 from shardkv.errors import Overloaded, ShardUnavailable
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.wire import backup, frames, messages, transactions
+from shardkv.wire import backup, frames, messages, snapshot, transactions
 from shardkv.wire.checks import check_read, check_write
 from shardkv.wire.frames import (
     KEEP_TTL,
@@ -145,6 +145,12 @@ PAYLOADS: dict[str, tuple[type[Message] | None, type[Message] | None]] = {
     "PREPARE": (transactions.Prepare, transactions.Prepared),
     "FINISH": (transactions.Finish, None),
     "ASK": (transactions.Ask, None),
+    "KEEP": (snapshot.Keep, None),
+    "CUT": (snapshot.CutPlan, None),
+    "END_CUT": (snapshot.EndCut, None),
+    "READ_CUT": (snapshot.InSnapshot, None),
+    "OPEN_SNAPSHOT": (snapshot.OpenSnapshot, snapshot.SnapshotName),
+    "IN_SNAPSHOT": (snapshot.InSnapshot, None),
 }
 
 

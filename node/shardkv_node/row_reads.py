@@ -1,0 +1,102 @@
+"""Builds the answers to reads and scans from a store, or from a snapshot of it. No waiting, and no checks of routes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from shardkv.topology.documents import ShardDocument
+from shardkv.wire.frames import WANT_NO_VALUES, WANT_TTLS, WANT_VERSIONS, Read, Values
+from shardkv.wire.messages import Page, ScanRequest
+from shardkv_node.engine.readable_store import ReadableStore
+from shardkv_node.engine.rows.source import ScanPage
+from shardkv_node.long_calls import STEP_BYTES, STEP_ROWS
+
+PAGE_BYTES_MAX = 1024 * 1024
+PAGE_STEPS_MAX = 16
+"""Limits of a page, whatever the request allows. In a long run of deleted keys it may end empty, after the last
+step."""
+
+
+def values_with_metadata(store: ReadableStore, read: Read, tablets: list[int], bytes_max: int) -> Values:
+    """Read the first rows, up to `bytes_max` of values, with the additional columns in `want`."""
+    want = read.want
+    values: list[bytes | None] = []
+    versions: list[int] = []
+    ttls: list[int] = []
+    size = 0
+    for tablet, key in zip(tablets, read.keys, strict=True):
+        value, version, ttl_ms = store.get_row(tablet, key) or (None, 0, 0)
+        if value and want & WANT_NO_VALUES:
+            value = b""
+        size += len(value or b"")
+        if size > bytes_max and values:
+            break
+        values.append(value)
+        versions.append(version)
+        ttls.append(ttl_ms)
+    return Values(
+        read.id,
+        0,
+        values,
+        versions if want & WANT_VERSIONS else None,
+        ttls=ttls if want & WANT_TTLS else None,
+    )
+
+
+class PageBuilder:
+    """One page of a scan. Pass each result of `read_step` to `add`, or discard it, until the page is complete."""
+
+    def __init__(self, store: ReadableStore, scan: ScanRequest, shards: Sequence[ShardDocument | None]) -> None:
+        self._store = store
+        self._scan = scan
+        self._shards = shards
+        self.start, self.stop = scan.start, scan.stop
+        """The range that no step has covered yet."""
+        self.bytes = 0
+        self._bytes_max = min(scan.page_bytes, PAGE_BYTES_MAX)
+        self._steps = 0
+        self._frontier: bytes | None = None
+        self._keys: list[bytes] = []
+        self._values: list[bytes] = []
+        self._expiries: list[int] = []
+        self._versions: list[int] = []
+
+    def read_step(self, tablets: Sequence[int]) -> ScanPage:
+        scan = self._scan
+        return self._store.scan_page(
+            tablets,
+            self.start,
+            self.stop,
+            reverse=scan.reverse,
+            limit=min(scan.limit - len(self._keys), STEP_ROWS),
+            bytes_max=min(self._bytes_max - self.bytes, STEP_BYTES),
+            keys_only=scan.keys_only,
+            with_expiries=scan.with_ttls,
+            with_versions=scan.with_versions,
+            shards=self._shards,
+        )
+
+    def add(self, step: ScanPage) -> bool:
+        """Add the rows of a step. Returns whether the page is complete."""
+        size = self.bytes + sum(map(len, step.keys)) + sum(map(len, step.values))
+        if size > self._bytes_max and self._keys:
+            return True  # only a page with a single row may exceed the requested size
+        self.bytes, self._frontier = size, step.frontier
+        self._steps += 1
+        self._keys += step.keys
+        self._values += step.values
+        self._expiries += step.expiries or ()
+        self._versions += step.versions or ()
+        if step.frontier is None:
+            return True
+        self.start, self.stop = (self.start, step.frontier) if self._scan.reverse else (step.frontier, self.stop)
+        return len(self._keys) == self._scan.limit or size >= self._bytes_max or self._steps == PAGE_STEPS_MAX
+
+    def page(self, shard_ids: list[int]) -> Page:
+        page = Page(self._keys, None if self._scan.keys_only else self._values, self._frontier, shard_ids)
+        if self._scan.with_ttls:
+            now_ms = self._store.time_ms()
+            page.ttls = [max(1, expiry - now_ms) if expiry else 0 for expiry in self._expiries]
+        if self._scan.with_versions:
+            page.versions = self._versions
+        return page

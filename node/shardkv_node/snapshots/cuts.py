@@ -1,0 +1,132 @@
+"""`HeldCut`: keeps writes away from some shards of this node, so that several nodes can show one moment.
+
+T17  A cut is a shared claim on a range. It waits for the locks of transactions, so none is half applied under it.
+T18  The caller releases the cuts only when all nodes hold theirs. Together they are then the cluster at the moment of
+     the last one, if each node confirms that it has held its claims, and was the primary, throughout.
+
+Invariant: writes are held for at most HOLD_S, whatever the caller does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TypeVar
+
+from shardkv.errors import ShardUnavailable
+from shardkv_node.claims.queue import Claim
+from shardkv_node.runtime.node_context import NodeContext
+
+HOLD_S = 0.5
+HOLD_SHARE = 0.1
+"""The share of the time for which the snapshots of clients may hold the writes of a node."""
+
+T = TypeVar("T")
+
+
+class HoldBudget:
+    """Counts the time in which at least one cut is held. Up to HOLD_S can be saved up. Pure."""
+
+    def __init__(self, now: float) -> None:
+        self._left_s, self._counted_at, self._cuts = HOLD_S, now, 0
+
+    def add(self, cuts: int, now: float) -> None:
+        """Note that cuts have started or, if negative, ended."""
+        rate = HOLD_SHARE - 1 if self._cuts else HOLD_SHARE
+        self._left_s = min(HOLD_S, self._left_s + rate * (now - self._counted_at))
+        self._counted_at, self._cuts = now, self._cuts + cuts
+
+    def wait_s(self, now: float) -> float:
+        """Return how long a new cut has to wait."""
+        self.add(0, now)
+        return max(0.0, -self._left_s / HOLD_SHARE)
+
+
+class HeldCut:
+    """Call `take`, and then `release` or `abandon`. Raises the error that a request for one of the routes would get."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        routes: list[int],
+        start: bytes,
+        stop: bytes | None,
+        budget: HoldBudget | None = None,
+    ) -> None:
+        self._context = context
+        self._periods = [context.ownership.period_at(route) for route in routes]
+        self._range = start, stop
+        self._budget = budget
+        self._loop = asyncio.get_running_loop()
+        self._claims: list[Claim] = []
+        self._undecided = len(routes)
+        self._decided = asyncio.Event()
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_taken = self.is_confirmed = False
+        self.failure = ""
+        """Why it was abandoned."""
+
+    async def take(self, pin: Callable[[dict[int, int]], T]) -> T:
+        """Claim the shards, and then call `pin` with the tablet of each, between two groups of writes."""
+        self._require_open()
+        self._timer = self._loop.call_later(HOLD_S, self._time_out)
+        if self._budget is not None:
+            self._budget.add(1, self._loop.time())
+        claims = self._context.committer.claims
+        self._claims = [claims.cut(period, *self._range, self._on_decided) for period in self._periods]
+        if self._undecided:
+            await self._decided.wait()
+
+        def pin_held() -> T:
+            self._require_open()
+            self._is_taken = True
+            return pin({period.shard: period.tablet for period in self._periods})
+
+        return await self._context.between_groups(pin_held)
+
+    def _on_decided(self, granted: bool) -> None:  # noqa: FBT001 - a callback
+        self._undecided -= 1
+        if not (granted and self._undecided):
+            self._decided.set()
+
+    def _time_out(self) -> None:
+        reason = "not all nodes were pinned" if self._is_taken else "a transaction did not release its locks"
+        self.abandon(f"{reason} within {HOLD_S:g} s")
+
+    async def release(self) -> None:
+        """Resume the writes, and confirm, as for a read, that no other node has served the shards in the meantime."""
+        self._require_open()
+        if not self._is_taken or self._timer is None:
+            raise ShardUnavailable("This cut is not held.")
+        self._resume_writes()
+        committer = self._context.committer
+        if replicated := committer.replicated.intersection(period.tablet for period in self._periods):
+            confirmed: asyncio.Future[bool] = self._loop.create_future()
+            committer.replicas.confirm(replicated, confirmed.set_result)
+            if not await asyncio.shield(confirmed):
+                self.abandon("its followers did not confirm that it is the primary")
+        self._require_not_abandoned()
+        self.is_confirmed = True
+
+    def abandon(self, reason: str) -> None:
+        self.failure = self.failure or reason
+        self._resume_writes()
+        self._decided.set()
+
+    def _resume_writes(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+            for claim in self._claims:
+                self._context.committer.claims.release(claim)
+            if self._budget is not None:
+                self._budget.add(-1, self._loop.time())
+
+    def _require_open(self) -> None:
+        if not all(period.is_open for period in self._periods):
+            self.abandon("it has stopped serving one of the shards")
+        self._require_not_abandoned()
+
+    def _require_not_abandoned(self) -> None:
+        if self.failure:
+            raise ShardUnavailable(f"Node {self._context.me().name} has given up the cut: {self.failure}.")

@@ -1,0 +1,115 @@
+"""The payloads of the calls that open, read and close snapshots. See PROTOCOL.md."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+
+from shardkv.errors import InvalidArgument, SnapshotLost
+from shardkv.wire.frames import UNDECODABLE, Call, Message, Read, reason_of
+from shardkv.wire.messages import Bounded, Name
+
+ID_BYTES = 16
+KEEP_MS_MAX = 3_600_000
+RENEW_S = 1.0
+"""A router renews the pins of a snapshot that is being read this often, so nodes keep them that much longer."""
+
+SnapshotId = Annotated[bytes, msgspec.Meta(min_length=ID_BYTES, max_length=ID_BYTES)]
+
+
+class OpenSnapshot(Message):
+    """To a router: take a snapshot of [start, stop). Answered with a `SnapshotName`."""
+
+    start: bytes
+    stop: bytes | None
+    keep_ms: Annotated[int, msgspec.Meta(ge=1, le=KEEP_MS_MAX)]
+
+
+class SnapshotName(Message):
+    """What a client knows of its snapshot. Its rights are checked against the range."""
+
+    start: bytes
+    stop: bytes | None
+    id: SnapshotId
+
+    def check_range(self, start: bytes, stop: bytes | None) -> None:
+        """Raise InvalidArgument unless the snapshot has all of [start, stop)."""
+        if stop is not None and stop <= start:
+            return
+        if start < self.start or (self.stop is not None and (stop is None or stop > self.stop)):
+            raise self._outside(f"The range {_shown(start, stop)}")
+
+    def check_keys(self, keys: list[bytes]) -> None:
+        """Raise InvalidArgument unless the snapshot has all these keys, of which there is at least one."""
+        for key in (min(keys), max(keys)):
+            if key < self.start or (self.stop is not None and key >= self.stop):
+                raise self._outside(f"The key {key[:40]!r}")
+
+    def _outside(self, what: str) -> InvalidArgument:
+        return InvalidArgument(
+            f"{what} is outside this snapshot, which has the keys {_shown(self.start, self.stop)}.",
+            hint="Take a snapshot of a larger range.",
+        )
+
+
+def _shown(start: bytes, stop: bytes | None) -> str:
+    return f"from {start[:40]!r} to {'the end' if stop is None else repr(stop[:40])}"
+
+
+_decode_read = msgspec.msgpack.Decoder(Read | Call | None).decode
+
+
+class InSnapshot(Message):
+    """A read of a snapshot. The answer is that to `request`; for a READ, a VALUES frame."""
+
+    name: SnapshotName
+    request: msgspec.Raw
+    """A READ frame, or a CALL frame of SCAN or COUNT. To a router, nil closes the snapshot."""
+
+    def decode_request(self) -> Read | Call | None:
+        """Raises InvalidArgument."""
+        try:
+            request: Read | Call | None = _decode_read(self.request)
+        except UNDECODABLE as error:
+            raise InvalidArgument(f"A read of a snapshot is malformed: {reason_of(error)}.") from error
+        return request
+
+
+class CutShard(Message):
+    """A shard, as it was when it was pinned."""
+
+    id: int
+    epoch: int
+    node: Name
+    start: int | bytes
+    stop: int | bytes | None
+
+
+class CutPlan(Message):
+    """To a node: stop the writes to your shards of a snapshot, and pin them. Also the answer to KEEP."""
+
+    name: SnapshotName
+    keyspace: Name
+    partition: Literal["hash", "range"]
+    keep_ms: int
+    shards: Annotated[list[CutShard], Bounded]
+    """Those of all nodes, so that each node can tell any router where the pins are."""
+
+
+class EndCut(Message):
+    """To a node: resume the writes, and confirm that none was applied since the pin."""
+
+    snapshot: SnapshotId
+
+
+class Keep(Message):
+    """To a node: renew the pins of a snapshot, or release them."""
+
+    snapshot: SnapshotId
+    action: Literal["renew", "describe", "close"]
+    """`describe` renews them too, and is answered with the `CutPlan`."""
+
+
+def snapshot_lost(reason: str) -> SnapshotLost:
+    return SnapshotLost(f"The snapshot has ended: {reason}.", hint="Take a new snapshot.")
