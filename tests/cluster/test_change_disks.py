@@ -65,6 +65,7 @@ def test_a_move_to_a_full_disk_is_given_up_and_the_shard_goes_on_where_it_was(tm
                 assert not writer.surprises, writer.surprises
             assert not any(writer.refused for writer in writers), "a full disk of the target refused writes"
             assert world.runs("node-2"), world.logs()
+            subprocess.run(["mount", "-o", "remount,size=1g", tmp_path / "node-2"], check=True)  # ends the advice
             until(lambda: not left_over(world), timeout_s=30, what="nothing left over")
             assert sum(writer.check(db) for writer in writers)
             assert dict(db.scan(prefix=b"row-")) == ROWS
