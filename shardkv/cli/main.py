@@ -166,7 +166,11 @@ def main(arguments: list[str] | None = None, *, obj: dict[str, Any] | None = Non
         return 0
     except ShardKVError as error:
         echo(f"Error: {error}", err=True)
-        if isinstance(error, ConditionFailed):
-            return NOT_FOUND
-        return USAGE if isinstance(error, RequestError | ConfigError) else UNAVAILABLE
+        return exit_code(error)
     return result if isinstance(result, int) else 0
+
+
+def exit_code(error: ShardKVError) -> int:
+    if isinstance(error, ConditionFailed):
+        return NOT_FOUND
+    return USAGE if isinstance(error, RequestError | ConfigError) else UNAVAILABLE

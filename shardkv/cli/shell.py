@@ -1,30 +1,43 @@
 """`shardkv shell`: runs `shardkv` commands, one per line, with history and completion on a terminal.
 
-Invariants: lines are parsed like a command line, except that the value of `put` is the rest of the line. An error or
-Ctrl-C ends the current command, never the shell. For piped input, the exit code is the highest one of all lines.
+Invariants: an error or Ctrl-C ends the current command, not the shell. But piped input ends at a `use` that fails,
+since its next lines would change the wrong keyspace. Its exit code is the highest one of all lines.
 """
 
 from __future__ import annotations
 
-import re
 import shlex
 import sys
 from collections.abc import Iterator
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from shardkv.cli.main import INTERRUPTED, USAGE, cli, main
-from shardkv.cli.options import ClientOptions, with_target
+from shardkv.cli.key_commands import put
+from shardkv.cli.main import COMMANDS, INTERRUPTED, USAGE, cli, exit_code, main
+from shardkv.cli.options import DEFAULT_KEYSPACE, ClientOptions, with_target
 from shardkv.cli.progress import cancel_slow_message
+from shardkv.cli.shell_line import split_line
+from shardkv.cli.terminal import echo
+from shardkv.errors import AuthError, ShardKVError
 
 if TYPE_CHECKING:
     from prompt_toolkit import PromptSession
 
 HISTORY_FILE = "~/.shardkv_history"
-WORD = re.compile(r"""\s*((?:"(?:\\.|[^"\\])*"|'[^']*'|\\.|[^\s"'\\])+)(?=\s|$)""", re.DOTALL)
-QUOTED = re.compile(r"""(?:"(?:\\.|[^"\\])*"|'[^']*')(?:\s+#.*)?""", re.DOTALL)
+PUT_OPTIONS = {name: not each.is_flag for each in put.params if isinstance(each, click.Option) for name in each.opts}
+OWN_COMMANDS = {
+    "use KEYSPACE": "Use another keyspace for the next lines.",
+    "help COMMAND": "Show the options of a command.",
+    "quit": "Leave the shell; so do `exit` and Ctrl-D.",
+}
+NOT_LISTED = {"shell", "completion", "web", "host", "meta", "node", "router", "store"}
+"""They work, but are of little use in the shell."""
+VALUES_HELP = """The value of `put` stays as you type it, up to the options at the end of the line:
+  put user:7 {"name": "Ann"} --ttl 60
+  put "two words" 'these quotes are removed, and --ttl is text'"""
 
 Session = dict[str, Any]
 """The open client and its options, shared by all lines as the `obj` of their click context."""
@@ -33,10 +46,11 @@ Session = dict[str, Any]
 @click.command()
 @with_target
 def shell(target: ClientOptions) -> int:
-    """Start an interactive shell. Type commands without `shardkv`; `help` lists them, `quit` or Ctrl-D exits.
+    """Start an interactive shell. Type commands without `shardkv`; `help` lists them, `use KEYSPACE` selects a
+    keyspace, and `quit` or Ctrl-D exits.
 
-    Quote a key with spaces as in other shells: "two words". The value of `put` is the rest of the line, so that you can
-    type JSON and # as they are; surrounding quotes are removed.
+    Quote a key with spaces as in other shells: "two words". The value of `put` is the rest of the line, up to the
+    options at its end, so that you can type JSON and # as they are; surrounding quotes are removed.
 
     If standard input is not a terminal, the shell runs the commands in it, one per line.
 
@@ -48,21 +62,29 @@ def shell(target: ClientOptions) -> int:
     cancel_slow_message()  # it waits for the user, not for the cluster
     with target.client() as db:
         session = {**vars(target), "client": db}
-        if sys.stdin.isatty():
-            return _run_interactive(session, target)
-        highest_code = 0
-        for line in sys.stdin:
-            code = run_line(session, line)
-            if code is None or code == INTERRUPTED:
-                return code or highest_code
-            highest_code = max(highest_code, code)
-        return highest_code
+        try:
+            return _run_interactive(session, target) if sys.stdin.isatty() else _run_piped(session)
+        finally:
+            session["client"].close()
+
+
+def _run_piped(session: Session) -> int:
+    highest_code = 0
+    for line in sys.stdin:
+        code = run_line(session, line)
+        if code is None or code == INTERRUPTED:
+            return code or highest_code
+        highest_code = max(highest_code, code)
+        if code and line.split()[0].lower() == "use":
+            echo("The remaining lines were not run.", err=True)
+            break
+    return highest_code
 
 
 def run_line(session: Session, line: str) -> int | None:
     """Run one line and return its exit code, or None if the line ends the shell."""
     try:
-        words = split_line(line.strip())
+        words, doubtful = split_line(line.strip(), PUT_OPTIONS)
     except ValueError as error:
         click.echo(f'Error: Cannot parse the line: {error}. Quote words as in "a b".', err=True)
         return USAGE
@@ -70,40 +92,49 @@ def run_line(session: Session, line: str) -> int | None:
         return 0
     if words[0] in ("quit", "exit"):
         return None
+    if words[0] == "use":
+        return _use(session, words[1:])
     if words[0] in ("help", "?"):
+        if not words[1:] or words[1] in ("use", "help", "quit", "exit"):
+            return _print_help()
         words = [*words[1:], "--help"]
     if words[0] in ("shardkv", "shell"):
         click.echo("Error: You are already in the shardkv shell. Omit the first word.", err=True)
         return USAGE
+    if doubtful:
+        echo(f"Warning: {doubtful} is part of the value. To mean that, quote the value; else see `help put`.", err=True)
     return main(words, obj=session)
 
 
-def split_line(line: str) -> list[str]:
-    """Split a line into words, with quoting as in a shell. Raises ValueError.
+def _use(session: Session, names: list[str]) -> int:
+    """Make a keyspace that of the session, if it exists."""
+    if len(names) != 1:
+        echo(f"Error: Name one keyspace, as in `use {session['keyspace']}`. `keyspace list` shows them.", err=True)
+        return USAGE
+    target = ClientOptions(session["router"], names[0], session["timeout_s"])
+    try:
+        with ExitStack() as at_end:
+            db = at_end.enter_context(target.client())
+            with suppress(AuthError):  # the user may have rights only on other keys
+                db.exists(b"k")
+            at_end.pop_all()
+    except ShardKVError as error:
+        echo(f"Error: {error}", err=True)
+        return exit_code(error)
+    session["client"].close()
+    session.update(keyspace=target.keyspace, client=db)
+    echo(f"Using {target}.")
+    return 0
 
-    The value of `put` is the rest of the line, unchanged except that surrounding quotes are removed.
-    """
-    name, _, rest = line.partition(" ")
-    if name.lower() != "put":
-        words = shlex.split(line, comments=True)
-        return [words[0].lower(), *words[1:]] if words else []
-    from shardkv.cli.key_commands import put
 
-    has_value = {
-        name: not param.is_flag for param in put.params if isinstance(param, click.Option) for name in param.opts
-    }
-    options: list[str] = []
-    while (word := WORD.match(rest)) and word[1].startswith("--"):
-        options.append(word[1])
-        rest = rest[word.end() :]
-        if has_value.get(word[1]) and (word := WORD.match(rest)):
-            options.append(word[1])
-            rest = rest[word.end() :]
-    value = rest[word.end() :].strip() if word else ""
-    if word is None or not value:
-        return ["put", *options, *shlex.split(rest, comments=True)]
-    values = shlex.split(value, comments=True) if QUOTED.fullmatch(value) else [value]
-    return ["put", *options, "--", *shlex.split(word[1]), *values]
+def _print_help() -> int:
+    formatter = click.HelpFormatter(max_width=120)
+    with formatter.section("Commands"):
+        formatter.write_dl([(name, summary) for name, (_, summary) in COMMANDS.items() if name not in NOT_LISTED])
+    with formatter.section("Only in the shell"):
+        formatter.write_dl([*OWN_COMMANDS.items()])
+    click.echo(f"{formatter.getvalue()}\n{VALUES_HELP}")
+    return 0
 
 
 def _run_interactive(session: Session, target: ClientOptions) -> int:
@@ -112,7 +143,8 @@ def _run_interactive(session: Session, target: ClientOptions) -> int:
     click.echo(f"Connected to {target}. Type `help` for a list of commands.")
     while True:
         try:
-            if run_line(session, prompt.prompt("shardkv> ")) is None:
+            keyspace = "" if session["keyspace"] == DEFAULT_KEYSPACE else f":{session['keyspace']}"
+            if run_line(session, prompt.prompt(f"shardkv{keyspace}> ")) is None:
                 return 0
         except KeyboardInterrupt:
             continue

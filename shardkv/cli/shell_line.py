@@ -1,0 +1,94 @@
+"""Splits a line of `shardkv shell` into the words of a command line. Pure.
+
+Quoting is as in a POSIX shell, except for the value of `put`, which stays as it is typed, with its spaces and quotes.
+
+    [OPTIONS] put [OPTIONS] KEY [OPTIONS] VALUE [OPTIONS]
+    [OPTIONS] put [OPTIONS] -- KEY VALUE
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Mapping
+from typing import NamedTuple
+
+WORD = re.compile(r"""\s*+((?:"(?:\\.|[^"\\])*+"|'[^']*+'|\\.|[^\s"'\\])++)(?=\s|$)""", re.DOTALL)
+STRING = re.compile(r"""(?:"(?:\\.|[^"\\])*"|'[^']*')""", re.DOTALL)
+QUOTED = re.compile(STRING.pattern + r"(?:\s+#.*)?", re.DOTALL)
+OPTION = re.compile(r"(?<!\S)--[a-z][\w-]*")
+END = re.compile(r"\s*(?:#.*)?", re.DOTALL)
+
+Options = Mapping[str, bool]
+"""The options of `put`, and whether each takes a value."""
+
+
+class Line(NamedTuple):
+    """`doubtful`: a word in the value of `put` that looks like an option."""
+
+    words: list[str]
+    doubtful: str = ""
+
+
+def split_line(line: str, known: Options) -> Line:
+    """Raises ValueError for an unclosed quote."""
+    before, at = _options(line, 0, known)
+    name = WORD.match(line, at)
+    if name is None or name[1].lower() != "put":
+        words = shlex.split(line[at:], comments=True)
+        return Line([*before, words[0].lower(), *words[1:]] if words else before)
+    options, at = _options(line, name.end(), known)
+    key = WORD.match(line, at)
+    if literal := key is not None and key[1] == "--":
+        key = WORD.match(line, key.end())
+    value = line[key.end() :].strip() if key else ""
+    if key is None or not value or (key[1].startswith("--") and not literal):
+        return Line([*before, "put", *options, *shlex.split(line[at:], comments=True)])
+    doubtful = None
+    if not literal and not _is_closed(value):
+        value, more = _without_options(value, known)
+        options += more
+        doubtful = None if _is_closed(value) else OPTION.search(value)
+    values = shlex.split(value, comments=True) if not value or QUOTED.fullmatch(value) else [value]
+    return Line([*before, "put", *options, "--", *shlex.split(key[1]), *values], doubtful[0] if doubtful else "")
+
+
+def _options(text: str, at: int, known: Options) -> tuple[list[str], int]:
+    """Return the known options that start at `at`, with their values, and where they end."""
+    words: list[str] = []
+    while (word := WORD.match(text, at)) and word[1].partition("=")[0] in known:
+        words += shlex.split(word[1])
+        at = word.end()
+        if known.get(word[1]) and (word := WORD.match(text, at)):
+            words += shlex.split(word[1])
+            at = word.end()
+    return words, at
+
+
+def _without_options(value: str, known: Options) -> tuple[str, list[str]]:
+    """Take the options off the end of a value, and off its start if one value is left."""
+    options: list[str] = []
+    end = _closed_length(value)
+    for start in (found.start() for found in OPTION.finditer(value)):
+        if start >= end:
+            words, end = _options(value, start, known)
+            if words and END.fullmatch(value, end):
+                value, options = value[:start].rstrip(), words
+                break
+    words, end = _options(value, 0, known)
+    rest = value[end:].lstrip()
+    return (rest, words + options) if WORD.fullmatch(rest) or _is_closed(rest) else (value, options)
+
+
+def _is_closed(value: str) -> bool:
+    """Whether the text is one quoted string or one JSON value, so that nothing in it is an option."""
+    return bool(QUOTED.fullmatch(value)) or 0 < _closed_length(value) == len(value)
+
+
+def _closed_length(value: str) -> int:
+    """Return the length of the JSON value or quoted string at the start of a text, or 0."""
+    try:
+        return json.JSONDecoder().raw_decode(value)[1]
+    except (ValueError, RecursionError):
+        return quoted.end() if (quoted := STRING.match(value)) else 0
