@@ -93,5 +93,9 @@ class Checkpoint:
 def _options_text(options: object) -> str:
     """Format options as on the command line."""
     given = options if isinstance(options, dict) else {}
-    words = (f"--{name.replace('_', '-')} {shlex.quote(str(value))}" for name, value in given.items() if value)
+    words = (
+        f"--{name.replace('_', '-')}" + ("" if value is True else f" {shlex.quote(str(value))}")
+        for name, value in given.items()
+        if value
+    )
     return " ".join(words) or "other options"

@@ -27,6 +27,8 @@ class ReadOptions:
     encoding: str | None = None
     quotes: str | None = None
     header_line: int | None = None
+    skip_spaces: bool | None = None
+    keep_headers: bool | None = None
 
 
 def format_of_name(name: str) -> str | None:
@@ -47,7 +49,14 @@ class Reader:
         self._records: Iterable[tuple[Columns, str]]
         whole = options.key is not None
         if header := _header_of(lines, needed, options):
-            self._records = Table(lines, header, quotes=options.quotes, whole=whole)
+            self._records = Table(
+                lines,
+                header,
+                quotes=options.quotes,
+                whole=whole,
+                skip_spaces=bool(options.skip_spaces),
+                keep_headers=bool(options.keep_headers),
+            )
             self._records.require(needed)
             form = f"columns separated by {DELIMITERS.get(header.delimiter, repr(header.delimiter))}"
         elif lines.ahead.lstrip().startswith(b"["):

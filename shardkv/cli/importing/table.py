@@ -23,16 +23,20 @@ from shardkv.units import counted
 SLICE_CHARACTERS = 1024 * 1024
 SIZE_HINT = "Shorten it, or look for a quote that is never closed."
 QUOTES_HINT = "If quotes are ordinary text in this file, pass --quotes text."
+SPACES_REMARK = "has a space after each delimiter, which is kept in keys and values. To drop it, pass --skip-spaces."
 
 
 class Table:
     """Reads the header when it is created, and the records when it is iterated. Raises BadRow.
 
-    `quotes`: the value of --quotes. `whole`: rows are stored whole, so records need their JSON text.
+    `whole`: rows are stored whole, so records need their JSON text. The other arguments are options of `import`.
     """
 
-    def __init__(self, lines: Lines, header: Header, *, quotes: str | None, whole: bool) -> None:
+    def __init__(
+        self, lines: Lines, header: Header, *, quotes: str | None, whole: bool, skip_spaces: bool, keep_headers: bool
+    ) -> None:
         self._lines, self._delimiter, self._whole = lines, header.delimiter, whole
+        self._skips_spaces, self._keeps_headers = skip_spaces, keep_headers
         self._quoting = quotes != "text"
         self._doubts_quotes = quotes is None and header.delimiter == "\t"
         self._skipped = Counter[str]()
@@ -42,12 +46,16 @@ class Table:
         """The first line of the row that is being read; 0 between rows."""
         self._could_be_rows = False
         """Whether the row spans several lines, each of which would be a complete row if quotes were text."""
+        self._outer_lines = ("", "")
+        """The first and the last line of such a row."""
+        self._key_columns: list[int] = []
         self._names: list[str] = []
         self._titles = [line.strip() for line in islice(lines, header.lines_above)]
         self._header_text = ""
         self._names = next(self._rows(), [])
         self._width = self._check_header()
         """The number of columns, without the unnamed ones that spreadsheets add at the end."""
+        self._note_spaces(self._names)
 
     def _check_header(self) -> int:
         names = list(self._names)
@@ -64,21 +72,30 @@ class Table:
 
     def require(self, needed: list[str]) -> None:
         """Raise BadRow unless the header has these columns."""
+        hint = "Name the key's column with --key. If these are not the columns, use --delimiter or --header-line."
+        if SPACES_REMARK in self._remarks:
+            hint = f"If spaces only separate its cells, pass --skip-spaces. {hint}"
         for name in needed:
             if {folded(name), f"{name}_b64"}.isdisjoint(map(folded, self._names)):
-                raise self._lines.bad(
-                    f"it has no column {quoted(name)}, only {listed(self._names)}",
-                    "Name the key's column with --key. If these are not the columns, use --delimiter or --header-line.",
-                )
+                raise self._lines.bad(f"it has no column {quoted(name)}, only {listed(self._names)}", hint)
+        in_key = {*map(folded, needed)} if self._whole else {"key", "key_b64"}
+        self._key_columns = [at for at, name in enumerate(self._names) if folded(name) in in_key]
+
+    def _note_spaces(self, cells: list[str]) -> None:
+        if len(cells) > 1 and all(cell.startswith(" ") for cell in cells[1:]):
+            self._remarks.setdefault(SPACES_REMARK, self._lines.number)
 
     def __iter__(self) -> Iterator[tuple[Columns, str]]:
         """Iterate over the cells of each row by column name, and the row as JSON."""
         names, width, lines = self._names, self._width, self._lines
-        offset = lines.offset
+        offset, is_first = lines.offset, True
         for cells in self._rows():
+            if is_first and "".join(cells).strip():
+                self._note_spaces(cells)
+                is_first = False
             if not cells or (width > 1 and not "".join(cells).strip(" " if len(cells) > 1 else None)):
                 self._skip("empty row")
-            elif cells == names and width > 1:
+            elif cells == names and width > 1 and not self._keeps_headers:
                 self._skip("repeated header")
             elif len(cells) not in (width, len(names)) or any(cells[width:]):
                 raise lines.bad(f"it has {counted(len(cells), 'column')} but the header has {width:,}")
@@ -108,6 +125,8 @@ class Table:
             f"Skipped {counted(count, what)} ({'first on ' * (count > 1)}line {self._first_lines[what]})."
             for what, count in self._skipped.items()
         ]
+        if "repeated header" in self._skipped:
+            notes.append("To import rows that equal the header, pass --keep-headers.")
         if self._titles:
             titles = listed(filter(None, self._titles))
             notes.insert(0, f"Skipped {counted(len(self._titles), 'line')} above the header, with {titles}.")
@@ -124,17 +143,14 @@ class Table:
             self._feed(),
             delimiter=self._delimiter,
             strict=True,
+            skipinitialspace=self._skips_spaces,
             quoting=csv.QUOTE_MINIMAL if self._quoting else csv.QUOTE_NONE,
         )
         try:
             for cells in reader:
                 if self._could_be_rows:
-                    raise self._lines.bad(
-                        f"a quote joins it with the lines up to {self._lines.number}, which also look like rows",
-                        f"{QUOTES_HINT} If they enclose cells, pass --quotes csv.",
-                        line=self._row_line,
-                    )
-                self._row_line = 0
+                    self._check_joined()
+                self._row_line, self._could_be_rows = 0, False
                 yield cells
         except csv.Error as error:
             if "field limit" in str(error):
@@ -146,6 +162,20 @@ class Table:
             hint = f"Correct the line. {QUOTES_HINT}"
             raise self._lines.bad(f"it is not valid ({why})", hint, line=self._row_line) from None
 
+    def _check_joined(self) -> None:
+        """Refuse a row whose lines also look like rows, unless something shows that they are not."""
+        first, last = self._outer_lines
+        cells = last.rstrip("\r\n").split("\t")
+        has_ditto_marks = '"' in cells and '"' in first.rstrip("\r\n").split("\t")
+        ends_differ = last.endswith("\r\n") and not first.endswith("\r\n")  # as csv.writer and spreadsheets write it
+        if has_ditto_marks or not (ends_differ or not all(cells[at] for at in self._key_columns)):
+            raise self._lines.bad(
+                f"a quote joins it with the lines up to {self._lines.number}, which also look like rows",
+                f"{QUOTES_HINT} If they enclose cells, pass --quotes csv.",
+                line=self._row_line,
+            )
+        self._remarks.setdefault("and the lines up to its closing quote were read as one row.", self._row_line)
+
     def _feed(self) -> Iterator[str]:
         """Yield lines to the csv module, as long as their row is within the limits."""
         lines, first, start, cells, like_rows = self._lines, "", 0, 0, False
@@ -153,6 +183,7 @@ class Table:
             if self._row_line:  # a row continues only inside quotes
                 cells += self._count_delimiters('"' + line) if '"' in line else 0
                 self._could_be_rows = like_rows = like_rows and (self._is_complete(line) or line.isspace())
+                self._outer_lines = (self._outer_lines[0], line)
                 if first:
                     cells, first = cells + self._count_delimiters(first), ""
                 if lines.offset - start > ROW_BYTES_MAX:
@@ -164,6 +195,8 @@ class Table:
                 self._row_line, start = lines.number, lines.offset - len(line)
                 cells, first = (self._count_delimiters(line), "") if len(line) >= COLUMNS_MAX else (0, line)
                 like_rows = self._doubts_quotes and self._is_complete(line)
+                if like_rows:
+                    self._outer_lines = (line, line)
                 if self._doubts_quotes and (line[0] == '"' or '\t"' in line):
                     self._remarks.setdefault(f"has a quoted cell, which is read as in CSV. {QUOTES_HINT}", lines.number)
             if cells >= COLUMNS_MAX:
@@ -176,7 +209,7 @@ class Table:
             self._header_text = line.strip()
         elif self._titles or line[0] == BOM:
             text = line.removeprefix(BOM).strip()
-            if line[0] == BOM and text == self._header_text:
+            if line[0] == BOM and text == self._header_text and not self._keeps_headers:
                 self._skip("repeated header")
                 return True
             if text and text in self._titles:
@@ -191,8 +224,8 @@ class Table:
         """Count the delimiters outside of quotes, up to COLUMNS_MAX."""
         if not self._quoting or '"' not in line:
             return line.count(self._delimiter)
-        delimiter = re.escape(self._delimiter)
-        cell = re.compile(f'(?:(?:"[^"]*+")++|(?!")[^{delimiter}]*+){delimiter}')
+        delimiter, spaces = re.escape(self._delimiter), " *+" * self._skips_spaces
+        cell = re.compile(f'{spaces}(?:(?:"[^"]*+")++|(?!")[^{delimiter}]*+){delimiter}')
         count = position = 0
         while count < COLUMNS_MAX and (found := cell.match(line, position)):
             count, position = count + 1, found.end()

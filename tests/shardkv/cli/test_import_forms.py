@@ -69,6 +69,9 @@ REFUSED = [
     (CSV.encode("cp1252"), "line 2: it is not UTF-8.*--encoding"),
     (CSV.encode("utf-16")[:-1], "line 3: it is not UTF-16"),
     (UNPAIRED, "line 2: a quote joins.*--quotes text"),
+    (UNPAIRED.replace("\n", "\r\n"), "line 2: a quote joins it with the lines up to 3"),
+    ('id\tname\r\n1\t"\n\t"\r\n', "line 2: a quote joins it"),
+    ('id, name\n1, "a, b"\n', "line 2: it has 3 columns"),
     ('id,name\n1,"a\n2,b\n', "line 2.*never closed"),
     (b"PK\x03\x04....", "workbook.*as CSV"),
     (gzip.compress(CSV.encode())[:-4], "cut off"),
@@ -93,6 +96,30 @@ def test_a_doubtful_file_is_refused(content, says):
 def test_the_user_decides_what_quotes_mean():
     assert [item["name"] for item in items_of(UNPAIRED, quotes="text")] == ['"Wait', 'pipe 12"']
     assert [item["name"] for item in items_of(UNPAIRED, quotes="csv")] == ["Wait\n2\tpipe 12"]
+
+
+@pytest.mark.parametrize(("ending", "text"), [("\r\n", "a\nb\tc"), ("\n", "all:\n\tcc a.c"), ("\r\n", "all:\r\n\tcc")])
+def test_a_cell_that_looks_like_rows_is_imported_if_it_cannot_be_any(run, router, ending, text):
+    csv.writer(out := io.StringIO(), delimiter="\t", lineterminator=ending).writerows([("key", "value"), ("k", text)])
+    done = run("import", "-", stdin=out.getvalue().encode())
+    assert router.store == {b"k": text.encode()}, done.err
+    assert "Line 2 and the lines up to its closing quote were read as one row." in done.err
+
+
+@pytest.mark.parametrize("header", ["id, city", "id,city"])
+def test_spaces_after_delimiters_are_kept_with_a_warning_or_skipped(run, router, header):
+    done = run("import", "-", "--key", "city", stdin=f"{header}\n1, London\n".encode())
+    assert ([*router.store], "pass --skip-spaces" in done.err) == ([b" London"], True)
+    done = run("import", "-", "--key", "city", "--skip-spaces", stdin=f'{header}\n1, "Paris, TX"\n'.encode())
+    assert (router.store[b"Paris, TX"], "--skip-spaces" in done.err) == (b'{"id":"1","city":"Paris, TX"}', False)
+
+
+def test_rows_that_equal_the_header_can_be_kept(run, router):
+    words = b"word,meaning\ncat,animal\nword,meaning\n"
+    assert "pass --keep-headers" in run("import", "-", "--key", "word", stdin=words).err
+    assert [*router.store] == [b"cat"]
+    run("import", "-", "--key", "word", "--keep-headers", stdin=words)
+    assert sorted(router.store) == [b"cat", b"word"]
 
 
 def test_detection_changes_no_stored_row():
@@ -142,6 +169,7 @@ def test_random_files_at_any_chunk_boundary(monkeypatch):
 def test_only_delimiters_outside_quotes_count_as_columns(monkeypatch):
     monkeypatch.setattr(table, "COLUMNS_MAX", 5)
     assert len(items_of('id,a\n1,",,,,,,"",,,,,\n,,,,,,"\n')) == 1
+    assert len(items_of('id,a\n1, ",,,,,,"\n', skip_spaces=True)) == 1
     for row in ("1,2,3,4,5,6", '1",2,3,4,5,6"', '"\n",' * 6):
         with pytest.raises(InvalidArgument, match="line 2: it has more than 5 columns"):
             items_of(f"id,a\n{row}\n")
