@@ -1,6 +1,7 @@
 """`shardkv lock`: runs a command while holding a lock of the cluster.
 
-Invariant: nothing that the command started outlives the lock. lock_guard.py enforces that.
+Invariant: nothing that the command started outlives the lock, except with --keep-daemons. lock_guard.py enforces
+that.
 """
 
 from __future__ import annotations
@@ -31,8 +32,11 @@ FENCE_VARIABLE = "SHARDKV_FENCE"
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.option("--ttl", type=float, default=30.0, help="Seconds until the lock is free again after a crash.")
 @click.option("--wait", type=float, metavar="SECONDS", help="Maximum time to wait for the lock.  [default: no limit]")
+@click.option("--keep-daemons", is_flag=True, help="Let processes that COMMAND leaves behind run on, without the lock.")
 @with_target
-def lock(target: ClientOptions, name: bytes, command: tuple[str, ...], *, ttl: float, wait: float | None) -> int:
+def lock(
+    target: ClientOptions, name: bytes, command: tuple[str, ...], *, ttl: float, wait: float | None, keep_daemons: bool
+) -> int:
     """Run COMMAND while holding the lock NAME. Only one program can hold a lock at a time.
 
     Put options before NAME. The lock is extended for as long as COMMAND runs. If the lock is lost, COMMAND is stopped.
@@ -60,7 +64,8 @@ def lock(target: ClientOptions, name: bytes, command: tuple[str, ...], *, ttl: f
             at_end.enter_context(held)
         environment = {**os.environ, FENCE_VARIABLE: str(held.fence)}
         at_end.callback(signal.signal, signal.SIGCHLD, signal.signal(signal.SIGCHLD, signal.SIG_DFL))
-        running = GuardedCommand(command, environment, _extend(held), notice_s=min(STOP_GRACE_S, ttl / 6))
+        notice_s = min(STOP_GRACE_S, ttl / 6)
+        running = GuardedCommand(command, environment, _extend(held), notice_s, keep_daemons=keep_daemons)
         try:
             for number in (signal.SIGTERM, signal.SIGHUP):
                 if signal.getsignal(number) != signal.SIG_IGN:

@@ -6,7 +6,8 @@
 to act. The command stays in the process group of `shardkv lock`, and keeps its terminal. The guard leaves that group,
 so that it survives a signal to all of it.
 
-Invariant: the guard exits only after the command and all its descendants have ended.
+Invariant: the guard exits only after the command and all its descendants have ended. With `keep_daemons`, it spares
+the descendants of a command that ends while the lock is held.
 """
 
 from __future__ import annotations
@@ -43,7 +44,15 @@ class GuardedCommand:
     It is killed at `deadline` (monotonic), and gets SIGTERM `notice_s` before.
     """
 
-    def __init__(self, command: Sequence[str], environment: Mapping[str, str], deadline: float, notice_s: float):
+    def __init__(
+        self,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        deadline: float,
+        notice_s: float,
+        *,
+        keep_daemons: bool,
+    ):
         self.out_of_time = False
         """Whether it was stopped because of the deadline."""
         self._deadline = deadline
@@ -52,7 +61,7 @@ class GuardedCommand:
         self._pid = os.fork()
         if not self._pid:
             self._link.close()
-            _Guard(theirs, deadline, notice_s).run(command, environment)
+            _Guard(theirs, deadline, notice_s, keep_daemons=keep_daemons).run(command, environment)
         theirs.close()
 
     def set_deadline(self, deadline: float) -> None:
@@ -90,8 +99,9 @@ class GuardedCommand:
 class _Guard:
     """The forked process."""
 
-    def __init__(self, link: socket.socket, deadline: float, notice_s: float) -> None:
+    def __init__(self, link: socket.socket, deadline: float, notice_s: float, *, keep_daemons: bool) -> None:
         self._link = link
+        self._keeps_daemons = keep_daemons
         self._linked = True
         self._deadline = deadline
         self._notice_s = notice_s
@@ -121,6 +131,8 @@ class _Guard:
         try:
             os.setpgid(0, 0)
             self._watch(tree)
+            if self._keeps_daemons and self._code is not None:
+                os._exit(_shell_code(self._code))
             tree.terminate()
             kill_at = time.monotonic() + STOP_GRACE_S
             while tree.running() and (left_s := min(kill_at, self._deadline) - time.monotonic()) > 0:

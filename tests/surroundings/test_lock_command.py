@@ -80,3 +80,14 @@ def test_the_command_keeps_its_terminal_and_outlasts_the_ttl(lock, tmp_path):
         screen.wait_for("hello you")
         screen.type("\x03")
         assert screen.process.wait(30) == 130
+
+
+def test_a_daemon_can_be_kept(lock, capfd):
+    assert main([*lock, "--keep-daemons", "job", "--", "sh", "-c", "setsid sleep 100 & echo $!; exit 7"]) == 7
+    daemon = psutil.Process(int(capfd.readouterr().out))
+    try:
+        assert birth_of(daemon.pid) is not None
+        assert main([*lock, "--wait", "0", "job", "true"]) == 0
+    finally:
+        daemon.kill()
+        daemon.wait()
