@@ -1,4 +1,4 @@
-"""The command that installs an optional part of shardkv, for error messages.
+"""The optional parts of shardkv: which are missing, and the command that installs them.
 
 shardkv is not on PyPI, where its name could lead to another package. So the command names the folder, wheel or git
 commit of this installation, which installers record in `direct_url.json` (PEP 610).
@@ -9,7 +9,31 @@ from __future__ import annotations
 import json
 import os
 import shlex
+from collections.abc import Iterable
+from importlib.util import find_spec
 from urllib.parse import unquote, urlsplit
+
+from shardkv.errors import InvalidArgument, LaunchError
+
+EXTRAS = {
+    "web": ("prometheus_client", "starlette", "uvicorn"),
+    "tls": ("cryptography",),
+    "etcd": ("aiohttp",),
+    "s3": ("obstore",),
+    "lua": ("lupa",),
+}
+"""The modules of each extra."""
+
+
+def require_extras(needed: Iterable[str]) -> None:
+    """Raise one error that names all missing extras, with one command. Imports none of their modules."""
+    missing = {extra: lacks for extra in needed if (lacks := [each for each in EXTRAS[extra] if not find_spec(each)])}
+    if missing:
+        names = "; ".join(f"{', '.join(modules)} (the extra `{extra}`)" for extra, modules in missing.items())
+        error = LaunchError if next(iter(missing)) == "tls" else InvalidArgument  # their exit codes are public
+        raise error(
+            f"This needs packages that are not installed: {names}.", hint=f"Run `{install_command(','.join(missing))}`."
+        )
 
 
 def install_command(extra: str) -> str:

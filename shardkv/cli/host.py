@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -68,6 +69,10 @@ def up(
       shardkv host up 10.0.0.2 --join cluster.join
       shardkv host up 10.0.0.7 --join cluster.join --replace 10.0.0.2
     """
+    from shardkv.extras import require_extras
+
+    if find_spec("cryptography") is None:  # without it, the checks that name all other problems cannot run
+        require_extras(["tls", "etcd"])
     from shardkv.host.join_file import parse_peers
     from shardkv.host.layout import parse_host
     from shardkv.host.up import Request, host_up

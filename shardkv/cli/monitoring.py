@@ -53,11 +53,11 @@ def web(
 
     from shardkv.config import load_config
     from shardkv.data_directory import SECRET_VARIABLE, read_secret
+    from shardkv.extras import require_extras
     from shardkv.logs import configure_logging
     from shardkv.transport.loop import run_program
-    from shardkv.web import check_installed
 
-    check_installed()
+    require_extras(["web"])
     from shardkv.web.process import WebProcess
 
     config = load_config(

@@ -14,13 +14,13 @@ import msgspec
 
 from shardkv.config import ClusterSection, Config
 from shardkv.errors import LaunchError
+from shardkv.extras import require_extras
 from shardkv.interpreter import python_executable
 from shardkv.launcher.sockets import free_port, socket_of
 from shardkv.launcher.state import ClusterFile, Layout, ProcessesFile
 from shardkv.names import check_name, is_name
 from shardkv.transport.address import format_address, is_loopback
 from shardkv.units import counted
-from shardkv.web import check_installed
 
 META = "meta"
 WEB = "web"
@@ -88,6 +88,7 @@ def make_plan(
     `known`, `before`: the cluster and its processes, as recorded by an earlier start. `sockets`: folder for sockets.
     """
     section = config.cluster
+    _check_extras(config)
     nodes = _node_names(known.nodes if known is not None else section.nodes, before, layout)
     if known is not None:
         _check_shape(config, known, layout, len(nodes))
@@ -105,10 +106,14 @@ def make_plan(
     )
 
 
+def _check_extras(config: Config) -> None:
+    needs = {"web": config.cluster.web, "tls": config.cluster.secure and not config.tls.cert_file}
+    require_extras(extra for extra, is_needed in needs.items() if is_needed)
+
+
 def _web_port(section: ClusterSection, routers_port: int, nodes: tuple[str, ...]) -> int | None:
     if not section.web:
         return None
-    check_installed()
     if WEB in nodes:
         raise LaunchError(f"A node is named {WEB}, like the process of --web.", hint="Run `shardkv web` instead.")
     if section.web_port == routers_port:

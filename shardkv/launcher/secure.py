@@ -62,11 +62,17 @@ def check_adopted(plan: ClusterPlan, before: Iterable[ProcessRecord]) -> None:
 
 def how_to_connect(plan: ClusterPlan, command: str) -> list[str]:
     ca_file = str(plan.layout.directory / (plan.config.tls.ca_file or SECURE_FILES[0]))
+    page_login = [
+        "The status page asks for a login. Enter `viewer`, and its token as the password:",
+        f"  {command} user add viewer         # prints its token",
+        f"  {command} user grant viewer monitor",
+    ]
     return [
         "Clients need TLS and a user. Your own commands on this machine need neither. To connect an application:",
         f"  {command} user add app            # prints its token",
         f"  {command} user grant app write",
         f"  Client({plan.address!r}, user='app', password=TOKEN, ca_file={ca_file!r})",
+        *(page_login if plan.web_port else ()),
         "",
     ]
 

@@ -66,7 +66,8 @@ class Passwords:
         await asyncio.sleep(FAILURE_DELAY_S)
         if not is_decided:
             raise Overloaded("Too many passwords are waiting to be checked.", hint="Retry, or use a token.")
-        raise AuthError("The user name or the password is wrong.")
+        hint = "The password ends in a newline; remove it." if login.password.endswith((b"\n", b"\r")) else ""
+        raise AuthError("The user name or the password is wrong.", hint=hint)
 
     def _enqueue(self, key: bytes, attempt: _Attempt) -> _Attempt:
         """Return the attempt to wait for: equal ones share a hash. If too many wait, the last in line is dropped."""

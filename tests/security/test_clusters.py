@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+import re
 import shutil
 import signal
 import ssl
@@ -48,6 +49,10 @@ def test_cluster_up_secure_stays_secure_and_keeps_its_users_through_a_rebuild(tm
         owner = partial(run, "--router", world.address)
         login = {"user": "app", "password": owner("user", "add", "app").text.strip()}
         assert [http_get(f"127.0.0.1:{page}", "/", each)[0] for each in (None, login)] == [401, 403]
+        steps = re.findall(r"(user \w+ viewer[\w ]*)", world.output)  # how the summary says to log in to the page
+        added, _ = (owner(*step.split()) for step in steps)
+        viewer = {"user": "viewer", "password": added.text.strip()}
+        until(lambda: http_get(f"127.0.0.1:{page}", "/", viewer)[0] == 200)
         assert owner("cluster", "status").code == owner("user", "grant", "app", "write", "--prefix", "k").code == 0
         world.stop()
         shutil.rmtree(world.data_dir / "meta")

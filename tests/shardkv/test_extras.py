@@ -2,6 +2,7 @@
 
 import json
 import shlex
+import sys
 
 import pytest
 
@@ -34,3 +35,13 @@ def test_the_command_names_the_source(tmp_path, monkeypatch, origin, arguments):
     monkeypatch.syspath_prepend(tmp_path)
     expected = [argument.replace("HERE", str(tmp_path)) for argument in arguments]
     assert shlex.split(install_command("web")) == ["pip", "install", *expected]
+
+
+@pytest.mark.parametrize(
+    ("hidden", "extras", "code"), [("uvicorn cryptography", "web,tls", 2), ("cryptography", "tls", 3)]
+)
+def test_all_missing_extras_are_named_in_one_command(hidden, extras, code, run, monkeypatch, tmp_path):
+    for module in hidden.split():
+        monkeypatch.setitem(sys.modules, module, None)
+    done = run("cluster", "up", "--secure", "--web", "--port", "0", "--data-dir", str(tmp_path / "data"))
+    assert (done.code, done.err.count("pip install"), f"[{extras}]" in done.err) == (code, 1, True), done.err
