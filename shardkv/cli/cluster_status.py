@@ -121,6 +121,7 @@ def serves(status: dict[str, Any]) -> bool:
         and all(process["state"] == SERVING for process in [*cluster["processes"], *nodes])
         and not any(node["missing"] or node.get("outdated") or node.get("disk_problem") for node in nodes)
         and all(each["fully_replicated"] == each["shards"] for each in _replicated(cluster))
+        and not _outage(cluster)
         and not any(process.get("alarm") for process in cluster["processes"])
     )
 
@@ -146,8 +147,49 @@ def _headline(status: dict[str, Any]) -> str:
     """Return the state of the cluster, and which process reported it."""
     cluster = status["cluster"]
     unseen = f" It does not see {cluster['unseen']}." if "unseen" in cluster else ""
-    state = SERVING if serves(status) else "degraded"
-    return f"The cluster is {state}, as seen by {cluster['seen_by']}.{unseen}"
+    seen = f"as seen by {cluster['seen_by']}"
+    if outage := _outage(cluster):
+        return f"The cluster has an outage, {seen}: {outage}.{unseen}"
+    if serves(status):
+        return f"The cluster is serving, {seen}.{unseen}"
+    return f"The cluster is degraded, {seen}.{_availability(cluster)}{unseen}"
+
+
+def _local_headline(status: dict[str, Any]) -> str:
+    """Return the state of a cluster on this machine."""
+    cluster, keyspaces = status["cluster"], status["keyspaces"] or {"default": status}  # now, or when it was created
+    if cluster is not None and (outage := _outage(cluster)):
+        return f"The cluster has an outage: {outage}."
+    kind = counted(len(keyspaces), "keyspace") if len(keyspaces) > 1 else next(iter(keyspaces.values()))["partition"]
+    shards = counted(sum(each["shards"] for each in keyspaces.values()), "shard")
+    detail = _availability(cluster) if cluster is not None and status["state"] != SERVING else ""
+    return f"The cluster is {status['state']}: {kind}, {shards}.{detail}"
+
+
+def _in_use(cluster: dict[str, Any]) -> list[dict[str, Any]]:
+    return [each for each in cluster["keyspaces"] if each["state"] == SERVING]
+
+
+def _outage(cluster: dict[str, Any]) -> str:
+    """Say how many shards are unavailable; empty if none is known to be."""
+    count = sum(each.get("unavailable") or 0 for each in _in_use(cluster))
+    total = counted(sum(each["shards"] for each in _in_use(cluster)), "shard")
+    return f"{count:,} of {total} {'is' if count == 1 else 'are'} unavailable" if count else ""
+
+
+def _availability(cluster: dict[str, Any]) -> str:
+    """Say what a cluster without an outage still offers, as far as that is known."""
+    if "unseen" in cluster or cluster.get("store_problem"):
+        return ""
+    if not any(each["role"] == "router" and each["state"] == SERVING for each in cluster["processes"]):
+        return " No router serves, so new clients cannot connect."
+    if any(node["state"].startswith("not reached") for node in cluster["nodes"]):
+        return " A router does not reach all nodes."
+    if any(each.get("unavailable") is None for each in _in_use(cluster)):  # a metadata process of 0.2.0
+        return ""
+    short = sum(each["shards"] - each["fully_replicated"] for each in _replicated(cluster))
+    lacking = f", but {short:,} {'lacks' if short == 1 else 'lack'} a spare copy" if short else ""
+    return f" All shards are available{lacking}."
 
 
 def _others(processes: list[dict[str, Any]]) -> list[str]:
@@ -182,9 +224,8 @@ def _processes(status: dict[str, Any]) -> str:
         for process in status["processes"]
     ]
     failing = [p for p in status["processes"] if p["problem"] and p["state"] not in ("serving", "stopped", "ended")]
-    shards = status["keyspaces"].get("default", status)["shards"]  # now, or when the cluster was created
     lines = [
-        f"The cluster is {status['state']}: {status['partition']}, {shards} shards.",
+        _local_headline(status),
         f"  address         {status['address']}",
         f"  data directory  {status['data_dir']}",
         f"  launcher        {launcher}",

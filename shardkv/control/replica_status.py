@@ -57,6 +57,15 @@ def is_fully_replicated(cluster: ClusterState, shard: ShardDocument, replicas: i
     return len(cluster.in_sync(shard)) >= max(replicas, copies_of(shard)) and cluster.report_of(shard) is not None
 
 
+def is_available(cluster: ClusterState, shard: ShardDocument) -> bool:
+    """Whether the primary of a shard answers and has its data, and enough copies are in sync."""
+    in_sync = cluster.in_sync(shard)
+    if shard.node not in in_sync or len(in_sync) < shard.min_isr:
+        return False
+    report = cluster.last_reports[shard.node].report
+    return report is not None and shard.id not in report.missing
+
+
 def describe_behind(cluster: ClusterState, shards: list[ShardDocument]) -> list[Behind]:
     """Return the nodes that are behind with these shards. The target of a move does not count."""
     by_node: dict[str, list[ReplicaStatus]] = {}

@@ -24,6 +24,7 @@ from shardkv.control.replica_status import (
     describe_behind,
     describe_replicas,
     hosts_of,
+    is_available,
     is_fully_replicated,
 )
 from shardkv.control.replicas import copies_of
@@ -144,6 +145,8 @@ class Keyspace(msgspec.Struct, frozen=True, omit_defaults=True):
     behind: list[Behind] = []
     sharing_hosts: int = 0
     """Shards with several copies on one host."""
+    unavailable: int | None = None
+    """Shards that can be neither read nor written; None: unknown."""
 
 
 class Node(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -374,6 +377,7 @@ def describe_keyspaces(cluster: ClusterState, only: str | None = None) -> list[K
                 replicas=document.replicas,
                 fully_replicated=complete if only is None else None,
                 behind=describe_behind(cluster, [*shards.values()]) if only is None else [],
+                unavailable=sum(not is_available(cluster, each) for each in shards.values()) if only is None else None,
                 sharing_hosts=sum(hosts_of(cluster, shard) < copies_of(shard) for shard in shards.values()),
             )
         )

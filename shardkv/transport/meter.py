@@ -17,6 +17,7 @@ from operator import sub
 from time import monotonic, process_time, time_ns
 from typing import Any, NamedTuple
 
+from shardkv.errors import ConditionFailed, TransactionConflict
 from shardkv.metrics import (
     BOUNDS_S,
     HISTORY_S,
@@ -51,6 +52,8 @@ WRITES: dict[int | bytes, str] = {int(kind): kind.name.lower() for kind in Kind 
 CALLS = {int(op): op.name.lower() for op in (Op.SCAN, Op.COUNT, Op.DELETE_RANGE)}
 """The calls that are measured. Others, such as watches, wait on purpose."""
 KEY_OPERATIONS = ("get", *WRITES.values(), "batch")
+CONFLICTS = (ConditionFailed.code, TransactionConflict.code)
+"""Ordinary answers to concurrent callers. They are counted by their code, but are not in the rate of errors."""
 
 
 class _Totals(NamedTuple):
@@ -151,7 +154,8 @@ class Meter:
         reads, *writes = operations = [self._operations[name] for name in KEY_OPERATIONS]
         counts = list(map(sum, zip(*(each.counts for each in operations), strict=True)))
         written = sum(each.rows for each in writes)
-        return _Totals(monotonic(), counts, reads.rows, written, self._errors.total(), process_time())
+        errors = self._errors.total() - sum(self._errors[code] for code in CONFLICTS)
+        return _Totals(monotonic(), counts, reads.rows, written, errors, process_time())
 
     def _take_sample(self) -> None:
         before, now, wall_ms = self._window[-1], self._totals(), time_ns() // 1_000_000

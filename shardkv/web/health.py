@@ -60,26 +60,42 @@ def slow_nodes_of(snapshot: Snapshot) -> dict[str, str]:
 def health_of(snapshot: Snapshot) -> Health:
     if snapshot.status is None or (snapshot.problem and not any(process.up for process in snapshot.processes)):
         return Health("bad", "Unreachable", [Finding("bad", "The cluster does not answer.", snapshot.problem)])
-    findings = [finding for process in snapshot.processes for finding in _process_findings(process)]
+    states = Counter(shard_states(snapshot).values())
+    findings = [
+        Finding("bad" if states["unavailable"] else "warn", f"{process.name} does not answer.", process.problem)
+        for process in snapshot.processes
+        if not process.up
+    ]
+    findings += [finding for process in snapshot.processes for finding in _process_findings(process)]
     findings += [Finding("warn", f"{name} is slow.", reason) for name, reason in slow_nodes_of(snapshot).items()]
     sick = [node for node in snapshot.status.nodes if node.disk_problem]
     findings += [Finding("bad", f"The disk of {node.name} is full or slow.", node.disk_problem) for node in sick]
-    findings += _cluster_findings(snapshot, snapshot.problem or snapshot.status.store_problem)
+    findings += _cluster_findings(snapshot, states, snapshot.problem or snapshot.status.store_problem)
     expiring = expiry_warnings(snapshot.status.certificates, snapshot.at_ms / 1000)
     findings += [Finding("warn", "A certificate must be renewed.", text) for text in expiring]
     refused = reload_warnings(snapshot.status.certificate_problems)
     findings += [Finding("warn", "A new certificate was not loaded.", text) for text in refused]
     if findings:
         findings.sort(key=lambda finding: finding.level != "bad")
-        return Health(findings[0].level, "Degraded", findings)
+        return Health(findings[0].level, _verdict(snapshot, states), findings)
     if any(job.state == "running" for job in snapshot.status.jobs):
         return Health("busy", "Healthy, rebalancing", [])
     return Health("ok", "Healthy", [])
 
 
+def _verdict(snapshot: Snapshot, states: Counter[str]) -> str:
+    if states["unavailable"]:
+        return f"Outage: {states['unavailable']:,} of {counted(states.total(), 'shard')} unavailable"
+    if not _has_router(snapshot):
+        return "Outage: no router"
+    return "Degraded: a spare copy is missing" if states["under_replicated"] else "Degraded"
+
+
+def _has_router(snapshot: Snapshot) -> bool:
+    return any(process.role == "router" and process.up for process in snapshot.processes)
+
+
 def _process_findings(process: ProcessState) -> Iterator[Finding]:
-    if not process.up:
-        yield Finding("bad", f"{process.name} does not answer.", process.problem)
     details = process.metrics.details if process.metrics is not None else {}
     engine, disk = details.get("engine", {}), details.get("disk")
     if engine.get("poisoned"):
@@ -90,14 +106,14 @@ def _process_findings(process: ProcessState) -> Iterator[Finding]:
         yield Finding("warn", f"The disk of {process.name} is nearly full.", f"{disk['free'] / 1e9:.1f} GB are free.")
 
 
-def _cluster_findings(snapshot: Snapshot, metadata_problem: str) -> Iterator[Finding]:
-    states = Counter(shard_states(snapshot).values())
+def _cluster_findings(snapshot: Snapshot, states: Counter[str], metadata_problem: str) -> Iterator[Finding]:
     total = counted(len(snapshot.shards), "shard")
     if states["unavailable"]:
         yield Finding("bad", f"{states['unavailable']:,} of {total} cannot be read or written.")
     if states["under_replicated"]:
-        yield Finding("warn", f"A replica is missing or out of sync in {states['under_replicated']:,} of {total}.")
-    if not any(process.role == "router" for process in snapshot.processes):
+        title = f"A replica is missing or out of sync in {states['under_replicated']:,} of {total}."
+        yield Finding("warn", title, "" if states["unavailable"] else "All shards are available.")
+    if not _has_router(snapshot):
         yield Finding("bad", "No router is running.", "New clients cannot connect.")
     if metadata_problem:
         detail = f"Shards and jobs are shown as last seen. {metadata_problem}"

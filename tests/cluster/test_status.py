@@ -54,7 +54,7 @@ def test_one_stopped_process_is_missed_and_named(world: Hosts, name: str) -> Non
     if name == "router-2":
         done = world.command("cluster", "status", "--router", f"{world.address('router-1')}:{ROUTER_PORT}")
         assert done.returncode == 3
-        assert re.search(r"^The cluster is degraded, as seen by meta-\d at [\d.]+:7401\.$", done.stdout, re.MULTILINE)
+        assert re.match(r"The cluster is degraded, as seen by meta-\d at \S+ All shards are available", done.stdout)
         assert re.search(r"^ *router-2 +router +not answering", done.stdout, re.MULTILINE)
     world.restart(name)
     wait_well(world)

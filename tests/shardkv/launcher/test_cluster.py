@@ -109,7 +109,7 @@ def test_a_cluster_that_lacks_a_part_does_not_serve(world: ClusterWorld, run: Ru
     path.write_text(json.dumps({**file, "processes": [each for each in file["processes"] if each["role"] != role]}))
     try:
         done = run("cluster", "status", "--data-dir", str(world.data_dir))
-        assert (done.code, done.text.splitlines()[0]) == (3, "The cluster is degraded: hash, 16 shards.")
+        assert done.code == 3 and done.text.startswith("The cluster is degraded: hash, 16 shards.")
     finally:
         path.write_text(whole)
 

@@ -31,6 +31,17 @@ def test_a_batch_is_one_request_and_joined_calls_are_several(apart, requests, er
     assert (report.latency.requests, report.operations["get"].rows, report.errors) == (requests, 6, errors)
 
 
+@pytest.mark.parametrize(
+    ("code", "is_error"), [("condition_failed", 0), ("transaction_conflict", 0), ("overloaded", 1)]
+)
+def test_a_conflict_is_counted_by_its_code_but_not_in_the_rate_of_errors(code, is_error):
+    meter = Meter(str)
+    meter.record(Read(1, 0, 0, None, [b"k"]), Refused(1, 0, code, ""), monotonic(), 0)
+    meter._take_sample()
+    report = meter.report(0, {})
+    assert (report.errors, report.history[0].errors_s > 0) == ({code: 1}, is_error)
+
+
 def test_a_flood_of_slow_requests_is_counted_and_sampled_and_watches_are_neither(monkeypatch):
     monkeypatch.setattr("shardkv.transport.meter.monotonic", lambda: 100.0)
     meter = Meter(str)

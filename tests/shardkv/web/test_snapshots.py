@@ -33,19 +33,19 @@ def snapshot(details, *, in_sync=True, down="", change=None, min_isr=1):
 
 
 @pytest.mark.parametrize(
-    ("options", "state", "level"),
+    ("options", "state", "level", "title"),
     [
-        ({}, "healthy", "ok"),
-        ({"in_sync": False}, "under_replicated", "warn"),
-        ({"in_sync": False, "change": ChangeStatus("c", "move", 1, "b")}, "healthy", "ok"),
-        ({"down": "b"}, "under_replicated", "bad"),
-        ({"down": "b", "min_isr": 2}, "unavailable", "bad"),
-        ({"down": "a"}, "unavailable", "bad"),
+        ({}, "healthy", "ok", "Healthy"),
+        ({"in_sync": False}, "under_replicated", "warn", "Degraded: a spare copy is missing"),
+        ({"in_sync": False, "change": ChangeStatus("c", "move", 1, "b")}, "healthy", "ok", "Healthy"),
+        ({"down": "b"}, "under_replicated", "warn", "Degraded: a spare copy is missing"),
+        ({"down": "b", "min_isr": 2}, "unavailable", "bad", "Outage: 1 of 1 shard unavailable"),
+        ({"down": "a"}, "unavailable", "bad", "Outage: 1 of 1 shard unavailable"),
     ],
 )
-def test_the_state_of_a_shard_follows_its_replicas(options, state, level):
+def test_the_state_of_a_shard_follows_its_replicas(options, state, level, title):
     seen = snapshot({}, **options)
-    assert (shard_states(seen), health_of(seen).level) == ({1: state}, level)
+    assert (shard_states(seen), health_of(seen).level, health_of(seen).title) == ({1: state}, level, title)
 
 
 def test_damage_comes_before_a_disk_that_is_nearly_full():

@@ -1,0 +1,52 @@
+"""The first line of `cluster status` tells an outage from a lost spare copy."""
+
+import signal
+
+import pytest
+
+from shardkv.admin import Keyspace, Node, Status
+from shardkv.cli.admin_options import plain
+from shardkv.cli.cluster_status import cluster_text, serves
+from shardkv.control.status import Process
+from tests.worlds.cluster import cluster_world, until
+
+
+@pytest.mark.parametrize(
+    ("complete", "unavailable", "router", "says"),
+    [
+        (16, 0, "serving", "is serving, as seen by m."),
+        (5, 0, "serving", "is degraded, as seen by m. All shards are available, but 11 lack a spare copy."),
+        (5, None, "serving", "is degraded, as seen by m."),
+        (16, 0, "not answering", "is degraded, as seen by m. No router serves, so new clients cannot connect."),
+        (16, 3, "serving", "has an outage, as seen by m: 3 of 20 shards are unavailable."),
+    ],
+)
+def test_the_headline_says_only_what_is_known(complete, unavailable, router, says):
+    keyspaces = [
+        Keyspace("a", "hash", "serving", 16, replicas=3, fully_replicated=complete, unavailable=unavailable and 0),
+        Keyspace("b", "hash", "serving", 4, unavailable=unavailable),
+    ]
+    processes = [Process("m", "meta", "m:1", "serving"), Process("r", "router", "r:1", router)]
+    status = Status("id", 1, [Node("n", "serving", "active")], keyspaces, [], processes=processes, seen_by="m")
+    assert cluster_text({"cluster": plain(status)}).splitlines()[0] == f"The cluster {says}"
+    assert serves({"cluster": plain(status)}) == says.startswith("is serving")
+
+
+@pytest.mark.long
+def test_a_cluster_loses_a_spare_copy_and_then_its_shards(tmp_path, run):
+    def says(text):
+        def headline():
+            return run("cluster", "status", "--data-dir", str(world.data_dir)).lines[0]
+
+        until(lambda: headline() == f"The cluster {text}", timeout_s=60, what=text)
+
+    with cluster_world(tmp_path, "--replicas", "3") as world:
+        world.new_keyspace(shards=4)
+        says("is serving: 2 keyspaces, 20 shards.")
+        try:
+            world.kill("node-1", number=signal.SIGSTOP)
+            says("is degraded: 2 keyspaces, 20 shards. All shards are available, but 20 lack a spare copy.")
+            world.kill("node-2", number=signal.SIGSTOP)
+            says("has an outage: 20 of 20 shards are unavailable.")
+        finally:
+            world.kill("node-1", "node-2", number=signal.SIGCONT)
