@@ -121,7 +121,7 @@ class ClusterState:
         return sorted(name for name in self.topology.nodes if self.accepts_shards(name) and self.is_up(name))
 
     def require_current(self) -> None:
-        """Raise InvalidArgument if a node knows that the metadata is outdated: its next shard ids may be in use."""
+        """Raise InvalidArgument if a node knows that the metadata is outdated: its owners and ids may be wrong."""
         for name, last in sorted(self.last_reports.items()):
             if last.report is not None and last.report.outdated and self.is_up(name):
                 problem = f"The metadata store is outdated, says {name}. {last.report.outdated}"

@@ -83,6 +83,7 @@ def remove_node(
     accept_data_loss: str = "",
     rate_bytes_s: int = 0,
 ) -> MetaTxn:
+    cluster.require_current()
     owned = [shard for shard in cluster.topology.shards.values() if shard.isr == [name] and has_user_data(shard)]
     if force and owned and not accept_data_loss and not cluster.is_up(name):
         raise refusal(
@@ -314,6 +315,7 @@ NEED_REPORTS = frozenset(
     for name in (
         "create_keyspace",
         "set_replicas",
+        "remove_node",
         "recover",
         "accept_clock",
         "restore_begin",

@@ -38,6 +38,7 @@ class Recovered(msgspec.Struct, frozen=True):
 
 def plan_recovery(cluster: ClusterState, lost: Collection[str]) -> list[Recovered]:
     """Return what accepting the loss of these nodes' data would do. Raises InvalidArgument."""
+    cluster.require_current()
     topology = cluster.topology
     doubted = topology.shards.in_doubt.values()
     known = {*topology.nodes, *(name for each in doubted if each.doubt for name in (*each.holders, *each.doubt.nodes))}
@@ -121,16 +122,18 @@ def _continued(
 def _check_reported(cluster: ClusterState, shard: ShardDocument, lost: Collection[str]) -> None:
     """Every other node with a replica must have reported its position, or that it knows the shard and has no copy."""
     revision = cluster.topology.revision_of(f"{SHARDS}{shard.id}")
-    for name in (each for each in next_epoch(shard, "").holders if each not in lost):
-        report = cluster.last_reports[name].report if cluster.is_up(name) else None
-        if report is None:
-            raise refusal(
-                InvalidArgument,
-                f"Node {name} does not answer, and may have the newest remaining copy of shard {shard.id}.",
-                (Step("start", [name]), ". If its data is lost too, "),
-                (Step("recover", sorted([*lost, name]), destroys_only_copy=True), "."),
-            )
-        if shard.id not in report.replication.positions and report.revision < revision:
+    others = [each for each in next_epoch(shard, "").holders if each not in lost]
+    if silent := sorted(name for name in others if not cluster.is_up(name)):
+        who = f"Node {silent[0]} does" if len(silent) == 1 else f"Nodes {', '.join(silent)} do"
+        raise refusal(
+            InvalidArgument,
+            f"{who} not answer, and may have the newest remaining copy of shard {shard.id}.",
+            (Step("start", silent), f". If {'its' if len(silent) == 1 else 'their'} data is lost too, "),
+            (Step("recover", sorted([*lost, *silent]), destroys_only_copy=True), "."),
+        )
+    for name in others:
+        report = cluster.last_reports[name].report
+        if report is None or (shard.id not in report.replication.positions and report.revision < revision):
             problem = f"Node {name} has not reported its copy of shard {shard.id} yet."
             raise refusal(InvalidArgument, problem, Step("retry"), " in a moment.")
 
