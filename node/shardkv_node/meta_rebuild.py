@@ -193,11 +193,17 @@ def _newest(root: Path, nodes: list[_Node]) -> Topology:
             hint="Name the data directory of the cluster. Nodes of versions before this one did not save any.",
         )
     # A node that missed a change may have saved a restored backup that lacks it, at any revision.
+    refuted = _refuted(nodes)
+    saved = [each for each in saved if refuted.isdisjoint(each.shards)] or saved
     newest, *others = sorted(saved, key=lambda one: one.revision)
     for other in others:
         if not lost_change(newest, other):
             newest = other
     return newest
+
+
+def _refuted(nodes: list[_Node]) -> set[int]:
+    return rebuilding.refuted_shards({node.name: node.saved for node in nodes if node.saved is not None})
 
 
 def _rebuilt(newest: Topology, nodes: list[_Node], accepted: set[str], report: Report) -> Topology:
@@ -231,9 +237,9 @@ def _merged(newest: Topology, nodes: list[_Node]) -> Topology:
     another number of ids, according to its first node.
     """
     shards: Documents = {f"{SHARDS}{each.id}": rebuilding.in_doubt(each, newest) for each in newest.shards.values()}
-    topology = _with(newest, shards)
+    topology, refuted = _with(newest, shards), _refuted(nodes)
     for saved in (node.saved for node in nodes if node.saved is not None and node.saved is not newest):
-        parts = rebuilding.news(topology, saved)
+        parts = rebuilding.news(topology, saved, refuted)
         topology = _with(topology, {key: document for part in parts for key, document in part.items()})
     gaps = 1 + sum(name < min(node.name for node in nodes) for name in topology.nodes)
     counters = rebuilding.skipped_ids(topology, gaps, [node.store.term for node in nodes if node.store is not None])
@@ -259,11 +265,13 @@ def _is_usable(node: _Node, topology: Topology) -> bool:
 
 
 def _is_old_copy(node: _Node, topology: Topology) -> bool:
-    """Whether another node has seen a later start of this directory."""
+    """Whether another node has seen a later start of this directory. Refused starts raise its incarnation too."""
     registered = topology.nodes.get(node.name)
     if registered is None or node.store is None:
         return False
-    return registered.store_id == node.store.store_id and registered.incarnation > node.file.incarnation
+    ids, incarnation = node.file.start_ids, node.file.incarnation
+    is_foreign = registered.incarnation > incarnation - len(ids) and registered.start_id not in ("", *ids)
+    return registered.store_id == node.store.store_id and (registered.incarnation > incarnation or is_foreign)
 
 
 def _survey(nodes: list[_Node]) -> Survey:

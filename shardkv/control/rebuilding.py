@@ -12,7 +12,7 @@ exactly once.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import msgspec
 from msgspec.structs import replace
@@ -34,7 +34,7 @@ from shardkv.topology.documents import (
     ShardDocument,
     ShardIdsDocument,
 )
-from shardkv.topology.history import NEWS_COUNTER, REBUILD_COUNTER, history_of, rebuilds
+from shardkv.topology.history import NEWS_COUNTER, REBUILD_COUNTER, has_ended, history_of, rebuilds
 from shardkv.topology.id_ranges import contains, united
 from shardkv.topology.remedies import Step, refusal
 from shardkv.topology.view import Topology
@@ -75,7 +75,23 @@ def skipped_ids(topology: Topology, gaps: int, terms: Iterable[int]) -> Document
     return documents
 
 
-def news(current: Topology, saved: Topology) -> Iterator[Documents]:
+def refuted_shards(saved: Mapping[str, Topology]) -> set[int]:
+    """Return the children of splits and merges that were never served. `saved`: by node.
+
+    Outdated metadata has taken their commit back, and so many of their nodes have gone on with a parent that fewer than
+    `min_isr` remain.
+    """
+
+    def has_gone_on(node: str, child: ShardDocument) -> bool:
+        older = (parent for parent in child.parents if parent < child.id)  # late news adds others
+        parents = map(saved[node].shards.get, older) if node in saved else ()
+        return any(parent is not None and parent.epoch >= child.owned_since for parent in parents)
+
+    children = (shard for topology in saved.values() for shard in topology.shards.with_parents.values())
+    return {each.id for each in children if sum(not has_gone_on(node, each) for node in each.holders) < each.min_isr}
+
+
+def news(current: Topology, saved: Topology, refuted: Collection[int] = ()) -> Iterator[Documents]:
     """Yield what a saved topology adds to rebuilt metadata, in parts that must each be applied as a whole.
 
     The first part has the counters, which must not be applied after the others.
@@ -83,10 +99,10 @@ def news(current: Topology, saved: Topology) -> Iterator[Documents]:
     parts, obsolete = list[Documents](), list[int]()
     for group in _groups(current, saved):
         is_newer = _is_newer(group, current, saved)
-        if is_newer and may_replace(group, saved):
+        if is_newer and may_replace(group, saved) and not any(shard.id in refuted for shard in group.theirs):
             parts.append(_replaced(group, current, saved))
             continue
-        unknown = [shard for shard in group.theirs if _is_unknown(current, shard.id)]
+        unknown = [each for each in group.theirs if each.id not in current.shards and not has_ended(current, each.id)]
         obsolete += [shard.id for shard in unknown if shard.dropped or _has_ended(shard.keyspace, current, saved)]
         parts.append(_passed_over(group, unknown, current, saved) if is_newer or unknown else {})
     return filter(None, [_counters(current, saved, obsolete), *parts])

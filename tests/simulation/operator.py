@@ -89,6 +89,8 @@ class Operator:
         match step.action:
             case "start" | "restart" if any(machine.last_used for machine in present):
                 return partial(self._each, self._start_on_last_directory, present)
+            case "start" if not all(machine.runs or machine.refusal for machine in present):
+                return partial(self._each, self._restart, [machine for machine in present if not machine.runs])
             case "restart" if any(machine.runs for machine in present):
                 return partial(self._each, self._restart, present)
             case "stop" if any(machine.runs for machine in present):

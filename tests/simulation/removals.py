@@ -19,6 +19,7 @@ from shardkv.control import (
 )
 from shardkv.metadata import registration
 from shardkv.topology import history
+from shardkv_node import meta_rebuild
 from shardkv_node.changes import reconciler
 from shardkv_node.changes.change_task import Fencer, SplitMergeTask
 from shardkv_node.changes.reconciler import Reconciler
@@ -211,6 +212,11 @@ REMOVALS = {
         "rebuild_after_a_reverted_primary_began_an_epoch",
         "intact copies do not serve",
         (Chain.data_end.fget, "return next(with_rows, self.applied)", "return self.end"),
+    ),
+    "saved-first": Removal("rebuild_twice_around_a_fence", STUCK, _returns(Reconciler._joins_rewrite, False)),
+    "refuted": Removal("commit_of_a_split_is_taken_back", STUCK, _returns(rebuilding.refuted_shards, "set()")),
+    "own-starts": Removal(
+        "rebuild_from_an_old_copy_that_has_tried_to_start", WRONG, (meta_rebuild._is_old_copy, " or is_foreign", "")
     ),
     "news-first/testimony": Removal("news_is_slower_than_the_report", WRONG, _returns(doubts.has_testified, True)),
     "news-counted": Removal("news_reaches_outdated_metadata", "news hides", (history.rebuilds, "return ", _WITH_NEWS)),

@@ -199,9 +199,8 @@ class Reconciler:
         self._stop_serving(diff, [step for step in steps if isinstance(step, Serve)])
         joined = {step.change.id: step for step in steps if isinstance(step, JoinChange)}
         await self._stop_tasks_except(joined)
-        if any(isinstance(step, Create | Adopt | Salvage | Drop | Unfence) for step in steps) or self._has_new_replicas(
-            diff
-        ):
+        changes_tablets = any(isinstance(step, Create | Adopt | Salvage | Drop | Unfence) for step in steps)
+        if changes_tablets or self._joins_rewrite(joined.values()) or self._has_new_replicas(diff):
             await self._save()
         elif self._has_new_epochs(diff):
             self._save_due.set()
@@ -287,6 +286,10 @@ class Reconciler:
         await self._context.between_groups(partial(self._context.store.incoming.adopt_staging, number, step.label))
         log.info("tablet_adopted label=%s ms=%.1f", step.label.decode(), 1000 * (monotonic() - started))
         failpoint("owner.serve")
+
+    def _joins_rewrite(self, steps: Iterable[JoinChange]) -> bool:
+        """Whether a split or merge begins. A rebuild must skip the epoch of its fence, and the ids of its children."""
+        return any(step.change.children and step.change.id not in self._tasks for step in steps)
 
     def _has_new_replicas(self, diff: TopologyDiff) -> bool:
         """Whether the list of replicas of one of its shards differs from the saved one. A rebuild relies on those."""

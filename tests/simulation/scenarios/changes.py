@@ -1,6 +1,7 @@
 """The moments at which a rule of SHARD_CHANGES.md is all that protects the data. removals.py says which rule."""
 
 import asyncio
+import os
 from contextlib import suppress
 from functools import partial
 
@@ -10,7 +11,7 @@ from shardkv.topology.documents import SHARDS
 from shardkv.topology.history import NEWS_COUNTER
 from tests.simulation import network, scheduler
 from tests.simulation.clients import OTHER, REFUSALS
-from tests.simulation.cluster import ROUTERS, Shape
+from tests.simulation.cluster import ROUTERS, SPARE, Shape
 from tests.simulation.operations import LOCATION, attempt
 from tests.simulation.scheduler import run
 from tests.simulation.story import FOREVER_S, Story, expect
@@ -376,13 +377,20 @@ def news_of_a_split_comes_after_its_keyspace_was_dropped():
 
 
 def news_is_slower_than_the_report():
+    """The owner keeps running through the rebuild, on a machine that is out of reach."""
     story, owner, other = _only_copy(etcd=True)
     run(1.5)
     story.cluster.take_down(other)
     _split(story)
     story.cluster.bring_up(other)
-    _rebuild_without(story, owner)
-    run(2)
+    story.cluster.lose_metadata()
+    machine = story.cluster.machines.pop(owner)
+    os.rename(machine.directory, SPARE / owner)
+    story.cluster.rebuild()
+    os.rename(SPARE / owner, machine.directory)
+    story.cluster.machines[owner] = machine
+    machine.loop.pause()
+    run(0.1)
     store = story.cluster.store
 
     async def txn(compares, puts, *arguments, apply=store.txn, **options):
@@ -391,7 +399,7 @@ def news_is_slower_than_the_report():
         return await apply(compares, puts, *arguments, **options)
 
     store.txn = txn
-    story.faults.heal()
+    machine.loop.resume()
     run(LATE_S + 3)
     return story
 
@@ -413,4 +421,55 @@ def absent_node_has_seen_later_epochs():
     _rebuild_without(story, owner)
     run(7)
     story.operations.recover([owner])
+    return story
+
+
+def rebuild_twice_around_a_fence():
+    story, _, _ = _only_copy()
+    story.clients.stop()
+    story.cluster.rebuild()
+    run(0.3)
+    story.operate_until("owner.commit", lambda name: story.cluster.lose_metadata(), "split_shard")
+    story.cluster.rebuild()
+    return story
+
+
+def rebuild_from_an_old_copy_that_has_tried_to_start():
+    story, owner, _ = _only_copy()
+    story.faults.revert_disk(owner, 3)
+    story.faults.kill(owner, 0.1)
+    story.write_everywhere()
+    run(5)
+    story.cluster.rebuild()
+    run(2)
+    return story
+
+
+def commit_of_a_split_is_taken_back():
+    """Only one replica has seen it. The others abort the split in the outdated metadata, and take writes."""
+    story = Story(Shape(shards=1), attempts_max=1)
+    story.write_everywhere()
+    story.clients.stop()
+    *others, witness = story.replicas_of_first_shard()
+    snapshots = []
+
+    def miss_the_commit(name):
+        snapshots.append(story.cluster.save_directory("meta"))
+        _cut_from_metadata(story, *others)
+
+    story.faults.ambush(["owner.commit"], miss_the_commit)
+    story.admin.split_shard(1)
+    story.wait(lambda: 1 not in story.cluster.topology.shards)
+    run(0.5)
+    for name in story.cluster.nodes:
+        story.cluster.take_down(name)
+    story.cluster.replace_directory("meta", snapshots[0])
+    story.faults.heal()
+    story.cluster.start("meta")
+    for name in others:
+        story.cluster.bring_up(name)
+    run(4)
+    story.write_everywhere()
+    run(1.5)
+    story.cluster.bring_up(witness)
     return story

@@ -217,3 +217,16 @@ def news_reaches_outdated_metadata():
     run(4)
     expect(any(node.outdated for node in story.admin.nodes()), "The news hides that the metadata is outdated.")
     return story
+
+
+def outdated_metadata_removes_no_node():
+    story = Story(Shape(nodes=2, replicas=1, shards=1))
+    story.write_everywhere()
+    snapshot = story.cluster.save_directory("meta")
+    [target] = {*story.cluster.nodes} - {*story.replicas_of_first_shard()}
+    story.admin.wait_job(story.admin.move_shard(1, target).id, timeout=20)
+    story.cluster.replace_directory("meta", snapshot)
+    story.cluster.start("meta")
+    run(2)
+    expect(story.operate("remove_node", target), "The node with the only copy is removed as an empty one.")
+    return story

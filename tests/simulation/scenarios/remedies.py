@@ -1,7 +1,9 @@
 """A command or an advice for a bad day meets a second fault."""
 
+from shardkv.admin import Step, advice_of
 from tests.simulation.clients import OTHER
 from tests.simulation.cluster import Shape
+from tests.simulation.operations import attempt
 from tests.simulation.scheduler import rng, run
 from tests.simulation.story import FOREVER_S, Story, expect
 
@@ -185,4 +187,17 @@ def clock_is_ahead_on_a_node_with_an_only_copy():
     story.write_everywhere(OTHER)
     story.cluster.machines["node-1"].clock.offset_s = 3600
     run(5)
+    return story
+
+
+def recover_names_all_silent_nodes_at_once():
+    story = Story(Shape(nodes=5, replicas=5, shards=1))
+    story.write_everywhere()
+    *members, fourth, fifth = story.replicas_of_first_shard()
+    story.faults.kill(fourth, FOREVER_S), story.faults.kill(fifth, FOREVER_S)
+    story.wait(lambda: len(story.cluster.topology.shards[1].isr) == 3)
+    for name in members:
+        story.faults.lose_disk(name, FOREVER_S)
+    steps = advice_of(attempt(story.admin.recover, members)).steps
+    expect(steps[0] == Step("start", sorted([fourth, fifth])), f"The advice is {steps}.")
     return story
