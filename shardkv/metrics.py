@@ -42,6 +42,7 @@ CAUSES = {
     "network": "network",
     "sync": "disk sync",
     "stall": "write stall",
+    "lock": "waiting for a lock",
     "commit": "commit",
     "replicas": "waiting for replicas",
     "node": "waiting for node",

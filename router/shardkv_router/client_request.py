@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 import msgspec
 
-from shardkv.errors import FINAL_REFUSALS, BatchTooLarge, OutcomeUnknown, ShardKVError
+from shardkv.errors import FINAL_REFUSALS, BatchTooLarge, OutcomeUnknown, ShardKVError, ShardUnavailable
 from shardkv.limits import Limits
 from shardkv.transport.channel import Channel
 from shardkv.wire.frames import Read, Reply, Rows, Values, Written, error_of, problem
@@ -49,6 +49,8 @@ class ClientRequest(msgspec.Struct, eq=False):
     _received_at: float
     wait: Wait | None = None
     """Set when the first row starts to wait for its shard."""
+    obstacle: ShardUnavailable | None = None
+    """Why its last rows were refused, if their own shard is not the reason: a lock, or another shard of a commit."""
     done: bool = False
     resent: bool = False
     """Whether rows were retried, or failed while in flight. Such rows may get a second answer."""

@@ -23,6 +23,7 @@ from shardkv.errors import (
     OutcomeUnknown,
     ProtocolError,
     ShardKVError,
+    ShardUnavailable,
     UnknownKeyspace,
     from_wire,
 )
@@ -33,6 +34,7 @@ from shardkv.transport.admission import overloaded
 from shardkv.transport.channel import Channel
 from shardkv.wire.frames import Read, Rows, Values, Write, Written, route_of, shard_of
 from shardkv.wire.rows import join, join_key
+from shardkv.wire.transactions import is_commit
 from shardkv_router.client_request import ClientRequest, NodeRequest, RowSlice
 from shardkv_router.combining import CombinedRequest
 from shardkv_router.node_calls import NodeCalls, NodeLinks, timeout_error, with_shard
@@ -205,6 +207,7 @@ class Forwarder:
             return
         row_slice = request, places
         self._links.note_refusal(error)
+        request.obstacle = _obstacle_in(error)
         retry = when_to_retry(error, repeatable=request.repeatable, may_park=request.may_park)
         if retry is Retry.NEVER:
             self._fail(row_slice, error)
@@ -291,7 +294,8 @@ class Forwarder:
             self._fail(row_slice, draining_error())
             return
         for shard, places in self._by_shard(row_slice):
-            self._fail((request, places), self._links.unavailable(shard))
+            obstacle = request.obstacle if self._links.usable(shard.node) else None
+            self._fail((request, places), obstacle or self._links.unavailable(shard))
 
     def _by_shard(self, row_slice: RowSlice) -> list[tuple[ShardDocument, list[int]]]:
         """Group the open rows by their current shard."""
@@ -302,8 +306,9 @@ class Forwarder:
         except UnknownKeyspace as error:
             self._fail(row_slice, error)
             return []
+        has_home = isinstance(request.rows, Write) and is_commit(request.rows)
         for place in request.open_places(places):
-            found[view.position(request.rows.keys[place])].append(place)
+            found[view.position(request.rows.keys[0 if has_home else place])].append(place)
         return [(view.shards[position], at) for position, at in found.items()]
 
     # Deadlines
@@ -342,6 +347,13 @@ class Forwarder:
         self.awaited += [row_slice for row_slice, _ in self._parked]
         if self._parked or self.in_flight:
             self._schedule_check()
+
+
+def _obstacle_in(error: ShardKVError) -> ShardUnavailable | None:
+    """Return the error for the client, if a shard that is served has refused rows because of a transaction."""
+    if error.detail.get("transaction"):
+        return ShardUnavailable(error.message, detail=error.detail, hint=error.hint)
+    return None
 
 
 def _bytes_of(rows: Rows) -> int:

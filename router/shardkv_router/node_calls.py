@@ -276,6 +276,10 @@ class NodeCalls:
             del self._in_flight[reply_future]
             peer.forget(request_id)
 
+    def new_wait(self, answer_by: float | None) -> Wait:
+        """Start the time for which a call may wait for its shards."""
+        return Wait(self._loop.time(), self._options.park_ms, answer_by)
+
     async def pause(self, wait: Wait) -> bool:
         """Wait for the next retry, or until `wake` is called. Returns False if there is no time for a retry."""
         if self._changed.done():

@@ -19,7 +19,7 @@ from shardkv.topology.view import KeyspaceView, Topology
 from shardkv.transport.loop import Tasks
 from shardkv.transport.server import Handler, handler_of, reply_with, unknown_operation
 from shardkv.transport.server_connection import Incoming, ServerConnection
-from shardkv.wire.checks import check_range, check_read, check_write
+from shardkv.wire.checks import PUT, check_range, check_read, check_write
 from shardkv.wire.features import TRANSACTIONS
 from shardkv.wire.frames import Call, Read, Request, Write
 from shardkv.wire.messages import (
@@ -33,6 +33,8 @@ from shardkv.wire.messages import (
     raw,
 )
 from shardkv.wire.snapshot import InSnapshot, OpenSnapshot
+from shardkv.wire.transactions import ClaimRequest, Release, check_claim, check_commit, is_commit
+from shardkv_router.claims import Claims
 from shardkv_router.client_request import ClientRequest, RowSlice
 from shardkv_router.combining import Combiner, is_plain
 from shardkv_router.forwarding import Forwarder
@@ -70,6 +72,7 @@ class RouterService:
         self._cluster_status = cluster_status
         self._call_meta = call_meta
         self._ranges = Ranges(forwarder.calls)
+        self._claims = Claims(forwarder.calls)
         self._combiner = Combiner(limits)
         self._handlers: dict[Op, Handler] = {
             Op.SCAN: self._scan,
@@ -77,6 +80,8 @@ class RouterService:
             Op.DELETE_RANGE: self._delete_range,
             Op.OPEN_SNAPSHOT: self._open_snapshot,
             Op.IN_SNAPSHOT: self._in_snapshot,
+            Op.CLAIM: self._claim,
+            Op.RELEASE: self._release,
             Op.STATUS: self._status,
             Op.ROUTES: self._routes,
             Op.META_ADMIN: self._admin,
@@ -106,7 +111,11 @@ class RouterService:
                     check_read(request, self._limits)
                     self.counts["read"] += 1
                 elif isinstance(request, Write):
-                    check_write(request, self._limits)
+                    if request.kinds != PUT and is_commit(request):
+                        self.features.require(TRANSACTIONS)
+                        check_commit(request, self._limits)
+                    else:
+                        check_write(request, self._limits)
                     self.counts["write"] += 1
                 else:
                     handler_of(request.op, self._handlers, self.counts)(connection, request, deadline)
@@ -186,6 +195,17 @@ class RouterService:
         keyspace, args = self._keyspace_name(connection, request), InSnapshot.decode(request.payload.copy())
         answer = self._snapshots.answer(keyspace, args, deadline, lambda: connection.closed)
         self._reply_with(connection, request.id, answer)
+
+    def _claim(self, connection: ServerConnection, request: Call, deadline: float | None) -> None:
+        view = self._view_getter(connection, request)
+        self.features.require(TRANSACTIONS)
+        claim = ClaimRequest.decode(request.payload)
+        check_claim(claim, self._limits)
+        self._reply_with(connection, request.id, self._claims.claim(view, claim, deadline, lambda: connection.closed))
+
+    def _release(self, connection: ServerConnection, request: Call, deadline: float | None) -> None:
+        view = self._view_getter(connection, request)
+        self._reply_with(connection, request.id, self._claims.release(view(), Release.decode(request.payload)))
 
     def _status(self, connection: ServerConnection, request: Call, deadline: float | None) -> None:
         self._reply_with(connection, request.id, self._cluster_status())

@@ -93,6 +93,14 @@ class KeyspaceView:
         """Return the shard of `key`. Requires at least one shard."""
         return self.shards[bisect_right(self._starts, self.token_of(key)) - 1]
 
+    def shard_at(self, token: TopologyBound) -> ShardDocument:
+        """Return the shard of a token. Requires at least one shard."""
+        return self.shards[bisect_right(self.later_starts, token)]
+
+    def position_of(self, shard: ShardDocument) -> int:
+        """Return the position of one of `shards`."""
+        return bisect_right(self.later_starts, shard.start)
+
     def position(self, key: bytes) -> int:
         """Return the position of the shard of `key` in `shards`. Requires at least one shard."""
         return bisect_right(self.later_starts, self.token_of(key))

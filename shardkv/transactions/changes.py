@@ -47,7 +47,7 @@ def applied(key: bytes, row: StoredRow, change: Change) -> StoredRow:
     ttl_ms = change.ttl_ms
     if ttl_ms <= KEEP_TTL:
         ttl_ms = KEEP_TTL - ttl_ms if row.value is None else row.ttl_ms
-    return StoredRow(_sum(key, b"0" if row.value is None else row.value, change.value), UNCOMMITTED, ttl_ms)
+    return StoredRow(sum_of(key, b"0" if row.value is None else row.value, change.value), UNCOMMITTED, ttl_ms)
 
 
 def combined(key: bytes, earlier: Change | None, later: Change) -> Change:
@@ -56,12 +56,13 @@ def combined(key: bytes, earlier: Change | None, later: Change) -> Change:
         return later
     if earlier.kind == INCR:
         ttl_ms = earlier.ttl_ms if later.ttl_ms <= KEEP_TTL else later.ttl_ms
-        return Change(INCR, _sum(key, earlier.value, later.value), ttl_ms)
+        return Change(INCR, sum_of(key, earlier.value, later.value), ttl_ms)
     value, _, ttl_ms = applied(key, applied(key, ABSENT, earlier), later)
     return Change(PUT, value or b"", ttl_ms)
 
 
-def _sum(key: bytes, text: bytes, amount: bytes) -> bytes:
+def sum_of(key: bytes, text: bytes, amount: bytes) -> bytes:
+    """Add an amount to the value of a key. Raises InvalidNumber."""
     number = parse_number(text)
     if number is None:
         raise InvalidNumber(

@@ -66,6 +66,10 @@ class ClaimRequest(Message):
     shards: Annotated[list[tuple[int, int]], Bounded] | None = None
     """To a node: (shard, epoch) pairs, in token order."""
 
+    def part(self) -> Part:
+        """Return its keys and ranges as a part without values."""
+        return Part(0, self.keys, self.expected, self.ranges, self.exclusive)
+
 
 class Claimed(Message):
     tickets: Annotated[list[tuple[int, _Id]], Bounded]
@@ -91,6 +95,10 @@ class Part(Message):
     kinds: Numbers = []
     values: Column = []
     ttl_ms: Numbers = []
+
+    def is_consistent(self) -> bool:
+        lengths = {len(self.keys), len(self.kinds), len(self.values), len(self.ttl_ms)}
+        return len(lengths) == 1 and len(self.read_keys) == len(self.expected)
 
 
 class Prepare(Message):

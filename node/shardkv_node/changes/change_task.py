@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from time import monotonic
@@ -170,6 +170,7 @@ class SplitMergeTask(ChangeTask):
         """Stop the task, and let the engine accept writes to the parents again. Their durable fences stay."""
         self._fencer.close()
         await super().stop()
+        self._context.transactions.resume(self.step.shards)
         if self._rewriting is not None:
             self._rewriting.cancel()
         for parent in self._parents:
@@ -214,36 +215,44 @@ class SplitMergeTask(ChangeTask):
 
     async def _fence(self) -> None:
         self.progress.phase = "fence"
+        await self._context.transactions.drain(self.step.shards)
         await self._fencer.fence(self.step.shards, self.step.epochs)
 
     # Split by token, and merge
 
     async def _rewrite(self) -> None:
-        await self._wait_rewritten(await self._begin_rewrite(waits=False))
-        failpoint("owner.staged")
+        await self._rewrite_after(partial(self._context.transactions.drain, self.step.shards))
         await self._fence()
 
-    async def _begin_rewrite(self, *, waits: bool) -> TabletRewrite:
+    async def _rewrite_after(self, last_rows: Callable[[], Awaitable[None]]) -> None:
+        """Rewrite the parents. Before the engine rejects their writes for the last part, wait for `last_rows`."""
         if isinstance(self._boundary(), bytes):
             await self._flush()
-        start = partial(self._start_rewrite, waits=waits)
-        return await self._context.between_groups(start, unless=lambda: self._stopped)
+        rewriting = await self._context.between_groups(self._start_rewrite, unless=lambda: self._stopped)
+        while not rewriting.prepared and rewriting.outcome is None:
+            await asyncio.sleep(STORE_POLL_INTERVAL_S)
+        if rewriting.outcome is None:
+            await last_rows()
+            rewriting.waits = False
+            self._context.store.splitter.advance()
+        await self._wait_rewritten(rewriting)
+        failpoint("owner.staged")
 
     def _boundary(self) -> TopologyBound:
         """The first key or token of the upper shard."""
         at = self.step.change.at
         return self._context.views.newest.shards[self.step.shards[1]].start if at is None else at
 
-    def _start_rewrite(self, *, waits: bool) -> TabletRewrite:
+    def _start_rewrite(self) -> TabletRewrite:
         """Records the rewrite itself, since `stop` may come before the task resumes."""
         splitter, boundary = self._context.store.splitter, self._boundary()
         if self.step.change.kind == "merge":
             left, right = self._parents
-            self._rewriting = splitter.merge(left, right, boundary, self._labels[0], waits=waits)
+            self._rewriting = splitter.merge(left, right, boundary, self._labels[0], waits=True)
         else:
             (parent,), (lower, upper) = self._parents, self._labels
             assert isinstance(boundary, int)
-            self._rewriting = splitter.split_at_token(parent, boundary, (lower, upper), keep_whole=True, waits=waits)
+            self._rewriting = splitter.split_at_token(parent, boundary, (lower, upper), keep_whole=True, waits=True)
         return self._rewriting
 
     async def _wait_rewritten(self, rewriting: TabletRewrite) -> None:

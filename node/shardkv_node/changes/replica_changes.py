@@ -23,7 +23,7 @@ from shardkv.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError, Shard
 from shardkv.topology.documents import ShardDocument
 from shardkv.wire.frames import Message
 from shardkv.wire.messages import Name, Op
-from shardkv_node.changes.change_task import STORE_POLL_INTERVAL_S, ChangeTask, SplitMergeTask
+from shardkv_node.changes.change_task import ChangeTask, SplitMergeTask
 from shardkv_node.engine.rows.columns import SEQNO_MAX
 from shardkv_node.replication.core.state import LocalReplica
 from shardkv_node.replication.log.chain import Chain
@@ -241,15 +241,7 @@ class ReplicaSplitMerge(ReplicaChange, SplitMergeTask):
             await self._send_commit(ready)
 
     async def _rewrite(self) -> None:
-        rewriting = await self._begin_rewrite(waits=True)
-        while not rewriting.prepared and rewriting.outcome is None:
-            await asyncio.sleep(STORE_POLL_INTERVAL_S)
-        if rewriting.outcome is None:
-            await self._fence()
-            rewriting.waits = False
-            self._context.store.splitter.advance()
-        await self._wait_rewritten(rewriting)
-        failpoint("owner.staged")
+        await self._rewrite_after(self._fence)
 
     async def _fence(self) -> None:
         """Wait until the parents have their last rows."""
@@ -257,6 +249,7 @@ class ReplicaSplitMerge(ReplicaChange, SplitMergeTask):
         if self.step.role == "owner":
             while not {self._name, *await self._ready_members([])}.issuperset(self._members()):
                 await asyncio.sleep(ASK_INTERVAL_S)
+            await self._context.transactions.drain(self.step.shards)
             self._final.set_result(await self._hold())
             self._asking = asyncio.ensure_future(self._ready_members(self._final.result()))
         positions, chains = await self._final, self._chains()

@@ -23,6 +23,8 @@ from shardkv_node.write_queue import complete
 
 WAIT_S = 1.5
 """How long a plain request or a commit waits for claims."""
+ANSWER_MARGIN_S = 0.15
+"""It stops waiting this long before its deadline, so that the router can report a refusal, not an unknown outcome."""
 WAITS_KEPT = 256
 
 Writes = WriteRequest | PlainWrites
@@ -213,7 +215,7 @@ class ClaimTable:
 
     def _divert(self, write: WriteRequest, claim: Claim) -> None:
         started, done = monotonic(), write.done
-        timer = self._loop.call_later(WAIT_S, self.refuse, claim)
+        timer = self._loop.call_later(self.wait_s(write.deadline), self.refuse, claim)
 
         def on_done(write: WriteRequest) -> None:
             self.release(claim)
@@ -234,9 +236,16 @@ class ClaimTable:
 
     # Plain reads
 
-    def new_wait(self) -> LockWait:
+    def new_wait(self, deadline: float | None = None) -> LockWait:
         """Start the wait of a read. It ignores most locks that are granted from now on."""
-        return LockWait(self)
+        return LockWait(self, self.wait_s(deadline))
+
+    def wait_s(self, deadline: float | None) -> float:
+        """Return how long a request with this deadline may wait for claims."""
+        if deadline is None:
+            return WAIT_S
+        left_s = deadline - self._loop.time()
+        return min(WAIT_S, max(left_s - ANSWER_MARGIN_S, left_s / 10))
 
     def note_wait(self, tablet: int, started: float) -> None:
         self._waits.append((tablet, (started, monotonic())))
@@ -255,10 +264,10 @@ class ClaimTable:
 class LockWait:
     """The wait of one read, scan or count for exclusive locks on what it covers (T5)."""
 
-    def __init__(self, table: ClaimTable) -> None:
+    def __init__(self, table: ClaimTable, wait_s: float) -> None:
         self._table = table
         self._since = table.grants
-        self._left_s = WAIT_S
+        self._left_s = wait_s
 
     @property
     def is_over(self) -> bool:
@@ -338,7 +347,7 @@ def _claims_of(writes: Sequence[Writes]) -> dict[int, Claim]:
 def still_locked() -> ShardFenced:
     """Return the error for a plain request that has waited too long. All releases retry it."""
     message = "A transaction holds a lock on one of the keys."
-    return ShardFenced(message, detail={"locked": True}, hint="Retry; it ends when all its shards are available.")
+    return ShardFenced(message, detail={"transaction": True}, hint="Retry; it ends when all its shards are available.")
 
 
 def conflict_of(claim: Claim) -> TransactionConflict:

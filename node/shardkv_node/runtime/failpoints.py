@@ -29,6 +29,17 @@ A split or merge. With replicas, every member passes `owner.staged`, and the ste
     owner.drop          before a parent's tablet is dropped
     owner.unfence       before the fence is removed
 
+A commit, in order. `home` is the primary of its home key, `part` that of another shard. A transaction within one shard
+passes only the first step.
+
+    home.locked         the home has locked and checked its part
+    part.prepared       the part is stored, its ticket not sent
+    home.prepared       the home has all tickets, and has written nothing
+    home.committed      the commit record is stored; neither FINISH nor the reply is sent
+    part.finished       the part is applied, the answer not sent
+    home.finished       all shards have answered FINISH; the record is still stored
+    home.forgotten      the record is deleted
+
 A backup passes `backup.pinned`, `backup.resumed`, `backup.dump` and `backup.table`. A restore passes `restore.write`,
 `restore.fetched` and `restore.installed`.
 """

@@ -1,0 +1,226 @@
+"""`Parts`: a shard's side of the transactions whose home is another shard: PREPARE, FINISH, and asking the home.
+
+Invariant: a stored part is locked, in every period (T7). It leaves only by FINISH, or when its home has said that the
+attempt can no longer commit (T13).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Sequence
+from functools import partial
+from itertools import compress
+from time import monotonic
+
+from shardkv.errors import OutcomeUnknown, ShardKVError
+from shardkv.limits import MIB
+from shardkv.topology.bounds import own_rows
+from shardkv.transport.admission import overloaded
+from shardkv.transport.loop import Tasks
+from shardkv.wire.checks import PUT
+from shardkv.wire.frames import encode, route_of
+from shardkv.wire.messages import Op
+from shardkv.wire.rows import mask_of
+from shardkv.wire.transactions import Ask, Finish, Prepare, Prepared
+from shardkv_node.claims.queue import Claim, Purpose
+from shardkv_node.engine.writes.hidden_keys import PART, slot_key
+from shardkv_node.engine.writes.write_request import WriteRequest
+from shardkv_node.ownership import Period
+from shardkv_node.runtime.failpoints import failpoint
+from shardkv_node.runtime.node_context import NodeContext
+from shardkv_node.transactions.locking import LockedPart, Locker, write_of
+from shardkv_node.transactions.peers import Peers
+from shardkv_node.transactions.shards import HeldPart, Outcome, Shards, ShardState
+from shardkv_node.transactions.stored import PartRows, StoredPart
+
+TICKET_BYTES = 8
+STORED_BYTES_MAX = 64 * MIB
+"""Limit for the parts of a node, so that the reserve of a full disk has room to apply them (T12)."""
+ASK_AFTER_S = 0.5
+ASK_INTERVAL_S = 0.25
+
+
+class Parts:
+    """The parts that one node holds."""
+
+    def __init__(self, context: NodeContext, shards: Shards, locker: Locker, peers: Peers, tasks: Tasks) -> None:
+        self._context = context
+        self._claims = context.committer.claims
+        self._shards = shards
+        self._locker = locker
+        self._peers = peers
+        self._tasks = tasks
+        self._bytes = 0
+        self._timer: asyncio.TimerHandle | None = None
+
+    def restore(self, state: ShardState) -> None:
+        """Lock the parts that were stored when a period began (T7)."""
+        for slot, stored in state.slots.parts.items():
+            stored.changes = self._own_changes(state.period, stored.changes)
+            exclusive = {*stored.changes.keys, *stored.expiring}
+            lock = Claim(Purpose.LOCK, state.period.tablet, {*stored.shared}, exclusive, stored.ranges)
+            lock.has_ttl = bool(stored.expiring)
+            self._claims.restore(lock)
+            self._hold(state, HeldPart(stored, slot, len(encode(stored)), lock))
+
+    def _own_changes(self, period: Period, changes: PartRows) -> PartRows:
+        """Omit the keys of other shards. `cluster recover` can make a shard out of a tablet of its parent."""
+        shard = self._context.views.newest.shards.get(period.shard)
+        own = own_rows([shard], [changes.keys]).get(0) if changes.keys else None
+        if own is None:
+            return changes
+        mask = mask_of(own, len(changes.keys))
+        keys, values = [*compress(changes.keys, mask)], [*compress(changes.values, mask)]
+        return PartRows(keys, bytes(compress(changes.kinds, mask)), values, [*compress(changes.ttl_ms, mask)])
+
+    # PREPARE
+
+    async def prepare(self, request: Prepare) -> Prepared:
+        """Lock, check and store all parts of a request. If one is refused, none is stored."""
+        periods = [self._context.ownership.period_at(part.route) for part in request.parts]
+        locked: list[LockedPart] = []
+        try:
+            for period, part in zip(periods, request.parts, strict=True):
+                locked.append(await self._locker.lock_to_commit(period, part, request.owner))
+            for each in locked:
+                if each.bad_sum is not None:
+                    raise each.bad_sum
+            tickets, outcomes = [], []
+            while locked:
+                tickets.append(ticket := os.urandom(TICKET_BYTES))
+                outcomes.append(self._store(request, locked[0], ticket))
+                del locked[0]
+        finally:
+            for each in locked:
+                self._claims.release(each.lock)
+        await _all_applied(outcomes)
+        failpoint("part.prepared")
+        return Prepared(tickets)
+
+    def _store(self, request: Prepare, locked: LockedPart, ticket: bytes) -> Outcome:
+        """Write a part. From now on, its lock lasts as long as it does."""
+        lock, state = locked.lock, self._shards.state_of(locked.period)
+        shared, expiring = sorted(lock.shared - lock.exclusive), [*locked.expiring]
+        stored = StoredPart(ticket, request.attempt, request.home_key, shared, [*lock.ranges], expiring, locked.changes)
+        slot, rows = state.slots.take(PART, stored)
+        size = len(rows[slot_key(PART, slot)] or b"")
+        if self._bytes and self._bytes + size > STORED_BYTES_MAX:
+            state.slots.free(PART, slot)
+            message = f"This node holds {self._bytes} bytes of unfinished transactions."
+            raise overloaded(message, retry_after_s=ASK_INTERVAL_S)
+        self._hold(state, part := HeldPart(stored, slot, size, lock))
+
+        def on_stored(outcome: Outcome) -> None:
+            if outcome.cancelled() or isinstance(outcome.result(), OutcomeUnknown):
+                return
+            if outcome.result() is None:
+                state.slots.note_stored(rows)
+            else:
+                self._drop(state, part)
+
+        outcome = self._shards.submit(state.period, WriteRequest(lock.tablet, [], PUT, [], hidden=rows, sync=True))
+        outcome.add_done_callback(on_stored)
+        return outcome
+
+    def _hold(self, state: ShardState, part: HeldPart) -> None:
+        state.parts[part.stored.ticket] = part
+        self._bytes += part.size
+        part.lock.on_end.append(partial(self._count_out, part.size))
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(ASK_INTERVAL_S, self._ask_about_old_parts)
+
+    def _count_out(self, size: int) -> None:
+        self._bytes -= size
+
+    def _drop(self, state: ShardState, part: HeldPart) -> None:
+        if state.parts.pop(part.stored.ticket, None) is not None:
+            state.slots.free(PART, part.slot)
+            self._claims.release(part.lock)
+
+    # FINISH
+
+    async def finish(self, request: Finish) -> None:
+        """Apply or discard parts. If this raises an error, some of them may be left."""
+        outcomes, absent, refusal = list[Outcome](), list[Period](), None
+        for route, ticket in request.tickets:
+            try:
+                period = self._context.ownership.period_at(route)
+                state = self._shards.states.get(period)
+                parts = [] if state is None else _parts_of(state, request.attempt, ticket)
+                if state is not None:
+                    outcomes += [self._end(state, part, applies=ticket is not None) for part in parts]
+                if ticket is not None and not parts:
+                    absent.append(period)
+            except ShardKVError as error:
+                refusal = error
+        if absent:
+            await self._shards.confirm(absent)
+        await _all_applied(outcomes)
+        if refusal is not None:
+            raise refusal
+        if outcomes and request.tickets[0][1] is not None:
+            failpoint("part.finished")
+
+    def _end(self, state: ShardState, part: HeldPart, *, applies: bool) -> Outcome:
+        """Delete a part, with or without applying it, unless that is in progress."""
+        if part.ending is not None:
+            return part.ending
+        changes = part.stored.changes if applies else PartRows([], b"", [], [])
+        write = write_of(self._context.store, state.period.tablet, changes)
+        write.hidden, write.sync, write.uses_reserve = {slot_key(PART, part.slot): None}, bool(write.keys), True
+        part.ending, part.lock.is_ending = self._shards.submit(state.period, write), True
+
+        def on_ended(outcome: Outcome) -> None:
+            if outcome.cancelled() or isinstance(outcome.result(), OutcomeUnknown):
+                return
+            if outcome.result() is None:
+                self._drop(state, part)
+            else:
+                part.ending, part.lock.is_ending = None, False
+                self._claims.note_change(part.lock.tablet)
+
+        part.ending.add_done_callback(on_ended)
+        return part.ending
+
+    # ASK
+
+    def _ask_about_old_parts(self) -> None:
+        oldest, has_parts = monotonic() - ASK_AFTER_S, False
+        for state in self._shards.states.values():
+            for part in state.parts.values():
+                has_parts = True
+                if part.lock.granted_at <= oldest and not part.is_asking and part.ending is None:
+                    part.is_asking = True
+                    self._tasks.start(self._ask(state, part))
+        loop = asyncio.get_running_loop()
+        self._timer = loop.call_later(ASK_INTERVAL_S, self._ask_about_old_parts) if has_parts else None
+
+    async def _ask(self, state: ShardState, part: HeldPart) -> None:
+        try:
+            token = self._shards.view_of(state.period).token_of(part.stored.home_key)
+            home = self._shards.shard_at(state.period, token)
+            request = Ask(route_of(home.id, home.epoch), part.stored.attempt)
+            if await self._peers.call(home.node, Op.ASK, request) is False and part.stored.ticket in state.parts:
+                self._end(state, part, applies=False)
+        except ShardKVError:
+            pass  # it asks again
+        finally:
+            part.is_asking = False
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+
+def _parts_of(state: ShardState, attempt: bytes, ticket: bytes | None) -> list[HeldPart]:
+    """Return the part with a ticket (T11), or without one, all parts of an attempt."""
+    if ticket is None:
+        return [part for part in state.parts.values() if part.stored.attempt == attempt]
+    return [state.parts[ticket]] if ticket in state.parts else []
+
+
+async def _all_applied(outcomes: Sequence[Outcome]) -> None:
+    for outcome in outcomes:
+        if (error := await outcome) is not None:
+            raise error

@@ -1,0 +1,125 @@
+"""`TransactionService`: the requests of transactions to one node."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable
+from time import monotonic
+from typing import Any
+
+from shardkv.errors import InvalidArgument, ShardKVError
+from shardkv.metrics import Span
+from shardkv.transport.loop import Tasks
+from shardkv.transport.server import Handler, internal_error
+from shardkv.transport.server_connection import ServerConnection
+from shardkv.wire.features import TRANSACTIONS
+from shardkv.wire.frames import Answer, Call, Message, Write, Written
+from shardkv.wire.messages import Op
+from shardkv.wire.transactions import Ask, ClaimRequest, Finish, Prepare, Release, check_claim, check_commit
+from shardkv_node.ownership import Period
+from shardkv_node.replication.links import peer_name
+from shardkv_node.runtime.node_context import NodeContext
+from shardkv_node.transactions.home import Home
+from shardkv_node.transactions.leased_claims import LeasedClaims
+from shardkv_node.transactions.locking import Locker
+from shardkv_node.transactions.parts import Parts
+from shardkv_node.transactions.peers import Peers
+from shardkv_node.transactions.shards import Shards
+from shardkv_node.transactions.stored import has_slots
+
+log = logging.getLogger(__name__)
+
+_OF_PEERS: dict[Op, type[Message]] = {Op.PREPARE: Prepare, Op.FINISH: Finish, Op.ASK: Ask}
+
+
+class TransactionService:
+    """The transactions of a node. Create it before the node serves a shard. It has no timer while there are none."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+        self._tasks = tasks = Tasks()
+        self._shards = context.transactions = shards = Shards(context)
+        self.peers = peers = Peers(context)
+        locker = Locker(context, shards)
+        self._home = Home(context, shards, locker, peers, tasks)
+        self._parts = Parts(context, shards, locker, peers, tasks)
+        self._leased = LeasedClaims(context, shards, locker)
+        self.on_gone = self._leased.on_gone
+        peers.local = {Op.PREPARE: self._parts.prepare, Op.FINISH: self._parts.finish, Op.ASK: self._home.answer}
+        self.handlers: dict[Op, Handler] = {
+            Op.CLAIM: self._on_claim,
+            Op.RELEASE: self._on_release,
+            **dict.fromkeys(peers.local, self._on_call_of_peer),
+        }
+        context.ownership.on_begin.append(self._restore)
+
+    def _restore(self, period: Period) -> None:
+        """Load the parts and records of a shard before it is served (T7). Raises StorageError."""
+        try:
+            if has_slots(self._context.store.tablets.find(period.tablet)):
+                state = self._shards.state_of(period)
+                self._parts.restore(state)
+                self._home.restore(state)
+        except ShardKVError as error:
+            self._context.store.scrub.report(error)
+            raise
+
+    def commit(self, connection: ServerConnection, frame: Write, deadline: float | None) -> None:
+        """Start to commit a transaction. Raises the errors that are known at once."""
+        self._context.features.require(TRANSACTIONS)
+        whole = check_commit(frame, self._context.limits)
+        assert frame.routes is not None
+        period = self._context.ownership.period_at(frame.routes[0])
+        self._context.ownership.count(frame.routes[:1])
+        self._start(connection, frame.id, self._home.commit(period, frame, whole, deadline))
+
+    def _on_claim(self, connection: ServerConnection, call: Call, deadline: float | None) -> None:
+        self._context.features.require(TRANSACTIONS)
+        request = ClaimRequest.decode(call.payload)
+        check_claim(request, self._context.limits)
+        self._start(connection, call.id, self._leased.claim(connection, request, deadline))
+
+    def _on_release(self, connection: ServerConnection, call: Call, deadline: float | None) -> None:
+        self._start(connection, call.id, self._leased.release(Release.decode(call.payload)))
+
+    def _on_call_of_peer(self, connection: ServerConnection, call: Call, deadline: float | None) -> None:
+        peer_name(connection)
+        op = Op(call.op)
+        connection.has_priority = True  # waiting clients must not keep a FINISH from ending their wait
+        if op is Op.PREPARE:
+            self._context.features.require(TRANSACTIONS)
+        request = _OF_PEERS[op].decode(call.payload)
+        if isinstance(request, Prepare) and not all(part.is_consistent() for part in request.parts):
+            raise InvalidArgument("The columns of a part differ in length.")
+        self._start(connection, call.id, self.peers.local[op](request))
+
+    def _start(self, connection: ServerConnection, request_id: int, work: Awaitable[Any]) -> None:
+        self._tasks.start(self._answer(connection, request_id, work))
+
+    async def _answer(self, connection: ServerConnection, request_id: int, work: Awaitable[Any]) -> None:
+        try:
+            result = await work
+            connection.answer(result if isinstance(result, Written) else Answer(request_id, 0, result))
+        except ShardKVError as error:
+            self._context.store.scrub.report(error)
+            connection.fail(request_id, error)
+        except Exception as error:
+            log.exception("transaction_failed")
+            connection.fail(request_id, internal_error(error))
+
+    def lock_waits(self, shards: list[int]) -> list[Span]:
+        """Return the recent times in which requests for these shards waited for claims."""
+        periods = filter(None, map(self._context.ownership.period_of, shards))
+        return self._context.committer.claims.recent_waits({period.tablet for period in periods})
+
+    def status(self) -> dict[str, int]:
+        """Return the counters of commits and conflicts whose home was here, and the locks that are held now."""
+        since = [lock.granted_at for queue in self._context.committer.claims.queues.values() for lock in queue.locks()]
+        now = monotonic()
+        return {**self._home.counts, "locks": len(since), "oldest_lock_ms": int(1000 * (now - min(since, default=now)))}
+
+    async def close(self) -> None:
+        self._parts.close()
+        self._tasks.cancel()
+        await self.peers.close()
+        await self._tasks.wait()
