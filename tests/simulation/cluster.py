@@ -46,6 +46,7 @@ class Shape:
     memtable_bytes: int = 64 << 10
     segment_bytes: int = 1 << 24
     sync_s: float = 0.003
+    durability: str = "always"
     lease_ms: int = 0
     """With read leases, the clocks of the machines run at different speeds."""
 
@@ -152,6 +153,7 @@ class Cluster:
             )
         engine = Options(
             workers=0,
+            durability=shape.durability,
             scrub_bytes_per_s=0,
             memtable_bytes_max=shape.memtable_bytes,
             disk_reserve_bytes=DISK_RESERVE_BYTES,
