@@ -9,11 +9,14 @@ shards      a topology of 10,000 shards: microseconds to route a key, bytes of a
 
 from __future__ import annotations
 
+import itertools
 import random
 import statistics
 import tempfile
 import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -34,15 +37,16 @@ from shardkv.topology.documents import (
 )
 from shardkv.topology.view import Topology
 from tests.bench.report import RATE, WITHIN, note
-from tests.worlds.cluster import ClusterWorld, cluster_world
+from tests.worlds.cluster import ClusterWorld, cluster_world, until
 
 GROWTH_BAR_S = 60.0
-STEADY_BAR = 0.8
+STEADY_BAR = 0.85
 ROUTING_BAR_US = 1.0
 GROWTH_VALUE_BYTES = 1024
 BATCH = 200
-PACE_S = 3.0
-STEADY_S = 8.0
+PACE_S = 0.6
+STEADY_S = 2.0
+STEADY_ROUNDS = 7
 SHARD_COUNT = 10_000
 ROUTED = 100_000
 
@@ -129,6 +133,19 @@ def _fill(world: ClusterWorld, keys: int) -> None:
             note(f"fill {first:,} of {keys:,}")
 
 
+@contextmanager
+def _calling(world: ClusterWorld, pause_s: float) -> Iterator[Caller]:
+    """Each measurement needs a new caller. One that is behind its pace would catch up during the next."""
+    caller = Caller(world, random.getrandbits(32), pause_s=pause_s)
+    caller.start()
+    try:
+        until(lambda: caller.count or caller.failures)
+        yield caller
+    finally:
+        caller.stop()
+    assert not caller.failures, "a call failed"
+
+
 def steady_row() -> Row:
     """The second figures are batches a second with moves, and without."""
     with (
@@ -137,25 +154,20 @@ def steady_row() -> Row:
         Admin(f"127.0.0.1:{world.port}", timeout=120) as admin,
     ):
         _fill(world, 100_000)
-        fastest = Caller(world, 1)
-        fastest.start()
-        time.sleep(1)
-        pace_s = 2 / fastest.per_s(PACE_S)
-        fastest.stop()
-        caller = Caller(world, 2, pause_s=pace_s)
-        caller.start()
-        quiet, moving, moved = [], [], 0
-        for _ in range(3):
-            quiet.append(caller.per_s(STEADY_S / 2))
-            before, began = caller.count, time.monotonic()
-            while time.monotonic() - began < STEADY_S:
-                shard = admin.shards()[moved % 16]
-                there = "node-2" if shard.node == "node-1" else "node-1"
-                admin.wait_job(admin.move_shard(shard.id, there).id, timeout=60)
-                moved += 1
-            moving.append((caller.count - before) / (time.monotonic() - began))
-        caller.stop()
-        assert not caller.failures, "a call failed while shards moved"
+        quiet, moving, moved, turns = [], [], 0, itertools.cycle(range(16))
+        for _ in range(STEADY_ROUNDS):
+            with _calling(world, 0) as fastest:
+                pause_s = 2 / fastest.per_s(PACE_S)
+            with _calling(world, pause_s) as caller:
+                quiet.append(caller.per_s(PACE_S))
+            with _calling(world, pause_s) as caller:
+                before, began = caller.count, time.monotonic()
+                while time.monotonic() - began < STEADY_S:
+                    shard = admin.shards()[next(turns)]
+                    there = "node-2" if shard.node == "node-1" else "node-1"
+                    admin.wait_job(admin.move_shard(shard.id, there).id, timeout=60)
+                    moved += 1
+                moving.append((caller.count - before) / (time.monotonic() - began))
     return {
         "title": f"a client at half load while {moved} shards move, of its pace without",
         "kind": RATE,

@@ -21,6 +21,7 @@ from tests.worlds.ports import free_port
 from tests.worlds.releases import release
 
 ROUNDS, ROUND_S = 3, 0.7
+TURNS, TURN_S = 11, 0.15
 BEFORE_REPLICATION = "6209cf0"
 COUNTING = Path(__file__).parents[1] / "worlds" / "counting"
 CALLS = {"put": lambda db, key: db.put(key, VALUE), "get": lambda db, key: db.get(key)}
@@ -57,6 +58,37 @@ async def _against_etcd(world, port, seconds):
                 theirs.append(await calls_per_s(peer, CALLS[name], tasks, seconds))
             show(f"{name}, {tasks} tasks: calls/s against etcd", RATE, target, ours, theirs)
             show("  CPU of all nodes per call, us", WITHIN, None, used)
+
+
+def leases(scale):
+    """Gets with read leases of 50 ms against three members of etcd, and against gets without leases."""
+    with (
+        cluster(lease_ms=50) as (leased, _),
+        cluster() as (default, _),
+        scratch() as directory,
+        etcd_world(directory, 3) as members,
+    ):
+        asyncio.run(_leased_gets(leased, default, members.clients[members.leader()], scale * TURN_S))
+
+
+async def _leased_gets(leased, default, port, seconds):
+    import aetcd
+
+    async with (
+        AsyncClient(leased.address, timeout=TIMEOUT_S) as db,
+        AsyncClient(default.address, timeout=TIMEOUT_S) as plain,
+        aetcd.Client(HOST, port) as peer,
+    ):
+        for client, start in itertools.product((db, plain, peer), range(0, len(KEYS), 100)):
+            await asyncio.gather(*(client.put(key, VALUE) for key in KEYS[start : start + 100]))
+        for tasks in (1, 64):
+            turns = [
+                [await calls_per_s(client, CALLS["get"], tasks, seconds) for client in (db, plain, peer)]
+                for _ in range(TURNS)
+            ]
+            ours, without, theirs = zip(*turns, strict=True)
+            show(f"get with leases, {tasks} tasks: calls/s against etcd", RATE, 3, ours, theirs)
+            show("  without leases, against etcd", RATE, None, without, theirs)
 
 
 def put_many(scale):

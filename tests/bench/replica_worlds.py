@@ -23,12 +23,13 @@ def scratch():
 
 
 @contextmanager
-def cluster(*, replicas=3, nodes=3, shards=16):
+def cluster(*, replicas=3, nodes=3, shards=16, lease_ms=0):
     """Yield a ready cluster that syncs every write, and an `Admin`."""
     options = ("--replicas", str(replicas), "--nodes", str(nodes), "--shards", str(shards))
+    config = '[engine]\ndurability = "always"\n' + (f"[node]\nread_lease_ms = {lease_ms}\n" if lease_ms else "")
     with (
         scratch() as directory,
-        cluster_world(directory, *options, config='[engine]\ndurability = "always"\n') as world,
+        cluster_world(directory, *options, config=config) as world,
         Admin(world.address, timeout=TIMEOUT_S) as admin,
     ):
         admin.wait_ready(timeout=TIMEOUT_S)

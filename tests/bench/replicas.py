@@ -6,20 +6,26 @@
 """
 
 import argparse
+import json
 import signal
 import subprocess
+import sys
 import time
+from contextlib import contextmanager
 
 import psutil
 
+from shardkv import Admin, Client
 from shardkv.loadgen.cpu import cpu_s
 from tests.bench.footprint import first_put_s, pss_bytes
 from tests.bench.replica_changes import pauses, refill
-from tests.bench.replica_speed import etcd, put_many, single
+from tests.bench.replica_groups import groups
+from tests.bench.replica_speed import etcd, leases, put_many, single
 from tests.bench.replica_worlds import TIMEOUT_S, VALUE, cluster, nodes_cpu_s, scratch, show
-from tests.bench.report import WITHIN, heading, machine, machine_lines
+from tests.bench.report import LESS, WITHIN, heading, machine, machine_lines
 from tests.worlds.cluster import shardkv
 from tests.worlds.ports import free_port
+from tests.worlds.releases import THIRD, release
 
 SETTLE_S, IDLE_S = 2, 5
 MANY_SHARDS = 10_000
@@ -46,6 +52,44 @@ def idle(scale):
                 launcher.terminate()
 
 
+@contextmanager
+def _many_idle_shards(python, keys):
+    """Yield a function that returns the CPU time of the three nodes so far."""
+    with scratch() as directory:
+        port = free_port()
+        command = [python, "-m", "shardkv", "cluster", "up", "--replicas=3", "--shards=1", f"--port={port}"]
+        with subprocess.Popen(command, cwd=directory, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as launcher:
+            try:
+                first_put_s(port, time.perf_counter())
+                address = f"127.0.0.1:{port}"
+                with (
+                    Admin(address, timeout=TIMEOUT_S) as admin,
+                    Client(address, keyspace="many", timeout=TIMEOUT_S) as db,
+                ):
+                    admin.create_keyspace("many", partition="range", split_at=keys[1:], timeout=TIMEOUT_S)
+                    db.put_many(dict.fromkeys(keys, VALUE))
+                    admin.wait_ready(timeout=TIMEOUT_S)
+                records = json.loads((directory / "shardkv-data/run/processes.json").read_text())["processes"]
+                yield lambda: sum(cpu_s(record["pid"]) for record in records if record["role"] == "node")
+            finally:
+                launcher.terminate()
+
+
+def heartbeats(scale):
+    """Idle CPU of a node with 10,000 replicas, against a cluster of version 0.2.0 that runs at the same time."""
+    keys = [number.to_bytes(2) for number in range(int(scale * MANY_SHARDS))]
+    with _many_idle_shards(sys.executable, keys) as ours, _many_idle_shards(release(THIRD).python, keys) as theirs:
+        time.sleep(IDLE_S)
+        rounds = []
+        for _ in range(5):
+            before = ours(), theirs()
+            time.sleep(SETTLE_S)
+            rounds.append(
+                [100 * (used_s() - start) / 3 / SETTLE_S for used_s, start in zip((ours, theirs), before, strict=True)]
+            )
+    show(f"{len(keys):,} shards, idle: % of a core per node against 0.2.0", LESS, 0.4, *zip(*rounds, strict=True))
+
+
 def shards(scale):
     """Idle CPU and failover with 10,000 shards on three nodes."""
     keys = [number.to_bytes(2) for number in range(int(scale * MANY_SHARDS))]
@@ -69,13 +113,15 @@ def shards(scale):
             world.kill("node-1")
 
 
-PARTS = {part.__name__: part for part in (idle, etcd, put_many, single, pauses, shards, refill)}
+PARTS = {
+    part.__name__: part for part in (idle, etcd, leases, put_many, single, groups, pauses, heartbeats, shards, refill)
+}
 
 
 def main():
     parser = argparse.ArgumentParser(
         description=__doc__,
-        epilog="\n".join(f"{name:<10}{part.__doc__}" for name, part in PARTS.items()),
+        epilog="\n".join(f"{name:<12}{part.__doc__}" for name, part in PARTS.items()),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("parts", nargs="*", default=list(PARTS), metavar="PART")
