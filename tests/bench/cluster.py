@@ -3,13 +3,14 @@
     python -m tests.bench.cluster [--quick] [--rounds 3] [--only ROW ...] [--values 100 ...] [--minimal] [--json]
 
 Starts redis-server and nutcracker (Debian packages of these names) and our processes on loopback, in directories of
-its own, and stops them at the end, also after Ctrl-C. Round after round, both contenders do the same work in turn,
-when neither has anything left to do; reads begin after the flush that follows the writes. Ratios are medians over the
-rounds. What is not installed is left out, and said.
+its own, and stops them at the end, also after Ctrl-C. In each round, the contenders do the same work, when
+neither has anything left to do; reads begin after the flush that follows the writes. Python clients alternate in turns
+of 0.1 s, because a machine's speed drifts. Ratios are medians over the turns, or else over the rounds. What is not
+installed is left out, and said.
 
-Cores: the load generator or client has the last one; all processes of a contender may use the others (on two cores:
-share one). Rows of a single blocking caller run everything on one core: with a hop between cores in every call, the
-hops would be what is measured.
+Cores: the rows against one Redis server (`one_*`) pin nothing. In the others, the load generator or client has the last
+core; all processes of a contender may use the others (on two cores: share one). Their rows of a single blocking caller
+run everything on one core: with a hop between cores in every call, the hops would be what is measured.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ import msgspec
 from shardkv.loadgen.apart import run_load
 from shardkv.loadgen.load import Figures, Load
 from tests.bench import cluster_report as report
-from tests.bench.cluster_clients import ClientWork
-from tests.bench.cluster_report import CONTENDERS, MINIMAL, OURS, PEER, ROWS, Row
+from tests.bench.cluster_clients import ONCE, ClientWork
+from tests.bench.cluster_report import CONTENDERS, MINIMAL, OURS, PEER, ROWS, UNPINNED, Row
 from tests.bench.cluster_servers import (
     FLUSH_AFTER_S,
     NUTCRACKER,
@@ -52,12 +53,21 @@ from tests.bench.report import machine, machine_lines, note
 
 CONNECTIONS = 50
 FILL_DEPTH = 100
+TURN_S = 0.1
 ROUTERS_CORES = 4
 """Two routers are compared with one where there are at least so many cores."""
 
 Start = Callable[[Path], AbstractContextManager[Contender]]
 
 STARTS: dict[str, dict[str, Start]] = {
+    "one": {
+        OURS: lambda place: ours(place, "always", nodes=3),
+        PEER: lambda place: redis(place, "always"),
+    },
+    "one_tcp": {
+        OURS: lambda place: by_hand(place, "always", nodes=3),
+        PEER: lambda place: redis(place, "always"),
+    },
     "direct": {
         OURS: lambda place: ours(place, "interval", nodes=1, direct=True),
         PEER: lambda place: redis(place, "everysec"),
@@ -96,6 +106,8 @@ STARTS: dict[str, dict[str, Start]] = {
     },
 }
 NEEDED = {
+    "one": [REDIS, "hiredis"],
+    "one_tcp": [REDIS, "hiredis"],
     "direct": [REDIS],
     "durable": [REDIS],
     "router": [REDIS, NUTCRACKER],
@@ -114,7 +126,7 @@ class Bench:
         self.found: report.Found = {}
         self._written_at = 0.0
         self._root = root
-        cores = sorted(os.sched_getaffinity(0))
+        cores = self._cores = sorted(os.sched_getaffinity(0))
         self._client_core, self._server_cores = cores[-1:], cores[:-1] or cores
 
     def run(self, rows: list[Row]) -> None:
@@ -137,31 +149,39 @@ class Bench:
             self._written_at = time.monotonic()
         for number in range(self.options.rounds):
             for row in rows:
-                for name in contenders if number % 2 == 0 else reversed(contenders):
-                    note(f"{value_bytes} B  round {number + 1}  {row.name:<16} {name}")
-                    if row.reads:  # else the flush that follows the writes would take their time
-                        time.sleep(max(0.0, self._written_at + FLUSH_AFTER_S - time.monotonic()))
-                    for contender in contenders.values():
-                        contender.settle()
-                    figures = self._run_row(row, contenders[name], value_bytes)
-                    if not row.reads:
-                        self._written_at = time.monotonic()
+                note(f"{value_bytes} B  round {number + 1}  {row.name}")
+                order = list(contenders) if number % 2 == 0 else list(reversed(contenders))
+                for name, figures in self._run_row(row, {name: contenders[name] for name in order}, value_bytes):
                     self.found.setdefault((value_bytes, row.name, name), []).append(figures)
+                if not row.reads:
+                    self._written_at = time.monotonic()
 
     def _fill(self, contender: Contender, group: str, value_bytes: int) -> None:
         if group == "scan":
-            figures = self._run_client("load", contender, value_bytes, together=False)
+            with self._client(Row("load", "", group, None, client="load"), contender, value_bytes) as turn:
+                figures = turn()
         else:
             load = self._load("set", FILL_DEPTH, contender, value_bytes)
             figures = run_load(msgspec.structs.replace(load, seconds=None))
         if figures.problem:
             raise SystemExit(f"The records for {group} could not be written. {figures.problem}")
 
-    def _run_row(self, row: Row, contender: Contender, value_bytes: int) -> Figures:
-        if row.load is None:
-            return self._run_client(row.client, contender, value_bytes, together=row.together)
-        contender.pin(self._server_cores)
-        return run_load(self._load(*row.load, contender, value_bytes))
+    def _run_row(self, row: Row, contenders: dict[str, Contender], value_bytes: int) -> Iterator[tuple[str, Figures]]:
+        """Yield the figures of each turn of one round, with the name of the contender."""
+        if row.reads:  # else the flush that follows the writes would take their time
+            time.sleep(max(0.0, self._written_at + FLUSH_AFTER_S - time.monotonic()))
+        if row.load is not None:
+            for name, contender in contenders.items():
+                _settle(contenders)
+                contender.pin(self._server_cores)
+                yield name, run_load(self._load(*row.load, contender, value_bytes))
+            return
+        with contextlib.ExitStack() as stack:
+            turns = {name: stack.enter_context(self._client(row, one, value_bytes)) for name, one in contenders.items()}
+            _settle(contenders)
+            for _ in range(1 if row.client in ONCE else max(1, round(self.options.seconds / TURN_S))):
+                for name, turn in turns.items():
+                    yield name, turn()
 
     def _load(self, operation: str, depth: int, contender: Contender, value_bytes: int) -> Load:
         return Load(
@@ -176,22 +196,37 @@ class Bench:
             watch=contender.pids,
         )
 
-    def _run_client(self, name: str, contender: Contender, value_bytes: int, *, together: bool) -> Figures:
-        contender.pin(self._client_core if together else self._server_cores)
+    @contextlib.contextmanager
+    def _client(self, row: Row, contender: Contender, value_bytes: int) -> Iterator[Callable[[], Figures]]:
+        """Start a client and warm it up. Yields the function that lets it work for one turn."""
+        pinned = row.group not in UNPINNED
+        contender.pin(self._cores if not pinned else self._client_core if row.together else self._server_cores)
         work = ClientWork(
-            work=name,
+            work=row.client,
             server=contender.server,
-            seconds=self.options.seconds,
-            keys=self.options.rows if name in ("load", "scan") else self.options.keys,
+            seconds=TURN_S,
+            keys=self.options.rows if row.client in ONCE else self.options.keys,
             value_bytes=value_bytes,
-            cores=self._client_core,
+            cores=self._client_core if pinned else self._cores,
             watch=contender.pids,
         )
         command = [sys.executable, "-m", "tests.bench.cluster_clients", msgspec.json.encode(work).decode()]
-        done = subprocess.run(command, stdout=subprocess.PIPE, check=False)
-        if done.returncode != 0:
-            return Figures(problem=f"The client failed with exit code {done.returncode}.")
-        return msgspec.json.decode(done.stdout.splitlines()[-1], type=Figures)
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as client:
+
+            def turn() -> Figures:
+                with contextlib.suppress(BrokenPipeError):
+                    client.stdin.write(b"\n")
+                line = client.stdout.readline()
+                return msgspec.json.decode(line, type=Figures) if line else Figures(problem="The client failed.")
+
+            if row.client not in ONCE:
+                turn()
+            yield turn
+
+
+def _settle(contenders: dict[str, Contender]) -> None:
+    for contender in contenders.values():
+        contender.settle()
 
 
 @contextlib.contextmanager
@@ -235,7 +270,7 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="about two minutes: few keys, short runs, one round")
     parser.add_argument("--rounds", type=int, help="default 3")
-    parser.add_argument("--seconds", type=float, help="of one run; default 3")
+    parser.add_argument("--seconds", type=float, help="of a contender in one round; default 3")
     parser.add_argument("--keys", type=int, help="records that are set and got; fewer when values are large")
     parser.add_argument("--rows", type=int, help="rows of the scan")
     parser.add_argument("--values", type=int, nargs="+", help="bytes of a value; default 100 1024 16384")

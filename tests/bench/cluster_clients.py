@@ -1,5 +1,5 @@
-"""What Python clients do against a server: one work of one client in a process of its own. The figures are printed
-as JSON.
+"""What Python clients do against a server: one work of one client in a process of its own. For each line on its input
+it works for one turn, and prints the figures as JSON.
 
 Ours is `shardkv.Client` or `AsyncClient`, the other `redis.Redis` or `redis.asyncio.Redis`, all with the defaults
 (the standard event loop, redis-py's own parser unless hiredis is there); or one of minimal.py. What is read is
@@ -37,6 +37,8 @@ LOAD_BATCH = 1000
 TASKS = 64
 WARM_UP_S = 0.2
 TIMEOUT_S = 30.0
+ONCE = ("load", "scan")
+"""Works whose turn is one pass over all records."""
 DEFAULT = "default_"
 """Begins the names of works of a client with its default options; the others go through a router."""
 
@@ -51,6 +53,7 @@ class ClientWork(msgspec.Struct, kw_only=True):
     work: str
     server: Server
     seconds: float
+    """Of one turn."""
     keys: int
     value_bytes: int
     cores: list[int]
@@ -177,35 +180,43 @@ def _sync_calls(work: ClientWork) -> Iterator[tuple[Callable[[], object], object
             yield (lambda keys=keys: get_many(keys)), batch if ours else values, len(batch)
 
 
-def run_sync(work: ClientWork) -> Figures:
+def turns(work: ClientWork) -> Iterator[float]:
+    """Yield the seconds of each turn when it is due. The first one warms up."""
+    for number, _ in enumerate(sys.stdin):
+        yield work.seconds if number else WARM_UP_S
+
+
+def report(figures: Figures) -> None:
+    print(msgspec.json.encode(figures).decode(), flush=True)
+
+
+def run_sync(work: ClientWork) -> None:
     """One caller, one call after the other."""
     measured = Measured(work)
     calls = _sync_calls(work)
-    end = clock() + int(WARM_UP_S * 1e9)
-    for phase_s in (None, work.seconds):
-        if phase_s is not None:
-            measured.begin()
-            end = clock() + int(phase_s * 1e9)
+    next(calls)  # builds the records
+    for seconds in turns(work):
+        measured.begin()
+        end = clock() + int(seconds * 1e9)
         while (began := clock()) < end:
             call, right, operations = next(calls)
             began = clock()
             got = call()
             measured.note(began, operations)
             if right is not ANY and got != right:
-                return Figures(problem=f"{work.work} returned {str(got)[:80]}.")
-    return measured.figures()
+                raise SystemExit(f"{work.work} returned {str(got)[:80]}.")
+        report(measured.figures())
 
 
-async def run_async(work: ClientWork) -> Figures:
+async def run_async(work: ClientWork) -> None:
     """TASKS tasks, each one call after the other."""
     ours = work.server.protocol == "shardkv"
     db = await async_client(work.server)
     put: Callable[[str, bytes], Awaitable[object]] = db.put if ours else db.set
     measured, pairs = Measured(work), Records(work).pairs()
     wrong: list[object] = []
-    end = clock() + int(WARM_UP_S * 1e9)
 
-    async def task() -> None:
+    async def task(end: int) -> None:
         while (began := clock()) < end and not wrong:
             key, value = next(pairs)
             if work.work == "async_put":
@@ -217,11 +228,13 @@ async def run_async(work: ClientWork) -> Figures:
                 wrong.append(got)
 
     try:
-        await asyncio.gather(*(task() for _ in range(TASKS)))
-        measured.begin()
-        end = clock() + int(work.seconds * 1e9)
-        await asyncio.gather(*(task() for _ in range(TASKS)))
-        return Figures(problem=f"{work.work} returned {str(wrong[0])[:80]}.") if wrong else measured.figures()
+        for seconds in turns(work):
+            measured.begin()
+            end = clock() + int(seconds * 1e9)
+            await asyncio.gather(*(task(end) for _ in range(TASKS)))
+            if wrong:
+                raise SystemExit(f"{work.work} returned {str(wrong[0])[:80]}.")
+            report(measured.figures())
     finally:
         await (db.close() if ours else db.aclose())
 
@@ -279,10 +292,12 @@ def main() -> None:
         os.sched_setaffinity(0, work.cores)
     gc.freeze()
     if work.work.startswith("async"):
-        figures = asyncio.run(run_async(work))
+        asyncio.run(run_async(work))
+    elif work.work in ONCE:
+        for _ in turns(work):
+            report(run_load(work) if work.work == "load" else run_scan(work))
     else:
-        figures = {"load": run_load, "scan": run_scan}.get(work.work, run_sync)(work)
-    print(msgspec.json.encode(figures).decode())
+        run_sync(work)
 
 
 if __name__ == "__main__":

@@ -14,6 +14,8 @@ OURS, PEER, MINIMAL = "shardkv", "peer", "minimal"
 CONTENDERS = (OURS, PEER)
 """Whom the ratios compare. MINIMAL is shown beside them: what any solution in Python could reach (minimal.py)."""
 GROUPS = {
+    "one": "one redis-server, AOF always, with hiredis (shardkv: three nodes, all defaults, so Unix sockets)",
+    "one_tcp": "the same (shardkv: processes started one by one, which speak TCP as Redis does)",
     "direct": "redis-server, AOF everysec (shardkv: one node without a router, syncs every second)",
     "durable": "redis-server, AOF always (shardkv: one node without a router, durability always)",
     "router": "twemproxy with two redis-servers (shardkv: a router with two nodes)",
@@ -24,6 +26,8 @@ GROUPS = {
     "scan": "one redis-server with all rows (shardkv: a router with three nodes, hash)",
 }
 """What each group is measured against."""
+UNPINNED = ("one", "one_tcp")
+"""Groups whose processes may use all cores."""
 
 
 @dataclass(frozen=True)
@@ -54,6 +58,16 @@ class Row:
 
 
 ROWS = (
+    Row("one_put", "Python: put, one caller", "one", 0.9, client="default_put"),
+    Row("one_put_many", "Python: put_many of 100 / mset", "one", 0.8, client="default_put_many"),
+    Row("one_async_put", "Python async: put, 64 tasks", "one", None, client="async_put"),
+    Row("one_get", "Python: get, one caller", "one", 0.9, client="default_get"),
+    Row("one_get_many", "Python: get_many of 100 / mget", "one", 0.7, client="default_get_many"),
+    Row("one_async_get", "Python async: get, 64 tasks", "one", None, client="async_get"),
+    Row("one_tcp_put", "Python: put, one caller", "one_tcp", None, client="default_put"),
+    Row("one_tcp_put_many", "Python: put_many of 100 / mset", "one_tcp", None, client="default_put_many"),
+    Row("one_tcp_get", "Python: get, one caller", "one_tcp", None, client="default_get"),
+    Row("one_tcp_get_many", "Python: get_many of 100 / mget", "one_tcp", None, client="default_get_many"),
     Row("direct_set_1", "node: set, one at a time", "direct", 0.9, ("set", 1), large=True),
     Row("direct_get_1", "node: get, one at a time", "direct", 0.85, ("get", 1), large=True),
     Row("direct_set_32", "node: set, pipelined by 32", "direct", 1.0, ("set", 32), large=True),
@@ -90,7 +104,7 @@ ROWS = (
 """In the order they are run and printed, group by group."""
 
 Found = dict[tuple[int, str, str], list[Figures]]
-"""(value bytes, row, contender) -> the figures of each round."""
+"""(value bytes, row, contender) -> the figures of each round, or of each turn of a Python client."""
 
 
 def rounds_of(found: Found, value_bytes: int, row: Row, contender: str) -> list[Figures]:

@@ -82,9 +82,10 @@ class Contender:
 def missing(programs: Sequence[str]) -> str | None:
     """What to install before `programs` can take part; None when they are there."""
     for program in programs:
-        if program == "redis-py" and importlib.util.find_spec("redis") is None:
-            return "the redis client is not installed: pip install '.[bench]'"
-        if program != "redis-py" and shutil.which(program) is None:
+        if program in ("redis-py", "hiredis"):
+            if importlib.util.find_spec(program.removesuffix("-py")) is None:
+                return f"{program} is not installed: pip install '.[bench]'"
+        elif shutil.which(program) is None:
             return f"{program} is not installed: apt-get install {program}"
     return None
 
