@@ -122,6 +122,8 @@ class ReceiveBuffer:
         Raises FrameTooLarge; the stream is unusable afterwards.
         """
         view, start = self._view, self._start
+        if not self._end and int.from_bytes(view[:HEADER_BYTES], "big") == count - HEADER_BYTES <= self._body_bytes_max:
+            return [view[HEADER_BYTES:count]]  # the common case: exactly one frame
         self._end = end = self._end + count
         bodies = []
         self._partial_frame_bytes = 0

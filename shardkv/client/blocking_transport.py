@@ -23,14 +23,23 @@ from dataclasses import replace
 import msgspec
 
 from shardkv.client.blocking_connection import BlockingConnection
-from shardkv.client.calls import ClientCall, State, complete
+from shardkv.client.calls import ClientCall, RowsCall, State, complete
 from shardkv.client.connection_pool import QUIET_S, Pool
-from shardkv.client.direct import CALLS_BEFORE_DIRECT, Cooldown, DirectRows, NodeDirectory, direct_rows, left_for_router
+from shardkv.client.direct import (
+    CALLS_BEFORE_DIRECT,
+    Cooldown,
+    DirectRows,
+    NodeDirectory,
+    direct_rows,
+    goes_direct,
+    left_for_router,
+    scatter_direct,
+)
 from shardkv.client.outcome import Outcome
 from shardkv.errors import Draining, InvalidArgument, ShardKVError
 from shardkv.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.limits import Limits
-from shardkv.topology.scatter import NodeRows
+from shardkv.topology.scatter import NodeRows, Routes
 from shardkv.transport.address import Address, format_address, parse_address
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op, RoutesReply
@@ -248,6 +257,8 @@ class NodePools(NodeDirectory[NodePool]):
             if self._calls > CALLS_BEFORE_DIRECT:
                 self._request_newer_routes()
             return calls
+        if len(calls) == 1 and isinstance(first := calls[0], RowsCall) and len(first.rows.keys) == 1:
+            return self._exchange_key(first, routes, pools, deadline)
         for_router: list[ClientCall] = []
         requests: list[_NodeRequest] = []
         lent: dict[str, BlockingConnection] = {}
@@ -275,24 +286,41 @@ class NodePools(NodeDirectory[NodePool]):
             for_router += refused
         return for_router
 
+    def _exchange_key(self, call: RowsCall, routes: Routes, pools: Pools, deadline: float) -> Sequence[ClientCall]:
+        """Like `exchange`, for the most common case: one call with one key, so nothing is split or gathered."""
+        parts = scatter_direct(routes, call.request()) if goes_direct(call) else []  # type: ignore[arg-type]  # rows
+        connection = self._acquire(parts[0].node, pools) if parts else None
+        if connection is None:
+            return (call,)
+        try:
+            complete(call, connection.request(parts[0].rows, deadline))
+        finally:
+            pools[parts[0].node].give_back(connection)
+        if call.state is State.DONE or not left_for_router((call,)):
+            return ()
+        self._request_newer_routes()
+        return (call,)
+
     def _acquire_all(self, parts: Iterable[NodeRows], pools: Pools, lent: dict[str, BlockingConnection]) -> bool:
         """Take a connection for each node that has none in `lent` yet. Returns False if a node has none available."""
         for part in parts:
-            if part.node in lent:
-                continue
-            pool = pools.get(part.node)
-            if pool is None:
-                self._request_newer_routes()
-                return False
-            connection = pool.take()
-            if connection is None:
-                if pool.pause.over:
-                    self._start_thread()
-                return False
-            lent[part.node] = connection
-            if connection.used_at > self._refresh_at:
-                self._start_thread()
+            if part.node not in lent:
+                connection = self._acquire(part.node, pools)
+                if connection is None:
+                    return False
+                lent[part.node] = connection
         return True
+
+    def _acquire(self, node: str, pools: Pools) -> BlockingConnection | None:
+        """Take a connection to a node. None: none is available, and the background thread will open one."""
+        pool = pools.get(node)
+        if pool is None:
+            self._request_newer_routes()
+            return None
+        connection = pool.take()
+        if pool.pause.over if connection is None else connection.used_at > self._refresh_at:
+            self._start_thread()
+        return connection
 
     # In the background
 

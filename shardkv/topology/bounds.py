@@ -19,21 +19,27 @@ from shardkv.wire.frames import EPOCH_BITS
 def check_routed(topology: Topology, keys: Sequence[bytes], routes: Sequence[int]) -> None:
     """Raise WrongShard if a key is outside the shard that its route names. Unknown shards are left to the caller."""
     first = topology.shards.get(routes[0] >> EPOCH_BITS)
-    if len(keys) > 1 and first is not None:
+    if first is not None and len(keys) == 1:
+        if _contains(first, keys[0]):
+            return
+    elif first is not None:
         view = topology.keyspaces.get(first.keyspace)
         if view is not None and view.routes_of(keys) == routes:
             return
     for key, route in zip(keys, routes, strict=True):
-        shard: Any = first if route == routes[0] else topology.shards.get(route >> EPOCH_BITS)
-        if shard is None:
-            continue
-        token = key if type(shard.start) is bytes else hash_token(key)
-        if token < shard.start or (shard.stop is not None and token >= shard.stop):
+        shard = topology.shards.get(route >> EPOCH_BITS)
+        if shard is not None and not _contains(shard, key):
             raise WrongShard(
                 f"The key {key[:40]!r} does not belong in shard {shard.id}.",
                 detail={"shard": shard.id},
                 hint="Fetch the routes again, or send the request to a router.",
             )
+
+
+def _contains(shard: Any, key: bytes) -> bool:
+    token = key if type(shard.start) is bytes else hash_token(key)
+    within: bool = token >= shard.start and (shard.stop is None or token < shard.stop)
+    return within
 
 
 def documents_of(topology: Topology, shards: Sequence[int]) -> list[ShardDocument | None]:
