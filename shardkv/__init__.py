@@ -16,9 +16,12 @@ if TYPE_CHECKING:
     from shardkv.admin.admin import Admin
     from shardkv.client.aio import AsyncClient
     from shardkv.client.async_snapshot import AsyncSnapshot
+    from shardkv.client.async_watch import AsyncWatch
+    from shardkv.client.blocking_watch import Watch
     from shardkv.client.partial import Missing, PartialCount, PartialDict
     from shardkv.client.snapshot import Snapshot
     from shardkv.client.sync import Client
+    from shardkv.client.watch import Event
     from shardkv.errors import *
     from shardkv.limits import Limits
     from shardkv.locks import AsyncLock, Lock
@@ -33,6 +36,7 @@ __all__ = [
     "AsyncLock",
     "AsyncSnapshot",
     "AsyncTransaction",
+    "AsyncWatch",
     "AuthError",
     "BatchTooLarge",
     "Client",
@@ -46,6 +50,7 @@ __all__ = [
     "DeadlineExceeded",
     "DiskFull",
     "Draining",
+    "Event",
     "FrameTooLarge",
     "InvalidArgument",
     "InvalidKey",
@@ -87,6 +92,7 @@ __all__ = [
     "UnsupportedFormat",
     "ValueTooLarge",
     "VersionMismatch",
+    "Watch",
     "WriteBatch",
     "WrongShard",
 ]
@@ -100,13 +106,16 @@ _MODULES = {
     "AsyncSnapshot": "shardkv.client.async_snapshot",
     "Snapshot": "shardkv.client.snapshot",
     "AsyncTransaction": "shardkv.transactions.aio",
+    "AsyncWatch": "shardkv.client.async_watch",
     "Codec": "shardkv.value_codec",
+    "Event": "shardkv.client.watch",
     "Limits": "shardkv.limits",
     "Lock": "shardkv.locks",
     "Missing": "shardkv.client.partial",
     "PartialCount": "shardkv.client.partial",
     "PartialDict": "shardkv.client.partial",
     "Transaction": "shardkv.transactions.sync",
+    "Watch": "shardkv.client.blocking_watch",
     "WriteBatch": "shardkv.write_batch",
 }
 

@@ -15,12 +15,13 @@ from shardkv.wire.frames import Call
 from shardkv.wire.messages import READING_VERBS, Count, DeleteRange, Op, ScanRequest, decode_admin
 from shardkv.wire.snapshot import InSnapshot, OpenSnapshot
 from shardkv.wire.transactions import Range
+from shardkv.wire.watch import WatchRequest
 
 OWNER = "owner"
 """The right of peers with the cluster's secret or its Unix socket. It cannot be granted."""
 
 OPERATION_RIGHTS: dict[int, str] = {
-    **dict.fromkeys((Op.SCAN, Op.COUNT, Op.ROUTES, Op.CLAIM, Op.RELEASE), "read"),
+    **dict.fromkeys((Op.SCAN, Op.COUNT, Op.WATCH, Op.ROUTES, Op.CLAIM, Op.RELEASE), "read"),
     **dict.fromkeys((Op.OPEN_SNAPSHOT, Op.IN_SNAPSHOT), "read"),
     Op.DELETE_RANGE: "write",
     **dict.fromkeys((Op.STATUS, Op.METRICS), "monitor"),
@@ -120,12 +121,15 @@ def right_of(call: Call) -> str:
 
 
 def range_of(call: Call) -> tuple[bytes, bytes | None]:
-    """Return the range of keys that a scan, count or range delete can reach. Raises InvalidArgument."""
+    """Return the range of keys that a scan, count, watch or range delete can reach. Raises InvalidArgument."""
     if call.op in (Op.OPEN_SNAPSHOT, Op.IN_SNAPSHOT):
         whole = (
             OpenSnapshot.decode(call.payload) if call.op == Op.OPEN_SNAPSHOT else InSnapshot.decode(call.payload).name
         )
         return whole.start, whole.stop
+    if call.op == Op.WATCH:
+        watch = WatchRequest.decode(call.payload)
+        return watch.start, watch.stop
     if call.op == Op.COUNT:
         count = Count.decode(call.payload)
         positions = [position for _, position in count.so_far.left] if count.so_far else []

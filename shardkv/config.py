@@ -172,6 +172,8 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     read_lease_ms: Annotated[int, msgspec.Meta(ge=0, le=READ_LEASE_MS_MAX)] = 0
     """For how long one round trip to the followers confirms further reads. 0: each read needs its own, and no guarantee
     depends on the speed of clocks. See docs/replication.md."""
+    history_bytes: BytesOrNone = 1024 * MIB
+    """Maximum size of the changes that the node keeps for watches, in all shards that it serves. 0 refuses watches."""
 
 
 class RouterSection(msgspec.Struct, frozen=True, kw_only=True):

@@ -61,6 +61,8 @@ class Limits:
     for links slower than about a megabyte per second."""
     connections_max: Count = 10_000
     """Maximum number of connections of a process."""
+    watches_max: Count = 50_000
+    """Maximum number of waiting calls of watches in a process. A watch has one for each node with its keys."""
 
     @property
     def values_bytes_max(self) -> int:

@@ -40,12 +40,12 @@ CHANGES = [
     (r"\btransactions\.aio\b", "transactions.sync"),
     (r"\bAsyncGenerator\[Page, None\]", "Iterator[Page]"),
     (r"\bAsyncGenerator, Awaitable, ", "Iterator, "),
-    (r"\basync_(?=transport|runner)", "blocking_"),
+    (r"\basync_(?=transport|runner|watch)", "blocking_"),
     (r"\bAsync(?=Transport|Runner)", "Blocking"),
     (r"\basynccontextmanager\b", "contextmanager"),
     (r"\b__a(enter|exit|iter|next)__", r"__\1__"),
     (r"\bAn Async(?=Client|Lock)", "A "),
-    (r"(?:\b|(?<=Stop))Async(?=Client|Iterat|Lock|Scan|Transaction)", ""),
+    (r"(?:\b|(?<=Stop))Async(?=Client|Iterat|Lock|Scan|Watch|Transaction)", ""),
 ]
 
 

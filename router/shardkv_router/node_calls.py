@@ -174,6 +174,10 @@ class NodeCalls:
         self.draining = False
         self._in_flight: dict[asyncio.Future[Reply | ShardKVError], tuple[Op, Sequence[ShardDocument]]] = {}
 
+    @property
+    def links(self) -> NodeLinks:
+        return self._links
+
     def update(self, topology: Topology, moved: set[int]) -> None:
         """Use a newer topology, and end the calls with a route in `moved`: their node may never answer."""
         self.topology = topology

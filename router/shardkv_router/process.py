@@ -84,6 +84,7 @@ class RouterProcess:
         )
         self._server = Server(self._service, me=self.me, limits=settings.limits, requires_users=settings.requires_users)
         self._server.service_unready = lambda: "" if self._placed.is_set() else "Waiting for metadata and nodes."
+        self._service.watching.check_rights = self._server.guard.check
         self._server.new_connection = partial(Recognizer, self._protocols)
         self._server.meter.slow_log.explain = lambda request: explain(request, self._forwarder.awaited, self._topology)
 
@@ -146,7 +147,7 @@ class RouterProcess:
             self._placed.set()
 
     def _answer_metrics(self, connection: ServerConnection, request: Call, deadline: float | None) -> None:
-        details = {"parked": self._forwarder.parked}
+        details = {"watches": len(self._service.watching.calls), "parked": self._forwarder.parked}
         connection.reply(request.id, self._server.meter.report(len(self._server.connections), details))
 
     async def _status(self) -> dict[str, Any]:

@@ -42,6 +42,7 @@ from shardkv_router.protocols.text_connection import TextConnection
 from shardkv_router.ranges import Ranges
 from shardkv_router.scanner import Scanner, check_scan
 from shardkv_router.snapshots import Snapshots
+from shardkv_router.watching import Watching
 
 DEFAULT_KEYSPACE = "default"
 ClusterStatus = Callable[[], Any]
@@ -77,6 +78,7 @@ class RouterService:
         self._handlers: dict[Op, Handler] = {
             Op.SCAN: self._scan,
             Op.COUNT: self._count,
+            Op.WATCH: self._watch,
             Op.DELETE_RANGE: self._delete_range,
             Op.OPEN_SNAPSHOT: self._open_snapshot,
             Op.IN_SNAPSHOT: self._in_snapshot,
@@ -90,6 +92,7 @@ class RouterService:
         self._tasks = Tasks()
         self.topology = Topology()
         self.features = FeatureGate()
+        self.watching = Watching(forwarder.calls.links, self.features, limits)
         self._routes_replies: dict[tuple[str, tuple[bytes, ...]], msgspec.Raw] = {}
         """Encoded routes by keyspace and writable prefixes, for the current topology."""
         self.counts = {"read": 0, "write": 0, **{op.name.lower(): 0 for op in self._handlers}}
@@ -98,6 +101,7 @@ class RouterService:
     def update(self, topology: Topology) -> None:
         self.topology = topology
         self.features.update(topology)
+        self.watching.update(topology)
         self._routes_replies.clear()
 
     def handle(self, batch: list[Incoming]) -> None:
@@ -135,7 +139,8 @@ class RouterService:
             self._forwarder.place(row_slices)
 
     def on_closed(self, connection: ServerConnection) -> None:
-        """Do nothing: rows in flight complete, and the connection drops their answers."""
+        """Forget its watches. Rows in flight complete, and the connection drops their answers."""
+        self.watching.on_closed(connection)
 
     def _keyspace_name(self, connection: ServerConnection, request: Request) -> str:
         if request.ctx == 0:
@@ -166,6 +171,9 @@ class RouterService:
             check_range(max((start for _, start in args.so_far.left), key=len), None, self._limits)
         counting = self._ranges.count(view, args, deadline, lambda: connection.closed)
         self._reply_with(connection, request.id, counting)
+
+    def _watch(self, connection: ServerConnection, request: Call, deadline: float | None) -> None:
+        self.watching.handle(connection, request, self.topology.keyspace(self._keyspace_name(connection, request)))
 
     def _delete_range(self, connection: ServerConnection, request: Call, deadline: float | None) -> None:
         view = self._view_getter(connection, request)

@@ -38,6 +38,7 @@ COMMANDS = {
     "range": ("shardkv.cli.ranges:list_range", "List the keys between two keys, both included."),
     "count": ("shardkv.cli.ranges:count", "Count keys."),
     "delete-range": ("shardkv.cli.ranges:delete_range", "Delete the keys in a range."),
+    "watch": ("shardkv.cli.watch:watch", "Print the changes of keys as they happen."),
     "lock": ("shardkv.cli.lock:lock", "Run a command while holding a lock."),
     "ping": ("shardkv.cli.key_commands:ping", "Measure the round trip to the router."),
     "import": ("shardkv.cli.importing.command:import_command", "Import a JSON, CSV or TSV file."),

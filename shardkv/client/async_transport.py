@@ -15,9 +15,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from typing import Any
+from weakref import WeakSet
 
 import msgspec
 
@@ -83,13 +85,16 @@ class AsyncTransport:
 
     def on_fork(self) -> None:
         """Start over in a forked child: the event loop and the connections belong to the parent."""
-        _inherited.append((self._loop, self._peer, self._nodes, self._outgoing))
+        _inherited.append((self._loop, self._peer, self._nodes, self._outgoing, self._watch_peer))
         self._reset()
 
     def _reset(self) -> None:
         """Start without an event loop and connections: at first, and after the loop was closed."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._peer: Channel | None = None
+        self._watch_peer: Channel | None = None
+        self.watches: WeakSet[Any] = WeakSet()
+        """The open watches. They share a channel of their own."""
         self._outgoing = RequestBatcher()
         self._nodes: NodeChannels | None = None
         if self._direct:
@@ -101,8 +106,10 @@ class AsyncTransport:
         self._closed = True
         if self._loop is not None and self._loop.is_closed():
             return  # the loop has closed the connections
-        peer, self._peer = self._peer, None
-        if peer is not None:
+        for watch in list(self.watches):
+            await watch.close()
+        peers, self._peer, self._watch_peer = (self._peer, self._watch_peer), None, None
+        for peer in filter(None, peers):
             await peer.close()
         if self._nodes is not None and self._loop is _running():
             await self._nodes.close()
@@ -156,11 +163,20 @@ class AsyncTransport:
         """Create a prefetcher, for a call that is sent before its answer is needed."""
         return AsyncPrefetch(self)
 
-    async def _connect(self, timeout_s: float, deadline: float) -> Channel:
+    @property
+    def closed(self) -> bool:
+        return self._closed
+
+    async def watch_channel(self, timeout_s: float, deadline: float) -> Channel:
+        """Return the channel of the watches, connected. Raises the errors of `_connect`."""
+        notice_fork()
+        return await self._connect(timeout_s, deadline, self._started_watch_peer)
+
+    async def _connect(self, timeout_s: float, deadline: float, start: Callable[[], Channel] | None = None) -> Channel:
         """Wait for a connection to a router. Raises RouterUnavailable, or the error of a router that rejects us."""
         if self._closed:
             raise closed_error()  # closing fails calls in flight: their retries must not connect again
-        peer = self._started_peer()
+        peer = (start or self._started_peer)()
         try:
             if peer.remote is None:
                 await self._wait_first_connection(peer, deadline)
@@ -181,7 +197,7 @@ class AsyncTransport:
         if not peer.connected and all(nothing_runs(each, peer.last_problem.__cause__) for each in peer.addresses):
             raise nothing_runs_error(peer.addresses)
 
-    def _started_peer(self) -> Channel:
+    def _use_running_loop(self) -> None:
         if self._loop is not None and self._loop is not _running():
             if not self._loop.is_closed():
                 raise InvalidArgument(
@@ -189,8 +205,20 @@ class AsyncTransport:
                     hint="Create one in each loop and each process.",
                 )
             self._reset()
+        self._loop = _running()
+
+    def _started_watch_peer(self) -> Channel:
+        self._use_running_loop()
+        if self._watch_peer is None:
+            self._watch_peer = peer = Channel(
+                self._addresses, me=lambda: self._me, limits=self._limits, on_up=lambda: self._send_context(peer)
+            )
+            peer.start()
+        return self._watch_peer
+
+    def _started_peer(self) -> Channel:
+        self._use_running_loop()
         if self._peer is None:
-            self._loop = _running()
             limits = self._failover_limits if len(self._addresses) > 1 else self._limits
             self._peer = Channel(self._addresses, me=lambda: self._me, limits=limits, on_up=self._register_keyspace)
             self._peer.start()
@@ -201,8 +229,11 @@ class AsyncTransport:
         if self._peer is not None:
             if self._peer.remote is not None and self._peer.remote.shares_port:
                 self._peer.limits = self._failover_limits
-            context = raw(Context(CTX, self._keyspace, None, None))
-            self._peer.send(frames.Call(0, 0, 0, None, Op.CONTEXT, context), _log_refusal)
+            self._send_context(self._peer)
+
+    def _send_context(self, peer: Channel) -> None:
+        context = raw(Context(CTX, self._keyspace, None, None))
+        peer.send(frames.Call(0, 0, 0, None, Op.CONTEXT, context), _log_refusal)
 
 
 class AsyncPrefetch(msgspec.Struct):

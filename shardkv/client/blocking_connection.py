@@ -280,6 +280,24 @@ class BlockingConnection:
         self.usable = True
         return [outcomes[first + index] for index in range(count)]
 
+    def post(self, op: Op, message: Any, timeout_s: float) -> int:
+        """Send a call whose answer `collect` will return, and return its id. Raises OSError, ShardKVError."""
+        if not self.send([Call(0, 0, 0, None, op, message)], time.monotonic() + timeout_s):
+            raise self._failure or ConnectionResetError("it was closed")
+        return self._first_id
+
+    def collect(self, wait_s: float) -> list[Reply]:
+        """Return the answers to `post` that arrive first. They are valid until the next call. Raises like `post`."""
+        replies: dict[int, Reply] = {}
+        if (self._tls and self._tls.unread) or system.wait_ready([self._sock.fileno()], wait_s):
+            self._receive(PING_ID + 1, replies, time.monotonic() + self._limits.silence_timeout_ms / 1000)
+        return list(replies.values())
+
+    def interrupt(self) -> None:
+        """End a `collect` in another thread. The connection is then broken."""
+        with suppress(OSError):
+            self._sock.shutdown(socket.SHUT_RDWR)
+
     def _encode(self, request: Request, deadline: float) -> tuple[bytes, int]:
         """Encode the request and set the socket timeout. Returns the body of its frame, and its id.
 

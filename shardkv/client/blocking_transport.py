@@ -19,6 +19,7 @@ import weakref
 from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
+from typing import Any
 
 import msgspec
 
@@ -72,11 +73,20 @@ class BlockingTransport:
             patient=not retry_writes,
         )
         self._nodes = NodePools(self._routers) if direct else None
+        self.watches: weakref.WeakSet[Any] = weakref.WeakSet()
+        """The open watches. Each has a connection of its own."""
+
+    @property
+    def routers(self) -> Pool:
+        return self._routers
 
     def close(self) -> None:
         """Close all connections."""
         notice_fork()
         self._routers.close()
+        with suppress(KeyError):
+            while True:  # other threads may add some
+                self.watches.pop().close()
         if self._nodes is not None:
             self._nodes.close()
 

@@ -106,6 +106,10 @@ class Pool:
         """All existing connections and reservations. Those in use are kept alive only by the calls that use them."""
 
     @property
+    def closed(self) -> bool:
+        return self._closed
+
+    @property
     def _lent(self) -> int:
         """Number of connections that are in use or being opened. Lost ones do not count."""
         existing = [one for one in (each() for each in self._existing) if one is not None and not one.closed]

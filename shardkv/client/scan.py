@@ -24,7 +24,7 @@ from itertools import chain
 from math import inf
 from operator import length_hint
 from time import monotonic
-from typing import Generic, TypeVar, cast
+from typing import Any, Generic, TypeVar, cast
 
 import google_crc32c
 import msgspec
@@ -346,8 +346,8 @@ class Cursor(msgspec.Struct, array_like=True, frozen=True, tag=VERSION):
 _decode = msgspec.msgpack.Decoder(Cursor).decode
 
 
-def encode_cursor(cursor: Cursor) -> str:
-    """Encode a cursor as the string that users get."""
+def encode_cursor(cursor: msgspec.Struct) -> str:
+    """Encode the cursor of a scan or watch as the string that users get."""
     body = msgspec.msgpack.encode(cursor)
     check = google_crc32c.value(body).to_bytes(_CHECK_BYTES, "little")
     return base64.urlsafe_b64encode(check + body).rstrip(b"=").decode()
@@ -355,18 +355,24 @@ def encode_cursor(cursor: Cursor) -> str:
 
 def decode_cursor(text: object, *, keyspace: str) -> Cursor:
     """Decode the result of `encode_cursor`. Raises InvalidArgument if it is invalid or of another keyspace."""
+    cursor: Cursor = unpack_cursor(text, _decode, keyspace=keyspace, of="scan")
+    return cursor
+
+
+def unpack_cursor(text: object, decode: Callable[[bytes], Any], *, keyspace: str, of: str) -> Any:
+    """Like `decode_cursor`, for any kind of body. `of`: "scan" or "watch"."""
     if not isinstance(text, str):
-        raise InvalidArgument(f"A cursor must be the string from a scan's `cursor`, got {type(text).__name__}.")
+        raise InvalidArgument(f"A cursor must be the string from a {of}'s `cursor`, got {type(text).__name__}.")
     try:
         packed = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
         body = packed[_CHECK_BYTES:]
         if google_crc32c.value(body).to_bytes(_CHECK_BYTES, "little") != packed[:_CHECK_BYTES]:
             raise ValueError("its checksum is wrong")
-        cursor = _decode(body)
+        cursor = decode(body)
     except (binascii.Error, ValueError) as error:  # msgspec's errors are ValueErrors, too
         raise InvalidArgument(
             f"Invalid cursor {text[:40]!r}: {str(error).rstrip('.')}.",
-            hint="Pass the cursor unchanged, or start a new scan without one.",
+            hint=f"Pass the cursor unchanged, or start a new {of} without one.",
         ) from None
     if cursor.keyspace != keyspace:
         raise InvalidArgument(

@@ -12,6 +12,7 @@ from typing_extensions import TypeVar
 from shardkv.client import requests, snapshot_calls
 from shardkv.client.arguments import Decode, Out, as_given, as_text, to_keyspace
 from shardkv.client.blocking_transport import BlockingTransport
+from shardkv.client.blocking_watch import Watch
 from shardkv.client.calls import ClientCall, State, WriteCall, raise_failure
 from shardkv.client.connection_pool import closed_error
 from shardkv.client.partial import PartialCount, PartialDict, wants_partial
@@ -20,6 +21,7 @@ from shardkv.client.scan import Scan, ScanPlan, expiring_of, keys_of, pairs_of, 
 from shardkv.client.snapshot import Snapshot
 from shardkv.client.target import DEFAULT_KEYSPACE, FilePath, to_target
 from shardkv.client.transaction_calls import Owners, call_for
+from shardkv.client.watch import DEFAULT_KEEP_S, WatchPlan, plan_watch
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.locks import Lock
 from shardkv.transactions.arguments import Conversion
@@ -457,9 +459,63 @@ class Client(BlockingRunner, Generic[Out, Value, In]):
         self._run_one(call, timeout)
         return requests.count_existed([call]) == 1
 
+    # Watches
+
+    def watch(
+        self,
+        key: Text | None = None,
+        *,
+        start: Text = b"",
+        stop: Text | None = None,
+        prefix: Text | None = None,
+        initial: bool = False,
+        cursor: str | None = None,
+        keys_only: bool = False,
+        keep: Ttl = DEFAULT_KEEP_S,
+        timeout: float | None = None,
+    ) -> Watch[Out, Value]:
+        """Watch `key`, the keys with `prefix`, or those in [start, stop); by default all keys.
+
+            with db.watch(prefix="service:") as watch:
+                for event in watch:
+                    print(event.kind, event.key, event.value)
+
+        Every write after this call returns is reported once, in the order of its key, or the watch raises
+        CursorExpired. `initial`: first report each current row as a put; an event of kind "ready" follows the last.
+        `cursor`: continue from the `cursor` of an earlier watch by any client; it includes the keys and `keep`.
+        `keys_only`: leave out the values. `keep`: by how many seconds the watch may fall behind, from 10 to 7 days.
+
+        `timeout` covers only this call. After it, the watch waits for unavailable shards without a limit.
+        """
+        self._check_open()
+        timeout_s = to_timeout_s(timeout, self._timeout_s)
+        first = plan_watch(
+            key,
+            start,
+            stop,
+            prefix,
+            initial=initial,
+            cursor=cursor,
+            keep=keep,
+            keyspace=self.keyspace,
+            limits=self._limits,
+        )
+        plan = WatchPlan(first, keys_only=keys_only, decode=self._decode, decode_value=self._decode_value)
+        watch = Watch[Out, Value](plan, self._transport)
+        watch.start(timeout_s)
+        return watch
+
     # Locks
 
-    def lock(self, name: Text, *, ttl: Ttl, wait: float | None = None) -> Lock:
+    def lock(
+        self,
+        name: Text,
+        *,
+        ttl: Ttl,
+        wait: float | None = None,
+        auto_extend: bool = False,
+        timeout: float | None = None,
+    ) -> Lock:
         """Return a lock that is shared by all programs that use this keyspace:
 
             with db.lock("report", ttl=30) as lock:
@@ -468,13 +524,15 @@ class Client(BlockingRunner, Generic[Out, Value, In]):
         One program holds it at a time, for at most `ttl` seconds, so that a crashed holder does not block the others;
         `lock.extend()` restarts the `ttl`. `wait`: raise LockHeld after this many seconds; by default wait until the
         lock is free. The lock is stored in the key `name`: do not use that key for anything else.
+        `auto_extend`: keep extending the lock in the background until it is released; `lock.check()` raises LockLost
+        once that has failed. `timeout`: of each request that takes, extends or releases the lock.
 
         A program that is paused for longer than `ttl` does not notice that it lost the lock until the block ends, which
         then raises LockLost. Where that matters, pass `lock.fence` to the resource that the lock protects, and have it
         reject numbers lower than the highest it has seen: the number rises with each holder. Waiting programs do not
         get the lock in any particular order.
         """
-        return Lock(self, name, ttl=ttl, wait=wait)
+        return Lock(self, name, ttl=ttl, wait=wait, auto_extend=auto_extend, timeout=timeout)
 
     # Many keys
 

@@ -115,6 +115,7 @@ class FrameConnection(ServerConnection):
 
     def collect(self, batch: list[Incoming], now: float, wall: int) -> int:
         bodies, open_now, rows = self._bodies, self._requests.by_id, 0
+        waiting = self._requests.waiting
         self.is_queued = True  # prevents `answer` from queueing this connection during the loop
         while bodies and rows < ROWS_PER_TURN and self.writable and not (open_now and self._requests.at_limit(1)):
             body = bodies.popleft()
@@ -125,7 +126,7 @@ class FrameConnection(ServerConnection):
                     if request.clock:
                         self._freshness.late_ms(request.clock >> COUNTER_BITS, wall, now)
                     continue
-                if request.id in open_now or request.id in self._requests.late:
+                if request.id in open_now or request.id in self._requests.late or request.id in waiting:
                     raise RemoteProtocolError(f"Request id {request.id} is used twice at once.")
             except (RemoteProtocolError, AuthError, *UNDECODABLE) as error:
                 self._reject_frame(body, error)

@@ -23,6 +23,7 @@ from shardkv.wire.frames import Call, Read, Request, Write, route_of, shard_of
 from shardkv.wire.hello import login_required, password_needs_tls, tls_required
 from shardkv.wire.messages import AccessState, Login, Op, ScanRequest
 from shardkv.wire.transactions import ClaimRequest, check_claim, check_commit, is_commit
+from shardkv.wire.watch import WatchRequest
 
 if TYPE_CHECKING:
     from shardkv.transport.passwords import Passwords
@@ -196,7 +197,7 @@ class Guard:
 
     def _check_call(self, connection: ServerConnection, call: Call, rights: Rights) -> None:
         right = right_of(call)
-        if right in rights.everywhere:
+        if right in rights.everywhere or (call.op == Op.WATCH and "backup" in rights.everywhere):
             return
         if right not in DATA_RIGHTS or not rights.user:
             raise rights.denial(right)
@@ -206,6 +207,8 @@ class Guard:
         routes = [] if call.route is None else [call.route]
         if call.op == Op.SCAN and self._role == "node":
             routes = [route_of(*shard) for shard in ScanRequest.decode(call.payload).shards or ()]
+        if call.op == Op.WATCH and self._role == "node":
+            routes = [route_of(*shard) for shard in WatchRequest.decode(call.payload).shards or ()]
         for keyspace in self._keyspaces(connection, call, routes, rights):
             rights.check_keys(right, keyspace, ())  # before the payload is decoded
             if call.op not in (Op.ROUTES, Op.RELEASE):

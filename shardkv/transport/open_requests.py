@@ -4,6 +4,7 @@ Every request of every protocol passes through `start` and `finish`, which repor
 
 A request is open (passed to the service), late (answered with a timeout, while the service still works on it) or
 answered. The service's answer to a late request is ignored; after that its id may be reused.
+A watch is *waiting* instead of open: it can be answered, but has no deadline and counts against no limit here.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ class OpenRequests:
         self.by_id: dict[int, tuple[int, float | None, bool, Request, float, float]] = {}
         """The size in bytes, the deadline, whether it is a write, the request, when it was read, and how late."""
         self.late: set[int] = set()
+        self.waiting: set[int] = set()
         self.bytes = 0
         self._writes = 0
         """Number of open writes, whose replies are small."""
@@ -62,13 +64,21 @@ class OpenRequests:
         request = self.by_id.pop(reply.id, None)
         if request is None:
             self.late.discard(reply.id)
-            return False
+            was_waiting = reply.id in self.waiting
+            self.waiting.discard(reply.id)
+            return was_waiting
         self.bytes -= request[0]
         if request[2]:
             self._writes -= 1
         self._reply_bytes_usual += (size - self._reply_bytes_usual) >> 3
         self._meter.record(request[3], reply, request[4], request[5])
         return True
+
+    def let_wait(self, request_id: int) -> None:
+        """Turn an open call into a waiting one."""
+        if (request := self.by_id.pop(request_id, None)) is not None:
+            self.bytes -= request[0]
+            self.waiting.add(request_id)
 
     def count_partial_reply(self, size: int) -> None:
         """Record the size of a reply that leaves its request open."""

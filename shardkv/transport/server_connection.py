@@ -141,6 +141,11 @@ class ServerConnection(asyncio.Protocol, ABC):
         self._postponed.append((self, request, deadline))
         return True
 
+    def let_wait(self, request_id: int) -> None:
+        """Exempt a call from its deadline and from the limits on requests in flight. See `WaitingCalls`."""
+        self._requests.let_wait(request_id)
+        self.resume()
+
     def _flush(self) -> None:
         """Send the small replies collected in this tick."""
         if self._outbox and self._transport is not None:
@@ -291,7 +296,7 @@ class ServerConnection(asyncio.Protocol, ABC):
     @property
     def _may_stay_idle(self) -> bool:
         """Whether `idle_timeout_ms` does not apply."""
-        return False
+        return bool(self._requests.waiting)
 
     def sweep(self, now: float) -> None:
         """Close the connection if its peer stalls or is idle, and answer requests past their deadline.

@@ -16,6 +16,7 @@ from shardkv.wire.frames import Read, Write
 from shardkv.wire.messages import Context, Count, CountReply, DeleteRange, Kind, Op, RoutesRequest, ScanRequest
 from shardkv.wire.snapshot import InSnapshot, OpenSnapshot, SnapshotName
 from shardkv.wire.transactions import ClaimKind, ClaimRequest, commit_frame
+from shardkv.wire.watch import WatchRequest
 from shardkv_router.protocols import json_lines
 from shardkv_router.protocols.redis import table
 from tests.security.peers import Peer, call, route_on, web_of
@@ -25,12 +26,12 @@ ALLOWED = {
     "nothing": "login",
     "other keyspace": "login",
     "other prefix": "login routes",
-    "read": "login routes read read-all",
-    "write": "login routes read read-all write write-all",
-    "prefix": "login routes read write",
+    "read": "login routes read read-all watch watch-all",
+    "write": "login routes read read-all write write-all watch watch-all",
+    "prefix": "login routes read write watch",
     "monitor": "login monitor",
-    "backup": "login backup",
-    "admin": "login routes read read-all write write-all monitor backup admin",
+    "backup": "login backup watch watch-all",
+    "admin": "login routes read read-all write write-all monitor backup admin watch watch-all",
 }
 """What each kind of user may do. Requests use the keyspace `default`, and keys that start with k."""
 CALLS = {
@@ -39,6 +40,7 @@ CALLS = {
     "routes": "ROUTES RELEASE",
     "read": "CLAIM SCAN COUNT OPEN_SNAPSHOT IN_SNAPSHOT",
     "write": "DELETE_RANGE",
+    "watch": "WATCH",
     "monitor": "STATUS METRICS META_ADMIN",
     "backup": "BACKUP_PREPARE BACKUP_PIN BACKUP_RESUME BACKUP_SHARD BACKUP_READ",
     "admin": "RESTORE_BEGIN RESTORE_WRITE RESTORE_INSTALL",
@@ -114,6 +116,7 @@ def calls(route):
         Op.CLAIM: reservation(route, read=[b"k"], ranges=[(b"k", b"l")]),
         Op.OPEN_SNAPSHOT: OpenSnapshot(b"k", b"l", 1),
         Op.IN_SNAPSHOT: InSnapshot(SnapshotName(b"k", b"l", bytes(16)), None),
+        Op.WATCH: WatchRequest(b"k", b"l", [], False, 0, 0, 0, None, route and [divmod(route, 1 << 24)]),
         Op.META_ADMIN: {"verb": "settings"},
     }
     for op in Op:
@@ -121,6 +124,7 @@ def calls(route):
             yield by_name(CALLS)[op.name], call(op, payloads.get(op), route=route)
     yield "read-all", call(Op.OPEN_SNAPSHOT, OpenSnapshot(b"k", None, 1), route=route)
     yield "read-all", call(Op.IN_SNAPSHOT, InSnapshot(SnapshotName(b"", b"l", bytes(16)), None), route=route)
+    yield "watch-all", call(Op.WATCH, msgspec.structs.replace(payloads[Op.WATCH], stop=None), route=route)
     yield "read-all", call(Op.COUNT, Count(b"k", None), route=route)
     yield "read-all", call(Op.COUNT, Count(b"k", b"l", so_far=CountReply(0, None, [], [(1, b"a")])), route=route)
     yield "read-all", call(Op.CLAIM, reservation(route, read=[b"k", b"a"]), route=route)

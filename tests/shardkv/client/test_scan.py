@@ -8,11 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardkv.client.scan import ScanPlan, decode_cursor, next_prefix, plan_range, plan_scan
+from shardkv.client.scan import ScanPlan, decode_cursor, plan_range, plan_scan
 from shardkv.errors import InvalidArgument, InvalidRange, RemoteProtocolError, ShardUnavailable
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.wire.frames import Call
 from shardkv.wire.messages import Page, ScanRequest, ShardProblem
+from shardkv.wire.spans import next_prefix
 
 KEYS = st.binary(min_size=1, max_size=3)
 

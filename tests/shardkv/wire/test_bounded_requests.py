@@ -7,16 +7,16 @@ import pytest
 from msgspec import inspect
 
 from shardkv.errors import InvalidArgument
-from shardkv.wire import backup, frames, messages, snapshot, transactions
+from shardkv.wire import backup, frames, messages, snapshot, transactions, watch
 from shardkv.wire.frames import COLUMN_LENGTH_HARD_MAX, Message, encode
 from shardkv.wire.messages import Count, CountReply, CountSoFar, Hello, ShardProblem
 from shardkv_router.protocols import wire_v1
 
 REPLIES = {"Problem", "Values", "Written", "Answer", "RawAnswer", "Refused", "ShardProblem", "Page", "CountReply"}
-REPLIES |= {"RoutesReply", "MetaEntries", "PinnedShard"}
+REPLIES |= {"RoutesReply", "MetaEntries", "PinnedShard", "WatchPage", "WatchAnswer"}
 MESSAGES = {
     name: kind
-    for module in (frames, messages, backup, snapshot, transactions, wire_v1)
+    for module in (frames, messages, backup, snapshot, transactions, watch, wire_v1)
     for name, kind in vars(module).items()
     if isinstance(kind, type) and issubclass(kind, Message) and name not in REPLIES
 }

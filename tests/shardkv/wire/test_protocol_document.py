@@ -15,7 +15,7 @@ import shardkv.wire
 from shardkv.control.comparison import Compare
 from shardkv.errors import Overloaded, ShardUnavailable
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.wire import backup, frames, messages, snapshot, transactions
+from shardkv.wire import backup, frames, messages, snapshot, transactions, watch
 from shardkv.wire.checks import check_read, check_write
 from shardkv.wire.frames import (
     KEEP_TTL,
@@ -114,6 +114,7 @@ PAYLOADS: dict[str, tuple[type[Message] | None, type[Message] | None]] = {
     "SCAN": (messages.ScanRequest, messages.Page),
     "COUNT": (messages.Count, messages.CountReply),
     "DELETE_RANGE": (messages.DeleteRange, messages.DeleteRangeReply),
+    "WATCH": (watch.WatchRequest, watch.WatchAnswer),
     "STATUS": (None, None),
     "ROUTES": (messages.RoutesRequest, messages.RoutesReply),
     "COMPACT": (messages.Compact, messages.CompactReply),

@@ -305,9 +305,9 @@ class Engine(EngineReader[Value], Generic[Value, In]):
         self._submit(write)
         return bool(write.existed and write.existed[0])
 
-    def lock(self, name: Text, *, ttl: Ttl, wait: float | None = None) -> Lock:
+    def lock(self, name: Text, *, ttl: Ttl, wait: float | None = None, auto_extend: bool = False) -> Lock:
         """Return a lock for the threads of this program, kept in the store; see `shardkv.Client.lock`."""
-        return Lock(self, name, ttl=ttl, wait=wait)
+        return Lock(self, name, ttl=ttl, wait=wait, auto_extend=auto_extend)
 
     def write(
         self, batch: WriteBatch[In], *, if_versions: Mapping[Any, int] | None = None, atomic: bool = False

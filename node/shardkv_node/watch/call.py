@@ -1,0 +1,298 @@
+"""One WATCH call on a node. It reads what follows its parts. If that is nothing, it waits, and reads again when woken.
+
+Invariant: a part moves only past what the call has read, or what `Waiting` has passed without waking it (W10).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+
+from shardkv.errors import CursorExpired, InvalidArgument, ShardKVError
+from shardkv.transport.server import internal_error
+from shardkv.transport.server_connection import ServerConnection
+from shardkv.wire.frames import route_of
+from shardkv.wire.messages import ShardProblem
+from shardkv.wire.spans import contains
+from shardkv.wire.watch import (
+    PAGE_BYTES_MAX,
+    WAIT_MS_MAX,
+    Part,
+    Position,
+    WatchAnswer,
+    WatchPage,
+    WatchRequest,
+    cursor_expired,
+    has_tokens_like,
+    problem_of,
+)
+from shardkv_node.long_calls import STEP_BYTES, Steps
+from shardkv_node.ownership import Period
+from shardkv_node.runtime.node_context import NodeContext
+from shardkv_node.watch.keeper import Keeper
+from shardkv_node.watch.keepers import Keepers
+from shardkv_node.watch.reader import NotSorted
+from shardkv_node.watch.replies import Draft, Replies
+
+PROBLEM_WAIT_MS = 200
+"""Maximum wait of a call that names a shard which is not served here: its client must ask elsewhere."""
+
+
+@dataclass(slots=True)
+class Surroundings:
+    """What all calls of a node share."""
+
+    context: NodeContext
+    steps: Steps
+    keepers: Keepers
+    replies: Replies
+
+
+class _Place:
+    """A part of a call, and its shard. It is a `Waiter` while `keeper` is set."""
+
+    __slots__ = ("call", "keeper", "keys", "part", "route", "shard", "since")
+
+    def __init__(self, call: WatchCall, shard: int, route: int, part: Part) -> None:
+        self.call, self.shard, self.route, self.part = call, shard, route, part
+        self.keys = call.keys
+        self.since: Position | None = part.position
+        self.keeper: Keeper | None = None
+
+    def wake(self) -> None:
+        self.call.wake()
+
+    def release(self) -> None:
+        self.call.release()
+
+
+class _Round:
+    """What a call has found in one look at each of its parts."""
+
+    __slots__ = ("awaited", "idle", "problems")
+
+    def __init__(self) -> None:
+        self.idle: list[tuple[_Place, Keeper]] = []
+        self.awaited: list[asyncio.Future[None]] = []
+        self.problems: list[ShardProblem] = []
+
+
+class WatchCall:
+    """A call. `wake` starts it, and it ends by calling `send` once, unless its connection is lost."""
+
+    __slots__ = (
+        "_around", "_connection", "_draft", "_id", "_is_due", "_is_running", "_lock_wait", "_pages", "_places",
+        "_request", "_timer", "keys",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        around: Surroundings,
+        connection: ServerConnection,
+        request_id: int,
+        request: WatchRequest,
+        send: Callable[[WatchAnswer | ShardKVError], None],
+    ) -> None:
+        self._around, self._connection, self._id, self._request = around, connection, request_id, request
+        self.keys = request.start, request.stop
+        pairs = zip(request.shards or (), request.parts, strict=True)
+        places = [_Place(self, shard[0], route_of(*shard), part) for shard, part in pairs]
+        self._places = [place for place in places if place.part.position is None] or places
+        """A watch reads nothing before all of it has started."""
+        self._pages: list[WatchPage] = []
+        self._draft = Draft(send, WatchAnswer(self._pages))
+        self._lock_wait = around.context.committer.claims.new_wait()
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_running = False
+        """Whether it is in `Steps`, or has ended."""
+        self._is_due = request.wait_ms == 0
+
+    def wake(self, _: object = None) -> None:
+        """Read again."""
+        if not self._is_running:
+            self._stop_waiting()
+            self._around.steps.start(self._connection, self._id, self._run())
+
+    def release(self) -> None:
+        """Read again, and then answer in any case."""
+        self._is_due = True
+        self.wake()
+
+    def end(self) -> None:
+        self._stop_waiting()
+        self._places = []
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _stop_waiting(self) -> None:
+        self._is_running = True
+        for place in self._places:
+            if place.keeper is not None:
+                tail, place.keeper, part = place.keeper.waiting.remove(place), None, place.part
+                if tail != part.position:
+                    place.part = Part(part.low, part.high, tail)
+
+    def _run(self) -> Iterator[None]:
+        replies, bytes_max = self._around.replies, min(max(1, self._request.page_bytes), PAGE_BYTES_MAX)
+        self._draft.size = 0
+        try:
+            while self._pages or replies.has_room(self._connection):
+                found, pending, step_ends = _Round(), deque(self._places), self._draft.size + STEP_BYTES
+                pending.rotate(random.randint(0, len(pending)))  # a busy shard must not always fill the answer
+                while pending and self._draft.size < min(bytes_max, step_ends):
+                    if not self._visit(pending, found, min(bytes_max, step_ends) - self._draft.size):
+                        break
+                if self._draft.size >= bytes_max or not pending:
+                    if self._pages or pending or self._is_due:
+                        self._answer(found)
+                    else:
+                        self._wait(found)
+                    return
+                yield
+        except (CursorExpired, InvalidArgument) as error:
+            self._draft.content = error
+            self.end()
+            replies.submit(self._draft)
+        except Exception as error:
+            self.end()
+            self._draft.send(internal_error(error))
+            raise
+        else:
+            self._is_running = False
+            replies.wait_for_room(self._connection, self.wake)
+
+    def _visit(self, pending: deque[_Place], found: _Round, bytes_max: int) -> bool:
+        """Read one page for the first pending part. Returns False if that needs another step."""
+        place = pending.popleft()
+        try:
+            period = self._around.context.ownership.period_at(place.route)
+            keeper = self._keeper_of(place, period)
+            if place.part.position is None:
+                self._start(place, period, keeper, found)
+            else:
+                pending += self._read(place, period, keeper, found, bytes_max)
+        except NotSorted:
+            pending.appendleft(place)
+            return False
+        except CursorExpired:
+            self._confirm(period)
+            raise
+        except InvalidArgument:
+            raise
+        except ShardKVError as error:
+            self._around.context.store.scrub.report(error)
+            found.problems.append(problem_of(place.shard, place.part, error))
+        return True
+
+    def _keeper_of(self, place: _Place, period: Period) -> Keeper:
+        keepers, part = self._around.keepers, place.part
+        keeper = keepers.by_tablet.get(period.tablet)
+        if part.position is not None and (keeper is None or not keeper.history.ranges().covers(self.keys)):
+            raise cursor_expired("its keys are not recorded any more.")
+        keeper = keeper or keepers.start(period)
+        tokens = keeper.history.tokens
+        if not has_tokens_like(part, tokens[0]) or not contains(tokens, (part.low, part.high)):
+            raise InvalidArgument(f"A part of the watch is outside of shard {place.shard}.")
+        return keeper
+
+    def _start(self, place: _Place, period: Period, keeper: Keeper, found: _Round) -> None:
+        """Give a part its first position, once its keys are recorded and have their timers (W12)."""
+        part, keys = place.part, keeper.reader.keys_of(self._request, place.part)
+        awaited = keeper.record(self._request, self._around.context.store.time_ms()) or (keys and keeper.index(keys))
+        if awaited:
+            self._await(awaited, place, keeper, found)
+            return
+        self._confirm(period)
+        self._show(period)
+        self._pages.append(WatchPage(part, [Part(part.low, part.high, keeper.history.position(), part.frontier)]))
+        self._places.remove(place)
+
+    def _await(self, future: asyncio.Future[None], place: _Place, keeper: Keeper, found: _Round) -> None:
+        found.awaited.append(future)
+        if keeper.problem is not None:
+            found.problems.append(problem_of(place.shard, place.part, keeper.problem))
+
+    def _read(self, place: _Place, period: Period, keeper: Keeper, found: _Round, bytes_max: int) -> list[_Place]:
+        """Read the next changes or rows of a started part. Returns the places that have more to read."""
+        around, request, part = self._around, self._request, place.part
+        adding, head = keeper.record(request, around.context.store.time_ms()), keeper.history.position()
+        if head is None:
+            assert adding is not None
+            self._await(adding, place, keeper, found)
+            return []
+        self._show(period)
+        if part.position != head or part.after is not None:
+            page, size = keeper.reader.follow(request, part, head, bytes_max)
+        elif part.frontier is not None:
+            keys = keeper.reader.unlisted(request, part)
+            if keys is not None and (lock := self._lock_wait.for_range([period.tablet], *keys)) is not None:
+                found.awaited.append(lock)
+                return []
+            page, size = keeper.reader.list_rows(request, part)
+            if around.context.committer.read_limits.get(period.tablet, inf) <= around.context.store.time_ms():  # P14
+                found.awaited.append(self._end_of_group())
+                return []
+            self._confirm(period)
+        elif request.confirm:
+            self._confirm(period)
+            self._pages.append(WatchPage(part, [part], at_head=True))
+            self._places.remove(place)
+            return []
+        else:
+            found.idle.append((place, keeper))
+            return []
+        self._draft.size += size
+        return self._take(place, page)
+
+    def _end_of_group(self) -> asyncio.Future[None]:
+        ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._around.context.committer.after_group(partial(ended.set_result, None))
+        return ended
+
+    def _take(self, place: _Place, page: WatchPage) -> list[_Place]:
+        """Move a part past a page, and keep the page unless it only shows progress. Returns the parts that follow."""
+        first, *others = page.following
+        if page.changes or others or first.frontier != place.part.frontier:
+            self._pages.append(page)
+            place.since = first.position
+        place.part = first
+        more = [_Place(self, place.shard, place.route, part) for part in others]
+        self._places += more
+        return [place, *more]
+
+    def _confirm(self, period: Period) -> None:
+        if period.tablet in self._around.context.committer.replicated and period not in self._draft.unconfirmed:
+            self._draft.unconfirmed.append(period)
+
+    def _show(self, period: Period) -> None:
+        """Note that the reply may show applied rows of a shard. The replication log has synced those of its shards."""
+        context = self._around.context
+        if context.store.options.durability != "always" and period.tablet not in context.committer.replicated:
+            self._draft.needs_sync = True
+
+    def _wait(self, found: _Round) -> None:
+        wait_ms = min(self._request.wait_ms, PROBLEM_WAIT_MS if found.problems else WAIT_MS_MAX)
+        if self._timer is None or found.problems:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer = asyncio.get_running_loop().call_later(wait_ms / 1000, self.release)
+        for place, keeper in found.idle:
+            assert place.part.position is not None
+            keeper.waiting.add(place, place.part.position)
+            place.keeper = keeper
+        for future in found.awaited:
+            future.add_done_callback(self.wake)
+        self._is_running = False
+
+    def _answer(self, found: _Round) -> None:
+        self._pages += [WatchPage(each.part, [each.part]) for each in self._places if each.part.position != each.since]
+        draft = self._draft
+        draft.content = WatchAnswer(self._pages, [], found.problems, self._around.context.store.time_ms())
+        draft.needs_sync = draft.needs_sync and bool(self._pages)
+        self.end()
+        self._around.replies.submit(draft)

@@ -1,0 +1,204 @@
+"""`shardkv watch`: prints the changes of keys, one line for each.
+
+Invariant: the cursor file never gets ahead of the output. After a crash, some lines may be printed again.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from shardkv.cli.ending_signals import unwinding_on_signals
+from shardkv.cli.options import (
+    KEY,
+    ClientOptions,
+    WordsCommand,
+    as_fields,
+    as_json,
+    json_option,
+    printable,
+    wants_json,
+    with_target,
+)
+from shardkv.cli.progress import cancel_slow_message
+from shardkv.cli.terminal import echo, escaped_bytes
+from shardkv.errors import CursorExpired, InvalidArgument
+
+if TYPE_CHECKING:
+    from shardkv.client.blocking_watch import Watch
+    from shardkv.client.sync import Client
+    from shardkv.client.watch import Event
+
+KEEP_S_WITHOUT_FILE, KEEP_S_WITH_FILE = 60, 3600
+POLL_S = 1.0
+CURSOR_BYTES_MAX = 64 * 1024 * 1024
+UNITS_S = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
+
+
+def _seconds(text: str) -> float:
+    found = re.fullmatch(r"([0-9]{1,12}(?:\.[0-9]+)?) ?([smhd]?)", text.strip())
+    if found is None:
+        raise click.BadParameter(f"{text!r} is not a time. Write seconds, or for example 90s, 10m, 6h or 2d.")
+    return float(found[1]) * UNITS_S[found[2]]
+
+
+@click.command(cls=WordsCommand)
+@click.argument("key", type=KEY, required=False)
+@click.option("--prefix", type=KEY, help="Watch the keys that begin with this.")
+@click.option("--start", type=KEY, default=b"", show_default=False, help="Watch the keys from this one on.")
+@click.option("--stop", type=KEY, help="Watch the keys before this one.")
+@click.option("--initial", is_flag=True, help="Print the current rows first, and then `ready`.")
+@click.option("--keys-only", is_flag=True, help="Leave out the values.")
+@click.option("--limit", type=click.IntRange(min=0), help="Exit after this many lines.")
+@click.option(
+    "--cursor-file",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Keep the position in this file, and continue from it if it exists.",
+)
+@click.option(
+    "--keep",
+    type=_seconds,
+    metavar="TIME",
+    help="How far the watch may fall behind, from 10s to 7d.  [default: 1m; with --cursor-file 1h]",
+)
+@json_option("Print one JSON object per event.")
+@with_target
+def watch(
+    target: ClientOptions, /, *, limit: int | None, cursor_file: Path | None, keep: float | None, **keys: Any
+) -> None:
+    """Print the changes of KEY, of a prefix or range, or of all keys, until Ctrl-C.
+
+    Each line is `put`, `delete` or `expire`, a tab and the key; for a put also a tab and the value. Unprintable bytes
+    are escaped. --json preserves them, and adds "version" and, for a key that expires, "ttl".
+
+    With --cursor-file, the same command continues where it stopped, and misses nothing. It exits with 2 if the cursor
+    has expired.
+
+    \b
+    Example:
+      shardkv watch config
+      shardkv watch --prefix service: --initial --json
+      shardkv watch --prefix order: --cursor-file orders.cursor --keep 1d
+    """
+    if keep is None:
+        keep = KEEP_S_WITHOUT_FILE if cursor_file is None else KEEP_S_WITH_FILE
+    file = _CursorFile(cursor_file)
+    try:
+        with unwinding_on_signals(), target.client() as db, _start(db, file, keep, **keys) as events:
+            cancel_slow_message()
+            _follow(events, file, math.inf if limit is None else limit)
+    except CursorExpired as error:
+        first = "Run it" if cursor_file is None else f"Delete {cursor_file}, and run the command"
+        raise CursorExpired(error.message, hint=f"{first} again with --initial to get the current rows.") from None
+
+
+def _start(
+    db: Client[bytes], file: _CursorFile, keep: float, *, keys_only: bool, initial: bool, **keys: Any
+) -> Watch[bytes, bytes]:
+    from shardkv.client.watch import plan_watch
+    from shardkv.limits import DEFAULT_LIMITS
+
+    has_range = bool(keys["start"]) or keys["stop"] is not None or keys["prefix"] is not None
+    if keys["key"] is not None and has_range:
+        raise click.UsageError("Pass KEY, or --prefix, --start and --stop, not both.")
+    cursor = file.read()
+    if cursor is None:
+        return db.watch(**keys, initial=initial, keys_only=keys_only, keep=keep)
+    common: dict[str, Any] = {"initial": False, "keep": keep, "keyspace": db.keyspace, "limits": DEFAULT_LIMITS}
+    try:
+        saved = plan_watch(None, b"", None, None, cursor=cursor, **common)
+    except InvalidArgument as error:
+        raise file.unusable(error.message) from None
+    wanted = plan_watch(**keys, cursor=None, **common)
+    if (has_range or keys["key"] is not None) and (saved.start, saved.stop) != (wanted.start, wanted.stop):
+        stop = "the end" if saved.stop is None else printable(saved.stop)
+        raise file.unusable(
+            f"It belongs to a watch of the keys from {printable(saved.start) or 'the first'} to {stop}."
+        )
+    return db.watch(cursor=cursor, keys_only=keys_only)
+
+
+def _follow(events: Watch[bytes, bytes], file: _CursorFile, left: float) -> None:
+    out, missing = sys.stdout.buffer, set[int]()
+    line, needs_escapes = _json_line if wants_json() else _line, wants_json() and out.isatty()
+    sys.stdout.flush()
+    file.write(events.cursor)
+    while left > 0:
+        batch = events.poll(POLL_S, limit=None if left == math.inf else int(left))
+        left -= len(batch)
+        text = "".join(map(line, batch)).encode()
+        out.write(escaped_bytes(text, json=True) if needs_escapes else text)
+        out.flush()
+        if file.path is not None:
+            file.write(events.cursor)
+        for shard in events.missing:
+            if shard.shard not in missing:
+                echo(f"Waiting for shard {shard.shard}: {shard.error.message}", err=True)
+        missing = {shard.shard for shard in events.missing}
+
+
+def _line(event: Event[bytes, bytes]) -> str:
+    return "\t".join([event.kind, *(printable(each) for each in (event.key, event.value) if each is not None)]) + "\n"
+
+
+def _json_line(event: Event[bytes, bytes]) -> str:
+    fields: dict[str, Any] = {"kind": event.kind}
+    if event.kind != "ready":
+        fields |= {**as_fields(event.key, event.value), "version": event.version}
+    if event.ttl is not None and event.ttl < math.inf:
+        fields["ttl"] = round(event.ttl, 3)
+    return as_json(fields) + "\n"
+
+
+class _CursorFile:
+    """The file of --cursor-file, if there is one. It is replaced atomically."""
+
+    def __init__(self, path: Path | None) -> None:
+        self.path = path
+        self._saved = ""
+
+    def read(self) -> str | None:
+        """Return the cursor; None: the file does not exist, or is empty."""
+        if self.path is None or not self.path.exists():
+            return None
+        if not self.path.is_file():
+            raise self.unusable("It is not a regular file.")
+        try:
+            with self.path.open("rb") as file:
+                self._saved = file.read(CURSOR_BYTES_MAX).decode("utf-8-sig", errors="replace").strip()
+        except OSError as error:
+            raise self.unusable(f"{error.strerror}.") from None
+        return self._saved or None
+
+    def write(self, cursor: str) -> None:
+        if self.path is None or cursor == self._saved:
+            return
+        real = self.path.resolve()
+        temporary = real.with_name(f"{real.name}.{os.getpid()}.tmp")
+        try:
+            with temporary.open("w") as file:
+                file.write(cursor + "\n")
+                file.flush()
+                os.fsync(file.fileno())  # an empty file would start from the present
+            temporary.replace(real)
+        except OSError as error:
+            raise InvalidArgument(
+                f"Cannot write {self.path}: {error.strerror}.", hint="Pass another --cursor-file."
+            ) from None
+        finally:
+            with suppress(OSError):
+                temporary.unlink()
+        self._saved = cursor
+
+    def unusable(self, reason: str) -> InvalidArgument:
+        return InvalidArgument(
+            f"Cannot continue from {self.path}: {reason}",
+            hint="Pass another --cursor-file, or delete it to start again.",
+        )

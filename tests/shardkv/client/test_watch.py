@@ -1,0 +1,184 @@
+"""Watches of both clients on a real cluster. tests/simulation has them under faults."""
+
+import asyncio
+import math
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from itertools import islice
+
+import pytest
+
+from shardkv import (
+    AsyncClient,
+    ClientClosed,
+    CursorExpired,
+    Event,
+    InvalidArgument,
+    InvalidKey,
+    InvalidRange,
+    UnknownKeyspace,
+    WriteBatch,
+)
+from shardkv.client.scan import encode_cursor
+from shardkv.client.watch import WatchCursor
+from shardkv.wire.watch import Part
+
+
+@pytest.fixture(params=["hash", "range"])
+def any_db(shared_cluster, request):
+    with shared_cluster.client(keyspace=shared_cluster.new_keyspace(request.param, shards=3), timeout=60) as db:
+        yield db
+
+
+@pytest.fixture
+def db(shared_cluster):
+    with shared_cluster.client(keyspace=shared_cluster.new_keyspace(shards=1), timeout=60) as db:
+        yield db
+
+
+def take(watch, count):
+    return [(event.kind, event.key, event.value) for event in islice(watch, count)]
+
+
+def test_every_kind_of_write_is_reported_with_its_version_and_ttl(db):
+    db.put("k", "before")
+    with db.watch("k") as watch:
+        version = db.put("k", "1")
+        db.put("j", "x"), db.put("k\0", "x"), db.incr("k"), db.expire("k", 500), db.persist("k"), db.pop("k")
+        db.delete("k"), db.put("k", "3"), db.delete_range(prefix="k"), db.put("k", "4", ttl=0.01)
+        events = list(islice(watch, 10))
+    assert events[0] == Event("put", b"k", b"1", version, math.inf)
+    assert [(event.kind, event.value) for event in events[1:]] == [
+        *[("put", b"2")] * 3, *[("delete", None)] * 2, ("put", b"3"), ("delete", None), ("put", b"4"), ("expire", None)
+    ]  # fmt: skip
+    assert 400 < events[2].ttl <= 500 and events[3].ttl == math.inf and events[4].ttl is None
+    assert [event.version for event in events] == sorted({event.version for event in events})
+
+
+def test_initial_rows_then_changes_and_a_cursor_after_every_event(any_db):
+    db, keys = any_db, [b"%c:%d" % (letter, n) for letter in b"0cnz" for n in range(2)]
+    db.put_many(dict.fromkeys([b"+outside", *keys], "old"))
+    with db.watch(start="0", initial=True) as watch:
+        listed = take(watch, 3)
+        cursor = watch.cursor
+    with db.watch(cursor=cursor) as watch:
+        listed += take(watch, len(keys) - 3)
+        assert sorted(listed) == [("put", key, b"old") for key in keys] and next(watch) == Event("ready")
+        db.put_many(dict.fromkeys([b"+outside", *keys], "new"))
+        cursor, changed = watch.cursor, []
+    for _ in keys:
+        with db.watch(cursor=cursor, keys_only=True) as watch:
+            changed += take(watch, 1)
+            cursor = watch.cursor
+    assert sorted(changed) == [("put", key, None) for key in keys]
+    with db.watch(cursor=cursor) as watch:
+        watch.catch_up()
+        while not watch.is_caught_up:
+            assert watch.poll() == []
+
+
+def test_of_equal_keys_in_a_batch_the_last_counts_and_keys_are_in_order(db):
+    with db.watch() as watch:
+        batch = WriteBatch()
+        batch.put("b", "1"), batch.put("a", "2"), batch.delete("b"), batch.put("a", "3")
+        version = db.write(batch)
+        assert watch.poll() == [Event("put", b"a", b"3", version, math.inf), Event("delete", b"b", None, version)]
+
+
+def test_a_key_that_had_its_ttl_before_the_watch_expires_for_it(db):
+    db.put("old", "v", ttl=3600), db.put("gone", "v", ttl=3600)
+    with db.watch(initial=True) as watch:
+        assert [event.kind for event in islice(watch, 3)] == ["put", "put", "ready"]
+        db.delete("gone"), db.expire("old", 0.01)
+        assert [event[:2] for event in take(watch, 3)] == [("delete", b"gone"), ("put", b"old"), ("expire", b"old")]
+
+
+def test_codecs_apply_and_a_bad_value_raises_its_error_once(shared_cluster, db):
+    with shared_cluster.client(keyspace=db.keyspace, codec="json", decode_responses=True) as typed:
+        watch = typed.watch(prefix="k", keep=timedelta(days=7), timeout=60)
+        db.put_many({"k1": "[1]", "k2": "not json", "k3": "null"})
+        assert [(event.key, event.value) for event in watch.poll()] == [("k1", [1])]
+        with pytest.raises(InvalidArgument, match="JSON"):
+            watch.poll()
+        assert take(watch, 1) == [("put", "k3", None)]
+    with pytest.raises(ClientClosed):
+        next(watch)
+
+
+def test_another_thread_can_close_a_watch(db):
+    watch, has_event = db.watch("k"), threading.Event()
+    with ThreadPoolExecutor(1) as pool:
+        seen = pool.submit(lambda: [(event.value, has_event.set())[0] for event in watch])
+        db.put("k", "v")
+        has_event.wait()
+        watch.close()
+        assert seen.result() == [b"v"]
+    with pytest.raises(ClientClosed, match="watch"):
+        watch.poll(0)
+
+
+async def test_watches_of_an_async_client_use_none_of_its_requests(shared_cluster, db):
+    async with AsyncClient(shared_cluster.address, keyspace=db.keyspace, timeout=60, direct=False) as adb:
+        watches = await asyncio.gather(*(adb.watch(f"k{n}") for n in range(100)))
+        firsts = [asyncio.ensure_future(anext(watch, None)) for watch in watches]
+        await adb.put("k7", "v")
+        assert (await firsts[7]).value == b"v"
+        with pytest.raises(InvalidArgument, match="one task"):
+            await watches[8].poll()
+        firsts[9].cancel(), await adb.put("k9", "kept")
+        assert [event.value for event in await watches[9].poll()] == [b"kept"]
+        await watches[0].close()
+        assert await firsts[0] is None
+    assert {type(each) for each in await asyncio.gather(*firsts[10:], return_exceptions=True)} == {ClientClosed}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error", "text"),
+    [
+        ({"key": "k", "prefix": "p"}, InvalidArgument, "not both"),
+        ({"key": ""}, InvalidKey, "empty"),
+        ({"start": "b", "stop": "a"}, InvalidRange, "before its start"),
+        ({"start": "a", "stop": "a"}, InvalidRange, "empty"),
+        ({"keep": 9}, InvalidArgument, "10 seconds to 7 days"),
+        ({"keep": math.inf}, InvalidArgument, "10 seconds to 7 days"),
+        ({"cursor": "abc"}, InvalidArgument, "new watch"),
+        ({"cursor": "abc", "initial": True}, InvalidArgument, "already defines"),
+    ],
+)
+def test_bad_arguments(shared_cluster, arguments, error, text):
+    with shared_cluster.client() as db, pytest.raises(error, match=text):
+        db.watch(**arguments)
+
+
+def test_cursors_that_do_not_fit(shared_cluster, db):
+    def resume(*parts, cluster_id=None):
+        with db.watch(cursor=encode_cursor(WatchCursor(cluster_id, db.keyspace, b"", None, 10_000, False, parts))) as w:
+            w.poll()
+
+    with db.watch() as watch, shared_cluster.client() as other, pytest.raises(InvalidArgument, match="keyspace"):
+        other.watch(cursor=watch.cursor)
+    with pytest.raises(InvalidArgument, match="new scan"):
+        db.scan(cursor=watch.cursor)
+    with pytest.raises(CursorExpired, match="another cluster"):
+        resume(Part(0, None, (1, 1)), cluster_id="other")
+    with pytest.raises(CursorExpired, match="replaced"):
+        resume(Part(b"", None, (1, 1)))
+    with pytest.raises(CursorExpired, match=r"deleted or lost.*initial=True"):
+        resume(Part(0, None, (1, 1)))
+    with pytest.raises(InvalidArgument, match="in order"):
+        resume(Part(5, None, (1, 1)), Part(0, 9, (1, 1)))
+    with shared_cluster.client(keyspace="absent") as absent, pytest.raises(UnknownKeyspace):
+        absent.watch()
+
+
+@pytest.mark.long
+def test_the_largest_keys_and_values_and_batches_pass(db):
+    key, value = b"k" * 65536, bytes(range(256)) * 65536
+    with db.watch(key) as one, db.watch() as every:
+        db.put(key, value, ttl=0.01)
+        assert take(one, 2) == take(every, 2) == [("put", key, value), ("expire", key, None)]
+        rows = {b"%05d" % n: b"%0100d" % n for n in range(10_000)}
+        db.put_many(rows)
+        first = take(every, 6000)
+        assert first + take(db.watch(cursor=every.cursor), 4000) == [("put", *row) for row in rows.items()]
