@@ -188,6 +188,8 @@ class RouterSection(msgspec.Struct, frozen=True, kw_only=True):
     """Maximum size of a page of a scan, whatever the client requests."""
     redis: bool = True
     """Serve Redis clients."""
+    redis_atomic: bool = True
+    """Make MULTI, MSET, MGET, DEL and EXISTS atomic across shards. If false, they are atomic per shard, and faster."""
     json_lines: bool = True
     """Serve clients that send one JSON object per line."""
     wire_v1: bool = True

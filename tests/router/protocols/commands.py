@@ -24,12 +24,13 @@ WORDS = {
 }
 ON_KEYS = """GET key, GET key, SET key value, SET key value, SET key value flag, SET key value flag flag,
 SET key value EX s, SET key value px ms, SET key value EXAT at flag, SET key value flag PXAT pat, SETNX key value,
-SETEX key s value, PSETEX key ms value, MGET key key key, MSET key value key value, MSETNX tagged value tagged value,
+SETEX key s value, PSETEX key ms value, MGET key key key, MSET key value key value, MSETNX key value key value,
+RENAME key key, RENAMENX key key,
 GETSET key value, GETDEL key, GETEX key, GETEX key flag, GETEX key EX s, GETEX key PXAT pat, APPEND key value,
 STRLEN key, GETRANGE key index index, INCR key, DECR key, INCRBY key number, DECRBY key number, INCRBYFLOAT key float,
 DEL key, DEL key key key, UNLINK key key, EXISTS key key, TOUCH key key, TYPE key, EXPIRE key s, PEXPIRE key ms,
 EXPIRE key s condition, EXPIREAT key at, PEXPIREAT key pat condition flag, TTL key, TTL key, PTTL key, PERSIST key,
-SETRANGE key index value, COPY tagged tagged, COPY tagged tagged REPLACE, EXPIRETIME key, PEXPIRETIME key,
+SETRANGE key index value, COPY key key, COPY key key REPLACE, EXPIRETIME key, PEXPIRETIME key,
 PING, PING value, ECHO value, NOTHING tagged number"""
 OTHERS = """KEYS pattern, KEYS pattern, DBSIZE, EXEC, DISCARD, UNWATCH, SELECT 16, SELECT y, CLIENT GETNAME, HELLO 4,
 CLIENT SETNAME key, AUTH key, AUTH key key, SCAN y, SCAN 0 COUNT 0, FLUSHDB, CONFIG GET databases, MEMORY USAGE none"""
@@ -53,8 +54,15 @@ class Commands:
                 queued = [self._one(ON_KEYS + ", MULTI, WATCH key, UNWATCH") for _ in range(count - 1)]
                 return [["MULTI"], *queued, [rng.choice(["EXEC"] * 5 + ["DISCARD"])]]
             case 2:
-                between, *queued = (self._one(ON_KEYS.replace("key", "tagged"), wrong=0) for _ in range(count))
-                return [["SET", TAGGED[0], 1], ["WATCH", TAGGED[0]], between, ["MULTI"], *queued, ["EXEC"]]
+                between, *queued = (self._one(ON_KEYS, wrong=0) for _ in range(count))
+                return [
+                    ["MSET", KEYS[0], 1, KEYS[3], 1],
+                    ["WATCH", KEYS[0], KEYS[3]],
+                    between,
+                    ["MULTI"],
+                    *queued,
+                    ["EXEC"],
+                ]
             case 3:
                 shapes = rng.choice([rng.choice(ON_KEYS.split(",")), "SET tagged value, GET tagged"])
                 return [self._one(shapes) for _ in range(count)]

@@ -12,12 +12,13 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv.config import RouterSection
+from shardkv.control.features import FeatureGate
 from shardkv.errors import Draining, OutcomeUnknown, Overloaded, ShardUnavailable
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.wire.frames import Read, Write, Written, problem, refused
 from shardkv.wire.redis import RedisTotals
+from shardkv_router.protocols.redis.execution import execute
 from shardkv_router.protocols.redis.session import RedisSession
-from shardkv_router.protocols.redis.transaction import Transaction
 from tests.router.protocols.conftest import FAST
 from tests.router.protocols.peers import RedisPeer, needs, pack
 from tests.worlds.cluster import cluster_world, until
@@ -27,7 +28,10 @@ KEYS = [f"key{number}" for number in range(20)]
 
 def backend():
     return SimpleNamespace(
-        connection_ids=iter([1]), options=RouterSection(), redis=SimpleNamespace(totals=RedisTotals())
+        connection_ids=iter([1]),
+        features=FeatureGate(),
+        options=RouterSection(),
+        redis=SimpleNamespace(totals=RedisTotals()),
     )
 
 
@@ -74,7 +78,7 @@ def test_a_long_transaction_lets_other_connections_run():
     ran = []
     commands = [(lambda _, words: ran.append(words), [b"PING"])] * 10_000
     db = SimpleNamespace(limits=DEFAULT_LIMITS, backend=SimpleNamespace(options=RouterSection()))
-    next(Transaction(db, commands, {}).run(), None)
+    next(execute(db, commands, {}), None)
     assert 0 < len(ran) < 1000
 
 

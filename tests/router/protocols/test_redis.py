@@ -13,7 +13,7 @@ from shardkv import Admin
 from shardkv.limits import MIB
 from shardkv_router.protocols.redis.table import COMMANDS
 from tests.router.protocols.peers import NIL, NIL_ARRAY, RedisPeer, pack
-from tests.worlds.cluster import until
+from tests.worlds.cluster import cluster_world, until
 
 SPREAD = [f"key{number}" for number in range(8)]
 
@@ -54,19 +54,18 @@ def test_keys_expire(redis):
     until(lambda: redis("KEYS *") == [b"d"])
 
 
-def test_watch_sees_other_clients_and_needs_one_shard(world, redis):
+def test_watch_sees_other_clients(world, redis):
     redis("WATCH a")
     with world.client(keyspace="1") as db:
         db.put("a", "theirs")
     assert redis.pipeline("MULTI", "SET a mine", "EXEC", "GET a")[2:] == [NIL_ARRAY, b"theirs"]
-    assert redis.pipeline("WATCH a", "MULTI", ["MSET", *SPREAD], "EXEC")[-1].startswith("-CROSSSLOT")
-    assert redis("MSETNX", *SPREAD).startswith("-CROSSSLOT")
+    assert "one database" in redis.pipeline("WATCH a", "SELECT 2", "MULTI", "SET a 1", "EXEC", "SELECT 1")[-2]
     assert redis.pipeline(["WATCH", ""], "MULTI", "SET b 1", "EXEC")[-1] == NIL_ARRAY
     assert redis.pipeline("MULTI", "SET b 1", "DBSIZE", "EXEC")[-1].startswith("-EXECABORT")
     assert redis("DBSIZE") == 1
 
 
-def test_competing_transactions_apply_once_and_atomically_in_each_shard(world, redis):
+def test_competing_transactions_apply_once_and_atomically(world, redis):
     keys = ["{x}1", "{x}2", *SPREAD[:3]]
 
     def count(_):
@@ -76,8 +75,37 @@ def test_competing_transactions_apply_once_and_atomically_in_each_shard(world, r
 
     with ThreadPoolExecutor(4) as pool:
         columns = list(zip(*(sums for some in pool.map(count, range(4)) for sums in some), strict=True))
-    assert columns[0] == columns[1]
+    assert len(set(columns)) == 1
     assert [sorted(column) for column in columns] == [list(range(1, 61))] * len(keys)
+
+
+def test_commands_on_several_shards_never_see_half_of_another(world, redis):
+    def repeat(commands):
+        with RedisPeer(world.address) as peer:
+            peer("SELECT 1")
+            return [reply for _ in range(12) for reply in peer.pipeline(*commands)]
+
+    msetnx, mset = ([name, *(word for key in SPREAD for word in (key, name))] for name in ("MSETNX", "MSET"))
+    redis("SET here 1")
+    work = [[["MGET", *SPREAD]] * 3, [["EXISTS", *SPREAD], "EXISTS here there"], [msetnx, ["DEL", *SPREAD]], [mset]]
+    with ThreadPoolExecutor(5) as pool:
+        values, counts, changes, sets, renames = pool.map(repeat, [*work, ["RENAME here there", "RENAMENX there here"]])
+    assert {len(set(reply)) for reply in values} == {1}
+    assert {*counts[::2], *changes[1::2]} <= {0, 8}
+    assert (set(counts[1::2]), set(sets), set(renames)) == ({1}, {"+OK"}, {"+OK", 1})
+
+
+@pytest.mark.long
+def test_without_redis_atomic_only_what_needs_it_is_a_transaction(tmp_path):
+    config = "[router]\nredis_atomic = false\n"
+    with cluster_world(tmp_path, "--nodes", "1", config=config) as world, RedisPeer(world.address) as redis:
+
+        def commits():
+            return world.client().status()["nodes"]["node-1"]["transactions"]["commits"]
+
+        replies = redis.pipeline(["MSET", *SPREAD], "MULTI", *(f"INCR {key}" for key in "abc"), "EXEC", "DEL a b c")
+        assert (replies[-2:], commits()) == ([[1, 1, 1], 3], 0)
+        assert (redis("MSETNX a 1 b 2 c 3"), redis("RENAME a z"), commits()) == (1, "+OK", 2)
 
 
 def test_a_scan_continues_at_another_router_and_can_repeat_a_page(world, redis):

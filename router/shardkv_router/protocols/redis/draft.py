@@ -39,7 +39,7 @@ class Draft:
         self.changes: dict[bytes, Row] = {}
         self.needs_values = False
         self.inseparable: list[list[bytes]] = []
-        """Groups of keys that must each be in one shard."""
+        """Groups of keys that must each be written together, or not at all."""
         self._read_bytes = 0
 
     @property

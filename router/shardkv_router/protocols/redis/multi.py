@@ -8,9 +8,10 @@ from typing import Any
 from shardkv.limits import Limits
 from shardkv_router.protocols.redis.database import Database
 from shardkv_router.protocols.redis.draft import Row
+from shardkv_router.protocols.redis.execution import execute
 from shardkv_router.protocols.redis.parser import WORD_OVERHEAD_BYTES, Words
 from shardkv_router.protocols.redis.replies import NO_ARRAY, OK, RedisError
-from shardkv_router.protocols.redis.transaction import OnDraft, Transaction, cross_slot
+from shardkv_router.protocols.redis.transaction import OnDraft
 from shardkv_router.protocols.steps import Steps, in_slices
 
 
@@ -75,8 +76,8 @@ class Multi:
             if self.is_spoiled:
                 raise RedisError("Transaction discarded because of previous errors.", "EXECABORT")
             if self._watched_databases - {db.number}:
-                raise cross_slot()
-            results = None if self._watch_failed else (yield from Transaction(db, self._queued, self._watched).run())
+                raise RedisError("A transaction covers one database, but keys of another one are watched.")
+            results = None if self._watch_failed else (yield from execute(db, self._queued, self._watched))
         finally:
             self.reset()
         return NO_ARRAY if results is None else results

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from time import time_ns
 from typing import Any
 
-from shardkv.errors import InvalidNumber
+from shardkv.errors import DiskFull, InvalidNumber
 from shardkv.units import format_number
 from shardkv.wire.checks import DELETE, EXPIRE, INCR, check_keys
 from shardkv.wire.frames import KEEP_TTL, WANT_EXISTED, Write
@@ -13,15 +14,16 @@ from shardkv_router.protocols.redis import expiry, strings
 from shardkv_router.protocols.redis.counters import amount_of
 from shardkv_router.protocols.redis.database import DATABASES, Database
 from shardkv_router.protocols.redis.draft import Draft, Row
+from shardkv_router.protocols.redis.execution import execute, is_atomic
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.replies import NOT_AN_INTEGER, OVERFLOW, RedisError
-from shardkv_router.protocols.redis.transaction import OnDraft, Transaction
+from shardkv_router.protocols.redis.transaction import OnDraft
 from shardkv_router.protocols.steps import Steps, checked, in_slices, let_others_run, partly_applied, write_error
 
 
 def on_draft(db: Database, run: OnDraft, words: Words) -> Steps[Any]:
     """Run a command that has no shortcut."""
-    results = yield from Transaction(db, [(run, words)], {}).run()
+    results = yield from execute(db, [(run, words)], {})
     assert results is not None
     return results[0]
 
@@ -40,6 +42,10 @@ def delete(db: Database, words: Words) -> Steps[int]:
     distinct: dict[bytes, None] = {}
     yield from in_slices(words[1:], lambda some: distinct.update(dict.fromkeys(some)))
     keys, count = list(distinct), db.limits.operations_max
+    if len(keys) > 1 and is_atomic(db, len(keys)):
+        db.login.check_write(db.keyspace, keys)
+        with suppress(DiskFull):  # which refuses a commit across shards, but admits plain deletes
+            return (yield from on_draft(db, strings.delete, words))  # type: ignore[no-any-return]
     parts, deleted = [keys[at : at + count] for at in range(0, len(keys), count)], 0
     for part in parts:
         check_keys(part, db.limits)

@@ -181,6 +181,21 @@ def put_copy(draft: Draft, key: bytes, source: Row, *, replace: bool) -> bool:
     return True
 
 
+def rename(draft: Draft, words: Words) -> str | bool:
+    """RENAME, RENAMENX key new"""
+    source, target, only_if_absent = words[1], words[2], words[0].upper() == b"RENAMENX"
+    draft.inseparable.append([source, target])
+    row, is_taken = draft.get(source), draft.exists(target)
+    if row.value is None:
+        raise RedisError("no such key")
+    if only_if_absent and is_taken:
+        return False
+    if source != target:
+        draft.put(target, row.value, row.ttl_ms)
+        draft.delete(source)
+    return only_if_absent or OK
+
+
 def delete(draft: Draft, words: Words) -> int:
     """DEL, UNLINK key [key ...]"""
     return sum(map(draft.delete, words[1:]))

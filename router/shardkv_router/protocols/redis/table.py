@@ -52,6 +52,7 @@ _COMMANDS = {
     b"APPEND": Command(3, strings.append, writes=True, one_key=True),
     b"SETRANGE": Command(4, strings.setrange, writes=True, one_key=True),
     b"COPY": Command(-3, strings.copy, shortcuts.copy, writes=True),
+    b"RENAME RENAMENX": Command(3, strings.rename, writes=True),
     b"DEL UNLINK": Command(-2, strings.delete, shortcuts.delete, writes=True),
     b"DELIFEQ": Command(3, strings.delifeq, writes=True, one_key=True),
     b"INCR DECR": Command(2, counters.incr, shortcuts.incr, writes=True),

@@ -1,193 +1,156 @@
-"""Runs commands atomically in each shard: those of a MULTI, or a single one.
+"""Runs work on a `Draft` as one transaction across the shards of a database: a command, a MULTI, or a script.
 
-It reads the keys with their versions, runs the commands on a draft, and sends each shard one write that requires those
-versions. If another write came first, it reads the keys of that shard again and reruns the commands.
+The work reads rows, and returns a draft. Its changes are committed if the rows that it observed are unchanged.
+Otherwise the keys are reserved, and the work runs again. `ClusterBackend` has the rules, as for the clients.
 
-Invariant: each shard is written at most once. A finished shard keeps the rows that were read from it, so a rerun
-yields the same results for its keys: what a command does to a key depends on no other shard.
+Invariant: a result is returned only if all rows that it depends on were there at one moment.
 """
 
 from __future__ import annotations
 
-import asyncio
-import random
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
-from itertools import chain
+from collections.abc import Callable, Collection, Iterable
 from time import monotonic, time_ns
-from typing import Any
+from typing import Any, TypeVar
 
-from shardkv.errors import ConditionFailed, InvalidArgument, OutcomeUnknown, Overloaded, ShardKVError
-from shardkv.wire.checks import CHECK, DELETE, PUT, check_keys
-from shardkv.wire.frames import Write
+from shardkv.errors import ConditionFailed, Overloaded, ShardKVError, TransactionConflict
+from shardkv.transactions import backend
+from shardkv.transactions.changes import DELETION, Change
+from shardkv.transactions.cluster import ClusterBackend
+from shardkv.transactions.footprint import Footprint, changed
+from shardkv.wire.checks import PUT
+from shardkv.wire.features import TRANSACTIONS
+from shardkv.wire.frames import KEEP_TTL, Message, Read, Values, Write
+from shardkv.wire.messages import Op
+from shardkv.wire.transactions import Claimed, ClaimRequest
 from shardkv_router.protocols.redis.database import Database
-from shardkv_router.protocols.redis.draft import ABSENT, Draft, Row
+from shardkv_router.protocols.redis.draft import Draft, Row
 from shardkv_router.protocols.redis.parser import Words
-from shardkv_router.protocols.redis.replies import RedisError, wrong_arity
-from shardkv_router.protocols.redis.strings import DIVISIBLE, exists, mset, msetnx
-from shardkv_router.protocols.steps import (
-    SLICE_ITEMS,
-    Steps,
-    in_slices,
-    let_others_run,
-    partly_applied,
-    together,
-    wait_for,
-    write_error,
-)
+from shardkv_router.protocols.steps import Steps, call_frame, checked, write_error
 
-PAUSE_INITIAL_S = 0.002
-PAUSE_MAX_S = 0.064
-"""Bounds of the random pause after a conflict, which keeps the writers of a hot key from colliding again."""
-COMMAND_WORDS = 32
-"""Cost of a command in addition to its words, expressed in words. The slowest, INCRBYFLOAT, takes up to 0.1 ms."""
-
+T = TypeVar("T")
 OnDraft = Callable[[Draft, Words], Any]
 
 
-def cross_slot() -> RedisError:
-    """Return the error for keys that must be in one shard."""
-    return RedisError("Keys in request don't hash to the same slot", "CROSSSLOT")
+class Attempt:
+    """The rows that one run of the work has read."""
 
-
-class Transaction:
-    """One execution of some commands. `watched`: the versions that keys must still have."""
-
-    def __init__(self, db: Database, commands: Sequence[tuple[OnDraft, Words]], watched: Mapping[bytes, int]) -> None:
+    def __init__(self, db: Database, cluster: ClusterBackend) -> None:
         self._db = db
-        self._commands = commands
-        self._watched = watched
-        self._now_ms = time_ns() // 1_000_000
-        self._stored: dict[bytes, Row] = {}
-        self._has_written = False
+        self._cluster = cluster
+        self.rows: dict[bytes, Row] = {}
+        self.now_ms = time_ns() // 1_000_000
+        self.footprint = Footprint(db.limits.operations_max)
+        self._with_values: set[bytes] = set()
+        self._is_verified = True
 
-    def run(self) -> Steps[list[Any] | None]:
-        """Return the result or RedisError of each command; None: a watched key has changed.
+    def read(self, keys: Iterable[bytes], *, values: bool) -> Steps[None]:
+        """Add keys to `rows`, which then all show one moment. Raises TransactionConflict: let that pass."""
+        was_verified = self._is_verified
+        new = yield from self.fetch(keys, values=values)
+        if new:
+            yield from self._verify(new if was_verified and len(new) == 1 else ())
 
-        Raises RedisError and ShardKVError. The latter is `retriable` only if nothing was written.
-        """
+    def fetch(self, keys: Iterable[bytes], *, values: bool) -> Steps[list[bytes]]:
+        """Like `read`, for work that may see any mix of rows, because it has no effects. Returns the new keys."""
+        known = self._with_values if values else self.rows
+        new = [key for key in dict.fromkeys(keys) if key not in known]
+        if new:
+            self.footprint.require_room(new)
+            yield from self._db.read(new, self.rows, values=values)
+            self.footprint.add_reads({key: self.rows[key].version for key in new})
+            self._with_values.update(new if values else ())
+            self._is_verified = False
+        return new
+
+    def _verify(self, omitted: Collection[bytes]) -> Steps[None]:
+        if len(self.rows) > 1:
+            yield from _sent(self._db, self._cluster.verify(self.footprint, omitted))
+        self._is_verified = True
+
+    def finish(self, draft: Draft, *, is_reserved: bool) -> Steps[None]:
+        """Commit the changes of a draft; without any, make sure that what it observed was one moment."""
+        if not draft.changes:
+            if not self._is_verified and len(draft.observed) > 1:
+                yield from self._verify(())
+            return
+        self.footprint.add_writes({key: self._change_to(key, row, draft) for key, row in draft.changes.items()})
+        (key, change), is_alone = next(iter(self.footprint.writes.items())), len(self.footprint.keys) == 1
+        if is_alone and not is_reserved and change.ttl_ms != KEEP_TTL:  # a plain write needs no lock
+            write = Write(0, 0, 0, None, None, 0, change.kind, [key], [change.value], ttl_ms=change.ttl_ms)
+            write.expected = [self.rows[key].version] if key in self.rows else None
+            yield from _answer_to(self._db, write, None)
+        else:
+            yield from _sent(self._db, self._cluster.commit(self.footprint))
+
+    def _change_to(self, key: bytes, row: Row, draft: Draft) -> Change:
+        """A TTL that was read is kept. Written again, it would grow by the time since the read."""
+        if row.value is None:
+            return DELETION
+        is_kept = row.ttl_ms and key in draft.observed and row.ttl_ms == self.rows[key].ttl_ms
+        return Change(PUT, row.value, KEEP_TTL if is_kept else row.ttl_ms)
+
+
+def transact(db: Database, work: Callable[[Attempt], Steps[tuple[Draft, T]]]) -> Steps[T]:
+    """Commit the draft of the first run of `work` that meets no conflict, and return its result.
+
+    Errors of `work` pass through, and nothing is written. Raises ShardKVError, `retriable` only if nothing was written.
+    """
+    db.backend.features.require(TRANSACTIONS)
+    timeout_s = db.backend.options.command_timeout_ms / 1000
+    cluster, end = ClusterBackend(db.backend.new_owner(), db.limits, timeout_s), monotonic() + timeout_s
+    wanted: Footprint | None = None
+    while True:
+        attempt, started = Attempt(db, cluster), monotonic()
         try:
-            return (yield from self._run_until_written())
-        except (ShardKVError, RedisError) as error:
-            if not self._has_written:
-                raise
-            raise partly_applied(error if isinstance(error, ShardKVError) else ShardKVError(str(error))) from error
+            draft, result = yield from work(attempt)
+            yield from attempt.finish(draft, is_reserved=wanted is not None)
+        except TransactionConflict:
+            pass
+        except Exception:
+            yield from _sent(db, cluster.release())
+            raise
+        else:
+            if wanted is not None:
+                yield from _sent(db, cluster.release())
+            return result
+        attempt_s = monotonic() - started
+        wanted = attempt.footprint if wanted is None else wanted.union(attempt.footprint)
+        yield from _sent(db, cluster.release())
+        if (left_s := end - monotonic()) <= 0:
+            raise Overloaded("Other clients kept changing the keys of this command.", hint="Retry later.")
+        yield from _sent(db, cluster.reserve(wanted, attempt_s, left_s))
 
-    def _run_until_written(self) -> Steps[list[Any] | None]:
-        plan, results = yield from self._apply()
-        draft, keys = plan, list(plan.observed | plan.changes if plan.changes else plan.observed)
-        pause_s, end = PAUSE_INITIAL_S, monotonic() + self._db.backend.options.command_timeout_ms / 1000
+
+def _sent(db: Database, steps: backend.Steps[T]) -> Steps[T]:
+    """Send the requests of an operation of `ClusterBackend`."""
+    try:
+        request, timeout_s = next(steps)
         while True:
-            yield from self._check_inseparable(keys, plan)
-            wanted = yield from in_slices(keys, lambda some: [*filter(plan.observed.__contains__, some)])
-            if any(wanted):
-                yield from self._db.read([*chain(*wanted)], self._stored, values=plan.needs_values)
-                if self._watched and any((yield from in_slices([*self._watched], self._has_changed))):
-                    return None
-                draft, results = yield from self._apply()
-            keys = (yield from self._write(draft, keys)) if draft.changes else []
-            if not keys:
-                return results
-            if monotonic() + 4 * PAUSE_MAX_S > end:
-                raise Overloaded("Other clients kept changing the keys of this command.", hint="Retry later.")
-            yield from wait_for(partial(asyncio.sleep, random.uniform(0, pause_s)))
-            pause_s = min(2 * pause_s, PAUSE_MAX_S)
-
-    def _check_inseparable(self, keys: list[bytes], draft: Draft) -> Steps[None]:
-        """Raise CROSSSLOT if keys that must be in one shard are not."""
-        work = 0
-        for group in [keys] if self._watched else draft.inseparable:
-            if len((yield from self._db.by_shard(group))) > 1:
-                raise cross_slot()
-            if (work := work + len(group)) > SLICE_ITEMS:
-                work = yield from let_others_run(0)
-
-    def _has_changed(self, watched: list[bytes]) -> bool:
-        return any(self._stored[key].version != self._watched[key] for key in watched)
-
-    def _apply(self) -> Steps[tuple[Draft, list[Any]]]:
-        """Run the commands on the rows read so far."""
-        draft, results = Draft(self._stored, self._db.limits, self._now_ms), list[Any]()
-        if self._watched:
-            yield from in_slices([*self._watched], lambda keys: [*map(draft.peek, keys)])
-        work = 0
-        for run, words in self._commands:
-            if work > SLICE_ITEMS:
-                work = yield from let_others_run(0)
-            work += COMMAND_WORDS + len(words)
             try:
-                if len(words) > SLICE_ITEMS and run in DIVISIBLE:
-                    results.append((yield from _run_divided(run, draft, words)))
-                elif len(words) > SLICE_ITEMS and run is msetnx:
-                    results.append((yield from _long_msetnx(draft, words)))
-                else:
-                    results.append(run(draft, words))
-            except RedisError as error:
-                results.append(error.with_traceback(None))
-        return draft, results
-
-    def _write(self, draft: Draft, keys: list[bytes]) -> Steps[list[bytes]]:
-        """Write the changes to these keys, and return the keys of the shards with a conflict."""
-        db = self._db
-        groups = (yield from db.by_shard(keys)) if draft.observed or len(keys) > db.limits.operations_max else [keys]
-        if len(groups) > 1:
-            if self._watched:
-                raise cross_slot()  # their shard was split during the read
-            yield from self._check_inseparable(keys, draft)
-            yield from in_slices(keys, partial(db.login.check_write, db.keyspace))
-        groups = [group for group in groups if not draft.changes.keys().isdisjoint(group)]
-        writes, work = [], 0
-        for group in groups:
-            check_keys(group, db.limits)
-            writes.append(_write_of(draft, group))
-            if (work := work + len(group)) > SLICE_ITEMS:
-                work = yield from let_others_run(0)
-        replies = yield from together(list(map(db.send, writes)))
-        conflicts, failure = [], None
-        for group, reply in zip(groups, replies, strict=True):
-            error = write_error(reply, len(group))
-            if error is None:
-                self._has_written = True
-            elif isinstance(error, ConditionFailed) or (
-                isinstance(error, InvalidArgument) and "shards" in error.detail
-            ):
-                conflicts += group  # with another write, or with a split
-            elif not isinstance(failure, OutcomeUnknown):
-                failure = error
-        if failure is not None:
-            raise failure
-        return conflicts
+                answer = yield from _answer_to(db, request, max(1, round(1000 * timeout_s)))
+            except ShardKVError as error:
+                request, timeout_s = steps.throw(error)
+            else:
+                request, timeout_s = steps.send(answer)
+    except StopIteration as end:
+        return end.value  # type: ignore[no-any-return]
 
 
-def _run_divided(run: OnDraft, draft: Draft, words: Words) -> Steps[Any]:
-    """Run a command on slices of its words. The short one is first, so that MSET refuses an odd number at once."""
-    first = 2 + (len(words) - 2) % SLICE_ITEMS
-    results = [run(draft, words[:first])]
-    results += yield from in_slices(words[first:], lambda some: run(draft, [words[0], *some]))
-    if isinstance(results[0], list):
-        return [*chain(*results)]
-    return sum(results) if isinstance(results[0], int) else results[0]
-
-
-def _long_msetnx(draft: Draft, words: Words) -> Steps[bool]:
-    """Like `msetnx`, in slices."""
-    if len(words) % 2 == 0:
-        raise wrong_arity(words[0])
-    draft.inseparable.append(keys := list(words[1::2]))
-    if (yield from _run_divided(exists, draft, [words[0], *keys])):
-        return False
-    yield from _run_divided(mset, draft, words)
-    return True
-
-
-def _write_of(draft: Draft, keys: list[bytes]) -> Write:
-    """Return the write of the changes to these keys, on condition that what was read from them is unchanged."""
-    rows = list(map(draft.changes.get, keys))
-    kinds = bytes([CHECK if row is None else DELETE if row.value is None else PUT for row in rows])
-    values = [(row or ABSENT).value or b"" for row in rows]
-    write = Write(0, 0, 0, None, None, 0, kinds if kinds.strip(kinds[:1]) else kinds[0], keys, values)
-    if any(ttls := [(row or ABSENT).ttl_ms for row in rows]):
-        write.ttl_ms = ttls
-    if not draft.observed.keys().isdisjoint(keys):
-        write.expected = list(map(draft.observed.get, keys))
-    return write
+def _answer_to(db: Database, request: Message, deadline_ms: int | None) -> Steps[Any]:
+    """Raises TransactionConflict for every kind of conflict."""
+    frame = request
+    if not isinstance(frame, Read | Write):
+        frame = call_frame(Op.CLAIM if isinstance(request, ClaimRequest) else Op.RELEASE, request)
+    frame.deadline_ms = deadline_ms
+    reply = yield from db.send(frame)
+    try:
+        if isinstance(frame, Write) and (error := write_error(reply, len(frame.keys))):
+            raise error
+        checked(reply)
+    except ConditionFailed as error:
+        raise changed(error.detail.get("key")) from error
+    if isinstance(frame, Read):
+        return reply or Values(0, 0, [None] * len(frame.keys), [0] * len(frame.keys))
+    if isinstance(request, ClaimRequest):
+        return Claimed([]) if reply is None else reply.payload
+    return reply

@@ -1,0 +1,49 @@
+"""Runs a command, or those of a MULTI: as a transaction, or where that is off or impossible, shard by shard."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from time import time_ns
+from typing import Any
+
+from shardkv.wire.features import TRANSACTIONS
+from shardkv_router.protocols.redis.database import Database
+from shardkv_router.protocols.redis.draft import Draft
+from shardkv_router.protocols.redis.drafting import Commands, run_on_draft
+from shardkv_router.protocols.redis.per_shard import PerShard
+from shardkv_router.protocols.redis.transaction import Attempt, transact
+from shardkv_router.protocols.steps import Steps
+
+
+def is_atomic(db: Database, keys: int, *, is_needed: bool = False) -> bool:
+    """Return whether work on this many keys is a transaction. `is_needed`: it makes no sense shard by shard."""
+    is_wanted = is_needed or keys < 2 or db.backend.options.redis_atomic
+    return is_wanted and keys <= db.limits.operations_max and bool(db.backend.features.enabled & TRANSACTIONS)
+
+
+def execute(db: Database, commands: Commands, watched: Mapping[bytes, int]) -> Steps[list[Any] | None]:
+    """Return the result or RedisError of each command; None: a key no longer has its `watched` version.
+
+    Raises RedisError and ShardKVError. The latter is `retriable` only if nothing was written.
+    """
+    now_ms = time_ns() // 1_000_000
+    plan, results = yield from run_on_draft(Draft({}, db.limits, now_ms), commands, watched)
+    keys = len(plan.observed) + len(plan.changes)
+    if keys <= 2 * db.limits.operations_max:
+        keys = len(plan.observed.keys() | plan.changes.keys())
+    if not is_atomic(db, keys, is_needed=bool(watched) or any(len(group) > 1 for group in plan.inseparable)):
+        return (yield from PerShard(db, commands, watched, now_ms).run(plan, results))
+    return (yield from transact(db, partial(_attempt, db, commands, watched, plan, results)))
+
+
+def _attempt(
+    db: Database, commands: Commands, watched: Mapping[bytes, int], plan: Draft, planned: list[Any], attempt: Attempt
+) -> Steps[tuple[Draft, list[Any] | None]]:
+    if not plan.observed:
+        return plan, planned
+    yield from attempt.fetch(plan.observed, values=plan.needs_values)
+    draft = Draft(attempt.rows, db.limits, attempt.now_ms)
+    if any(attempt.rows[key].version != version for key, version in watched.items()):
+        return draft, None
+    return (yield from run_on_draft(draft, commands, watched))

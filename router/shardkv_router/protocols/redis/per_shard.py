@@ -1,0 +1,148 @@
+"""Runs commands atomically in each shard only: for too many keys, during an upgrade, or if `redis_atomic` is off.
+
+It reads the keys with their versions, runs the commands on a draft, and sends each shard one write that requires those
+versions. If another write came first, it reads the keys of that shard again and reruns the commands.
+
+Invariant: each shard is written at most once. A finished shard keeps the rows that were read from it, so a rerun
+yields the same results for its keys: what a command does to a key depends on no other shard.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Mapping
+from functools import partial
+from itertools import chain
+from time import monotonic
+from typing import Any
+
+from shardkv.errors import BatchTooLarge, ConditionFailed, InvalidArgument, OutcomeUnknown, Overloaded, ShardKVError
+from shardkv.wire.checks import CHECK, DELETE, PUT, check_keys
+from shardkv.wire.features import TRANSACTIONS
+from shardkv.wire.frames import Write
+from shardkv_router.protocols.redis.database import Database
+from shardkv_router.protocols.redis.draft import ABSENT, Draft, Row
+from shardkv_router.protocols.redis.drafting import Commands, run_on_draft
+from shardkv_router.protocols.redis.replies import RedisError
+from shardkv_router.protocols.steps import (
+    SLICE_ITEMS,
+    Steps,
+    in_slices,
+    let_others_run,
+    partly_applied,
+    together,
+    wait_for,
+    write_error,
+)
+
+PAUSE_INITIAL_S = 0.002
+PAUSE_MAX_S = 0.064
+"""Bounds of the random pause after a conflict, which keeps the writers of a hot key from colliding again."""
+
+
+class PerShard:
+    """One execution of some commands. `watched`: the versions that keys must still have."""
+
+    def __init__(self, db: Database, commands: Commands, watched: Mapping[bytes, int], now_ms: int) -> None:
+        self._db = db
+        self._commands = commands
+        self._watched = watched
+        self._now_ms = now_ms
+        self._stored: dict[bytes, Row] = {}
+        self._has_written = False
+
+    def run(self, plan: Draft, results: list[Any]) -> Steps[list[Any] | None]:
+        """See `execute`. `plan` and `results`: of a run on an empty draft."""
+        try:
+            return (yield from self._run_until_written(plan, results))
+        except (ShardKVError, RedisError) as error:
+            if not self._has_written:
+                raise
+            raise partly_applied(error if isinstance(error, ShardKVError) else ShardKVError(str(error))) from error
+
+    def _run_until_written(self, plan: Draft, results: list[Any]) -> Steps[list[Any] | None]:
+        draft, keys = plan, list(plan.observed | plan.changes if plan.changes else plan.observed)
+        pause_s, end = PAUSE_INITIAL_S, monotonic() + self._db.backend.options.command_timeout_ms / 1000
+        while True:
+            yield from self._check_inseparable(keys, plan)
+            wanted = yield from in_slices(keys, lambda some: [*filter(plan.observed.__contains__, some)])
+            if any(wanted):
+                yield from self._db.read([*chain(*wanted)], self._stored, values=plan.needs_values)
+                if self._watched and any((yield from in_slices([*self._watched], self._has_changed))):
+                    return None
+                draft = Draft(self._stored, self._db.limits, self._now_ms)
+                draft, results = yield from run_on_draft(draft, self._commands, self._watched)
+            keys = (yield from self._write(draft, keys)) if draft.changes else []
+            if not keys:
+                return results
+            if monotonic() + 4 * PAUSE_MAX_S > end:
+                raise Overloaded("Other clients kept changing the keys of this command.", hint="Retry later.")
+            yield from wait_for(partial(asyncio.sleep, random.uniform(0, pause_s)))
+            pause_s = min(2 * pause_s, PAUSE_MAX_S)
+
+    def _check_inseparable(self, keys: list[bytes], draft: Draft) -> Steps[None]:
+        """Raise an error if keys that belong together are in several shards."""
+        work = 0
+        for group in [keys] if self._watched else draft.inseparable:
+            if len((yield from self._db.by_shard(group))) > 1:
+                raise self._too_many_shards()
+            if (work := work + len(group)) > SLICE_ITEMS:
+                work = yield from let_others_run(0)
+
+    def _has_changed(self, watched: list[bytes]) -> bool:
+        return any(self._stored[key].version != self._watched[key] for key in watched)
+
+    def _too_many_shards(self) -> ShardKVError:
+        """Return why keys that belong together cannot be one transaction."""
+        self._db.backend.features.require(TRANSACTIONS)
+        limit = self._db.limits.operations_max
+        return BatchTooLarge(
+            f"A transaction across shards may have {limit} keys (operations_max); this one has more.",
+            hint="Use several transactions.",
+        )
+
+    def _write(self, draft: Draft, keys: list[bytes]) -> Steps[list[bytes]]:
+        """Write the changes to these keys, and return the keys of the shards with a conflict."""
+        db = self._db
+        groups = (yield from db.by_shard(keys)) if draft.observed or len(keys) > db.limits.operations_max else [keys]
+        if len(groups) > 1:
+            if self._watched:
+                raise self._too_many_shards()  # their shard was split during the read
+            yield from self._check_inseparable(keys, draft)
+            yield from in_slices(keys, partial(db.login.check_write, db.keyspace))
+        groups = [group for group in groups if not draft.changes.keys().isdisjoint(group)]
+        writes, work = [], 0
+        for group in groups:
+            check_keys(group, db.limits)
+            writes.append(_write_of(draft, group))
+            if (work := work + len(group)) > SLICE_ITEMS:
+                work = yield from let_others_run(0)
+        replies = yield from together(list(map(db.send, writes)))
+        conflicts, failure = [], None
+        for group, reply in zip(groups, replies, strict=True):
+            error = write_error(reply, len(group))
+            if error is None:
+                self._has_written = True
+            elif isinstance(error, ConditionFailed) or (
+                isinstance(error, InvalidArgument) and "shards" in error.detail
+            ):
+                conflicts += group  # with another write, or with a split
+            elif not isinstance(failure, OutcomeUnknown):
+                failure = error
+        if failure is not None:
+            raise failure
+        return conflicts
+
+
+def _write_of(draft: Draft, keys: list[bytes]) -> Write:
+    """Return the write of the changes to these keys, on condition that what was read from them is unchanged."""
+    rows = list(map(draft.changes.get, keys))
+    kinds = bytes([CHECK if row is None else DELETE if row.value is None else PUT for row in rows])
+    values = [(row or ABSENT).value or b"" for row in rows]
+    write = Write(0, 0, 0, None, None, 0, kinds if kinds.strip(kinds[:1]) else kinds[0], keys, values)
+    if any(ttls := [(row or ABSENT).ttl_ms for row in rows]):
+        write.ttl_ms = ttls
+    if not draft.observed.keys().isdisjoint(keys):
+        write.expected = list(map(draft.observed.get, keys))
+    return write
