@@ -133,6 +133,13 @@ groups:
           summary: "{{ $labels.process }} has damaged tables, or cannot write to its disk."
           description: "See its log, and docs/store-tools.md."
 
+      - alert: ShardkvLockOld
+        expr: shardkv_transaction_oldest_lock_seconds > 30
+        labels: {severity: warning}
+        annotations:
+          summary: "A transaction has locked keys on {{ $labels.process }} for {{ $value | humanizeDuration }}."
+          description: "It waits for an unavailable shard, and so do those keys. See `shardkv cluster status`."
+
       - alert: ShardkvJobWaiting
         expr: max by (job) (shardkv_jobs_waiting) > 0
         for: 30m

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -39,15 +39,22 @@ def store() -> None:
     type=click.IntRange(0),
     help="Maximum number of items to print; 0 prints all.",
 )
+@click.option("--hidden", is_flag=True, help="Of a whole store, print only the unfinished transactions.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
-def inspect(path: str, limit: int, as_json: bool) -> int:
+def inspect(path: str, limit: int, hidden: bool, as_json: bool) -> int:
     """Print the contents of a log segment, table, manifest or whole store."""
     from shardkv_node.engine.files.vfs import OsVfs
     from shardkv_node.engine.tools.dump import dump
-    from shardkv_node.engine.tools.store_paths import find_target
+    from shardkv_node.engine.tools.store_paths import StoreKind, find_target
+    from shardkv_node.transactions.offline import unfinished_transactions
 
     vfs = OsVfs()
-    items = dump(vfs, *find_target(path, vfs))
+    kind, found = find_target(path, vfs)
+    if hidden and kind is not StoreKind.STORE:
+        raise click.UsageError("--hidden needs a whole store, not one of its files.")
+    items = chain(
+        () if hidden else dump(vfs, kind, found), unfinished_transactions(vfs, found) if kind is StoreKind.STORE else ()
+    )
     for item in islice(items, limit or None):
         click.echo(_json(item) if as_json else _line(item))
     if limit and next(items, None) is not None:
@@ -263,7 +270,7 @@ def _json(value: object) -> str:
 
 
 def _line(item: dict[str, Any]) -> str:
-    inside = "" if item["what"] in ("header", "table", "file", "damage", "torn tail") else "  "
+    inside = "" if item["what"] in ("header", "table", "file", "damage", "torn tail", "part", "commit record") else "  "
     deep = "  " if item["what"] == "row" else ""
     return f"{inside}{deep}{item['what']}: {_pairs({name: v for name, v in item.items() if name != 'what'})}"
 

@@ -28,8 +28,15 @@ Labels = dict[str, str]
 
 DETAILS = {
     "parked": ("parked_requests", "Requests that wait in a router for an unavailable shard."),
-    "transactions": ("metadata_transactions_total", "Transactions sent to the metadata store."),
+    "meta.transactions": ("metadata_transactions_total", "Transactions sent to the metadata store."),
     "groups": ("commit_groups_total", "Groups of writes that were logged together."),
+    "transactions.commits": ("transaction_commits_total", "Transactions that this node has committed."),
+    "transactions.commits_across_shards": ("transaction_commits_across_shards_total", "Those with several shards."),
+    "transactions.conflicts": ("transaction_conflicts_total", "Commits that this node refused for a conflict."),
+    "transactions.locks": ("transaction_locks", "Locks that transactions hold in the shards of this node."),
+    "transactions.oldest_lock_ms": ("transaction_oldest_lock_seconds", "Age of the oldest of these locks."),
+    "snapshots.open": ("open_snapshots", "Snapshots of clients that this node has pinned."),
+    "snapshots.memory_bytes": ("open_snapshot_bytes", "Memtables that these snapshots keep in memory."),
     "disk.free": ("disk_free_bytes", "Free space in the file system of the node."),
     "disk.total": ("disk_size_bytes", "Size of the file system of the node."),
     "engine.stalls": ("write_stalls_total", "Times that writes stopped for flushes or compactions."),
@@ -136,6 +143,8 @@ def _add_process(out: _Families, labels: Labels, metrics: ProcessMetrics) -> Non
 
 
 def _add_details(out: _Families, labels: Labels, details: Mapping[str, Any]) -> None:
+    if labels["role"] == "meta":
+        details = {"meta": details}
     if labels["role"] == "node":
         details = {**details, "replication": NO_REPLICATION | (details.get("replication") or {})}
     for path, (name, help_text) in DETAILS.items():

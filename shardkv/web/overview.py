@@ -47,6 +47,8 @@ def _process(process: ProcessState, slow: dict[str, str]) -> dict[str, Any]:
         "started_ms": process.metrics.started_ms,
         "resident_bytes": process.metrics.resident_bytes,
         "disk": process.metrics.details.get("disk"),
+        "transactions": process.metrics.details.get("transactions") if process.role == "node" else None,
+        "snapshots": process.metrics.details.get("snapshots"),
     }
 
 

@@ -1,8 +1,9 @@
-// The verdict, the headline figures, jobs, processes and slow requests.
+// The verdict, the headline figures, jobs, transactions, processes and slow requests.
 
 import { byId, h, render, swatch, table } from "./dom.js";
 import { clock, counted, latency, percent, period, rate, size, sum } from "./format.js";
 
+const OLD_LOCK_MS = 2000;
 const CAUSE_COLORS = {
   paused: "--bad", sync: "--series-3", stall: "--series-4", node: "--series-0", network: "--series-2", replicas: "--series-1",
 };
@@ -28,6 +29,10 @@ export function showPanels(cluster) {
     h("div", { class: "card" }, h("dt", {}, name), h("dd", { class: "figure" }, value), h("dd", { class: "muted" }, note))));
   byId("jobs-card").hidden = !jobs.length;
   render(byId("jobs"), jobs.map(jobRow));
+  const homes = processes.filter((each) => each.transactions);
+  byId("transactions-card").hidden = !sum(homes, ({ transactions: { commits, conflicts, locks }, snapshots }) =>
+    commits + conflicts + locks + snapshots.open);
+  render(byId("transactions"), transactionTable(homes));
   render(byId("processes"), processTable(cluster));
   render(byId("slow"), cluster.slow.length ? slowTable(cluster) : h("p", { class: "muted" }, "None so far."));
 }
@@ -85,6 +90,20 @@ function processTable({ processes, at_ms }) {
     ["Free disk", "number", (each) => size(each.disk?.free)],
     ["Uptime", "number", (each) => period(each.started_ms && (at_ms - each.started_ms) / 1000)],
   ], processes);
+}
+
+function transactionTable(nodes) {
+  const age = ({ locks, oldest_lock_ms: ms }) =>
+    (ms > OLD_LOCK_MS ? h("b", { class: "warn marked" }, latency(ms / 1000)) : latency(locks ? ms / 1000 : null));
+  return table([
+    ["Node", "", (each) => h("b", {}, swatch(each.color), each.name)],
+    ["Commits", "number", (each) => rate(each.transactions.commits)],
+    ["Across shards", "number", (each) => rate(each.transactions.commits_across_shards)],
+    ["Conflicts", "number", (each) => rate(each.transactions.conflicts)],
+    ["Locks", "number", (each) => rate(each.transactions.locks)],
+    ["Oldest lock", "number", (each) => age(each.transactions)],
+    ["Snapshots", "number", (each) => rate(each.snapshots.open)],
+  ], nodes);
 }
 
 function slowTable({ slow, causes, at_ms }) {

@@ -35,6 +35,13 @@ def shows(page, selector, text):
     until(lambda: text in page.inner_text(selector), what=f"{text} in {selector}")
 
 
+def test_it_shows_transactions_once_there_are_any(world, page):
+    with world.client(timeout=30) as db:
+        db.transact(lambda tx: tx.put("key", "x"))
+    page.wait_for_selector("#transactions tbody tr")
+    shows(page, "#transactions", "\t1\t0\t0\t0\t")
+
+
 def test_it_works_by_keyboard_on_a_phone_and_in_the_dark(world, page):
     shows(page, "h1", "Healthy")
     assert (page.locator("#processes tbody tr").count(), page.locator(".tile").count()) == (5, 16)

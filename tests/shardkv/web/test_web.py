@@ -14,7 +14,7 @@ from urllib.parse import urlencode
 import psutil
 import pytest
 
-from shardkv import Admin, ConditionFailed
+from shardkv import Admin, ConditionFailed, WriteBatch
 from shardkv.cli.main import main
 from shardkv.web.exposition import DETAILS
 from tests.worlds.cluster import shardkv, until
@@ -42,6 +42,18 @@ def test_requests_rows_and_errors_are_counted_exactly(world):
     until(lambda: web.total("request_duration_seconds_count", operation="delete", role="router") == 1)
     until(lambda: web.total("sync_duration_seconds_count") >= 8)
     until(lambda: total(web.get("/metrics?local=1"), "up") == 5)
+
+
+def test_commits_conflicts_and_snapshots_are_counted(world):
+    batch, web = WriteBatch(), world.web
+    batch.put_many([f"key:{number}" for number in range(9)], ["x"] * 9)
+    with world.client(timeout=30) as db, db.snapshot():
+        db.write(batch, atomic=True)
+        with pytest.raises(ConditionFailed):
+            db.write(batch, atomic=True, if_versions={"key:0": 0})
+        for name in ("commits", "commits_across_shards", "conflicts"):
+            until(lambda name=name: web.total(f"transaction_{name}_total") == 1)
+        until(lambda: (web.total("open_snapshots"), web.total("transaction_oldest_lock_seconds")) == (3, 0))
 
 
 def test_the_age_of_the_last_backup(world):
