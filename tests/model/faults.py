@@ -128,6 +128,19 @@ def restarted_node(run):
     yield from _restart(run, run.rng.choice(run.world.nodes))
 
 
+@fault()
+def restarted_hung_node(run):
+    """What `cluster restart NAME` does to a node that hangs. This cluster has no launcher to run the command."""
+    name = run.rng.choice(run.world.nodes)
+    run.world.signal(name, signal.SIGSTOP)
+    yield
+    run.world.signal(name, signal.SIGTERM)
+    run.wait_for_callers(SILENT_S)
+    run.world.kill(name)
+    run.world.restart(name)
+    run.world.wait_serving()
+
+
 # Shards
 
 

@@ -12,6 +12,7 @@ from tests.model.run import Setup, model_run
 ONLY_LONG = {
     "paused_node",
     "restarted_router",
+    "restarted_hung_node",
     "lost_router_replies",
     "late_requests_after_a_change",
     "retries_after_a_change",

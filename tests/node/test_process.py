@@ -20,6 +20,7 @@ from shardkv.errors import (
     StorageError,
     StoreMismatch,
     StorePoisoned,
+    UnavailableError,
     WrongShard,
 )
 from shardkv.limits import DEFAULT_LIMITS
@@ -271,6 +272,18 @@ async def test_a_node_whose_store_was_poisoned_in_the_background_ends(tmp_path: 
         world.node._store.health.poison(StorageError("A sync failed."))
         with pytest.raises(StorePoisoned):
             await world.running
+
+
+async def test_a_node_that_ends_with_an_error_answers_nothing_from_its_closed_store(tmp_path: Path) -> None:
+    async with node_world(tmp_path) as world:
+        await world.serving()
+        async with world.peer() as peer:
+            world.node._end(StorageError("A sync failed."))
+            with pytest.raises(StorageError):
+                await world.running
+            with pytest.raises((OutcomeUnknown, UnavailableError)):
+                reply = await sent(peer, call(Op.SCAN, ScanRequest(b"", None, False, False, 10, 1000, [(1, 1)])))
+                raise reply if isinstance(reply, ShardKVError) else error_of(reply)
 
 
 async def test_a_put_that_finds_the_store_poisoned_gets_an_error_that_is_retried(tmp_path: Path) -> None:

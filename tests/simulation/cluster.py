@@ -84,6 +84,8 @@ class Cluster:
         self.metas = ["meta-1", "meta-2"] if shape.etcd else ["meta"]
         self.store_host = ETCD if shape.etcd else "meta"
         self.store, self.metadata_lost = None, False
+        self.was_outdated = False
+        """Whether a fault has put the metadata back."""
         self.nodes = []
         for name in dict.fromkeys([self.store_host, *self.metas, "router-1", "router-2"]):
             self.add_machine(name)

@@ -1,7 +1,7 @@
 """The faults. Each is a method of `Faults` that takes the name of a node and a duration, and never blocks.
 
-Any disk may be lost at any time. A disk goes back to an earlier state only where the cluster can notice that:
-docs/guarantees.md says where it cannot.
+Any disk may be lost at any time. A disk, or the metadata, goes back to an earlier state only where the cluster can
+notice that: docs/guarantees.md says where it cannot.
 """
 
 import os
@@ -9,6 +9,7 @@ from functools import partial
 
 from shardkv.control import changes
 from shardkv_node.replication.log.recovery import DIRECTORY
+from shardkv_node.state_files import read_topology
 from tests.simulation import network, scheduler, seams
 from tests.simulation.scheduler import note, rng
 
@@ -256,14 +257,32 @@ class Faults:
         """Take a snapshot of the store now, and put it back later."""
         cluster = self._cluster
 
-        def put_back(snapshot):
-            if not self._is_calm and not cluster.metadata_lost:
+        def put_back(snapshot, topology):
+            if not self._is_calm and not cluster.metadata_lost and not self._revives_an_owner(topology):
                 note("REVERTED the metadata")
+                cluster.was_outdated = True
                 cluster.replace_directory(cluster.store_host, snapshot)
                 self.kill(cluster.store_host, 0.5)
 
         if not cluster.metadata_lost:
-            self._later(seconds, put_back, cluster.save_directory(cluster.store_host))
+            self._later(seconds, put_back, cluster.save_directory(cluster.store_host), cluster.topology)
+
+    def _revives_an_owner(self, old):
+        """Whether old metadata gives an only copy back to a node that has not learned that it went to another."""
+        shards = self._cluster.topology.shards
+        for was in (each for each in old.shards.values() if each.min_isr == 1 and not each.dropped):
+            heirs = [each for each in shards.values() if was.id in (each.id, *each.parents) and not each.dropped]
+            if {each.node for each in heirs} != {was.node} and self._may_think_it_owns(was.node, was.id):
+                return True
+        return False
+
+    def _may_think_it_owns(self, name, number):
+        directory = self._machines[name].directory
+        if not directory.exists():
+            return name not in self._cluster.copies.lost_nodes
+        saved = read_topology(directory)
+        shard = saved and saved.view().shards.get(number)
+        return bool(shard) and shard.node == name and not shard.dropped
 
     @fault
     def late_etcd(self, name, seconds):

@@ -17,7 +17,7 @@ PATIENCE_S = 4.0
 TIME_MAX_S = 120.0
 TRIES_MAX = 3
 KEPT = "keeps data of"
-"""The operator ignores this advice, which would hide data that is left on a disk."""
+"""This advice would hide data that is left on a disk. Only metadata that went back may leave some: of a lost split."""
 
 
 class Operator:
@@ -38,10 +38,13 @@ class Operator:
                 scheduler.found(f"The cluster does not become ready. {problem} The advice is:{texts or ' none'}")
             elif scheduler.peek() >= next_step_at or self._cluster.metadata_lost:
                 note(f"NOT READY {problem} {[each.text for each in remedies]}")
-                if any(self._follow(each.steps) for each in remedies if KEPT not in each.text):
+                if any(self._follow(each.steps) for each in remedies if self._counts(each)):
                     next_step_at = scheduler.peek() + PATIENCE_S
             scheduler.run(1)
         return False
+
+    def _counts(self, advice):
+        return self._cluster.was_outdated or KEPT not in advice.text
 
     def _look(self):
         """Return what is wrong, if anything, and all advice."""
@@ -56,7 +59,7 @@ class Operator:
         ]
         try:
             status = self._admin.wait_ready(timeout=0.001)
-            problem = " ".join(each.text for each in status.remedies if each.steps and KEPT not in each.text)
+            problem = " ".join(each.text for each in status.remedies if each.steps and self._counts(each))
         except errors.DeadlineExceeded as error:
             problem, status = error.message, None
         try:

@@ -30,6 +30,7 @@ from shardkv_node.metadata_guard import MetadataGuard
 from shardkv_node.process import NodeProcess
 from shardkv_node.replication import offline
 from shardkv_node.replication.copy_check import CopyCheck
+from shardkv_node.replication.core import proof
 from shardkv_node.replication.core.leases import Leases
 from shardkv_node.replication.core.primary import Primary
 from shardkv_node.replication.core.replicator import Replicator
@@ -235,6 +236,9 @@ REMOVALS = {
         "news_of_a_keyspace_comes_after_its_name_was_taken", DELETED, _returns(rebuilding.skipped_ids, {})
     ),
     "granted-terms": Removal("recover_after_a_restore_was_dropped", WENT_BACK, _returns(terms.granted_term, 0)),
+    "P18/last-answer": Removal(
+        "witness_leaves_just_before_a_late_epoch", STUCK, (proof.awaited_witnesses, "max(peer.heard, ", "max(0, ")
+    ),
     "P20/engine": Removal("shortened_log_of_the_store", "differ", (recovery.is_shortened, "< engine_min", "< 0")),
     "P20/rebuild": Removal(
         "rebuild_from_a_shortened_log_and_a_stale_follower",

@@ -13,8 +13,18 @@ from shardkv_node.engine.log.entries import RowsEntry, select_rows, split_by_tab
 from shardkv_node.engine.log.syncer import InlineSyncer
 from shardkv_node.engine.rows.columns import PUT, make_version, pack_u64
 from shardkv_node.replication.log import records
-from shardkv_node.replication.log.records import NO_ROWS, ORIGIN, Group, Link, Position, decode_rows, encode
-from shardkv_node.replication.log.recovery import read_records, replay, segment_path
+from shardkv_node.replication.log.records import (
+    NO_ROWS,
+    ORIGIN,
+    Checkpoint,
+    Group,
+    Link,
+    Position,
+    TabletPosition,
+    decode_rows,
+    encode,
+)
+from shardkv_node.replication.log.recovery import read_records, recover, replay, segment_path
 from shardkv_node.replication.log.segments import Segments
 from shardkv_node.replication.log.storage import Storage
 from shardkv_node.replication.log.stream import StreamReader
@@ -168,3 +178,17 @@ def test_a_segment_of_format_1_is_read():
     (batch,) = chain.pending
     assert batch.position == Position(3, 12)
     assert decode_rows(batch.group.record.rows) == [RowsEntry(5, 12, [b"key"], PUT, 0, [b"kept"])]
+
+
+def test_batches_for_its_successor_do_not_make_a_kept_tablet_look_shortened():
+    def batch(previous, version):
+        return Group(0, version, [Link(7, 1, Position(1, previous), 3, 0)], b"rows")
+
+    def checkpoint(tablet, version):
+        return Checkpoint([TabletPosition(7, tablet, {1: version})])
+
+    log = [checkpoint(1, 5), batch(5, 6), batch(6, 7), checkpoint(2, 5), batch(5, 6)]
+    engine = {1: 7, 2: 5}
+    chains = recover(log, engine.get)
+    assert chains and recover([Checkpoint([chains[1].checkpoint(7)])], engine.get)
+    assert recover(log, {1: 8, 2: 5}.get) is None

@@ -1,17 +1,19 @@
 """A replica, or the metadata, has less than it once acknowledged."""
 
+import asyncio
 import os
 import shutil
 from functools import partial
 
 from shardkv.admin import Step, advice_of
+from shardkv.topology.documents import SHARDS
 from shardkv_node.replication.log.recovery import DIRECTORY
 from shardkv_node.state_files import TOPOLOGY_FILE
 from tests.simulation import network
 from tests.simulation.clients import OTHER
 from tests.simulation.cluster import Shape
 from tests.simulation.operations import attempt
-from tests.simulation.scheduler import run
+from tests.simulation.scheduler import peek, run
 from tests.simulation.story import FOREVER_S, Story, expect
 
 
@@ -125,9 +127,9 @@ def _shorten(story, name, log, size):
     os.truncate(log, size)
 
 
-def _two_in_sync(**settings):
+def _two_in_sync(*, etcd=False, **settings):
     """Return a quiet story, the primary of its shard, the other member, and a follower that is down and behind."""
-    story = Story(Shape(shards=1), **settings)
+    story = Story(Shape(shards=1, etcd=etcd), **settings)
     story.clients.stop()
     story.write_everywhere()
     run(1.5)
@@ -190,6 +192,42 @@ def reverted_primary_outlasts_its_witness():
     story.cluster.start(primary)
     run(12)
     story.write_everywhere()
+    return story
+
+
+def witness_leaves_just_before_a_late_epoch():
+    """The reverted replica has run for longer than `replace_after_ms`, but its witness has answered until now."""
+    story, primary, witness, behind = _two_in_sync(etcd=True, replace_after_ms=6000)
+    snapshot = story.cluster.save_directory(primary)
+    story.write_everywhere()
+    store, end = story.cluster.store, peek() + 8
+
+    async def txn(compares, puts, *arguments, apply=store.txn, **options):
+        if any(put.key.startswith(SHARDS) for put in puts):
+            await asyncio.sleep(end - peek())
+        return await apply(compares, puts, *arguments, **options)
+
+    store.txn = txn
+    _revert(story, primary, snapshot)
+    story.cluster.start(primary), story.cluster.bring_up(behind)
+    run(7.9)
+    story.faults.kill(witness, 5)
+    story.clients.quiet = False
+    run(6)
+    return story
+
+
+def rebuild_meets_a_damaged_log():
+    story = Story(Shape(shards=1))
+    story.write_everywhere()
+    run(1.5)
+    story.cluster.lose_metadata()
+    story.cluster.copies.lose("node-1", whole_disk=True)
+    story.cluster.kill("node-1")
+    with max((story.cluster.machines["node-1"].directory / DIRECTORY).iterdir()).open("r+b") as log:
+        log.seek(200), log.write(b"damage")
+    report = story.cluster.rebuild()
+    expect([*report.damaged] == ["node-1"] and not report.missing, f"The rebuild says: {report.as_text()}")
     return story
 
 
