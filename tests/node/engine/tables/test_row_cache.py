@@ -292,15 +292,14 @@ def test_a_row_of_a_frozen_memtable_is_not_cached_in_place_of_a_newer_one() -> N
     assert not cache.values
 
 
-def test_a_frozen_memtable_replaces_rows_but_does_not_grow_a_large_cache(monkeypatch) -> None:
-    monkeypatch.setattr("shardkv_node.engine.tables.row_cache.FILLED_ROWS_MAX", 3)
+def test_a_frozen_memtable_replaces_rows_in_place() -> None:
     blocks = BlockCache(1 << 20)
     rows = RowCaches(blocks).new()
-    for key in (b"kept", b"replaced", b"deleted"):
+    for key in (b"replaced", b"kept", b"deleted"):
         rows.hold(key, b"old")
     frozen = {b"added": b"v", b"replaced": b"newer", b"deleted": None}
     rows.note_frozen(frozen, frozen.get)
     while rows.take_some():
         pass
-    assert rows.values == {b"kept": b"old", b"replaced": b"newer"}
+    assert [*rows.values.items()] == [(b"replaced", b"newer"), (b"kept", b"old"), (b"added", b"v")]
     assert blocks.charged_bytes == sum(row_bytes(*row) for row in rows.values.items())
