@@ -37,7 +37,10 @@ class Backend(Protocol):
         ...
 
     def reserve(self, footprint: Footprint, last_attempt_s: float, timeout_s: float) -> Steps[bool]:
-        """Hold back other writers of these keys and ranges for the next attempt. Returns whether that succeeded."""
+        """Hold back other writers of these keys and ranges for the next attempt. Returns whether that succeeded.
+
+        Raises TransactionConflict if the caller has lost its place in the queue.
+        """
         ...
 
     def release(self) -> Steps[None]:

@@ -11,7 +11,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from itertools import repeat
 
-from shardkv.errors import BatchTooLarge, InvalidArgument, ShardKVError
+from shardkv.errors import BatchTooLarge, InvalidArgument, ShardKVError, TransactionConflict
 from shardkv.limits import Limits
 from shardkv.transactions.backend import Steps
 from shardkv.transactions.changes import StoredRow
@@ -23,7 +23,8 @@ from shardkv.wire.transactions import LEASE_MS_MAX, Claimed, ClaimKind, ClaimReq
 READ_KEYS_MAX = 1000
 """Keys of one READ, which a server handles without interruption."""
 LEASE_MS_MIN, LEASE_FACTOR = 100, 4
-"""A reservation lasts this long, plus this many times the last attempt."""
+"""A reservation lasts this long, plus this many times the last attempt. Each further one of a call lasts at least twice
+as long as the one before, which may have run out in one shard while it waited in the next."""
 RELEASE_TIMEOUT_S = 0.5
 """Short, because a reservation also ends by itself."""
 ROW_OVERHEAD_BYTES, FRAME_OVERHEAD_BYTES = 40, 256
@@ -39,6 +40,7 @@ class ClusterBackend:
         """What may be reserved now."""
         self._tickets: list[tuple[int, bytes]] = []
         """The claims of that reservation. Empty: they are unknown."""
+        self._lease_ms = 0
 
     def read(self, keys: list[bytes]) -> Steps[list[StoredRow]]:
         rows: list[StoredRow] = []
@@ -83,7 +85,8 @@ class ClusterBackend:
         return answer.versions if isinstance(answer.versions, int) else None
 
     def reserve(self, footprint: Footprint, last_attempt_s: float, timeout_s: float) -> Steps[bool]:
-        lease_ms = min(LEASE_MS_MIN + round(LEASE_FACTOR * last_attempt_s * 1000), LEASE_MS_MAX)
+        wanted_ms = LEASE_MS_MIN + round(LEASE_FACTOR * last_attempt_s * 1000)
+        self._lease_ms = lease_ms = min(max(wanted_ms, 2 * self._lease_ms), LEASE_MS_MAX)
         shared = [key for key in footprint.versions if key not in footprint.writes]
         claim = ClaimRequest(
             ClaimKind.RESERVATION, self._owner, shared, [], [*footprint.writes], footprint.ranges, lease_ms
@@ -91,6 +94,8 @@ class ClusterBackend:
         self._reserved, self._tickets = footprint, []
         try:
             answer: Claimed = yield claim, timeout_s
+        except TransactionConflict:
+            raise
         except ShardKVError:  # the attempt is correct without it, and meets the error again if it lasts
             yield from self.release()
             return False

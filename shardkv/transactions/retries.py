@@ -7,6 +7,7 @@ between two attempts, or after the last one.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 
 from shardkv.errors import InvalidArgument, TransactionConflict
 from shardkv.limits import Limits
@@ -89,8 +90,13 @@ class Retries:
         """T20: reserve all that the attempts have read and written."""
         self._wanted = footprint if self._wanted is None else self._wanted.union(footprint)
         try:
-            left_s = max(self._deadline - self._clock(), 0.001)
-            if not (yield from self._backend.reserve(self._wanted, self._last_attempt_s, left_s)):
+            while True:
+                left_s = max(self._deadline - self._clock(), 0.001)
+                with suppress(TransactionConflict):  # an attempt would only wait in the same queue, and then conflict
+                    is_reserved = yield from self._backend.reserve(self._wanted, self._last_attempt_s, left_s)
+                    break
+                self._require_time()
+            if not is_reserved:
                 self._require_time()
         except GeneratorExit:
             raise

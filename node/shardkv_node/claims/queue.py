@@ -10,7 +10,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from itertools import chain
+from itertools import chain, islice
 
 from shardkv.wire.transactions import Range
 
@@ -89,7 +89,7 @@ class ClaimQueue:
         self._writes: dict[Claim, None] = {}
         """Granted plain writes."""
         self.waiting: dict[Claim, None] = {}
-        """In their order: cuts, locks whose owner has a reservation, then the others as they came."""
+        """In their order: cuts, locks whose owner has a reservation, then the others as they came; see `add_write`."""
 
     def __bool__(self) -> bool:
         return bool(self.holders or self._writes or self.waiting)
@@ -113,8 +113,16 @@ class ClaimQueue:
         return decision
 
     def add_write(self, claim: Claim) -> None:
-        """Queue a plain write that clashes with one of `obstacles_to_writes`."""
-        self.waiting[claim] = None
+        """Queue a plain write that clashes with one of `obstacles_to_writes`.
+
+        It passes all waiting reservations but the first. A long queue of them would outlast its wait, again and again.
+        """
+        waiting = [*self.waiting]
+        rivals = (at for at, each in enumerate(waiting) if each.purpose is Purpose.RESERVATION and claim.clash(each))
+        if (second := next(islice(rivals, 1, None), None)) is None:
+            self.waiting[claim] = None
+        else:
+            self.waiting = dict.fromkeys([*waiting[:second], claim, *waiting[second:]])
 
     def grant(self, claim: Claim) -> None:
         """Hold a claim, whatever else is held."""
