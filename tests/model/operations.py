@@ -21,28 +21,14 @@ def operation(function):
     return function
 
 
-def _is_served(kind, name):
-    """Nodes do not commit transactions yet."""
-    return hasattr(kind, "flush") or not re.search("transact|atomic", name)
-
-
 def operations_of(kind):
-    return [
-        function
-        for name, function in OPERATIONS.items()
-        if hasattr(kind, name.partition("__")[0]) and _is_served(kind, name)
-    ]
+    return [function for name, function in OPERATIONS.items() if hasattr(kind, name.partition("__")[0])]
 
 
 def unused(kind, used):
     """Return the (method, parameter) pairs of a class's public data methods that are not in `used`."""
     methods = {name for name, _ in inspect.getmembers(kind, callable) if not name.startswith("_")} - NOT_DATA
-    return {
-        (method, name)
-        for method in methods
-        for name in signature(kind, method).parameters
-        if _is_served(kind, method + name)
-    } - used
+    return {(method, name) for method in methods for name in signature(kind, method).parameters} - used
 
 
 def refused_unless(holds, error=ConditionFailed):

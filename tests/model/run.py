@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from functools import cache, partial
 from unittest import mock
 
+import tests.model.transaction_operations  # noqa: F401 - registers its operations
 from shardkv import Admin, AsyncClient, Client
 from shardkv.topology.tokens import TOKEN_OF
 from tests.model.caller import MIDDLE, Caller, SwapCase

@@ -10,6 +10,7 @@ Left out: TLS, full socket buffers, worker processes, and races inside one step 
     operator                                    follows the advice of the cluster until it is ready
     history, copies, checks                     what must hold
     story                                       all of these together
+    transactions                                a story with transactions, and the check for a serial order
     schedule                                    one random story for each seed
     scenarios                                   directed stories: every finding is kept as one
     removals                                    each safety rule, removed; the checks must notice

@@ -8,6 +8,7 @@ from shardkv import AsyncClient, Client, errors
 from tests.simulation import scheduler, seams
 from tests.simulation.cluster import ROUTERS
 from tests.simulation.copies import MARK
+from tests.simulation.faults import COMMIT_STEPS
 from tests.simulation.history import Action
 from tests.simulation.scheduler import rng
 from tests.worlds.linearizability import UNKNOWN
@@ -26,7 +27,7 @@ VALUE_BYTES = 12
 
 
 class Clients:
-    """Three programs. They hurry for a moment after each failpoint, where a change is about to take effect."""
+    """Three programs. They hurry for a moment after each failpoint of a change, which is about to take effect."""
 
     def __init__(self, cluster, *, calls_s=3.0, timeout_s=4.0):
         self.quiet, self.busy = False, 0
@@ -37,7 +38,7 @@ class Clients:
         self._values, self._marks = count(), []
         self._hurried_calls, self._hurry = 0, asyncio.Event()
         self._sleepers = {}
-        seams.on_failpoint.append(lambda step: self.hurry())
+        seams.on_failpoint.append(lambda step: step in COMMIT_STEPS or self.hurry())
         for number in range(3):
             loop = scheduler.Loop(f"client-{number + 1}")
             loop.create_task(self._run(loop, direct=number > 0))

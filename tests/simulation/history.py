@@ -40,6 +40,10 @@ class History:
         end = scheduler.peek() if is_known else FOREVER
         self._events.append((Operation("", action, None if is_known else UNKNOWN, call, end, "operator"), covers))
 
+    def events(self):
+        """Return what the operator did to many keys."""
+        return [each for each, _ in self._events]
+
     def add_number(self, keyspace, key, number, call):
         """Record a version or a fencing number. It must exceed those of earlier calls, unless the keyspace is new."""
         created = [each for each, _ in self._events if each.action == Action("put", keyspace)]

@@ -1,13 +1,15 @@
 """The random story of a seed. It draws few faults and operations, so that they meet often: a broad mix finds less."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 
 from tests.simulation import scheduler
 from tests.simulation.cluster import Shape
-from tests.simulation.faults import FAULTS, STEPS
+from tests.simulation.faults import COMMIT_STEPS, FAULTS, STEPS
 from tests.simulation.operations import OPERATIONS
 from tests.simulation.scheduler import note, rng
 from tests.simulation.story import Story
+from tests.simulation.transactions import TransactionStory
 
 STORM_S = 14.0
 SIZES = [(3, 3), (3, 3), (4, 3), (4, 3), (2, 1), (3, 1), (3, 1), (5, 3), (5, 5)]
@@ -28,6 +30,8 @@ class Mix:
     steps: tuple[str, ...] = ()
     """The failpoints at which faults strike, besides at random times."""
     size: tuple[int, ...] = ()
+    transactions: bool = False
+    """Whether the programs run transactions for certain."""
 
 
 def run_schedule(mix):
@@ -47,7 +51,11 @@ def run_schedule(mix):
         sync_s=rng.choice([0.0005, 0.003, 0.02]),
         lease_ms=rng.choice([0, 0, 100, 1000]),
     )
-    story = Story(shape, replace_after_ms=rng.choice([6000, 600_000]))
+    kind = Story
+    if mix.transactions or rng.random() < 1 / 3:
+        shape = replace(shape, shards=shape.shards + 1)
+        kind = partial(TransactionStory, freezes=rng.choice([0, 0.03]))
+    story = kind(shape, replace_after_ms=rng.choice([6000, 600_000]))
     pace_s = rng.choice([1.5, 3, 6])
 
     def strike(name):
@@ -58,7 +66,9 @@ def run_schedule(mix):
     while at_s < STORM_S:
         scheduler.after(at_s, lambda: strike(rng.choice(story.cluster.nodes)))
         at_s += rng.expovariate(1 / pace_s)
-    story.faults.ambush(steps, strike, chance=0.5, once=False)
+    story.faults.ambush([step for step in steps if step not in COMMIT_STEPS], strike, chance=0.5, once=False)
+    commit_steps = [step for step in mix.steps or rng.sample(COMMIT_STEPS, 2) if step in COMMIT_STEPS]
+    story.faults.ambush(commit_steps, strike, chance=rng.choice([0.01, 0.05]), once=False)  # they are reached often
     end = scheduler.peek() + STORM_S
     while scheduler.peek() < end and not scheduler.run(rng.expovariate(1), lambda: scheduler.findings):
         story.operate("rebuild" if story.cluster.metadata_lost else rng.choice(operations))

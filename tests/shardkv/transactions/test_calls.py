@@ -13,15 +13,19 @@ from shardkv import (
     InvalidArgument,
     InvalidKey,
     InvalidNumber,
+    Limits,
     TransactionConflict,
     WriteBatch,
 )
+from shardkv.transactions.attempt import Attempt
+from shardkv.transactions.cluster import ClusterBackend
+from shardkv.wire.frames import Values
 from shardkv_node.engine import Engine
 
 KEYS = [f"key:{number}" for number in range(8)]
 
 
-@pytest.fixture(params=["engine"])
+@pytest.fixture(params=["engine", "client"])
 def db(request, tmp_path):
     if request.param == "engine":
         opened = Engine.open(tmp_path, codec="json", workers=0, durability="os")
@@ -98,6 +102,18 @@ def test_a_function_never_sees_two_moments(db, before):
 
     db.transact(function, timeout=60)
     assert seen == [1]
+
+
+def test_tasks_of_one_function_see_one_moment():
+    """The answer to the earlier of two reads arrives last."""
+    attempt = Attempt(ClusterBackend(bytes(24), Limits(), 1), Limits())
+    early, late = attempt.get(b"a"), attempt.get(b"b")
+    next(early), next(late)
+    with pytest.raises(StopIteration):
+        late.send(Values(0, 0, [b"new"], [2]))
+    check, _ = early.send(Values(0, 0, [b"old"], [1]))
+    with pytest.raises(TransactionConflict):
+        early.send(Values(0, 0, [b""] * len(check.keys), [2] * len(check.keys)))
 
 
 def test_add_is_never_outdated_and_keeps_the_ttl(db):

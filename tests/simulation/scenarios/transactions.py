@@ -1,0 +1,164 @@
+"""The callers of transactions: what a function sees, hot keys, and calls that end early."""
+
+import asyncio
+from contextlib import suppress
+
+from shardkv import AsyncClient, Client, WriteBatch
+from tests.simulation import scheduler
+from tests.simulation.cluster import ROUTERS, Shape
+from tests.simulation.scheduler import rng, run
+from tests.simulation.story import expect
+from tests.simulation.transactions import TransactionStory
+
+HOT = [b"1-hot", b"\xc8-hot"]
+"""In two shards."""
+
+
+def _quiet_story():
+    return TransactionStory(Shape(shards=2, partition="range"), programs=0)
+
+
+def _start(story, name, function, tasks=1):
+    """Start a program whose tasks each await `function(db)`. Returns its loop."""
+
+    async def program():
+        db = AsyncClient(ROUTERS, timeout=8)  # 64 commits take 2 s on these disks, and a call may queue three times
+        await asyncio.gather(*(story.as_program(function(db)) for _ in range(tasks)))
+
+    loop = scheduler.Loop(name)
+    loop.create_task(program())
+    return loop
+
+
+def _increment(seconds, done):
+    async def function(tx):
+        for key in rng.sample(HOT, 2):
+            await tx.incr(key)
+        await asyncio.sleep(seconds)
+
+    async def call(db):
+        await db.transact(function)
+        done.append(scheduler.peek())
+
+    return call
+
+
+def _repeat(call, is_over):
+    async def calls(db):
+        while not is_over():
+            await call(db)
+
+    return calls
+
+
+def _beside_transfers(call):
+    story = TransactionStory(Shape(nodes=4, shards=8), calls=["transfer", "blind_transfer", call], rate_s=20)
+    run(1.5)
+    story.expect_no_failures(since=0)
+    return story
+
+
+def audits_meet_transfers():
+    return _beside_transfers("audit")
+
+
+def scans_meet_transfers():
+    return _beside_transfers("scan_everything")
+
+
+def absent_key_comes_and_goes_between_reads():
+    """A token is in one of two keys. It moves before each request of the first attempt that looks for it."""
+    story = _quiet_story()
+    with Client(ROUTERS) as db, Client(ROUTERS) as mover:
+        mover.put(HOT[1], "token")
+        moves, send = [HOT, HOT[::-1], None], db._send
+
+        def send_after_a_move(request, timeout_s):
+            if moves and (move := moves.pop()):
+                batch = WriteBatch()
+                batch.delete(move[0]), batch.put(move[1], "token")
+                mover.write(batch, atomic=True)
+            return send(request, timeout_s)
+
+        db._send = send_after_a_move
+        expect(db.transact(lambda tx: any(map(tx.get, HOT))), "The function saw the token in neither key.")
+    return story
+
+
+def slow_function_on_hot_keys():
+    """64 callers and a plain writer share two keys with a function that takes 100 ms, while a shard is split."""
+    story, fast, slow, plain = _quiet_story(), [], [], []
+
+    async def write(db):
+        plain.append(await db.incr(HOT[0], timeout=3))
+
+    def is_over():
+        return story.clients.quiet or (len(slow) >= 2 and story.cluster.topology.jobs[job.id].ended_ms)
+
+    job = story.admin.split_shard(1, at=b"2")
+    _start(story, "fast", _repeat(_increment(0, fast), is_over), tasks=64)
+    _start(story, "slow", _repeat(_increment(0.1, slow), is_over))
+    _start(story, "plain", _repeat(write, is_over))
+    run(12, lambda: story.clients.failures or is_over())
+    story.clients.stop()
+    story.expect_no_failures(since=0)
+    expect(story.admin.job(job.id).state == "done", "The split did not succeed.")
+    with Client(ROUTERS) as db:
+        sums = [int(value or 0) for value in db.get_many(HOT).values()]
+    expect(sums == [len(fast + slow + plain), len(fast + slow)], "The counters are wrong.")
+    return story
+
+
+def client_freezes_with_64_reservations():
+    story = _quiet_story()
+    loop = _start(story, "frozen", _increment(0.5, []), tasks=70)
+    story.wait(lambda: sum("RESERVATION" in each for each in story.claims()) >= 64)
+    loop.pause()
+    frozen_at = scheduler.peek()
+    with Client(ROUTERS, timeout=10) as db:
+        db.put_many(dict.fromkeys(HOT, "0"))
+    expect(scheduler.peek() < frozen_at + 3, f"Writes resumed after {scheduler.peek() - frozen_at:.1f} s.")
+    loop.resume()
+    return story
+
+
+def calls_end_early_with_reservations():
+    """By an error, a return without writes, and a cancellation in the function and while it waits for its turn."""
+    story, ended = _quiet_story(), []
+
+    async def second_attempt(db, then):
+        attempts = []
+
+        async def function(tx):
+            attempts.append(await tx.get_many(HOT))
+            if len(attempts) > 1:
+                return await then(tx)
+            tx.put_many(dict.fromkeys(HOT, "first"))
+            await db.put(HOT[0], "disturbs")
+            return await asyncio.sleep(0.4)  # earns a long lease
+
+        await db.transact(function)
+
+    async def fail(tx):
+        raise ZeroDivisionError
+
+    async def cancel_two(db):
+        calls = [asyncio.ensure_future(second_attempt(db, lambda tx: asyncio.sleep(60))) for _ in range(2)]
+        await asyncio.sleep(0.8)
+        expect(len(story.claims()) >= 3, "No call waits for its turn.")
+        for call in rng.sample(calls, 2):
+            call.cancel()
+        await asyncio.wait(calls)
+        expect(all(call.cancelled() for call in calls), "A cancellation was lost.")
+
+    async def program(db):
+        for call in (second_attempt(db, fail), second_attempt(db, lambda tx: asyncio.sleep(0)), cancel_two(db)):
+            with suppress(ZeroDivisionError):
+                await call
+            await asyncio.sleep(0.1)
+            expect(not story.claims(), f"A call has ended, but {story.claims()[:1]}.")
+        ended.append(True)
+
+    _start(story, "program", program)
+    story.wait(lambda: ended or scheduler.findings)
+    return story

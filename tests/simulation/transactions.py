@@ -1,0 +1,144 @@
+"""`TransactionStory`: a story whose programs also run the transactions of tests/worlds/bank.py."""
+
+import asyncio
+
+from shardkv import AsyncClient, Client, errors
+from shardkv_node.engine.writes import hidden_keys
+from tests.simulation import scheduler
+from tests.simulation.checks import CLEAN_UP_S
+from tests.simulation.clients import OTHER, REFUSALS
+from tests.simulation.cluster import ROUTERS
+from tests.simulation.operations import LOCATION
+from tests.simulation.scheduler import note, rng
+from tests.simulation.story import Story, expect
+from tests.worlds.bank import CALLS, Bank
+from tests.worlds.linearizability import Undecided
+
+EXPECTED = (*REFUSALS, errors.OutcomeUnknown, errors.DiskFull, errors.TransactionConflict, errors.SnapshotLost)
+RESTORED = "restored"
+"""The keyspace in which the last backup is checked."""
+
+
+class TransactionStory(Story):
+    """`calls`: those of the bank that are made. Each of the `programs` has `tasks` callers.
+
+    Each calls about `rate_s` times a second, and wakes others, so that they conflict. `freezes`: the chance that a
+    program freezes during a call.
+    """
+
+    def __init__(self, shape, *, calls=CALLS, programs=3, tasks=2, rate_s=1.5, freezes=0.0, **options):
+        super().__init__(shape, **options)
+        self.bank = Bank(scheduler.peek, rng, calls=calls, think_s=rng.choice([0.003, 0.03]))
+        self._elsewhere = Bank(scheduler.peek, rng, calls=["blind_transfer", "move_slot"])
+        """Leaves parts in the keyspace that is dropped and restored. Its history is not checked."""
+        self._rate_s, self._freezes, self._trusts_clocks = rate_s, freezes, True
+        self._sleepers = {}
+        for number in range(programs):
+            loop = scheduler.Loop(f"bank-{number + 1}")
+            loop.create_task(self._run_program(loop, tasks, direct=number > 0))
+
+    async def _run_program(self, loop, tasks, *, direct):
+        db, other = (AsyncClient(ROUTERS, keyspace=name, timeout=4, direct=direct) for name in ("default", OTHER))
+        await asyncio.gather(*(self._run_caller(loop, db, other) for _ in range(tasks)))
+
+    async def _run_caller(self, loop, db, other):
+        while True:
+            self._sleepers[woken := loop.create_future()] = None
+            await asyncio.wait([woken], timeout=rng.expovariate(self._rate_s))
+            del self._sleepers[woken]
+            if self.clients.quiet:
+                continue
+            for sleeper in self._sleepers if not woken.done() else ():
+                if not sleeper.done() and rng.random() < 0.3:
+                    sleeper.set_result(None)
+            if rng.random() < self._freezes:
+                scheduler.after(rng.uniform(0, 0.05), self._freeze, loop)
+            if any(self.bank.books[-1].opened_at <= end < scheduler.peek() for _, end in self._spans("copy", "lose")):
+                self.bank.open_book()
+            is_other = OTHER in self.cluster.topology.keyspace_documents and rng.random() < 0.2
+            await self.as_program(self._elsewhere.run_one(other) if is_other else self.bank.run_one(db))
+
+    def _freeze(self, loop):
+        note(f"FAULT freeze {loop.name}")
+        loop.pause()
+        scheduler.after(rng.choice([0.6, 3]), loop.resume)
+
+    async def as_program(self, call):
+        """Await a call, and note its failure."""
+        self.clients.busy += 1
+        try:
+            await call
+        except EXPECTED as error:
+            self.clients.failures.append((scheduler.peek(), error))
+        except Exception as error:  # noqa: BLE001
+            scheduler.found(f"An unexpected error reached a transaction: {error!r}")
+        finally:
+            self.clients.busy -= 1
+            self._trusts_clocks &= not any(each.clock.offset_s for each in self.cluster.machines.values())
+
+    def _spans(self, *verbs):
+        """Return when the operator may have changed `default` in these ways."""
+        events = self.cluster.history.events()
+        return [
+            (each.call, each.end) for each in events if each.action.place == "default" and each.action.verb in verbs
+        ]
+
+    # The end
+
+    def finish(self):
+        super().finish()
+        if not scheduler.findings and not self.cluster.is_wiped_out():
+            try:
+                self._read_and_write_everything()
+                self._read_last_backup()
+            except errors.ShardKVError as error:
+                scheduler.found(f"The cluster says that it is ready, but a transaction fails: {error!r}")
+            end = scheduler.peek() + CLEAN_UP_S
+            while (left := self.leftovers()) and scheduler.peek() < end:
+                scheduler.run(0.5)
+            expect(not left, f"Left of transactions: {'; '.join(left)}.")
+        try:
+            restores, losses = self._spans("copy"), self._spans("lose")
+            checked = self.bank.check(restores=restores, losses=losses, trusts_clocks=self._trusts_clocks)
+            note(f"BANK {checked} operations in order, {dict(self.bank.counts)}, {self.bank.attempts_max} attempts")
+        except Undecided:
+            note("UNDECIDED transactions")
+        except AssertionError as error:
+            scheduler.found(str(error))
+
+    def _read_and_write_everything(self):
+        with Client(ROUTERS, timeout=10) as db:
+            started_at = scheduler.peek()
+            self.bank.saw_all(db.transact(lambda tx: list(tx.scan())), started_at)
+            db.transact(lambda tx: tx.delete(*(key for book in self.bank.books for key in book.keys)))
+
+    def _read_last_backup(self):
+        backups = [each for each in self.cluster.history.events() if each.action.other == "default"]
+        for backup in backups[-1:]:
+            options = {"keyspace": "default", "as_name": RESTORED, "replicas": 1}
+            self.admin.restore_backup(LOCATION, backup.action.place.partition("/")[0], **options)
+            with Client(ROUTERS, keyspace=RESTORED, timeout=10) as db:
+                self.bank.saw_all(db.scan(), backup.call, backup.end)
+
+    def claims(self):
+        """Describe the claims of all running nodes."""
+        queues = [(name, queue) for name, node in self._nodes() for queue in node._committer.claims.queues.values()]
+        return [f"{name} has a claim: {claim.purpose}" for name, queue in queues for claim in queue]
+
+    def leftovers(self):
+        """Describe their claims, parts and commit records."""
+        return self.claims() + [f"{name} has {row}" for name, node in self._nodes() for row in _hidden_rows(node)]
+
+    def _nodes(self):
+        for name in self.cluster.nodes:
+            machine = self.cluster.machines[name]
+            if machine.runs and machine.process is not None and not self.cluster.is_removed(name):
+                yield name, machine.process
+
+
+def _hidden_rows(process):
+    for tablet in process._store.catalog.tablets.values():
+        for letter, what in ((hidden_keys.PART, "a part"), (hidden_keys.RECORD, "a commit record")):
+            first, last = (hidden_keys.slot_key(letter, slot) for slot in (0, hidden_keys.SLOTS_MAX - 1))
+            if tablet.records_of and process._store.scan_page([tablet.number], first, last).keys:
+                yield what

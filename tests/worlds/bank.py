@@ -1,0 +1,297 @@
+"""A workload of transactions beside plain calls, for the simulation and for real processes, and its checks.
+
+Accounts always sum to 0. Lists only grow, unless a plain put resets one. Slots come and go inside one range. A lease
+expires. The keys belong to a `Book`; after a restore or an accepted loss, the callers continue with a new one.
+"""
+
+import asyncio
+import math
+from collections import Counter
+from contextlib import suppress
+from dataclasses import replace
+from itertools import count
+
+from shardkv import ConditionFailed, OutcomeUnknown, WriteBatch
+from tests.worlds import serializability
+from tests.worlds.linearizability import FOREVER, UNKNOWN, Operation
+from tests.worlds.serializability import Add, Effect
+
+SLOTS_START, SLOTS_STOP = b"l~", b"n"
+CALLS = []
+
+
+def call(method):
+    CALLS.append(method.__name__)
+    return method
+
+
+class Book:
+    """Keys that start absent. They lie in all parts of a range keyspace."""
+
+    def __init__(self, name, opened_at):
+        def keys(kind, *leads):
+            return [b"%s-tx%s-%s" % (lead, name, kind) for lead in leads]
+
+        self.name, self.opened_at = name, opened_at
+        self.accounts = keys(b"account", b"1", b"g", b"p", b"\xc8")
+        self.lists = keys(b"list", b"7", b"\xa0")
+        self.slots = keys(b"slot", b"l~a", b"l~b", b"m~a", b"m~b")
+        [self.lease] = keys(b"lease", b"u")
+        self.keys = [*self.accounts, *self.lists, *self.slots, self.lease]
+        self.operations = []
+
+
+class Recorded:
+    """One attempt, and what it reads and writes. It reads no key after writing it."""
+
+    def __init__(self, bank, book, tx):
+        self.book, self.tx, self.reads, self.writes = book, tx, {}, {}
+        self.started_at = self.read_at = bank.clock()
+        self._bank = bank
+
+    async def get(self, *keys):
+        rows = await self.tx.get_many(keys)
+        await self._saw(rows)
+        return list(rows.values())
+
+    async def get_each(self, keys):
+        """Read in any order, together or one by one."""
+        order = self._bank.rng.sample(keys, len(keys))
+        for some in [order] if self._bank.rng.random() < 0.3 else zip(order):
+            await self.get(*some)
+        return [self.reads[key] for key in keys]
+
+    async def scan(self, start, stop):
+        rows = {key: value async for key, value in self.tx.scan(start, stop, reverse=self._bank.rng.random() < 0.3)}
+        await self._saw({key: rows.get(key) for key in self.book.keys if start <= key and (not stop or key < stop)})
+
+    async def _saw(self, rows):
+        assert all(self.reads.get(key, value) == value for key, value in rows.items()), "A read was not repeatable."
+        self.reads |= rows
+        self.read_at = self._bank.clock()
+        await asyncio.sleep(self._bank.rng.choice([0, 0, self._bank.think_s]) * self._bank.rng.random())
+
+    def write(self, key, value, **options):
+        if isinstance(value, Add):
+            self.tx.add(key, value.amount)
+        elif value is None:
+            self.tx.delete(key)
+        else:
+            self.tx.put(key, value, **options)
+        self.writes[key] = value
+
+
+class Bank:
+    """`calls`: the names of those to draw from. `think_s`: the longest pause of a function after a read."""
+
+    def __init__(self, clock, rng, *, calls=CALLS, think_s=0.03):
+        self.clock, self.rng, self.think_s = clock, rng, think_s
+        self.books, self.counts, self.attempts_max = [], Counter(), 0
+        self._calls, self._numbers = list(calls), count(1)
+        self.open_book()
+
+    def open_book(self):
+        self.books.append(Book(b"%d" % len(self.books), self.clock()))
+
+    async def run_one(self, db, name=None):
+        """Make a call with an `AsyncClient`. Raises its errors."""
+        await getattr(self, name or self.rng.choice(self._calls))(db, self.books[-1])
+
+    # Records
+
+    def saw_all(self, rows, started_at, ended_at=None):
+        """Record all (key, value) of the keyspace at one moment, as a snapshot or a backup has them."""
+        values = dict(rows)
+        for book in self.books:  # each node judges expiry at its own moment
+            reads = {key: values.get(key) for key in book.keys if key != book.lease}
+            self._record(book, reads, {}, started_at, ended_at)
+
+    def _record(self, book, reads, writes, started_at, ended_at=None):
+        ended_at = self.clock() if ended_at is None else ended_at
+        effect = Effect(tuple(sorted(reads.items())), tuple(sorted(writes.items())))
+        book.operations.append(Operation(book.name, effect, UNKNOWN * (ended_at == FOREVER), started_at, ended_at))
+        if writes.get(book.lease):
+            self._record(book, {book.lease: writes[book.lease]}, {book.lease: None}, started_at, FOREVER)
+
+    async def _write(self, book, reads, writes, writing):
+        started_at = self.clock()
+        try:
+            await writing
+        except (OutcomeUnknown, asyncio.CancelledError):
+            self.counts["unknown"] += 1
+            self._record(book, reads, writes, started_at, FOREVER)
+            raise
+        self.counts["writes"] += 1
+        self._record(book, reads, writes, started_at)
+
+    async def _transact(self, db, book, function):
+        attempts = 0
+        async for attempt in db.transaction():
+            async with attempt as tx:
+                run, attempts = Recorded(self, book, tx), attempts + 1
+                self.counts["repeated attempts"] += attempts > 1
+                self.attempts_max = max(self.attempts_max, attempts)
+                try:
+                    await function(run)
+                finally:
+                    if run.reads:
+                        self._record(book, run.reads, {}, run.started_at, run.read_at)
+                if run.writes:
+                    await self._write(book, run.reads, run.writes, tx.commit())
+        self.counts["transactions"] += 1
+
+    def _new_value(self):
+        return b"%d." % next(self._numbers)
+
+    # Transactions
+
+    @call
+    async def transfer(self, db, book):
+        keys, amount = self.rng.sample(book.accounts, 2), next(self._numbers)
+
+        async def function(run):
+            for key, balance, sign in zip(keys, await run.get_each(keys), (-1, 1), strict=True):
+                run.write(key, b"%d" % (int(balance or 0) + sign * amount))
+
+        await self._transact(db, book, function)
+
+    @call
+    async def blind_transfer(self, db, book):
+        (source, target), amount = self.rng.sample(book.accounts, 2), next(self._numbers)
+
+        async def function(run):
+            run.write(source, Add(-amount)), run.write(target, Add(amount))
+
+        await self._transact(db, book, function)
+
+    @call
+    async def audit(self, db, book):
+        await self._transact(db, book, lambda run: run.get_each(book.accounts))
+
+    @call
+    async def scan_everything(self, db, book):
+        await self._transact(db, book, lambda run: run.scan(b"", None))
+
+    @call
+    async def append(self, db, book):
+        """Reads both lists and often writes one, which invites write skew."""
+
+        async def function(run):
+            await run.get_each(book.lists)
+            for key in self.rng.sample(book.lists, self.rng.choice([1, 1, 2])):
+                run.write(key, (run.reads[key] or b"")[-40:] + self._new_value())
+
+        await self._transact(db, book, function)
+
+    @call
+    async def insert(self, db, book):
+        """Keeps few slots filled, which invites phantoms."""
+
+        async def function(run):
+            await run.scan(SLOTS_START, SLOTS_STOP)
+            filled = [key for key in book.slots if run.reads[key]]
+            run.write(self.rng.choice(filled or book.slots), None if filled else self._new_value())
+
+        await self._transact(db, book, function)
+
+    @call
+    async def look_at_slots(self, db, book):
+        await self._transact(db, book, lambda run: run.get_each(book.slots[:3]))
+
+    @call
+    async def use_lease(self, db, book):
+        async def function(run):
+            if (await run.get(book.lease))[0] is None:
+                run.write(book.lease, self._new_value(), ttl=self.rng.choice([0.05, 0.5]))
+            run.write(self.rng.choice(book.slots), self._new_value())
+
+        await self._transact(db, book, function)
+
+    @call
+    async def cancel(self, db, book):
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self.transfer(db, book), self.rng.random() * self.think_s)
+
+    @call
+    async def snapshot(self, db, book):
+        started_at = self.clock()
+        async with db.snapshot() as snapshot:
+            opened_at = self.clock()
+            self.saw_all([row async for row in snapshot.scan()], started_at, opened_at)
+
+    # Atomic batches
+
+    @call
+    async def move_slot(self, db, book):
+        (source, target), value, batch = self.rng.sample(book.slots, 2), self._new_value(), WriteBatch()
+        batch.delete(source), batch.put(target, value)
+        await self._write(book, {}, {source: None, target: value}, db.write(batch, atomic=True))
+
+    @call
+    async def conditional_batch(self, db, book):
+        key, started_at, batch = self.rng.choice(book.lists + book.slots), self.clock(), WriteBatch()
+        value, version = await db.get(key, with_version=True) or (None, 0)
+        self._record(book, {key: value}, {}, started_at)
+        writes = dict.fromkeys(self.rng.sample(book.lists + book.slots, 2), self._new_value())
+        batch.put_many(writes, writes.values())
+        with suppress(ConditionFailed):
+            await self._write(book, {key: value}, writes, db.write(batch, atomic=True, if_versions={key: version}))
+
+    # Plain calls
+
+    @call
+    async def plain_get(self, db, book):
+        for key in self.rng.sample(book.keys, 3):
+            started_at = self.clock()
+            self._record(book, {key: await db.get(key)}, {}, started_at)
+
+    @call
+    async def plain_scan(self, db, book):
+        started_at = self.clock()
+        rows = {key: value async for key, value in db.scan(SLOTS_START, SLOTS_STOP)}
+        for key in book.slots:
+            self._record(book, {key: rows.get(key)}, {}, started_at)
+
+    @call
+    async def plain_write(self, db, book):
+        key, value = self.rng.choice(book.lists + book.slots), self.rng.choice([None, self._new_value()])
+        await self._write(book, {}, {key: value}, db.put(key, value) if value else db.delete(key))
+
+    # Checks
+
+    def check(self, *, restores=(), losses=(), trusts_clocks=True):
+        """Raise AssertionError for a wrong total or a history without a serial order; see `serializability.check`.
+
+        `restores`, `losses`: when each may have happened, as (start, end). A book is checked up to the first of them
+        that can have changed it, and its totals also after restores. Returns the number of operations in order.
+        """
+        checked = 0
+        for book in self.books:
+            lost_at, changed_at = (
+                min((start for start, end in spans if end >= book.opened_at), default=math.inf)
+                for spans in (losses, [*losses, *restores])
+            )
+            for each in book.operations:
+                balances = [int(value or 0) for key, value in each.action.reads if key in book.accounts]
+                is_whole = len(balances) == len(book.accounts) and each.end < lost_at
+                assert not is_whole or not sum(balances), f"The total is {sum(balances)}, not 0: {each}"
+            operations = [
+                each if each.end < changed_at else replace(each, result=UNKNOWN, end=FOREVER)
+                for each in book.operations
+                if each.end < changed_at or (each.action.writes and each.call < changed_at)
+            ]
+            serializability.check(operations if trusts_clocks else _without_key(operations, book.lease))
+            checked += len(operations)
+        return checked
+
+
+def _without_key(operations, key):
+    def others(rows):
+        return tuple(row for row in rows if row[0] != key)
+
+    effects = [Effect(others(each.action.reads), others(each.action.writes)) for each in operations]
+    return [
+        replace(each, action=effect)
+        for each, effect in zip(operations, effects, strict=True)
+        if effect.writes or (effect.reads and each.known)
+    ]
