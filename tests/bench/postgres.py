@@ -1,0 +1,47 @@
+"""A PostgreSQL primary with two synchronous standbys, from the programs of Debian's package `postgresql`."""
+
+import os
+import shutil
+import subprocess
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from tests.bench.replica_worlds import scratch
+from tests.worlds.etcd import HOST
+from tests.worlds.ports import free_port
+
+STANDBYS = 2
+
+
+def programs():
+    """Return the directory of the newest installed server, or None."""
+    found = Path("/usr/lib/postgresql").glob("*/bin/initdb")
+    return max((path.parent for path in found), key=lambda path: float(path.parent.name), default=None)
+
+
+@contextmanager
+def postgres():
+    """Yield the connection string of the primary. Its transactions are SERIALIZABLE."""
+    user = "postgres" if os.geteuid() == 0 else None  # the server refuses to run as root
+
+    def run(program, *arguments):
+        command = [programs() / program, *map(str, arguments)]
+        subprocess.run(command, cwd=directory, user=user, check=True, stdout=subprocess.DEVNULL)
+
+    def start(name, port, *settings):
+        settings = (f"port={port}", f"listen_addresses={HOST}", "unix_socket_directories=", *settings)
+        run("pg_ctl", "start", "-D", name, "-l", f"{name}.log", "-o", " ".join(f"-c {each}" for each in settings))
+        servers.callback(run, "pg_ctl", "stop", "-D", name, "-m", "immediate")
+
+    with scratch() as directory, ExitStack() as servers:
+        if user:
+            shutil.chown(directory, user)
+        port = free_port()
+        run("initdb", "-D", "primary", "-U", "bench", "-A", "trust", "--no-sync")
+        start(
+            "primary", port, "default_transaction_isolation=serializable", f"synchronous_standby_names='{STANDBYS}(*)'"
+        )
+        for name in (f"standby-{number}" for number in range(STANDBYS)):
+            run("pg_basebackup", "-D", name, "-h", HOST, "-p", port, "-U", "bench", "-R", "-N", "-c", "fast")
+            start(name, free_port())
+        yield f"host={HOST} port={port} user=bench dbname=postgres"

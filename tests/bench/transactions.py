@@ -1,0 +1,169 @@
+"""Transactions with three replicas, against three etcd members and PostgreSQL with two synchronous standbys.
+
+    python -m tests.bench.transactions [--scale 1] [PART...]
+
+All sync every write. Values have 100 bytes; contenders take turns. `--scale` multiplies the duration of a round.
+"""
+
+import argparse
+import asyncio
+import itertools
+import time
+from bisect import bisect_right
+from contextlib import AsyncExitStack, ExitStack, chdir
+from unittest.mock import patch
+
+from shardkv import AsyncClient
+from shardkv.topology.tokens import hash_token
+from shardkv.wire.transactions import LEASE_MS_MAX, OWNER_BYTES, ClaimKind, ClaimRequest, Release
+from tests.bench import postgres
+from tests.bench.replica_speed import CALLS, calls_per_s
+from tests.bench.replica_worlds import KEYS, TIMEOUT_S, VALUE, cluster, scratch, show
+from tests.bench.report import LESS, RATE, WITHIN, heading, machine, machine_lines
+from tests.bench.transaction_contenders import Etcd, Ours, Postgres
+from tests.worlds.etcd import etcd_world
+from tests.worlds.releases import release
+
+ROUNDS, ROUND_S = 3, 0.4
+CALLERS = (1, 64)
+BEFORE_TRANSACTIONS = "a31cc32d"
+TAGGED = [[b"user:{%07d}:%d" % (number, side) for side in (0, 1)] for number in range(1000)]
+HOT = [[b"hot"]]
+
+
+def _pairs_across_shards(admin):
+    starts = [shard.start for shard in admin.shards("default")]
+    pairs = [KEYS[first : first + 2] for first in range(0, len(KEYS), 2)]
+    return [pair for pair in pairs if len({bisect_right(starts, hash_token(key)) for key in pair}) == 2]
+
+
+async def _measure(contender, call, pairs, callers, seconds):
+    """Return calls per second, and the duration of the slowest one."""
+    next_pair, slowest_s = itertools.cycle(pairs).__next__, 0.0
+
+    async def timed(*_):
+        nonlocal slowest_s
+        started = time.monotonic()
+        await call(contender, next_pair())
+        slowest_s = max(slowest_s, time.monotonic() - started)
+
+    return await calls_per_s(None, timed, callers, seconds), slowest_s
+
+
+def peers(scale):
+    """Transfers, transactions in one shard, atomic batches, reads and a hot key."""
+    with ExitStack() as servers:
+        world, admin = servers.enter_context(cluster())
+        members = servers.enter_context(etcd_world(servers.enter_context(scratch()), 3))
+        sql = servers.enter_context(postgres.postgres()) if postgres.programs() else None
+        if sql is None:
+            print("PostgreSQL is skipped: install the Debian package postgresql.")
+        port = members.clients[members.leader()]
+        asyncio.run(_against_peers(world.address, port, sql, _pairs_across_shards(admin), scale * ROUND_S))
+
+
+async def _against_peers(address, etcd_port, sql, across, seconds):
+    works = [
+        ("transfer across two shards", across, lambda each, keys: each.update(keys, keys), {1: 0.5, 64: 0.55}),
+        ("within one shard", TAGGED, lambda each, keys: each.update(keys[:1], keys), {1: 1.0, 64: 1.6}),
+        ("atomic batch across two shards", across, lambda each, keys: each.write(keys), {1: 0.45, 64: 0.7}),
+        ("read of two keys", across, lambda each, keys: each.read(keys), {1: 0.8, 64: 1.2}),
+        ("one hot key", HOT, lambda each, keys: each.update(keys, keys), {64: 5}),
+    ]
+    keys = list(itertools.chain(*across, *TAGGED, *HOT))
+    async with AsyncExitStack() as stack:
+        opened = [Ours.connect(address, keys), Etcd.connect(etcd_port, keys)]
+        opened += [Postgres.connect(sql, keys, max(CALLERS))] if sql else []
+        contenders = [await stack.enter_async_context(each) for each in opened]
+        for contender in contenders:  # connections, routes, prepared statements
+            await _measure(contender, works[0][2], across, max(CALLERS), seconds)
+        for title, pairs, call, targets in works:
+            for callers, target in targets.items():
+                duration_s = seconds * (4 if pairs is HOT else 1)
+                rounds = [
+                    [await _measure(each, call, pairs, callers, duration_s) for each in contenders]
+                    for _ in range(ROUNDS)
+                ]
+                ours, etcd, *others = [[rate for rate, _ in column] for column in zip(*rounds, strict=True)]
+                show(f"{title}, {callers}: calls/s against etcd", RATE, target, ours, etcd)
+                for other in others:
+                    show("  against PostgreSQL", RATE, None, ours, other)
+                if pairs is HOT:
+                    show("  our slowest call, s", WITHIN, 1, [max(each[0][1] for each in rounds)])
+
+
+def beside(scale):
+    """Plain calls while other keys are claimed in every shard, against the same calls without claims."""
+    with cluster() as (world, _):
+        asyncio.run(_beside_claims(world.address, min(scale * ROUND_S, LEASE_MS_MAX / 2000)))
+
+
+async def _beside_claims(address, seconds):
+    owner, others = bytes(OWNER_BYTES), [b"other:%d" % number for number in range(200)]
+    claim = ClaimRequest(ClaimKind.RESERVATION, owner, [], [], others, [], LEASE_MS_MAX)
+    async with AsyncClient(address, timeout=TIMEOUT_S) as db:
+        await db.put_many(dict.fromkeys(KEYS, VALUE))
+        for (name, call), callers in itertools.product(CALLS.items(), CALLERS):
+            with_claims, without = [], []
+            for _ in range(2 * ROUNDS + 1):
+                without.append(await calls_per_s(db, call, callers, seconds / 2))
+                claimed = await db._send(claim, TIMEOUT_S)
+                with_claims.append(await calls_per_s(db, call, callers, seconds / 2))
+                assert await db._send(Release(owner, claimed.tickets), TIMEOUT_S), "The claims ran out."
+            show(f"{name}, {callers}: calls/s beside claims against without", RATE, 0.9, with_claims, without)
+
+
+def plain(scale):
+    """Plain calls in a cluster without transactions, against release 0.2.0, with the same client."""
+    program = release(BEFORE_TRANSACTIONS).shardkv
+    with ExitStack() as servers:
+        now, _ = servers.enter_context(cluster())
+        with chdir("/"), patch("tests.worlds.cluster.shardkv", lambda *words: [program, *words]):
+            before, _ = servers.enter_context(cluster())
+        asyncio.run(_against_before(now.address, before.address, scale * ROUND_S))
+
+
+async def _against_before(now, before, seconds):
+    async with AsyncClient(now, timeout=TIMEOUT_S) as new, AsyncClient(before, timeout=TIMEOUT_S) as old:
+        for db in (new, old):
+            await db.put_many(dict.fromkeys(KEYS, VALUE))
+            await calls_per_s(db, CALLS["get"], 1, seconds / 2)
+        for (name, call), callers in itertools.product(CALLS.items(), CALLERS):
+            rounds = [[await calls_per_s(db, call, callers, seconds / 2) for db in (new, old)] for _ in range(5)]
+            show(f"{name}, {callers}: calls/s against 0.2.0", RATE, 0.98, *zip(*rounds, strict=True))
+
+
+def pause(scale):
+    """The time to open a snapshot, which includes its pause of writes, against the pause of a backup."""
+    with cluster() as (world, admin), world.client(timeout=TIMEOUT_S) as db, scratch() as directory:
+        db.put_many(dict.fromkeys(KEYS, VALUE))
+        snapshots, backups = [], []
+        for _ in range(3 * ROUNDS):
+            backups.append(admin.create_backup(directory).pause_ms)
+            started = time.monotonic()
+            with db.snapshot():
+                snapshots.append(1000 * (time.monotonic() - started))
+        show("pause of writes: ms of a snapshot against a backup", LESS, 1.5, snapshots, backups)
+
+
+PARTS = {part.__name__: part for part in (peers, beside, plain, pause)}
+
+
+def main():
+    parser = argparse.ArgumentParser(
+        description=__doc__,
+        epilog="\n".join(f"{name:<10}{part.__doc__}" for name, part in PARTS.items()),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("parts", nargs="*", default=list(PARTS), metavar="PART")
+    parser.add_argument("--scale", type=float, default=1)
+    options = parser.parse_args()
+    if unknown := set(options.parts) - PARTS.keys():
+        parser.error(f"unknown parts: {', '.join(unknown)}")
+    print(*machine_lines(machine(), {}, []), heading("", ["ours", "other"]), sep="\n")
+    for name in options.parts:
+        PARTS[name](options.scale)
+
+
+if __name__ == "__main__":
+    main()
