@@ -39,6 +39,13 @@ def read(db):
     return {key: [each[0].decode(), each[1]] for key, each in found.items() if each}
 
 
+def watched_transaction(db):
+    """Leave the hidden rows of a watch and of a transaction across shards. Returns a cursor from before it."""
+    with db.watch(prefix="k", keep=7 * 86_400) as watch:
+        db.transact(lambda tx: tx.put_many(dict.fromkeys(KEYS[1:300:50], "of a transaction")))
+        return watch.cursor
+
+
 def fill_cluster(address, node):
     with Admin(address, timeout=60) as admin:
         admin.create_keyspace("ordered", partition="range", split_at=["k100", "k200"])
@@ -51,11 +58,15 @@ def fill_cluster(address, node):
         admin.wait_job(admin.split_shard(1).id)
         admin.wait_job(admin.move_shard(2, node).id)
         admin.wait_job(admin.merge_shards(3, 4).id)
+        if hasattr(admin, "set_replicas"):
+            admin.wait_joined(admin.add_node("node-3", rebalance=False).node)
+            admin.wait_job(admin.set_replicas("ordered", 3).id)
+        watches = {name: watched_transaction(db) for name, db in clients.items() if hasattr(db, "watch")}
         for db in clients.values():
             write(db, 3)
         time.sleep(2)  # the key expires, and the nodes save the topology
         shards = [[shard.id, shard.node, shard.epoch] for shard in admin.shards()]
-        return {"rows": {name: read(db) for name, db in clients.items()}, "shards": shards}
+        return {"rows": {name: read(db) for name, db in clients.items()}, "shards": shards, "watches": watches}
 
 
 def make(archive, node):

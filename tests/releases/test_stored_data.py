@@ -11,10 +11,10 @@ from shardkv import Admin
 from shardkv_node.engine import Engine
 from tests.releases.make_golden import CENTURY_S, read
 from tests.worlds.cluster import ClusterWorld
-from tests.worlds.releases import FIRST, SECOND
+from tests.worlds.releases import FIRST, SECOND, THIRD
 
 
-@pytest.mark.parametrize("commit", [FIRST, SECOND])
+@pytest.mark.parametrize("commit", [FIRST, SECOND, THIRD])
 def test_the_data_of_a_release_opens_whole(commit, tmp_path):
     subprocess.run(["tar", "-xf", Path(__file__).with_name("golden") / f"{commit}.tar.gz"], cwd=tmp_path, check=True)
     expected = json.loads((tmp_path / "expected.json").read_text())
@@ -22,7 +22,9 @@ def test_the_data_of_a_release_opens_whole(commit, tmp_path):
         assert read(store) == expected["embedded"]
     with closing(ClusterWorld(tmp_path, "--routers", "1")) as world, Admin(world.address, timeout=30) as admin:
         world.start()
-        assert [[shard.id, shard.node, shard.epoch] for shard in admin.shards()] == expected["shards"]
+        for shard, (number, node, epoch) in zip(admin.shards(), expected["shards"], strict=True):
+            has_new_primary = len(shard.replicas) > 1 and shard.epoch > epoch
+            assert shard.id == number and (has_new_primary or (shard.node, shard.epoch) == (node, epoch))
         for keyspace, rows in expected["rows"].items():
             with world.client(keyspace=keyspace, timeout=30) as db:
                 assert (read(db), db.count()) == (rows, len(rows))
