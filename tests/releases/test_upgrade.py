@@ -8,9 +8,9 @@ from contextlib import contextmanager
 
 import pytest
 
-from shardkv import Admin, __version__
+from shardkv import Admin, Client, InvalidArgument, __version__
 from tests.worlds.ports import free_port
-from tests.worlds.releases import FIRST, ROOT, SECOND, Installation, release
+from tests.worlds.releases import FIRST, ROOT, SECOND, THIRD, Installation, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
@@ -18,7 +18,7 @@ CALLS = """
 import asyncio, sys
 from shardkv import Admin, AsyncClient, Client, ConditionFailed, __version__
 
-assert __version__ == "0.1.0"
+assert __version__ in ("0.1.0", "0.2.0")
 address, keyspace = sys.argv[1:]
 rows = {b"k%03d" % number: b"v" for number in range(200)}
 
@@ -46,10 +46,10 @@ print("passed")
 """
 
 LOAD = """
-import select, sys
+import json, select, sys
 from shardkv import Client
 
-clients = [Client(sys.argv[1], direct=direct, timeout=60) for direct in (False, True)]
+clients = [Client(sys.argv[1], direct=direct, timeout=60, **json.loads(sys.argv[2])) for direct in (False, True)]
 count = 0
 while not select.select([sys.stdin], [], [], 0.002)[0]:
     db = clients[count % 2]
@@ -62,13 +62,14 @@ assert dict(db.scan(prefix="row")) == {b"row%d" % n: b"%d" % n * 300 for n in ra
 """
 
 
+@pytest.mark.parametrize("commit", [SECOND, THIRD])
 @pytest.mark.parametrize("partition", ["hash", "range"])
-def test_clients_of_the_last_release_work(shared_cluster, partition):
-    assert release(SECOND).run(CALLS, shared_cluster.address, shared_cluster.new_keyspace(partition)) == "passed\n"
+def test_clients_of_the_last_release_work(shared_cluster, partition, commit):
+    assert release(commit).run(CALLS, shared_cluster.address, shared_cluster.new_keyspace(partition)) == "passed\n"
 
 
 @contextmanager
-def old_cluster(commit, directory):
+def old_cluster(commit, directory, options="--nodes 2"):
     """Yield its address, a function that runs `shardkv`, and one that replaces the installed files with today's."""
     installation, files, port = Installation(directory / "venv"), directory / "installed", free_port()
     files.symlink_to(release(commit).source)
@@ -84,7 +85,7 @@ def old_cluster(commit, directory):
         (directory / "new").replace(files)
 
     (directory / "small.toml").write_text("[engine]\nmemtable_bytes_max = 65536\n")
-    run(f"cluster up --detach --nodes 2 --routers 2 --shards 4 --port {port} --config small.toml")
+    run(f"cluster up --detach {options} --routers 2 --shards 4 --port {port} --config small.toml")
     try:
         yield f"127.0.0.1:{port}", run, upgrade
     finally:
@@ -98,7 +99,7 @@ def versions(run):
 
 def test_a_rolling_restart_upgrades_the_last_release_under_load(tmp_path):
     with old_cluster(SECOND, tmp_path) as (address, run, upgrade):
-        command = [release(SECOND).python, "-I", "-c", LOAD, address]
+        command = [release(SECOND).python, "-I", "-c", LOAD, address, "{}"]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as load:
             assert load.stdout.readline() == b"running\n"
             upgrade()
@@ -111,6 +112,42 @@ def test_a_rolling_restart_upgrades_the_last_release_under_load(tmp_path):
             assert json.loads(run("cluster status --json"))["launcher_version"] == __version__
             with Admin(address, timeout=60) as admin:
                 assert admin.wait_job(admin.move_shard(1, "node-2").id).state == "done"
+        assert load.returncode == 0
+
+
+def test_a_replicated_and_secured_cluster_gains_the_new_features_with_its_last_restart(tmp_path):
+    with old_cluster(THIRD, tmp_path, "--replicas 3 --secure") as (address, run, upgrade):
+        token, ca_file = run("user add app").strip(), str(tmp_path / "shardkv-data/tls/ca.pem")
+        login = {"user": "app", "password": token, "ca_file": ca_file}
+        run("user grant app write")
+        command = [release(THIRD).python, "-I", "-c", LOAD, address, json.dumps(login)]
+        with (
+            subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as load,
+            Client(address, timeout=60, **login) as db,
+        ):
+
+            def transfer():
+                db.transact(lambda tx: [tx.add(f"account{number}", 1) for number in range(8)])
+
+            assert load.stdout.readline() == b"running\n"
+            upgrade()
+            for name in ("meta", "router-1", "router-2", "node-1", "node-2"):
+                run(f"cluster restart {name}")
+                run("cluster wait")
+            assert versions(run) == {"0.2.0", __version__}
+            with pytest.raises(InvalidArgument, match=r"without transactions.*node-3"):
+                transfer()
+            with pytest.raises(InvalidArgument, match=r"without watches.*node-3"):
+                db.watch(prefix="account")
+            with db.lock("lock", ttl=60):
+                assert db.count(prefix="account") == 0
+            run("cluster restart --rolling")
+            assert versions(run) == {__version__}
+            with db.watch("account7") as watch:
+                transfer()
+                assert next(watch).value == b"1"
+            assert [value for _, value in db.scan(prefix="account")] == [b"1"] * 8
+            run("cluster verify")
         assert load.returncode == 0
 
 
