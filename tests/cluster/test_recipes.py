@@ -15,7 +15,7 @@ from tests.worlds.cluster import ClusterWorld
 DOCS = Path(__file__).parents[2] / "docs"
 PAGES = {
     page: re.split(r"^## ", (DOCS / page).read_text(encoding="utf-8"), flags=re.M)
-    for page in ("recipes.md", "data-modeling.md")
+    for page in ("recipes.md", "data-modeling.md", "transactions.md")
 }
 SECTIONS = [(page, section) for page, (_, *sections) in PAGES.items() for section in sections]
 
