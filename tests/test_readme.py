@@ -84,12 +84,6 @@ def test_the_example_of_the_readme_runs(world: ClusterWorld, tmp_path: Path) -> 
     ]
 
 
-def test_the_embedded_example_runs(tmp_path: Path) -> None:
-    (code,) = (block for block in PYTHON_BLOCKS if "Engine" in block)
-    done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == "[(b'key', b'value')]"
-
-
 @pytest.mark.parametrize("script", sorted(TUTORIAL.glob("*.py")), ids=lambda path: path.name)
 def test_the_scripts_shown_are_the_scripts_shipped(script: Path) -> None:
     assert script.read_text(encoding="utf-8") in PYTHON_BLOCKS

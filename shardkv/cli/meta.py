@@ -52,7 +52,7 @@ def rebuild(directory: str, accepted: tuple[str, ...], store: str, config_file: 
     newest data of some shards is missing, so that they cannot be served.
 
     For a cluster on several machines, collect the directories of all nodes in DIR, without their tables:
-    docs/etcd.md shows how.
+    docs/store-tools.md shows how.
 
     \b
     Example:

@@ -113,8 +113,8 @@ def test_ipv6_host_names_wiped_founders_and_a_lost_etcd(tmp_path):
 
 
 def rebuild_etcd(world, hosts):
-    """Follow docs/etcd.md."""
-    guide = (PROJECT / "docs" / "etcd.md").read_text()
+    """Follow docs/store-tools.md."""
+    guide = (PROJECT / "docs" / "store-tools.md").read_text()
     for host in hosts:
         world.run(host, "systemctl stop 'shardkv-*' && rm -r /var/lib/shardkv/etcd/member")
     for host in hosts:

@@ -61,6 +61,7 @@ def test_all_clients_share_values(world, peer):
         (b'{"command": "get", "key": 1}', "must be a string"),
         (b'{"command": "put", "key": "bad", "value": null}', "null"),
         (b'{"command": "put", "key": "bad", "value": 1e999}', "finite"),
+        (b'{"command": "put", "key": "bad", "value": NaN}', "finite"),
         (b'{"command": "put", "key": "bad", "value": "\\ud800"}', "surrogate"),
         (b'{"command": "put", "key": "bad", "value": %a}' % [DEEPEST], "100 levels"),
         (b'{"command": "put", "key": "bad", "value": [' + b"0," * 500_000 + b"0]}", "500000 elements"),
