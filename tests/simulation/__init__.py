@@ -7,6 +7,7 @@ Left out: TLS, full socket buffers, worker processes, and races inside one step 
     scheduler, threads, network, disk, store    the machinery; `seams` puts it in the place of the real one
     cluster                                     the machines and their processes
     clients, faults, operations                 what happens to them. Add each new call, fault and operation here
+    watchers                                    programs that watch keys, and the check of their events
     operator                                    follows the advice of the cluster until it is ready
     history, copies, checks                     what must hold
     story                                       all of these together

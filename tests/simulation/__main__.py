@@ -38,6 +38,7 @@ def parse():
     parser.add_argument("--steps", help="strike at these failpoints")
     parser.add_argument("--size", help="nodes and replicas, such as 4,3")
     parser.add_argument("--transactions", action="store_true", help="only schedules with transactions")
+    parser.add_argument("--watchers", action="store_true", help="only schedules with watchers")
     return parser, parser.parse_args()
 
 
@@ -57,7 +58,7 @@ def main():
             if not is_clean:
                 chosen = {each: getattr(options, each) for each in _REPEATED} | {"scenario": name}
                 arguments = "".join(f" --{option} {value}" for option, value in chosen.items() if value)
-                arguments += " --transactions" * options.transactions
+                arguments += " --transactions" * options.transactions + " --watchers" * options.watchers
                 print(f"  To replay it: {COMMAND} --seed {seed} --seeds 1{arguments} --trace")
         if (failures and not options.keep_going) or (not seeds and seams.real_monotonic() >= end):
             break
@@ -84,6 +85,7 @@ def _stories(parser, options):
         names("steps", faults.STEPS),
         tuple(map(int, names("size", list("1234567")))),
         options.transactions,
+        options.watchers,
     )
     return {"": partial(schedule.run_schedule, mix)}
 

@@ -32,6 +32,7 @@ class Mix:
     size: tuple[int, ...] = ()
     transactions: bool = False
     """Whether the programs run transactions for certain."""
+    watchers: bool = False
 
 
 def run_schedule(mix):
@@ -56,6 +57,8 @@ def run_schedule(mix):
         shape = replace(shape, shards=shape.shards + 1)
         kind = partial(TransactionStory, freezes=rng.choice([0, 0.03]))
     story = kind(shape, replace_after_ms=rng.choice([6000, 600_000]))
+    if mix.watchers:
+        story.check_watchers().start()
     pace_s = rng.choice([1.5, 3, 6])
 
     def strike(name):

@@ -8,6 +8,7 @@ from tests.simulation.faults import Faults
 from tests.simulation.operations import Operations, attempt
 from tests.simulation.operator import Operator
 from tests.simulation.scheduler import note
+from tests.simulation.watchers import Watchers
 
 FOREVER_S = 10_000
 """The duration of a fault that ends only with the story."""
@@ -28,6 +29,12 @@ class Story:
         self.admin.change_settings(**{"away_ms": 5000, "backoff_most_ms": 3000, "stuck_ms": 20_000} | settings)
         self.clients = Clients(self.cluster, calls_s=calls_s)
         self.faults, self.operations = Faults(self.cluster), Operations(self.cluster)
+        self.watchers = None
+
+    def check_watchers(self):
+        """Note all writes from now on, for the watchers that this story starts."""
+        self.watchers = Watchers(self)
+        return self.watchers
 
     def operate(self, name, *arguments):
         """Run an operation, which may fail. Returns its error."""
@@ -65,10 +72,16 @@ class Story:
         """End the faults, let the operator make the cluster ready, and check everything."""
         self.faults.heal()
         scheduler.run(1)
+        if self.watchers:
+            self.watchers.stop()
         self.clients.stop()
         if self.cluster.is_wiped_out():
             note("NOTHING IS LEFT")
         elif Operator(self.cluster, self.operations).make_ready():
             checks.at_the_end(self.cluster, self.clients)
+            if self.watchers:
+                self.watchers.finish()
+        if self.watchers:
+            self.watchers.check()
         scheduler.report_lost_exceptions()
         self.cluster.history.check()

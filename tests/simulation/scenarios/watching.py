@@ -1,0 +1,515 @@
+"""Watches in the situations that the rules of WATCH.md are for. See watch_removals.py."""
+
+import asyncio
+from functools import partial
+
+from shardkv import AsyncClient, Client, WriteBatch, errors
+from shardkv.config import NodeSection
+from shardkv.limits import Limits
+from shardkv.wire.features import WATCH
+from shardkv_node import process
+from shardkv_node.claims.queue import Claim, Purpose
+from shardkv_node.engine.writes import history_rows
+from shardkv_node.replication.core import primary
+from shardkv_node.watch import keepers
+from tests.simulation import cluster, scheduler
+from tests.simulation.cluster import ROUTERS, Shape
+from tests.simulation.operations import attempt
+from tests.simulation.scheduler import run
+from tests.simulation.story import FOREVER_S, Story, expect
+from tests.simulation.watchers import Watched
+
+KEYS = [b"%c-key" % letter for letter in b"0258cfhkmprtwz"]
+ONE_NODE = {"nodes": 1, "replicas": 1, "shards": 1}
+
+
+def _story(*, history_bytes=1 << 30, **shape):
+    """Return a story without other programs and without a first minute, and a client."""
+    cluster.NodeSection = partial(NodeSection, history_bytes=history_bytes)
+    keepers.FIRST_MINUTE_MS = 0
+    story = Story(Shape(**shape))
+    story.check_watchers()
+    story.clients.stop()
+    return story, Client(ROUTERS, timeout=10, direct=False)
+
+
+def _one_key(key):
+    return key, key + b"\0"
+
+
+def _write_all(db, value, **options):
+    for key in KEYS:
+        db.put(key, value, **options)
+
+
+def _split(story):
+    shard = story.admin.shards("default")[0]
+    at = None if shard.partition == "hash" else b"k" if shard.stop is None else b"8"
+    story.admin.wait_job(story.admin.split_shard(shard.id, at=at).id)
+
+
+def _merge(story):
+    story.admin.wait_job(story.admin.merge_shards(*(shard.id for shard in story.admin.shards("default")[:2])).id)
+
+
+def _restart(story, name="node-1", fault="kill"):
+    getattr(story.faults, fault)(name, 0.1)
+    run(1)
+    story.admin.wait_ready(timeout=20)
+
+
+def _forgetting(story):
+    """Return a call that lets the only node lose what it has written since now."""
+    saved = story.cluster.save_directory("node-1")
+    return lambda: (story.cluster.replace_directory("node-1", saved), _restart(story))
+
+
+def _store(story, name="node-1"):
+    return story.cluster.machines[name].process._store
+
+
+def _hidden_letters(story):
+    """The kinds of the rows that watches have in the store of the first node."""
+    store = _store(story)
+    hidden = [number for number, tablet in store.catalog.tablets.items() if tablet.records_of]
+    keys = store.scan_page(hidden, history_rows.CHANGES, history_rows.TIMERS_END, keys_only=True).keys
+    return {key[16:17] for key in keys}
+
+
+def _in_background(call):
+    async def with_client():
+        async with AsyncClient(ROUTERS, timeout=10, direct=False) as db:
+            return await call(db)
+
+    return scheduler.Loop("background").create_task(with_client())
+
+
+def _expect_expired(watched):
+    watched.read()
+    expect(watched.expired, "The cursor has not expired.")
+
+
+def watch_continues_after_restarts():
+    story, db = _story(**ONE_NODE)
+    watched, batch = Watched(story), WriteBatch()
+    batch.put("a", "1"), batch.put("b", "2"), batch.put("a", "3"), batch.delete("c")
+    watched.read(), db.write(batch)
+    watched.read(limit=1), watched.suspend()
+    story.faults.blackout("node-1", 1)
+    _restart(story)
+    db.put("a", "4")
+    expect(len(watched.read()) == 3, "A watcher got a gap.")
+    return story
+
+
+def _through_splits_and_merges(**shape):
+    story, db = _story(shards=1, **shape)
+    live, behind, ahead = Watched(story), Watched(story), Watched(story)
+    for change in (_split, _merge, _split, _split, _merge, _merge):
+        _write_all(db, b"before")
+        live.read(), ahead.read(limit=9), ahead.suspend(), behind.read(limit=2), behind.suspend()
+        change(story)
+    _write_all(db, b"after")
+    for each in (live, behind, ahead):
+        each.read()
+        expect(len(each.seen) == 7 * len(KEYS) or each.expired, "A watcher got a gap, or a duplicate.")
+    return story
+
+
+def watch_through_splits_and_merges_by_hash():
+    return _through_splits_and_merges(nodes=2, replicas=1)
+
+
+def watch_through_splits_and_merges_by_range():
+    return _through_splits_and_merges(nodes=3, replicas=3, partition="range")
+
+
+def only_the_upper_shard_of_a_merge_is_watched():
+    story, db = _story(nodes=1, replicas=1, shards=2, partition="range")
+    Watched(story, *_one_key(KEYS[0]))
+    watched = Watched(story, b"w")
+    db.put("w-expires", "v", ttl=5)
+    _merge(story)
+    db.put("z", "v")
+    watched.read(6)
+    return story
+
+
+def watch_follows_failovers_and_moves():
+    story, db = _story(nodes=4, shards=1)
+    watched = Watched(story, initial=True)
+    for _ in range(2):
+        _write_all(db, b"v", ttl=3)
+        story.faults.kill(story.replicas_of_first_shard()[0], 4)
+        _write_all(db, b"w", ttl=3)
+        watched.read(4)
+        story.admin.wait_ready(timeout=20)
+    (free,) = {*story.cluster.nodes} - {*story.replicas_of_first_shard()}
+    story.admin.wait_job(story.admin.move_shard(1, free).id)
+    return story
+
+
+def watch_serves_the_other_shards_while_one_is_down():
+    story, db = _story(nodes=2, replicas=1, shards=2, partition="range")
+    watched, lower = Watched(story), story.cluster.topology.keyspaces["default"].shards[0]
+    db.put(KEYS[0], "v")
+    watched.read()
+    story.faults.kill(lower.node, FOREVER_S)
+    db.put("z", "v")
+    expect(watched.read(2) == [("put", b"z")], "The watch does not serve the shard that is up.")
+    expect([each.shard for each in watched.watch.missing] == [lower.id], "The watch does not name the missing shard.")
+    expect(isinstance(attempt(partial(db.watch, timeout=1)), errors.ShardUnavailable), "A start names no shard.")
+    story.faults.heal()
+    db.put(KEYS[0], "w")
+    expect(watched.read(2) == [("put", KEYS[0])] and not watched.watch.missing, "The shard stays missing.")
+    return story
+
+
+def blocking_watch_leaves_dead_and_silent_routers():
+    story, db = _story(**ONE_NODE)
+    watched = Watched(story)
+    for fault in (story.faults.kill, story.faults.pause):
+        fault(watched.watch._connection.address[0], FOREVER_S)
+        db.put("a", "v")
+        expect(watched.read(15, limit=1), "The watch has not found the other router.")
+        story.faults.heal(), run(1)
+    return story
+
+
+def start_of_a_recording_is_lost():
+    story, db = _story(**ONE_NODE)
+    Watched(story, *_one_key(b"a"))
+    forget = _forgetting(story)
+    watched = Watched(story, *_one_key(b"b"), may_expire=True)
+    watched.suspend(), forget(), db.put("b", "unrecorded")
+    Watched(story, *_one_key(b"b"))
+    db.put("b", "recorded")
+    _expect_expired(watched)
+    return story
+
+
+def cursor_has_passed_a_lost_write():
+    story, db = _story(**ONE_NODE)
+    after_page, inside_page, before = (Watched(story, may_expire=expires) for expires in (True, True, False))
+    before.suspend()
+    forget = _forgetting(story)
+    db.put_many({"a": "lost", "b": "lost"})
+    after_page.read(), after_page.suspend(), inside_page.read(limit=1), inside_page.suspend()
+    forget()
+    db.put("c", "v")
+    _expect_expired(after_page), _expect_expired(inside_page)
+    return story
+
+
+def range_ends_and_is_recorded_again():
+    story, db = _story(**ONE_NODE)
+    Watched(story, *_one_key(b"a"))
+    watched = Watched(story, *_one_key(b"b"), keep=10, may_expire=True)
+    db.put("b", "v", ttl=25)
+    watched.read(), watched.suspend(), run(22), db.put("b", "unrecorded", ttl=60), db.delete("b")
+    again = Watched(story, *_one_key(b"b"))
+    _expect_expired(watched)
+    expect(not again.read(5), "A watcher got an expiry of a key that was deleted before.")
+    return story
+
+
+def range_of_a_waiting_call_ends():
+    story, db = _story(**ONE_NODE)
+    Watched(story, *_one_key(b"a"))
+    watched = Watched(story, *_one_key(b"b"), keep=10, may_expire=True)
+    run(6), watched.read(0.1)
+    story.cluster.machines["node-1"].clock.offset_s += 3600
+    db.put("a", "wakes the keeper", ttl=0.01), run(0.2), db.put("b", "unrecorded")
+    Watched(story, *_one_key(b"b"))
+    watched.read(6)
+    expect(watched.expired, "The cursor has not expired.")
+    return story
+
+
+def only_the_head_is_left_when_all_watches_have_ended():
+    story, db = _story(**ONE_NODE)
+    watched = Watched(story, keep=10, may_expire=True)
+    db.put("a", "v", ttl=3600)
+    watched.read(), watched.suspend(), run(9.5)
+    expect(_hidden_letters(story) == {b"c", b"h", b"r", b"t"}, "The history is gone too early.")
+    run(11)
+    expect(_hidden_letters(story) == {b"h"} and not _store(story).writer.history.recorded, "The recording goes on.")
+    _restart(story)
+    expect(not _store(story).writer.history.recorded, "The recording goes on after a restart.")
+    _expect_expired(watched)
+    return story
+
+
+def watch_is_kept_for_its_time_and_through_an_outage():
+    story, db = _story(**ONE_NODE)
+    watched, behind = Watched(story, keep=10), Watched(story, keep=10, may_expire=True)
+    behind.suspend()
+    for _ in range(3):
+        db.put("a", "v"), run(9.5), watched.read(0.1), watched.suspend()
+    _expect_expired(behind)
+    keepers.FIRST_MINUTE_MS = 60_000
+    db.put("a", "v"), story.faults.kill("node-1", 30), run(45)
+    expect(watched.read(), "A cursor expired in the first minute of a node.")
+    return story
+
+
+def history_outgrows_its_limit():
+    story, db = _story(nodes=1, replicas=1, shards=2, partition="range", history_bytes=30_000)
+    stopped, small = Watched(story, b"z", may_expire=True), Watched(story, *_one_key(KEYS[0]))
+    quiet = Watched(story, *_one_key(b"y"))
+    stopped.suspend(), small.suspend(), db.put(KEYS[0], "kept"), run(40), quiet.read(0.1)
+    for _ in range(30):
+        db.put("z", bytes(2000)), run(0.1), quiet.read(0)
+    run(1.1), quiet.read(0.1)
+    expect(story.cluster.machines["node-1"].process._watches.status()["history_bytes"] <= 30_000, "It is too large.")
+    quiet.suspend(), db.put("y", "v")
+    _expect_expired(stopped)
+    return story
+
+
+def node_without_a_history_refuses_watches():
+    story, db = _story(**ONE_NODE, history_bytes=0)
+    expect("history_bytes" in str(attempt(db.watch)), "The watch is not refused.")
+    _expect_lock_is_handed_on(db, within_s=0.5)
+    return story
+
+
+def full_disk_accepts_watched_deletes_and_drops_the_history():
+    story, db = _story(**ONE_NODE)
+    live, stopped = Watched(story), Watched(story, may_expire=True)
+    _write_all(db, bytes(1000))
+    stopped.suspend(), live.read()
+    disk = story.cluster.machines["node-1"].disk
+    disk.room = 4 << 20
+    run(2)
+    expect(isinstance(attempt(db.put, "a", "v"), errors.DiskFull), "The disk is not full.")
+    db.delete(KEYS[0])
+    expect(live.read(12) == [("delete", KEYS[0])], "The delete is not reported.")
+    expect(b"c" not in _hidden_letters(story), "The history stays on a full disk.")
+    _expect_expired(stopped)
+    disk.room = None
+    return story
+
+
+def power_fails_after_an_unsynced_write_was_watched():
+    story, db = _story(**ONE_NODE, durability="os")
+    watched = Watched(story)
+    db.put("a", "v")
+    watched.read(limit=1)
+    story.faults.kill("node-1", 0.1)
+    story.cluster.machines["node-1"].disk.settle(keep=0)
+    run(2)
+    return story
+
+
+def _depose_primary(story):
+    """Cut the primary and one router off from the news, and stop the primary from noticing that by its clock."""
+    primary.WAIT_S = FOREVER_S
+    old, *followers = story.replicas_of_first_shard()
+    links = [(old, other) for other in (*followers, "meta")] + [("router-1", "meta")]
+    story.faults.cut_links([link[::way] for link in links for way in (1, -1)], FOREVER_S)
+    return old
+
+
+def deposed_primary_is_asked_to_start_a_watch():
+    story, _ = _story(shards=1)
+    db = Client("router-2:1", timeout=10, direct=False)
+    Watched(story, routers="router-2:1")
+    old = _depose_primary(story)
+    story.wait(lambda: story.replicas_of_first_shard()[0] != old)
+    db.put("a", "new")
+    stale = Client("router-1:1", timeout=3)
+    expect(attempt(partial(stale.watch, initial=True)), "A deposed primary has started a watch.")
+    return story
+
+
+def deposed_primary_is_asked_to_continue_a_watch():
+    story, _ = _story(shards=1)
+    db = Client("router-2:1", timeout=10, direct=False)
+    db.put_many({"a": "old", "b": "old"})
+    ahead, listing, confirming = (Watched(story, initial=each, routers="router-2:1") for each in (False, True, False))
+    listing.read(limit=1), listing.suspend("router-1:1"), confirming.suspend("router-1:1")
+    old = _depose_primary(story)
+    story.wait(lambda: story.replicas_of_first_shard()[0] != old)
+    db.put("b", "new")
+    ahead.read(), ahead.suspend("router-1:1")
+    for each in (ahead, confirming):
+        attempt(each.read, 2)
+    confirming.watch.catch_up(), attempt(confirming.read, 2)
+    expect(not confirming.watch.is_caught_up, "A deposed primary has confirmed its head.")
+    attempt(listing.read, 2)
+    expect(not listing.ready_at, "A deposed primary has listed its rows.")
+    return story
+
+
+def primary_dies_with_a_pending_write():
+    story, _ = _story(shards=1)
+    watched = Watched(story)
+    watched.suspend()
+    old, *followers = story.replicas_of_first_shard()
+    story.faults.cut_links([(old, other) for other in followers], FOREVER_S)
+    writing = _in_background(lambda db: db.put("a", "pending"))
+    run(0.1)
+    expect(not watched.read(0.2), "A watcher got a write that is not committed.")
+    writing.cancel(), story.cluster.wipe(old), story.faults.kill(old, 3)
+    return story
+
+
+def rows_change_while_they_are_listed():
+    story, db = _story(**ONE_NODE)
+    _write_all(db, b"old")
+    watched = Watched(story, initial=True)
+    for _ in range(3):
+        watched.read(limit=3), watched.suspend()
+        _write_all(db, b"1"), _write_all(db, b"2"), db.delete(KEYS[-2])
+    return story
+
+
+def keys_expire_unless_they_are_deleted_or_extended():
+    story, db = _story(**ONE_NODE)
+    db.put("before", "v", ttl=2)
+    watched = Watched(story, initial=True)
+    watched.read(0.1)
+    for key in ("expires", "deleted", "extended", "persisted"):
+        db.put(key, "v", ttl=1)
+    db.delete("deleted"), db.expire("extended", 3600), db.persist("persisted")
+    watched.read(0.1), watched.suspend()
+    story.faults.kill("node-1", 3), run(4), story.admin.compact(["node-1"])
+    expect(sorted(watched.read(2)) == [("expire", b"before"), ("expire", b"expires")], "An expiry is wrong or missing.")
+    db.put("soon", "v", ttl=1)
+    expect(len(watched.read(1.1, limit=2)) == 2, "An expiry is late.")
+    return story
+
+
+def expired_key_is_written_in_the_group_of_its_review():
+    story, db = _story(shards=1)
+    watched = Watched(story)
+    db.put("a", "1", ttl=0.5)
+    story.faults.pause(story.replicas_of_first_shard()[1], 0.7)
+    _in_background(lambda db: db.put("b", "keeps the next group waiting"))
+    run(0.6)
+    _in_background(lambda db: db.put("a", "2"))
+    watched.read(1)
+    return story
+
+
+def key_is_locked_while_it_is_listed_and_expires():
+    story, db = _story(**ONE_NODE)
+    db.put("a", "v", ttl=1)
+    watched, machine = Watched(story), story.cluster.machines["node-1"]
+    claims = machine.process._committer.claims
+    lock = Claim(Purpose.LOCK, next(iter(_store(story).tablets.labels)), exclusive={b"a"})
+    machine.loop.call_soon(claims.restore, lock)
+    listing = Watched(story, initial=True)
+    expect(not listing.read(0.5), "A locked key was listed.")
+    expect(not watched.read(2), "A locked key has expired.")
+    machine.loop.call_soon(claims.release, lock)
+    expect(watched.read() == [("expire", b"a")], "An expiry is wrong or missing.")
+    return story
+
+
+def node_of_an_earlier_release_is_registered():
+    document = process.NodeDocument
+
+    def without_watch(**fields):
+        return document(
+            **fields | {"features": fields["features"] & ~WATCH if fields["name"] == "node-2" else fields["features"]}
+        )
+
+    process.NodeDocument = without_watch
+    story, db = _story(nodes=2, replicas=1)
+    expect("node-2" in str(attempt(db.watch)), "The watch is not refused.")
+    _expect_lock_is_handed_on(db, within_s=0.5)
+    process.NodeDocument = document
+    _restart(story, "node-2")
+    Watched(story)
+    return story
+
+
+def _expect_lock_is_handed_on(db, *, within_s, held_s=3.0):
+    async def wait(other):
+        async with other.lock("lock", ttl=60):
+            return scheduler.peek()
+
+    with db.lock("lock", ttl=60):
+        waiter = _in_background(wait)
+        run(held_s)
+    released_at = scheduler.peek()
+    expect(run(within_s, waiter.done) and waiter.result() > released_at - 0.01, "The waiter has not got the lock.")
+
+
+def waiters_sleep_until_the_lock_is_released_or_expires():
+    story, db = _story(**ONE_NODE)
+    counts = story.cluster.machines["node-1"].process._service.counts
+    _expect_lock_is_handed_on(db, within_s=0.03, held_s=25)
+    expect(counts["write"] <= 8, f"The waiter polls: {counts}")
+    db.lock("crashed", ttl=5).acquire()
+    started_at, writes = scheduler.peek(), counts["write"]
+    with db.lock("crashed", ttl=5):
+        expect(
+            4.9 < scheduler.peek() - started_at < 5.1 and counts["write"] - writes <= 7, "The waiter missed the TTL."
+        )
+    db.lock("held", ttl=60).acquire()
+    started_at = scheduler.peek()
+    expect(isinstance(attempt(db.lock("held", ttl=5, wait=2).acquire), errors.LockHeld), "The wait has no end.")
+    expect(2 <= scheduler.peek() - started_at < 2.1, "The wait has the wrong length.")
+    return story
+
+
+def lock_is_extended_until_the_cluster_is_out_of_reach():
+    story, db = _story(shards=1)
+
+    async def hold(other, seconds):
+        async with other.lock("lock", ttl=6, auto_extend=True) as lock:
+            await asyncio.sleep(seconds)
+            return attempt(lock.check)
+
+    holder = _in_background(partial(hold, seconds=20))
+    run(5), story.faults.kill(story.replicas_of_first_shard()[0], 5), run(14)
+    expect(db.exists("lock") and run(2, holder.done) and holder.result() is None, "The lock was not kept.")
+    expect(not db.exists("lock"), "The lock was not released.")
+    for cut_s, block_s in ((10, 15), (FOREVER_S, 10)):
+        holder = _in_background(partial(hold, seconds=block_s))
+        run(1), story.faults.cut_links([("background", None), (None, "background")], cut_s)
+        story.wait(holder.done, 60)
+        expect(isinstance(holder.exception() or holder.result(), errors.LockLost), "The loss was not reported.")
+    return story
+
+
+def idle_watchers_outnumber_the_limits_on_requests():
+    cluster.DEFAULT_LIMITS = Limits(requests_in_flight_max=8, watches_max=30)
+    story, db = _story(**ONE_NODE)
+
+    async def watch_many(other):
+        watches = [await other.watch(f"k{number}") for number in range(20)]
+        return await asyncio.gather(*(anext(watch) for watch in watches))
+
+    watching = _in_background(watch_many)
+    run(3)
+    for number in range(20):
+        for router in ("router-1:1", "router-2:1"):
+            with Client(router, timeout=0.5) as other:
+                expect(not attempt(other.get, "k"), "Idle watchers stop other requests.")
+        db.put(f"k{number}", "v")
+    expect(run(1, watching.done), "Idle watchers stop other requests.")
+    return story
+
+
+def watch_takes_no_connection_of_its_client():
+    story, _ = _story(**ONE_NODE)
+    with Client(ROUTERS, connections_max=1, direct=False) as db, db.watch("a") as watch:
+        assert not db._transport.routers._lent, "The watch has taken the connection."  # a put would wait for real
+        db.put("a", "v")
+        expect(watch.poll(1), "A watcher got a gap.")
+    return story
+
+
+def keyspace_is_restored_or_dropped():
+    story, db = _story(nodes=2, replicas=1)
+    story.operations.create_backup()
+    connected, suspended = Watched(story, may_expire=True), Watched(story, may_expire=True)
+    db.put("a", "v"), connected.read(), suspended.suspend()
+    story.operations.restore_backup("default")
+    expect(_hidden_letters(story) == set() or run(5, lambda: not _hidden_letters(story)), "A backup has a history.")
+    _expect_expired(connected), _expect_expired(suspended)
+    return story

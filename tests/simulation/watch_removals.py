@@ -1,0 +1,131 @@
+"""Each rule of WATCH.md, removed by edits of the real code. removals.py makes a `Removal` of each.
+
+An entry has the scenario, a part of what it finds, and the edits: each a function, a text in it, and its replacement.
+That versions are never reused (W4) is the rule P2 of replication, whose tests remove it.
+"""
+
+from shardkv.client import watch as client
+from shardkv.client.blocking_watch import Watch
+from shardkv.control.features import FeatureGate
+from shardkv.transport.server_connection import ServerConnection
+from shardkv_node.engine.writes import history, history_rows
+from shardkv_node.engine.writes.history import History, Recorder
+from shardkv_node.watch import keepers
+from shardkv_node.watch.call import WatchCall
+from shardkv_node.watch.keeper import Keeper
+from shardkv_node.watch.reader import Reader
+from shardkv_node.watch.waiting import Waiting
+from shardkv_router import watching
+
+GAP, DUPLICATE, BEHIND = "got a gap", "got a duplicate", "has not seen the last write"
+EXPIRED, NOT_EXPIRED = "expired without a reason", "has not expired"
+RESTARTS, HASH = "watch_continues_after_restarts", "watch_through_splits_and_merges_by_hash"
+UPPER, LOST_WRITE = "only_the_upper_shard_of_a_merge_is_watched", "cursor_has_passed_a_lost_write"
+LISTED, EXPIRY = "rows_change_while_they_are_listed", "keys_expire_unless_they_are_deleted_or_extended"
+DEPOSED, LOCKED = "deposed_primary_is_asked_to_continue_a_watch", "key_is_locked_while_it_is_listed_and_expires"
+
+_Update = history._Update
+_LATE = "changes, self.late = getattr(self, 'late', {}), changes\n    upkeeps:"
+_PENDING = "if key in getattr(self, 'pending', ()):\n        return self.pending[key] or None\n    records ="
+_TO_THE_HEAD = "return [replace(part, position=self._history.position(), after=None)]\n        raise cursor_expired("
+
+
+def _returns(function, value):
+    return function, ":\n    ", f":\n    return {value}\n    "
+
+
+WATCH_REMOVALS = {
+    "W1/same-batch": (RESTARTS, GAP, (Recorder.record, "upkeeps:", _LATE)),
+    "W1/last-wins": (RESTARTS, "no node has made", _returns(history._in_order, "sorted(changes)")),
+    "W2/load-ranges": (RESTARTS, EXPIRED, _returns(keepers._may_have_rows, False)),
+    "W3/link-on-add": (
+        "start_of_a_recording_is_lost",
+        GAP,
+        (_Update.finish, "self._ranges.bounds != before.bounds", "bool(ended)"),
+    ),
+    "W3/end-marker": (
+        "range_ends_and_is_recorded_again",
+        NOT_EXPIRED,
+        (_Update.finish, "before.beyond(self._ranges)", "[]"),
+    ),
+    "W4/chain-check": (
+        "history_outgrows_its_limit",
+        NOT_EXPIRED,
+        (Reader._after_joint, "raise cursor_expired(", _TO_THE_HEAD),
+    ),
+    "W4/version-links": (
+        LOST_WRITE,
+        NOT_EXPIRED,
+        (_Update._append, "self.version + 1", "self._end + 1"),
+        (_Update._append, "self._next_version()", "self._end + 1"),
+    ),
+    "W5/joints": (HASH, EXPIRED, (_Update._join, "in tokens.items():", "in ():")),
+    "W5/token-filter": (HASH, DUPLICATE, _returns(Reader._with_token, "changes")),
+    "W5/equal-parts": (HASH, "A watcher got a", _returns(watching._continues, "one.high == other.low")),
+    "W6/merge-head": (UPPER, EXPIRED, (history_rows.merged_row, "_merged_head(sides, boundary)", "sides[0]")),
+    "W6/merge-timers": (UPPER, BEHIND, (history_rows.merged_row, "return sides[bool(", "return sides[0 and (")),
+    "W6/merge-ranges": (UPPER, EXPIRED, (history_rows.merged_row, "Ranges.decode(sides[1]).entries", "()")),
+    "W7/applied-only": (
+        "primary_dies_with_a_pending_write",
+        "not committed",
+        (
+            Recorder.record,
+            "update.finish()",
+            "update.finish(); history.pending = getattr(history, 'pending', {}) | update.rows",
+        ),
+        (History.get, "records =", _PENDING),
+    ),
+    "W7/synced-only": ("power_fails_after_an_unsynced_write_was_watched", EXPIRED, _returns(WatchCall._show, None)),
+    "W7/confirm-start": (
+        "deposed_primary_is_asked_to_start_a_watch",
+        "has started",
+        (WatchCall._start, "self._confirm(period)", "pass"),
+    ),
+    "W7/confirm-listing": (
+        DEPOSED,
+        "has listed",
+        (WatchCall._read, "self._confirm(period)\n    elif", "pass\n    elif"),
+    ),
+    "W7/confirm-head": (
+        DEPOSED,
+        "has confirmed",
+        (WatchCall._read, "confirm:\n        self._confirm(period)", "confirm:"),
+    ),
+    "W7/confirm-expired": (DEPOSED, EXPIRED, (WatchCall._visit, "self._confirm(period)", "pass")),
+    "W8/after": (RESTARTS, GAP, _returns(client._inside, "page.following[0]")),
+    "W8/after-exists": (
+        LOST_WRITE,
+        NOT_EXPIRED,
+        (Reader.follow, "if taken and ORDER(link.changes[taken - 1]) == after:", "if True:"),
+    ),
+    "W9/list-at-head": (
+        LISTED,
+        DUPLICATE,
+        (
+            WatchCall._read,
+            "if part.position != head or part.after is not None:",
+            "if part.frontier is None and (part.position != head or part.after):",
+        ),
+    ),
+    "W9/hide-unlisted": (LISTED, DUPLICATE, (Reader._select, "part.frontier is not None", "False")),
+    "W10/jump-to-tail": (RESTARTS, GAP, (Waiting.remove, "return self._tail", "return self._history.position()")),
+    "W10/wake-on-end": ("range_of_a_waiting_call_ends", NOT_EXPIRED, (Waiting._reaches, "if link.ended:", "if False:")),
+    "W11/timers": (EXPIRY, "wrong or missing", _returns(_Update.set_timers, None)),
+    "W11/clear-timer": (EXPIRY, "did not expire", (_Update.set_timers, "kind == watch.DELETE", "False")),
+    "W11/review-in-order": (
+        "expired_key_is_written_in_the_group_of_its_review",
+        "did not expire",
+        (_Update._review, "{change[1] for change in self._changes}", "set()"),
+    ),
+    "W12/index-first": (EXPIRY, "wrong or missing", _returns(Keeper.index, None)),
+    "W13": ("node_of_an_earlier_release_is_registered", "is not refused", _returns(FeatureGate.require, None)),
+    "W14": (
+        "idle_watchers_outnumber_the_limits_on_requests",
+        "stop other requests",
+        _returns(ServerConnection.let_wait, None),
+    ),
+    "W15": ("history_outgrows_its_limit", EXPIRED, _returns(Keeper._release_waiters, None)),
+    "W16": ("watch_takes_no_connection_of_its_client", "has taken", (Watch._connect, "uncounted(", "acquire(")),
+    "W17/listings": (LOCKED, "was listed", (WatchCall._read, "if keys is not None and", "if False and")),
+    "W17/reviews": (LOCKED, "has expired", (_Update._review, "is_locked(history.tablet.number, key)", "False")),
+}
