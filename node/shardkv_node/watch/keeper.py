@@ -259,6 +259,8 @@ class Keeper:
             self._release_waiters(parse_change_key(keys[-1])[:2])
         if own or inherited:
             await self._write(trim=keys, freed=(own, inherited))
+        if keys and self._is_disk_full and (records := self.history.tablet.records) is not None:
+            self._store.admission.tablets_with_deletes.add(records.number)  # only a compaction frees the space
         self._oldest_key, self._oldest_ms = oldest_key, oldest_ms
 
     def _release_waiters(self, last: tuple[int, int]) -> None:

@@ -38,7 +38,7 @@ class Keepers:
         self._recorder = store.writer.history
         self._loop = asyncio.get_running_loop()
         self._tick = tick_of(self._loop)
-        self._first_minute_ms = store.time_ms() + FIRST_MINUTE_MS
+        self._started_ms = store.time_ms()
         self._timer: asyncio.TimerHandle | None = None
         self._recorder.on_applied = self._on_applied
         ownership.on_begin.append(self._on_begin)
@@ -65,7 +65,7 @@ class Keepers:
     def _keep(self, history: History) -> Keeper:
         self._recorder.recorded[history.tablet.number] = history
         keeper = self.by_tablet[history.tablet.number] = Keeper(self._store, self._committer, history, self._retire)
-        keeper.ageless_until_ms = max(self._first_minute_ms, self._store.time_ms() + RETURN_MS)
+        keeper.ageless_until_ms = max(self._started_ms + FIRST_MINUTE_MS, self._store.time_ms() + RETURN_MS)
         if self._timer is None:
             self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._check, self._loop.time())
         return keeper

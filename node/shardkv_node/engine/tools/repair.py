@@ -5,7 +5,8 @@ key, without unneeded deletes. Only versions decide, so the levels of the tables
 store id, the tablets and their labels. Its term is above all terms found, so no version is ever assigned twice.
 
 Unreadable data is reported with its position. If a newer row or a delete was lost, an older row of that key may
-reappear. No tool can detect that, so the report warns about it.
+reappear. No tool can detect that, so the report warns about it. For the same reason the histories of watches are
+dropped: a cursor must not continue past a change that may be lost.
 
 Invariant: IDENTITY is written last. After a crash, a directory without it is not a store.
 """
@@ -42,6 +43,7 @@ from shardkv_node.engine.tools.inventory import Inventory, TabletInventory, gath
 from shardkv_node.engine.tools.store_paths import NODE_FILE
 from shardkv_node.engine.tools.verify import Progress, verify_store
 from shardkv_node.engine.tools.walk_log import walk_segments
+from shardkv_node.engine.writes.hidden_keys import is_of_watch
 
 _GATHER_BYTES = 256 * 1024
 _EMBEDDED_LABEL = b"default"
@@ -182,6 +184,8 @@ class _Repair:
             for part in parts:
                 self._note_version(number, max(expand_u64(part.versions, len(part))))
             live = without_tombstones(newest_by_version(parts))
+            if tablet.records_of:
+                live = take(live, [row for row, key in enumerate(live.keys) if not is_of_watch(key)])
             rows += len(live)
             if live.keys:
                 output.add(number, live)

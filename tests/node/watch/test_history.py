@@ -1,0 +1,141 @@
+"""The recorder and the stored history, on a store without a node. tests/simulation has the rules of WATCH.md."""
+
+import random
+import shutil
+from pathlib import Path
+
+import pytest
+
+from shardkv.wire.spans import contains
+from shardkv.wire.watch import DELETE as DELETED
+from shardkv.wire.watch import EXPIRE, Part, WatchRequest
+from shardkv.wire.watch import PUT as WRITTEN
+from shardkv_node.engine.files.vfs import OsVfs
+from shardkv_node.engine.log.syncer import InlineSyncer
+from shardkv_node.engine.options import Options
+from shardkv_node.engine.rows.columns import DELETE, PUT_EXPIRING
+from shardkv_node.engine.store import Store
+from shardkv_node.engine.tools.repair import repair_store
+from shardkv_node.engine.writes import history_rows as stored
+from shardkv_node.engine.writes.history import CHANGE_ROW_BYTES, History, Upkeep
+from shardkv_node.engine.writes.history_rows import RANGES_MAX, Ranges
+from shardkv_node.engine.writes.write_request import WriteRequest
+from shardkv_node.watch.keepers import fair_share
+from shardkv_node.watch.reader import Reader
+from tests.node.engine.store_driver import commit, commit_write, scan
+
+GOLDEN = Path(__file__).with_name("golden")
+"""A store that `write_golden` made with format 1. Never make it again."""
+FUTURE_MS = 1 << 50
+
+
+def open_store(path):
+    options = Options(workers=0, disk_reserve_bytes=0, scrub_bytes_per_s=0)
+    return Store.open(str(path), options, post=lambda call: call(), syncer=InlineSyncer())
+
+
+def recording(store, shard, tokens=(b"", None)):
+    tablet = next(iter(store.tablets.labels), None) or store.tablets.create(b"t")
+    history = store.writer.history.recorded[tablet] = History(shard, tokens, store.tablets.find(tablet))
+    return history
+
+
+def keep_up(store, history, **tasks):
+    commit_write(store, Upkeep(history.tablet.number, [], DELETE, [], hidden={}, **tasks))
+
+
+def write_golden(path):
+    """Write each kind of row: a chain of shard 5 with every kind of change and an ended range, and a joint to 6."""
+    store = open_store(path)
+    history = recording(store, 5)
+    tablet = history.tablet.number
+    keep_up(store, history, record=[(b"a", b"n", 10_000, FUTURE_MS), (b"x", None, 20_000, 1)])
+    commit(store, tablet, [(b"b", b"1"), (b"a", None), (b"q", b"not recorded")])
+    commit_write(store, WriteRequest(tablet, [b"c"], PUT_EXPIRING, [b"2"], 1))
+    keep_up(store, history, review=[b"c"], end_before_ms=2)
+    recording(store, 6, (b"", b"m"))
+    commit_write(store, WriteRequest(tablet, [b"d"], PUT_EXPIRING, [b"3"], FUTURE_MS))
+    store.freezer.flush()
+    store.close()
+
+
+@pytest.fixture(params=["stored", "written now"])
+def golden(request, tmp_path):
+    shutil.copytree(GOLDEN, tmp_path / "store") if request.param == "stored" else write_golden(tmp_path / "store")
+    return tmp_path / "store"
+
+
+def test_a_history_of_format_1_is_read_whole(golden):
+    store = open_store(golden)
+    history = recording(store, 6, (b"", b"m"))
+    reader, request = Reader(store, history), WatchRequest(b"a", b"m", [], False, 10_000, 0, 0)
+    rows = scan(store, history.tablet.records.number)
+    part, changes = Part(b"", b"m", stored.parse_change_key(min(rows))[:2]), []
+    while part.position != history.position():
+        page, _ = reader.follow(request, part, history.position(), 1 << 20)
+        (part,), changes = page.following, changes + page.changes
+    assert [change[1:] for change in changes] == [
+        (b"a", DELETED, 0, b""),
+        (b"b", WRITTEN, 0, b"1"),
+        (b"c", WRITTEN, 1, b"2"),
+        (b"c", EXPIRE, 0, b""),
+        (b"d", WRITTEN, FUTURE_MS, b"3"),
+    ]
+    links = [stored.decode_change_row(row) for key, row in rows.items() if key.startswith(stored.CHANGES)]
+    assert [link.ended for link in links if link.ended] == [[(b"x", None)]]
+    assert history.ranges().entries == [(b"a", b"n", 10_000, FUTURE_MS)]
+    assert (history.timer(b"c"), history.timer(b"d")) == (0, FUTURE_MS)
+    size = sum(len(key) + len(row) for key, row in rows.items() if key.startswith(stored.CHANGES))
+    assert history.head().own_bytes + history.head().inherited_bytes == size
+    store.close()
+
+
+def test_a_repair_drops_the_history_and_keeps_the_rows(tmp_path):
+    write_golden(tmp_path / "store")
+    repair_store(OsVfs(), str(tmp_path / "store"), str(tmp_path / "repaired"))
+    store = open_store(tmp_path / "repaired")
+    tablet = recording(store, 6).tablet
+    assert scan(store, tablet.records.number) == {} and scan(store, tablet.number).keys() == {b"b", b"d", b"q"}
+    store.close()
+
+
+def test_a_large_write_is_cut_into_change_rows(tmp_path):
+    store = open_store(tmp_path / "store")
+    history = recording(store, 1)
+    keep_up(store, history, record=[(b"", None, 10_000, FUTURE_MS)])
+    start, sizes = history.position(), [100_000, 100_000, 100_000, 2 * CHANGE_ROW_BYTES, 1]
+    commit(store, history.tablet.number, [(b"%d" % at, bytes(size)) for at, size in enumerate(sizes)])
+    links = [link for link, _ in Reader(store, history).links_from(start)]
+    assert [[change[1] for change in link.changes] for link in links] == [[b"0", b"1"], [b"2"], [b"3"], [b"4"]]
+    assert links[-1].next_version == history.position()[1]
+    store.close()
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_ranges_stay_few_and_short_and_record_at_least_what_was_added(seed):
+    rng = random.Random(seed)
+
+    def random_key():
+        return bytes(rng.choices(b"\0a\xff", k=rng.choice([0, 1, 9, 9, 9, 9, 9, 9, 70])))
+
+    def random_entry():
+        start = random_key()
+        stop = None if rng.random() < 0.002 else start + rng.choice([b"\0", b"a", b"\xff" * 70])
+        return start, stop, rng.randrange(3), rng.randrange(9)
+
+    ranges, added = Ranges(), []
+    for _ in range(8):
+        before, more = ranges, [random_entry() for _ in range(60)]
+        ranges, added = Ranges.decode(ranges.united(more).encode()), added + more
+        assert not before.beyond(ranges) and len(ranges.entries) <= RANGES_MAX
+    assert all(len(entry[0]) <= 64 >= len(entry[1] or b"") for entry in ranges.entries)
+    assert all(ranges.keeps(entry[:2], *entry[2:]) and ranges.covers(entry[:2]) for entry in added)
+    fewer = Ranges(rng.sample(ranges.entries, 100))
+    ended = ranges.beyond(fewer)
+    for key in [random_key() for _ in range(200)]:
+        assert ranges.has(key) == any(contains(entry[:2], (key, key + b"\0")) for entry in ranges.entries)
+        assert any(contains(span, (key, key + b"\0")) for span in ended) == (ranges.has(key) and not fewer.has(key))
+
+
+def test_the_largest_histories_give_way():
+    assert [fair_share([10, 50, 90], limit) for limit in (150, 149, 100, 0)] == [float("inf"), 89, 45, 0]
