@@ -136,7 +136,7 @@ def cluster_text(status: dict[str, Any]) -> str:
     if cluster is not None:
         shown = {process["name"] for process in status.get("processes", ())}
         parts += _others([process for process in cluster["processes"] if process["name"] not in shown])
-        parts += [_nodes(cluster), *_replicas(cluster), *_jobs(cluster), *_advice(cluster)]
+        parts += [_nodes(cluster), *_watches(cluster), *_replicas(cluster), *_jobs(cluster), *_advice(cluster)]
     hung = [each["name"] for each in status.get("processes", ()) if each["state"] == "not answering"]
     if cluster is None and hung:  # no metadata process gives advice
         parts.append(f"What to do next:\n  {hung[0]} does not answer. Run `shardkv cluster restart {hung[0]}`.")
@@ -263,6 +263,12 @@ def _node(node: dict[str, Any]) -> tuple[str, ...]:
         node.get("version") or "-",
         ", ".join(problems) or "-",
     )
+
+
+def _watches(cluster: dict[str, Any]) -> list[str]:
+    nodes = [node for node in cluster["nodes"] if node.get("watches") or node.get("history_bytes")]
+    rows = [(node["name"], f"{node['watches']:,}", size_text(node["history_bytes"])) for node in nodes]
+    return [table(("node", "watches", "history"), rows)] if rows else []
 
 
 def _replicas(cluster: dict[str, Any]) -> list[str]:

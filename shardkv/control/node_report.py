@@ -121,3 +121,6 @@ class NodeReport(msgspec.Struct, frozen=True):
     """Its tablets of shards that are in doubt, `kept` or lost."""
     disk_full: str = ""
     """Why its store refuses writes, if it does."""
+    watches: int = 0
+    history_bytes: int = 0
+    """Its waiting watches, and the size of the changes that it keeps for them."""

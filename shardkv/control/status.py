@@ -190,6 +190,10 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     """How often it has marked a follower as behind or in sync since it started."""
     disk_problem: str = ""
     """How its disk is full or slow; empty if it is neither."""
+    watches: int = 0
+    """Watches that wait for changes in its shards."""
+    history_bytes: int = 0
+    """Size of the changes that it keeps for watches, in the shards that it serves."""
 
 
 class Compaction(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -430,6 +434,8 @@ def _describe_node(cluster: ClusterState, name: str, held: list[ShardDocument]) 
         outdated=report.outdated if report else "",
         version=report.version if report else "",
         disk_problem=disk_problem(report) if report else "",
+        watches=report.watches if report else 0,
+        history_bytes=report.history_bytes if report else 0,
     )
 
 

@@ -46,7 +46,7 @@ def _process(process: ProcessState, slow: dict[str, str]) -> dict[str, Any]:
         "latency": process.metrics.latency,
         "started_ms": process.metrics.started_ms,
         "resident_bytes": process.metrics.resident_bytes,
-        "disk": process.metrics.details.get("disk"),
+        **{name: process.metrics.details.get(name) for name in ("disk", "watches", "history_bytes")},
         "transactions": process.metrics.details.get("transactions") if process.role == "node" else None,
         "snapshots": process.metrics.details.get("snapshots"),
     }

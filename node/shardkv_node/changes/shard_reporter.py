@@ -65,6 +65,8 @@ class ShardReporter:
         """Shards whose size is still to be measured in this pass."""
         self.latency: Callable[[], Latency | None] = lambda: None
         """Returns the latency that the server of this node measures."""
+        self.watches: Callable[[], dict[str, Any]] = dict
+        """Returns the fields of the report that are about watches."""
         self._waiting = Tasks()
         """Requests that wait until a topology is carried out."""
 
@@ -146,6 +148,7 @@ class ShardReporter:
             outdated=self._context.views.outdated,
             version=__version__,
             disk_full=self._refusal(),
+            **self.watches(),
         )
 
     def _refusal(self) -> str:

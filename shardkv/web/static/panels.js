@@ -88,6 +88,10 @@ function processTable({ processes, at_ms }) {
     ["CPU", "number", (each) => percent(each.now?.cpu)],
     ["Memory (RSS)", "number", (each) => size(each.resident_bytes)],
     ["Free disk", "number", (each) => size(each.disk?.free)],
+    ...(processes.some((each) => each.watches || each.history_bytes) ? [
+      ["Watches", "number", (each) => each.watches?.toLocaleString("en") ?? "–"],
+      ["History", "number", (each) => size(each.history_bytes)],
+    ] : []),
     ["Uptime", "number", (each) => period(each.started_ms && (at_ms - each.started_ms) / 1000)],
   ], processes);
 }
