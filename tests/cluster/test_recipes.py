@@ -15,9 +15,9 @@ from tests.worlds.cluster import ClusterWorld
 DOCS = Path(__file__).parents[2] / "docs"
 PAGES = {
     page: re.split(r"^## ", (DOCS / page).read_text(encoding="utf-8"), flags=re.M)
-    for page in ("recipes.md", "data-modeling.md", "transactions.md")
+    for page in ("recipes.md", "data-modeling.md", "transactions.md", "watch.md")
 }
-SECTIONS = [(page, section) for page, (_, *sections) in PAGES.items() for section in sections]
+SECTIONS = [(page, section) for page, (_, *sections) in PAGES.items() for section in sections if "```" in section]
 
 
 def blocks(text: str, language: str) -> str:

@@ -1,0 +1,69 @@
+"""`shardkv watch` on a real cluster."""
+
+import json
+import signal
+import subprocess
+
+import pytest
+
+from shardkv.cli.main import main
+from tests.worlds.cluster import shardkv
+
+
+@pytest.fixture
+def db(shared_cluster):
+    with shared_cluster.client(keyspace=shared_cluster.new_keyspace(shards=1), timeout=60) as db:
+        yield db
+
+
+@pytest.fixture
+def command(shared_cluster, db):
+    return ["watch", "--router", shared_cluster.address, "--keyspace", db.keyspace, "--timeout", "60"]
+
+
+@pytest.fixture
+def run(command, capfd):
+    def run(*arguments, code=0):
+        exit_code = main([*command, *map(str, arguments)])
+        out, errors = capfd.readouterr()
+        assert exit_code == code, errors
+        return errors if code else out
+
+    return run
+
+
+def test_lines_continue_from_the_cursor_file(db, run, tmp_path):
+    arguments = "--prefix", "k", "--initial", "--cursor-file", tmp_path / "cursor", "--keep", "2d"
+    db.put_many({"k1": "a\tb\x1b", "k2": "v", "other": "v"})
+    assert run(*arguments, "--limit", 1) == "put\tk1\ta\\tb\\x1b\n"
+    assert run(*arguments, "--limit", 2, "--keys-only") == "put\tk2\nready\n"
+    version = db.put(b"k\xff", "v", ttl=900)
+    db.delete("k1")
+    put, delete = map(json.loads, run(*arguments[3:], "--limit", 2, "--json").splitlines())
+    assert 800 < put.pop("ttl") <= 900 and put == {"kind": "put", "key_b64": "a/8=", "value": "v", "version": version}
+    assert delete == {"kind": "delete", "key": "k1", "version": delete["version"]}
+    assert "from k to l" in run("--prefix", "other", *arguments[3:], code=2)
+    assert [path.name for path in tmp_path.iterdir()] == ["cursor"]
+
+
+def test_bad_input_is_refused_and_changes_no_file(run, tmp_path):
+    (notes := tmp_path / "notes").write_text("my notes")
+    assert f"Cannot continue from {notes}" in run("--cursor-file", notes, code=2) and notes.read_text() == "my notes"
+    assert "Cannot write" in run("--cursor-file", tmp_path / "absent/cursor", code=2)
+    assert "not both" in run("k", "--prefix", "k", code=2)
+    assert "not a time" in run("--keep", "soon", code=2)
+    assert "10 seconds to 7 days" in run("--keep", "8d", code=2)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_lines_are_flushed_and_a_signal_ends_it_quietly(db, command, number):
+    with subprocess.Popen(
+        shardkv(*command, "k", "--initial"), stdout=subprocess.PIPE, stderr=subprocess.PIPE
+    ) as process:
+        assert process.stdout.readline() == b"ready\n"
+        db.put("k", "v")
+        assert process.stdout.readline() == b"put\tk\tv\n"
+        process.send_signal(number)
+        assert b"Traceback" not in process.stderr.read()
+    assert process.returncode in (128 + number, -number)
