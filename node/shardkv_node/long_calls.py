@@ -198,8 +198,10 @@ class RangeSteps:
                 if tablet in claims.queues:
                     wait = wait or claims.new_wait()
                     lock = wait.for_range([tablet], start, page.frontier or stop)
-                if lock is None and not self._gate.is_too_early([tablet]):
-                    return page
+                if lock is None:
+                    if not self._gate.is_too_early([tablet]):
+                        return page
+                    lock = self._gate.later()
             yield lock
 
 

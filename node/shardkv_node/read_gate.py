@@ -48,6 +48,12 @@ class ReadGate:
         limits = self._committer.read_limits
         return bool(limits) and any(limits[tablet] <= self._time_ms() for tablet in limits.keys() & tablets)
 
+    def later(self) -> asyncio.Future[None]:
+        """Return a future that completes when a step that was too early may be repeated."""
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._committer.after_group(partial(future.set_result, None))
+        return future
+
     def wait_for_room(self, incoming: Incoming) -> None:
         self._waiting.append(incoming)
 

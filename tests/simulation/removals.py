@@ -31,6 +31,7 @@ from shardkv_node.engine.split_merge import rewrite
 from shardkv_node.engine.split_merge.splitter import Splitter
 from shardkv_node.metadata_guard import MetadataGuard
 from shardkv_node.process import NodeProcess
+from shardkv_node.read_gate import ReadGate
 from shardkv_node.replication import offline
 from shardkv_node.replication.copy_check import CopyCheck
 from shardkv_node.replication.core import proof
@@ -265,6 +266,9 @@ REMOVALS = {
         "news_of_a_keyspace_comes_after_its_name_was_taken", DELETED, _returns(rebuilding.skipped_ids, {})
     ),
     "granted-terms": Removal("recover_after_a_restore_was_dropped", WENT_BACK, _returns(terms.granted_term, 0)),
+    "P14/idle": Removal(
+        "ranges_wait_idly_for_a_slow_write_to_an_expired_key", "too early", _returns(ReadGate.later, None)
+    ),
     "P18/last-answer": Removal(
         "witness_leaves_just_before_a_late_epoch", STUCK, (proof.awaited_witnesses, "max(peer.heard, ", "max(0, ")
     ),

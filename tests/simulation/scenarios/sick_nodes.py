@@ -1,9 +1,10 @@
 """A node runs, but its disk is full or slow, or its clock steps."""
 
+import asyncio
 import re
 from functools import partial
 
-from shardkv import Client
+from shardkv import AsyncClient, Client
 from tests.simulation import scheduler
 from tests.simulation.cluster import ROUTERS, Shape
 from tests.simulation.operations import attempt
@@ -127,4 +128,33 @@ def full_node_loses_its_last_replica():
     story.admin.wait_job(story.admin.set_replicas("default", 1).id, timeout=20)
     run(3)
     disk.room = None
+    return story
+
+
+def ranges_wait_idly_for_a_slow_write_to_an_expired_key():
+    """They once tried again without a pause, which took all the time of the node (P14)."""
+    story = Story(Shape(nodes=1, replicas=1, shards=1))
+    story.clients.stop()
+    machine, tries = story.cluster.machines["node-1"], []
+    gate = machine.process._service._gate
+
+    def is_too_early(tablets, check=gate.is_too_early):
+        tries.append(check(tablets))
+        return tries[-1] and len(tries) < 1000
+
+    async def calls():
+        db = AsyncClient(ROUTERS)
+        machine.disk.slow_s = 0.4
+        for _ in range(3):  # the node moves its syncs to a thread
+            await db.put("other", "v")
+        version = await db.put("lease", "v", ttl=0.6)
+        renewal = asyncio.create_task(db.put("lease", "v", if_version=version))
+        await asyncio.sleep(0.3)
+        await asyncio.gather(renewal, db.count(), anext(aiter(db.scan())))
+        machine.disk.slow_s = 0
+
+    gate.is_too_early = is_too_early
+    task = scheduler.Loop("renewer").create_task(calls())
+    story.wait(task.done), task.result()
+    expect(2 <= sum(tries) < 10, f"The node has found {sum(tries)} steps too early.")
     return story
