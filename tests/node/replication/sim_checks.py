@@ -89,6 +89,8 @@ class Checks:
             primary = self.sim.nodes[shard.node]
             if any(node.state.broken or node.state.disk.problem for node in members):
                 return False
+            if any(replica.lost for node in members for replica in node.state.replicas.values()):
+                return False
             if shard.change or len(members) < len(shard.replicas) or shard.id not in primary.served | primary.direct:
                 return False
             expected = {key: value for key, value in self.values.items() if shard.start <= key < (shard.stop or b"z")}
