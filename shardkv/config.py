@@ -196,6 +196,14 @@ class RouterSection(msgspec.Struct, frozen=True, kw_only=True):
     """Serve clients that speak version 1 of the wire protocol."""
     command_timeout_ms: Annotated[int, msgspec.Meta(ge=1, le=3_600_000)] = 5_000
     """Deadline of each read and write of a Redis or JSON client. Keep it within the client's own timeout."""
+    lua: bool = False
+    """Run the Lua scripts of Redis clients. It needs the extra `lua`."""
+    lua_workers: Annotated[int, msgspec.Meta(ge=1, le=256)] = 4
+    """Maximum number of processes that run scripts, for each router."""
+    lua_time_ms: Annotated[int, msgspec.Meta(ge=1, le=3_600_000)] = 1_000
+    """Maximum CPU time of one run of a script."""
+    lua_memory_bytes: Annotated[int, msgspec.Meta(ge=4 * MIB, le=1 << 40)] = 128 * MIB
+    """Maximum memory of a script, including garbage that Lua has not collected yet."""
 
 
 class LauncherSection(msgspec.Struct, frozen=True, kw_only=True):

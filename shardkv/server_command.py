@@ -27,6 +27,7 @@ config_option = click.option(
 )
 secure_option = click.option("--secure", is_flag=True, default=None, hidden=True)
 """`cluster up --secure` passes this to its processes."""
+lua_option = click.option("--lua", is_flag=True, default=None, help="Run the Lua scripts of Redis clients.")
 durability_option = click.option(
     "--durability",
     type=click.Choice(["always", "interval", "os"]),

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from shardkv.server_command import run_server, server_options
+from shardkv.server_command import lua_option, run_server, server_options
 
 if TYPE_CHECKING:
     from shardkv.config import Config
@@ -28,8 +28,9 @@ def router() -> None:
 @click.option("--meta", required=True, metavar="HOST:PORT,...", help="Addresses of the metadata processes.")
 @click.option("--port", type=int, help="Port for clients.  [default: 7400]")
 @click.option("--reuse-port", is_flag=True, help="Share the port with other routers on this machine.")
+@lua_option
 @server_options
-def run(*, meta: str, reuse_port: bool, **given: Any) -> None:
+def run(*, meta: str, reuse_port: bool, lua: bool | None, **given: Any) -> None:
     """Run a router until SIGTERM.
 
     \b
@@ -38,11 +39,14 @@ def run(*, meta: str, reuse_port: bool, **given: Any) -> None:
     """
 
     def create(config: Config, settings: dict[str, Any]) -> Main:
+        from shardkv.extras import require_extras
         from shardkv.names import check_name
         from shardkv.startup import share_open_files
         from shardkv_router.process import RouterProcess, RouterSettings
 
         check_name(settings["name"], "router")
+        if config.router.lua:
+            require_extras(["lua"])
         router_settings = RouterSettings(
             **settings,
             meta=meta.split(","),
@@ -52,7 +56,7 @@ def run(*, meta: str, reuse_port: bool, **given: Any) -> None:
         )
         return lambda stop: RouterProcess(router_settings).run(stop)
 
-    run_server("router", create, given, {"cluster.port": given["port"]})
+    run_server("router", create, given, {"cluster.port": given["port"], "router.lua": lua})
 
 
 if __name__ == "__main__":

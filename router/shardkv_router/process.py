@@ -71,7 +71,7 @@ class RouterProcess:
         scanner = Scanner(self._links, self._forwarder.calls, settings.options)
         timeout_s = settings.options.command_timeout_ms / 1000
         key_counts = KeyCounts(Ranges(self._forwarder.calls), scanner, lambda: self._topology, timeout_s)
-        redis = RedisServer(self.me, lambda: self._topology, settings.limits, key_counts)
+        redis = RedisServer(self.me, lambda: self._topology, settings.options, settings.limits, key_counts)
         self._protocols = Backend(settings.options, self._meta, Cursors(self.me), redis)
         self._service = RouterService(
             self._forwarder,
@@ -107,6 +107,7 @@ class RouterProcess:
             await self._sign_off()
             return EXIT_OK
         finally:
+            await self._protocols.redis.close()
             await self._links.close()
             await self._meta.close()
 

@@ -30,7 +30,7 @@ from shardkv.cli.options import (
     wants_json,
 )
 from shardkv.cli.progress import cancel_slow_message, message_when_slow
-from shardkv.server_command import config_option, durability_option
+from shardkv.server_command import config_option, durability_option, lua_option
 
 if TYPE_CHECKING:
     from shardkv.config import Config
@@ -91,6 +91,7 @@ def cluster() -> None:
 @click.option("--insecure", is_flag=True, default=None, help="Allow an address that other machines can reach.")
 @click.option("--web", is_flag=True, default=None, help="Serve a status page and Prometheus metrics on 127.0.0.1.")
 @click.option("--web-port", type=int, help="Port of the status page; implies --web.  [default: 7480]")
+@lua_option
 @click.option("--memtable-bytes", type=size, help="Memory per node for unflushed writes, such as 64M.")
 @durability_option
 @config_option
@@ -101,6 +102,7 @@ def up(
     config_file: str | None,
     memtable_bytes: int | None,
     durability: str | None,
+    lua: bool | None,
     detach: bool,
     **cluster_options: Any,
 ) -> int:
@@ -127,7 +129,7 @@ def up(
     if cluster_options["web_port"] is not None:
         cluster_options["web"] = True
     options = {f"cluster.{key}": value for key, value in cluster_options.items()}
-    options |= {"engine.memtable_bytes_max": memtable_bytes, "engine.durability": durability}
+    options |= {"engine.memtable_bytes_max": memtable_bytes, "engine.durability": durability, "router.lua": lua}
     config = load_config(config_file, options)
     if detach:
         from shardkv.launcher.detached import run_detached

@@ -256,6 +256,8 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     """The entries of `advice`, each with its steps as data."""
     certificate_problems: dict[str, str] = {}
     """For each process that has not loaded its changed TLS files: the reason."""
+    refused_scripts: dict[str, int] = {}
+    """For each router that has refused Lua scripts since its start: how many."""
 
 
 Settings = ControllerSettings

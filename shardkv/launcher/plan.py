@@ -107,7 +107,11 @@ def make_plan(
 
 
 def _check_extras(config: Config) -> None:
-    needs = {"web": config.cluster.web, "tls": config.cluster.secure and not config.tls.cert_file}
+    needs = {
+        "web": config.cluster.web,
+        "tls": config.cluster.secure and not config.tls.cert_file,
+        "lua": config.router.lua,
+    }
     require_extras(extra for extra, is_needed in needs.items() if is_needed)
 
 
@@ -227,6 +231,8 @@ def _router(plan: ClusterPlan, number: int) -> ProcessSpec:
         arguments += ["--secret-file", plan.layout.from_inside(plan.layout.secret)]
     if plan.routers > 1:
         arguments.append("--reuse-port")
+    if plan.config.router.lua:
+        arguments.append("--lua")
     if not is_loopback(plan.bind) and not plan.config.is_secure:
         arguments.append("--insecure")
     return _spec(plan, name, "router", ["shardkv_router", "run"], arguments)

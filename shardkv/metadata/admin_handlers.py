@@ -49,7 +49,7 @@ from shardkv.errors import InvalidArgument, MetadataUnavailable, ShardKVError, U
 from shardkv.metadata.access_states import AccessStates
 from shardkv.metadata.backups import backup_done, backup_view, restore_document
 from shardkv.metadata.meta_addresses import registered_metas, registered_version
-from shardkv.metadata.monitoring import last_backup, slow_requests
+from shardkv.metadata.monitoring import last_backup, refused_scripts, script_warnings, slow_requests
 from shardkv.metadata.report_poller import NodeReports
 from shardkv.metadata.store import steady_ms, wall_ms
 from shardkv.topology.documents import METAS, ROUTERS, USERS, NodeDocument
@@ -275,10 +275,11 @@ class AdminHandlers:
         except MetadataUnavailable as error:
             store_problem = error.message
         topology, metas, me = self._view.topology, registered_metas(self._view), self._me()
-        last_reports, processes, certificates = await asyncio.gather(
+        last_reports, processes, certificates, refused = await asyncio.gather(
             self._reports.latest(topology, fresh=arguments.get("fresh") is True),
             self._check_processes(),
             self._access.certificates(),
+            refused_scripts(topology, self._me, ANSWER_TIMEOUT_S),
         )
         status = describe_status(
             ClusterState(topology, last_reports, steady_ms()),
@@ -287,9 +288,15 @@ class AdminHandlers:
             store_problem=store_problem,
         )
         problems = self._access.certificate_problems
-        warnings = [*reload_warnings(problems), *expiry_warnings(certificates, wall_ms() / 1000)]
+        warnings = [
+            *reload_warnings(problems),
+            *expiry_warnings(certificates, wall_ms() / 1000),
+            *script_warnings(refused),
+        ]
         status = with_advice(status, [Advice(text) for text in warnings])
-        status = msgspec.structs.replace(status, certificates=certificates, certificate_problems=problems)
+        status = msgspec.structs.replace(
+            status, certificates=certificates, certificate_problems=problems, refused_scripts=refused
+        )
         return {"status": msgspec.structs.replace(status, meta=[*metas.values()], last_backup=last_backup(self._view))}
 
     async def _check_processes(self) -> list[Process]:

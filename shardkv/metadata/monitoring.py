@@ -1,4 +1,4 @@
-"""What a metadata process gathers for monitoring: the slow requests of all processes, and the last backup."""
+"""What a metadata process gathers for monitoring: slow requests, refused scripts, and the last backup."""
 
 from __future__ import annotations
 
@@ -14,8 +14,10 @@ from shardkv.metrics import ProcessMetrics, SlowRequests
 from shardkv.topology.documents import LAST_BACKUP_KEY, LastBackupDocument
 from shardkv.topology.view import Topology
 from shardkv.transport.channel import Channel
+from shardkv.units import counted
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, Op
+from shardkv.wire.redis import SCRIPTS_OFF_ADVICE, RedisRequest, RedisTotals
 
 ANSWER_TIMEOUT_S = 3.0
 """Longer than for a status, because the slowest process has the most to tell."""
@@ -44,6 +46,31 @@ async def slow_requests(topology: Topology, me: Callable[[], Identity]) -> SlowR
     requests = [request for answer in answers.values() for request in answer.slow]
     latencies = {process.name: answer.latency for process, answer in answers.items() if process.role == "node"}
     return SlowRequests(sorted(requests, key=lambda request: -request.at_ms), slow_nodes(latencies), silent)
+
+
+async def refused_scripts(topology: Topology, me: Callable[[], Identity], timeout_s: float) -> dict[str, int]:
+    """Return how many scripts each router has refused. Omits those with none, and those that do not answer."""
+
+    async def ask(name: str, address: str) -> int:
+        channel = Channel([address], me=me, expected=Identity("router", name))
+        channel.start()
+        try:
+            payload = await channel.call(Op.REDIS, RedisRequest("totals"), timeout_s=timeout_s)
+            return RedisTotals.decode(payload).refused_scripts
+        except ShardKVError:
+            return 0
+        finally:
+            await channel.close()
+
+    names = sorted(topology.routers)
+    counts = await asyncio.gather(*(ask(name, topology.routers[name].address) for name in names))
+    return {name: count for name, count in zip(names, counts, strict=True) if count}
+
+
+def script_warnings(refused: dict[str, int]) -> list[str]:
+    if not refused:
+        return []
+    return [f"{', '.join(refused)} refused {counted(sum(refused.values()), 'Lua script')}. {SCRIPTS_OFF_ADVICE}"]
 
 
 def last_backup(view: StoreView) -> LastBackupDocument | None:

@@ -19,6 +19,7 @@ from shardkv.errors import AuthError, Overloaded
 from shardkv.topology.users import Credential
 from shardkv.transport.refusal_log import RefusalLog
 from shardkv.wire.frames import encode
+from shardkv.wire.hello import WRONG_LOGIN
 from shardkv.wire.messages import Login
 
 WAITING_MAX = 16
@@ -67,7 +68,7 @@ class Passwords:
         if not is_decided:
             raise Overloaded("Too many passwords are waiting to be checked.", hint="Retry, or use a token.")
         hint = "The password ends in a newline; remove it." if login.password.endswith((b"\n", b"\r")) else ""
-        raise AuthError("The user name or the password is wrong.", hint=hint)
+        raise AuthError(WRONG_LOGIN, hint=hint)
 
     def _enqueue(self, key: bytes, attempt: _Attempt) -> _Attempt:
         """Return the attempt to wait for: equal ones share a hash. If too many wait, the last in line is dropped."""

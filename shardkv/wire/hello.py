@@ -44,6 +44,9 @@ class TlsError(AuthError):
     """The TLS handshake with one address failed; another address of the cluster may work."""
 
 
+WRONG_LOGIN = "The user name or the password is wrong."
+
+
 class Link(msgspec.Struct, frozen=True):
     """What carries a connection. Default: a Unix socket."""
 

@@ -9,6 +9,10 @@ import msgspec
 from shardkv.wire.frames import Message
 
 SCRIPTS_PER_CALL_MAX = 16
+SCRIPTS_OFF_ADVICE = (
+    "A library may then fall back to steps that are not atomic, and lose updates. "
+    "To run scripts, restart with `shardkv cluster up --lua`, or with `lua = true` in [router]."
+)
 
 
 class RedisRequest(Message):

@@ -187,12 +187,12 @@ def by_hand(directory: Path, durability: str, *, nodes: int) -> Iterator[Contend
 
 @contextlib.contextmanager
 def ours(
-    directory: Path, durability: str, *, nodes: int, routers: int = 1, direct: bool = False
+    directory: Path, durability: str, *, nodes: int, routers: int = 1, direct: bool = False, lua: bool = False
 ) -> Iterator[Contender]:
     """A cluster. `direct`: of one node, which is spoken to without the router."""
     directory.mkdir(parents=True)
     config = f'[engine]\ndurability = "{durability}"\nsync_interval_ms = {SYNC_INTERVAL_MS}\n'
-    world = ClusterWorld(directory, "--nodes", str(nodes), "--routers", str(routers), config=config)
+    world = ClusterWorld(directory, "--nodes", str(nodes), "--routers", str(routers), *["--lua"] * lua, config=config)
     try:
         world.start()
         records = world.records()

@@ -49,12 +49,12 @@ class Commands:
         rng, count = self._rng, self._rng.randrange(1, 7)
         match rng.randrange(6):
             case 0:
-                return [self._one(OTHERS)]
+                return [self.one(OTHERS)]
             case 1:
-                queued = [self._one(ON_KEYS + ", MULTI, WATCH key, UNWATCH") for _ in range(count - 1)]
+                queued = [self.one(ON_KEYS + ", MULTI, WATCH key, UNWATCH") for _ in range(count - 1)]
                 return [["MULTI"], *queued, [rng.choice(["EXEC"] * 5 + ["DISCARD"])]]
             case 2:
-                between, *queued = (self._one(ON_KEYS, wrong=0) for _ in range(count))
+                between, *queued = (self.one(ON_KEYS, wrong=0) for _ in range(count))
                 return [
                     ["MSET", KEYS[0], 1, KEYS[3], 1],
                     ["WATCH", KEYS[0], KEYS[3]],
@@ -65,10 +65,10 @@ class Commands:
                 ]
             case 3:
                 shapes = rng.choice([rng.choice(ON_KEYS.split(",")), "SET tagged value, GET tagged"])
-                return [self._one(shapes) for _ in range(count)]
-        return [self._one(ON_KEYS) for _ in range(count)]
+                return [self.one(shapes) for _ in range(count)]
+        return [self.one(ON_KEYS) for _ in range(count)]
 
-    def _one(self, shapes, wrong=0.06):
+    def one(self, shapes, wrong=0.06):
         rng = self._rng
         name, *words = map(self._word, rng.choice(shapes.split(",")).split())
         if rng.random() < wrong and name not in ("HELLO", "SCAN"):

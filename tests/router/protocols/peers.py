@@ -67,8 +67,8 @@ class RedisPeer(Peer):
         line = self.stream.readline()
         assert line.endswith(b"\r\n"), line
         kind, text = line[:1], line[1:-2]
-        if kind in b"+-":
-            return line[:-2].decode()
+        if kind in b"+-,#(":
+            return line[:-2].decode(errors="replace")
         if kind == b":":
             return int(text)
         if kind == b"_" or text == b"-1":
@@ -77,5 +77,7 @@ class RedisPeer(Peer):
             return self.stream.read(int(text) + 2)[:-2]
         if kind == b"%":
             return {self.read(): self.read() for _ in range(int(text))}
+        if kind == b"~":
+            return {self.read() for _ in range(int(text))}
         assert kind == b"*", line
         return [self.read() for _ in range(int(text))]

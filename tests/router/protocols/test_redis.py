@@ -139,7 +139,7 @@ def test_scanrange_pages_in_both_directions(redis):
 
 
 @pytest.mark.parametrize(
-    ("command", "reason"), [("EVAL x 0", "Lua"), ("LPUSH a b", "only strings"), ("SUBSCRIBE a", "publish/subscribe")]
+    ("command", "reason"), [("FCALL x 0", "EVAL"), ("LPUSH a b", "only strings"), ("SUBSCRIBE a", "publish/subscribe")]
 )
 def test_what_is_left_out_is_refused_with_a_reason(redis, command, reason):
     assert reason in redis(command)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import random
 import time
 
@@ -10,6 +11,7 @@ import pytest
 from tests.bench import cluster_servers
 from tests.router.protocols.commands import STEP_S, Commands
 from tests.router.protocols.peers import RedisPeer, needs
+from tests.router.protocols.scripts.random_scripts import json_text, random_eval
 
 pytestmark = needs("redis-server")
 
@@ -51,6 +53,68 @@ def test_random_commands(redis, real, seed, pipelines):
     for _ in range(pipelines):
         commands = source.pipeline()
         assert replies_of(redis, commands) == replies_of(real, commands), f"{commands!s:.2000}"
+
+
+@pytest.mark.parametrize(
+    ("seed", "scripts"), [(0, 60), (1, 60), *(pytest.param(seed, 1000, marks=pytest.mark.long) for seed in (2, 3))]
+)
+def test_random_scripts(redis, real, seed, scripts):
+    redis("HELLO", 2 + seed % 2), real("HELLO", 2 + seed % 2)
+    rng = random.Random(seed)
+    source = Commands(rng, int(time.time()))
+    for _ in range(scripts):
+        commands = [random_eval(rng, source), source.one("TTL key, GET key")]
+        if rng.random() < 0.2:
+            commands = [
+                ["MULTI"],
+                source.one("SET key value, DEL key", 0),
+                *commands,
+                random_eval(rng, source),
+                ["EXEC"],
+            ]
+        assert replies_of(redis, commands) == replies_of(real, commands), f"{commands!s:.2000}"
+
+
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
+def test_random_json(redis, real, seed):
+    script = """local results = {}
+        for at, text in ipairs(ARGV) do
+            local is_ok, value = pcall(cjson.decode, text)
+            results[at] = is_ok and select(2, pcall(cjson.encode, value)) or value
+        end
+        return results"""
+    rng = random.Random(seed)
+    for _ in range(30 if seed else 1):
+        texts = [json_text(rng) for _ in range(1000)]
+        for text, ours, theirs in zip(
+            texts, redis("EVAL", script, 0, *texts), real("EVAL", script, 0, *texts), strict=True
+        ):
+            assert ours == theirs, text
+
+
+def test_commands_about_scripts(redis, real):
+    digest, writing = hashlib.sha1(b"return 1").hexdigest(), "local x = redis.call('set', 'a', 1)"
+    commands = [
+        ["SCRIPT", "FLUSH"],
+        ["EVALSHA", digest, 0],
+        ["SCRIPT", "LOAD", "return 1"],
+        ["EVALSHA", digest.upper(), 0],
+    ]
+    commands += [
+        ["SCRIPT", "EXISTS", digest, "x"],
+        ["SCRIPT", "LOAD", "if"],
+        ["SCRIPT", "FLUSH", "x"],
+        ["EVALSHA", "x", 0],
+    ]
+    commands += [["EVAL", "return 1", count, "a"] for count in (-1, 2, "y")] + [
+        ["EVAL_RO", writing, 0],
+        ["EVAL", "", 0],
+    ]
+    commands += [
+        ["EVAL", f"#!{line}\n{writing}", 0] for line in ("lua", "js", "lua x", "lua flags=x", "lua flags=no-writes")
+    ]
+    commands += [["SCRIPT", "FLUSH", "async"], ["EVAL", "return 1", 0], ["EVALSHA_RO", digest, 0]]
+    assert replies_of(redis, commands) == replies_of(real, commands)
 
 
 def test_random_patterns(redis, real):

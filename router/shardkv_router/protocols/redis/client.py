@@ -10,6 +10,7 @@ from typing import Any
 from shardkv.errors import AuthError
 from shardkv.limits import Limits
 from shardkv.transport.address import format_address
+from shardkv.wire.hello import WRONG_LOGIN
 from shardkv_router.protocols.backend import Backend
 from shardkv_router.protocols.login import PeerLogin
 from shardkv_router.protocols.redis.database import DATABASES, Database
@@ -80,7 +81,8 @@ class Client:
             try:
                 yield from self.login.log_in(user, words[-1])
             except AuthError as error:
-                reason = error.message if error.hint else "invalid username-password pair or user is disabled."
+                is_wrong = error.message == WRONG_LOGIN
+                reason = "invalid username-password pair or user is disabled." if is_wrong else error.message
                 raise RedisError(reason, "WRONGPASS") from None
         elif len(words) == 2:
             raise RedisError(

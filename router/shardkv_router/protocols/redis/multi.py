@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from itertools import chain
 from typing import Any
 
 from shardkv.limits import Limits
 from shardkv_router.protocols.redis.database import Database
 from shardkv_router.protocols.redis.draft import Row
-from shardkv_router.protocols.redis.execution import execute
+from shardkv_router.protocols.redis.drafting import Commands
 from shardkv_router.protocols.redis.parser import WORD_OVERHEAD_BYTES, Words
 from shardkv_router.protocols.redis.replies import NO_ARRAY, OK, RedisError
 from shardkv_router.protocols.redis.transaction import OnDraft
@@ -69,7 +70,8 @@ class Multi:
         self._watch_failed = failed_before
         return OK
 
-    def execute(self, db: Database) -> Steps[Any]:
+    def execute(self, db: Database, run: Callable[[Commands, Mapping[bytes, int]], Steps[Any]]) -> Steps[Any]:
+        """EXEC. `run` gets the commands and the watched keys, and returns None if one of those has changed."""
         if not self.is_open:
             raise RedisError("EXEC without MULTI")
         try:
@@ -77,7 +79,7 @@ class Multi:
                 raise RedisError("Transaction discarded because of previous errors.", "EXECABORT")
             if self._watched_databases - {db.number}:
                 raise RedisError("A transaction covers one database, but keys of another one are watched.")
-            results = None if self._watch_failed else (yield from execute(db, self._queued, self._watched))
+            results = None if self._watch_failed else (yield from run(self._queued, self._watched))
         finally:
             self.reset()
         return NO_ARRAY if results is None else results

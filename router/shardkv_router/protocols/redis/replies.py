@@ -35,11 +35,17 @@ class Verbatim(bytes):
     """Text of several lines, which redis-cli prints as it is."""
 
 
+class Encoded(bytes):
+    """A whole reply, which is sent as it is."""
+
+
 def encode(result: Any, protocol: int) -> bytes:
     """Encode a result in RESP2 or RESP3."""
     if result is None:
         return _NIL[protocol]
     if isinstance(result, bytes):
+        if type(result) is Encoded:
+            return result
         if protocol == 3 and isinstance(result, Verbatim):
             return b"=%d\r\ntxt:%b\r\n" % (len(result) + 4, result)
         return b"$%d\r\n%b\r\n" % (len(result), result)

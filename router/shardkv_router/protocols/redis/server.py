@@ -9,35 +9,51 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from shardkv.config import RouterSection
 from shardkv.errors import UnknownOperation
 from shardkv.limits import Limits
 from shardkv.topology.view import Topology
 from shardkv.transport.meter import resident_bytes
+from shardkv.transport.refusal_log import RefusalLog
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity
-from shardkv.wire.redis import RedisRequest, RedisTotals
+from shardkv.wire.redis import SCRIPTS_OFF_ADVICE, RedisRequest, RedisTotals
 from shardkv_router.protocols.redis.routers import OtherRouters
+from shardkv_router.protocols.redis.scripts.cache import ScriptCache
 from shardkv_router.refreshed import Refreshed
 
 if TYPE_CHECKING:
     from shardkv_router.key_counts import KeyCounts
     from shardkv_router.protocols.redis.client import Client
+    from shardkv_router.protocols.redis.scripts.workers import ScriptWorkers
 
 RATE_WINDOW_S = 1.0
 
 
 class RedisServer:
-    """The clients and counters of this router."""
+    """The clients, counters and scripts of this router. `workers` is None if scripts are off."""
 
     def __init__(
-        self, me: Callable[[], Identity], topology: Callable[[], Topology], limits: Limits, key_counts: KeyCounts
+        self,
+        me: Callable[[], Identity],
+        topology: Callable[[], Topology],
+        options: RouterSection,
+        limits: Limits,
+        key_counts: KeyCounts,
     ) -> None:
         self.me = me
         self.key_counts = key_counts
         self.routers = OtherRouters(me, topology)
         self.clients: dict[int, Client] = {}
         self.totals = RedisTotals(clients_max=limits.connections_max)
+        self.scripts = ScriptCache()
+        self.workers: ScriptWorkers | None = None
+        if options.lua:
+            from shardkv_router.protocols.redis.scripts import workers
+
+            self.workers = workers.ScriptWorkers(options, limits)
+        self._refusals = RefusalLog()
         self.now = asyncio.get_running_loop().time
         self.started_at = self.now()
         self.run_id = os.urandom(20).hex()
@@ -53,9 +69,22 @@ class RedisServer:
             answer = self._own_totals()
         elif wanted.verb == "clients":
             answer = self._own_clients()
+        elif wanted.verb == "scripts":
+            answer = {digest: source for digest in wanted.digests if (source := self.scripts.get(digest)) is not None}
+        elif wanted.verb == "flush":
+            self.scripts.flush()
+            answer = None
         else:
             raise UnknownOperation(f"The call REDIS has no verb {wanted.verb[:60]!r}.")
         connection.reply(request.id, answer)
+
+    def note_refused_script(self, host: str) -> None:
+        self.totals.refused_scripts += 1
+        self._refusals.add("script_refused", host, advice=SCRIPTS_OFF_ADVICE)
+
+    async def close(self) -> None:
+        if self.workers is not None:
+            await self.workers.close()
 
     async def all_clients(self) -> list[tuple[str, bytes]]:
         """Return the user and description of each Redis connection of the routers that answer."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 from shardkv_router.protocols.redis import counters, expiry, scans, shortcuts, strings
@@ -12,6 +13,7 @@ from shardkv_router.protocols.redis.info import info
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.patterns import Pattern
 from shardkv_router.protocols.redis.replies import OK, SYNTAX, RedisError, Verbatim, shown, wrong_arity
+from shardkv_router.protocols.redis.scripts import commands as scripts
 from shardkv_router.protocols.redis.transaction import OnDraft
 from shardkv_router.protocols.steps import Steps
 
@@ -70,10 +72,20 @@ _COMMANDS = {
     b"DBSIZE": Command(1, on_database=scans.dbsize),
     b"FLUSHDB": Command(-1, on_database=scans.flushdb, writes=True),
     b"MULTI": Command(1, on_client=lambda client, _: client.multi.begin(), immediate=True),
-    b"EXEC": Command(1, on_client=lambda client, _: client.multi.execute(client.db), immediate=True, writes=True),
+    b"EXEC": Command(
+        1,
+        on_client=lambda client, _: client.multi.execute(client.db, partial(scripts.execute_multi, client)),
+        immediate=True,
+        writes=True,
+    ),
     b"DISCARD": Command(1, on_client=lambda client, _: client.multi.discard(), immediate=True),
     b"WATCH": Command(-2, on_client=lambda client, words: client.multi.watch(client.db, words[1:]), immediate=True),
     b"UNWATCH": Command(1, lambda *_: OK, on_client=lambda client, _: client.multi.reset()),
+    b"EVAL EVALSHA": Command(-3, scripts.queued, on_client=scripts.evaluate, writes=True),
+    b"EVAL_RO EVALSHA_RO": Command(-3, scripts.queued, on_client=scripts.evaluate),
+    b"SCRIPT|LOAD": Command(3, on_client=scripts.load),
+    b"SCRIPT|EXISTS": Command(-3, on_client=scripts.exists),
+    b"SCRIPT|FLUSH": Command(-2, on_client=scripts.flush),
     b"PING": Command(-1, ping, on_client=ping),
     b"ECHO": Command(2, ping, on_client=ping),
     b"TIME": Command(1, time, on_client=time),
@@ -100,9 +112,7 @@ _NAMES: set[bytes] = {name.partition(b"|")[0] for name in COMMANDS}
 _GROUPS = {name.partition(b"|")[0] for name in COMMANDS if b"|" in name}
 
 _REASONS = {
-    "shardkv does not run Lua scripts. For a lock, use SET with NX and DELIFEQ; for other updates, WATCH and MULTI.": (
-        b"EVAL EVALSHA EVAL_RO EVALSHA_RO SCRIPT FUNCTION FCALL FCALL_RO"
-    ),
+    "shardkv has no Redis functions. Send the Lua script with EVAL.": b"FUNCTION FCALL FCALL_RO",
     "shardkv has no publish/subscribe.": (
         b"PUBLISH SUBSCRIBE UNSUBSCRIBE PSUBSCRIBE PUNSUBSCRIBE SPUBLISH SSUBSCRIBE SUNSUBSCRIBE PUBSUB"
     ),

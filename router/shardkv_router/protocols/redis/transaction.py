@@ -9,6 +9,7 @@ Invariant: a result is returned only if all rows that it depends on were there a
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 from time import monotonic, time_ns
 from typing import Any, TypeVar
 
@@ -17,10 +18,10 @@ from shardkv.transactions import backend
 from shardkv.transactions.changes import DELETION, Change
 from shardkv.transactions.cluster import ClusterBackend
 from shardkv.transactions.footprint import Footprint, changed
-from shardkv.wire.checks import PUT
+from shardkv.wire.checks import PUT, next_prefix
 from shardkv.wire.features import TRANSACTIONS
 from shardkv.wire.frames import KEEP_TTL, Message, Read, Values, Write
-from shardkv.wire.messages import Op
+from shardkv.wire.messages import Op, Page, ScanRequest
 from shardkv.wire.transactions import Claimed, ClaimRequest
 from shardkv_router.protocols.redis.database import Database
 from shardkv_router.protocols.redis.draft import Draft, Row
@@ -62,8 +63,34 @@ class Attempt:
             self._is_verified = False
         return new
 
+    def keys_with(self, prefix: bytes) -> Steps[list[bytes]]:
+        """Return the stored keys with a prefix, at the moment of `rows`. No other can appear before the commit."""
+        versions: dict[bytes, int] = {}
+        start: bytes | None = prefix
+        stop, limit = next_prefix(prefix), self._db.limits.operations_max
+        while start is not None:
+            scan = ScanRequest(
+                start,
+                stop,
+                reverse=False,
+                keys_only=True,
+                limit=limit,
+                page_bytes=self._db.backend.options.page_bytes_max,
+                shards=None,
+                with_versions=True,
+            )
+            page: Page | None = yield from self._db.call(Op.SCAN, scan)
+            if page is None:
+                break
+            versions.update(zip(page.keys, page.versions or (), strict=True))
+            self.footprint.require_room(versions)
+            start = page.frontier
+        self.footprint.add_reads(versions, (prefix, stop))
+        yield from self._verify(())
+        return [*versions]
+
     def _verify(self, omitted: Collection[bytes]) -> Steps[None]:
-        if len(self.rows) > 1:
+        if len(self.rows) > 1 or self.footprint.ranges:
             yield from _sent(self._db, self._cluster.verify(self.footprint, omitted))
         self._is_verified = True
 
@@ -75,6 +102,7 @@ class Attempt:
             return
         self.footprint.add_writes({key: self._change_to(key, row, draft) for key, row in draft.changes.items()})
         (key, change), is_alone = next(iter(self.footprint.writes.items())), len(self.footprint.keys) == 1
+        is_alone = is_alone and not self.footprint.ranges
         if is_alone and not is_reserved and change.ttl_ms != KEEP_TTL:  # a plain write needs no lock
             write = Write(0, 0, 0, None, None, 0, change.kind, [key], [change.value], ttl_ms=change.ttl_ms)
             write.expected = [self.rows[key].version] if key in self.rows else None
@@ -115,10 +143,13 @@ def transact(db: Database, work: Callable[[Attempt], Steps[tuple[Draft, T]]]) ->
             return result
         attempt_s = monotonic() - started
         wanted = attempt.footprint if wanted is None else wanted.union(attempt.footprint)
-        yield from _sent(db, cluster.release())
-        if (left_s := end - monotonic()) <= 0:
-            raise Overloaded("Other clients kept changing the keys of this command.", hint="Retry later.")
-        yield from _sent(db, cluster.reserve(wanted, attempt_s, left_s))
+        while True:
+            yield from _sent(db, cluster.release())
+            if (left_s := end - monotonic()) <= 0:
+                raise Overloaded("Other clients kept changing the keys of this command.", hint="Retry later.")
+            with suppress(TransactionConflict):  # another reservation of this router ran out, which ended this one
+                yield from _sent(db, cluster.reserve(wanted, attempt_s, left_s))
+                break
 
 
 def _sent(db: Database, steps: backend.Steps[T]) -> Steps[T]:

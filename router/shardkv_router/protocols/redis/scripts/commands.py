@@ -1,0 +1,204 @@
+"""EVAL, EVALSHA and SCRIPT, and the EXEC of a MULTI that has scripts."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import closing
+from functools import partial
+from hashlib import sha1
+from time import time_ns
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+
+import msgspec
+
+from shardkv.wire.redis import SCRIPTS_PER_CALL_MAX, RedisRequest
+from shardkv_router.protocols.redis.client import Client
+from shardkv_router.protocols.redis.draft import ABSENT, Draft, Row, too_much_read
+from shardkv_router.protocols.redis.drafting import Commands, run_on_draft
+from shardkv_router.protocols.redis.execution import execute
+from shardkv_router.protocols.redis.parser import Words
+from shardkv_router.protocols.redis.replies import OK, Encoded, RedisError, shown, to_integer
+from shardkv_router.protocols.redis.scripts.messages import Done, Need, Rows, Run
+from shardkv_router.protocols.redis.server import RedisServer
+from shardkv_router.protocols.redis.transaction import Attempt, transact
+from shardkv_router.protocols.steps import Steps, let_others_run, wait_for
+
+if TYPE_CHECKING:
+    from shardkv_router.protocols.redis.scripts.workers import ScriptWorkers
+
+SCRIPT_BYTES_MAX = 1024 * 1024
+DIGEST_BYTES = 40
+EXISTS_MAX = 1000
+"""Maximum number of scripts that SCRIPT EXISTS takes."""
+
+
+class _Script(NamedTuple):
+    """A checked EVAL. `keys`: those that are read ahead."""
+
+    run: Run
+    keys: list[bytes]
+
+
+def evaluate(client: Client, words: Words) -> Steps[Encoded]:
+    """EVAL, EVAL_RO script; EVALSHA, EVALSHA_RO digest; each followed by: count [key ...] [argument ...]"""
+    workers = _workers(client, words)
+    script = yield from _parse(client, words)
+
+    def work(attempt: Attempt) -> Steps[tuple[Draft, Encoded]]:
+        yield from attempt.read(script.keys, values=True)
+        draft = Draft(attempt.rows, client.db.limits, attempt.now_ms)
+        return draft, (yield from _apply(client.server, workers, script, attempt, draft))
+
+    return (yield from transact(client.db, work))
+
+
+def queued(draft: Draft, words: Words) -> NoReturn:
+    """Stand for a script among the commands of a MULTI. Only another script calls this."""
+    raise RedisError("This Redis command is not allowed from script")
+
+
+def execute_multi(client: Client, commands: Commands, watched: Mapping[bytes, int]) -> Steps[list[Any] | None]:
+    """Like `execute`, for commands that may include scripts."""
+    db, scripts = client.db, {at: words for at, (run, words) in enumerate(commands) if run is queued}
+    if not scripts:
+        return (yield from execute(db, commands, watched))
+    workers, parsed = _workers(client, scripts[min(scripts)]), dict[int, _Script | RedisError]()
+    for at, words in scripts.items():
+        try:
+            parsed[at] = yield from _parse(client, words)
+        except RedisError as error:
+            parsed[at] = error
+        yield from let_others_run(None)
+    plan, _ = yield from run_on_draft(Draft({}, db.limits, time_ns() // 1_000_000), commands, watched)
+    keys = [*plan.observed, *(key for script in parsed.values() if isinstance(script, _Script) for key in script.keys)]
+
+    def work(attempt: Attempt) -> Steps[tuple[Draft, list[Any] | None]]:
+        yield from attempt.read(keys, values=True)
+        draft, results, start, reply_bytes = Draft(attempt.rows, db.limits, attempt.now_ms), list[Any](), 0, 0
+        if any(draft.peek(key).version != version for key, version in watched.items()):
+            return draft, None
+        for at, script in parsed.items():
+            results += (yield from run_on_draft(draft, commands[start:at], ()))[1]
+            if isinstance(script, RedisError):
+                results.append(script)
+            else:
+                results.append((yield from _apply(client.server, workers, script, attempt, draft)))
+                if (reply_bytes := reply_bytes + len(results[-1])) > db.limits.output_bytes_max:
+                    raise too_much_read(db.limits.output_bytes_max)
+                if sum(len(row.value or b"") for row in draft.changes.values()) > db.limits.frame_bytes_max:
+                    raise RedisError(
+                        f"The transaction writes more than the limit of {db.limits.frame_bytes_max} bytes."
+                    )
+                attempt.footprint.require_room(draft.changes)
+            start = at + 1
+        return draft, results + (yield from run_on_draft(draft, commands[start:], ()))[1]
+
+    return (yield from transact(db, work))
+
+
+def load(client: Client, words: Words) -> Steps[bytes]:
+    """SCRIPT LOAD script"""
+    workers, digest = _workers(client, words), _digest_of(words[2])
+    if client.server.scripts.get(digest) is None:
+        with closing(workers.start(Run(words[2], digest))) as job:
+            done = yield from wait_for(job.answer)
+        if isinstance(done, Done) and not done.is_compiled:
+            return Encoded(done.reply)
+    client.server.scripts.add(digest, words[2], loaded=True)
+    return digest
+
+
+def exists(client: Client, words: Words) -> Steps[list[bool]]:
+    """SCRIPT EXISTS digest [digest ...]"""
+    _workers(client, words)
+    if len(words) - 2 > EXISTS_MAX:
+        raise RedisError(f"SCRIPT EXISTS takes at most {EXISTS_MAX} scripts.")
+    found: list[bool] = []
+    for at in range(2, len(words), SCRIPTS_PER_CALL_MAX):
+        digests = [word[: DIGEST_BYTES + 1].lower() for word in words[at : at + SCRIPTS_PER_CALL_MAX]]
+        found += [source is not None for source in (yield from _find(client.server, digests))]
+    return found
+
+
+def flush(client: Client, words: Words) -> Steps[str]:
+    """SCRIPT FLUSH [SYNC | ASYNC]. All users share the cache, so it takes the right to write a whole database."""
+    _workers(client, words)
+    if [word.upper() for word in words[2:4]] not in ([], [b"SYNC"], [b"ASYNC"]):
+        raise RedisError("SCRIPT FLUSH only support SYNC|ASYNC option")
+    client.login.check_write(client.db.keyspace, [b""])
+    yield from wait_for(partial(client.server.routers.ask, RedisRequest("flush"), None))
+    client.server.scripts.flush()
+    return OK
+
+
+def _workers(client: Client, words: Words) -> ScriptWorkers:
+    """Return the workers. Raises RedisError if scripts are off."""
+    if client.server.workers is None:
+        client.server.note_refused_script(client.link.remote_address[0])
+        raise RedisError(
+            f"{shown(words[0]).upper()} is refused: Lua scripts are off. "
+            "Start the cluster with `shardkv cluster up --lua`, or set `lua = true` in [router]."
+        )
+    return client.server.workers
+
+
+def _digest_of(source: bytes) -> bytes:
+    if len(source) > SCRIPT_BYTES_MAX:
+        raise RedisError(f"The script has {len(source)} bytes; the limit is {SCRIPT_BYTES_MAX}. Pass data in ARGV.")
+    return sha1(source, usedforsecurity=False).hexdigest().encode()
+
+
+def _find(server: RedisServer, digests: list[bytes]) -> Steps[list[bytes | None]]:
+    """Return the text of each script, from this router or another."""
+    found = {digest: server.scripts.get(digest) for digest in digests}
+    if missing := [digest for digest, source in found.items() if source is None and len(digest) == DIGEST_BYTES]:
+        request = RedisRequest("scripts", missing)
+        ask = partial(server.routers.ask, request, dict[bytes, bytes], lambda answer: len(answer) == len(missing))
+        for answer in (yield from wait_for(ask)).values():
+            found |= answer
+    return [found[digest] for digest in digests]
+
+
+def _parse(client: Client, words: Words) -> Steps[_Script]:
+    name, limits, count = words[0].upper(), client.db.limits, to_integer(words[2])
+    if count > len(words) - 3:
+        raise RedisError("Number of keys can't be greater than number of args")
+    if count < 0:
+        raise RedisError("Number of keys can't be negative")
+    if count > limits.operations_max:
+        raise RedisError(f"The script has {count} keys; the limit is {limits.operations_max}.")
+    if name.startswith(b"EVALSHA"):
+        digest = words[1][: DIGEST_BYTES + 1].lower()
+        (source,) = yield from _find(client.server, [digest])
+        if source is None:
+            raise RedisError("No matching script. Please use EVAL.", "NOSCRIPT")
+    else:
+        source, digest = words[1], _digest_of(words[1])
+    keys, arguments = list(words[3 : 3 + count]), list(words[3 + count :])
+    run = Run(source, digest, keys, arguments, protocol=client.protocol, read_only=name.endswith(b"_RO"))
+    return _Script(run, [key for key in keys if 0 < len(key) <= limits.key_bytes_max])
+
+
+def _apply(
+    server: RedisServer, workers: ScriptWorkers, script: _Script, attempt: Attempt, draft: Draft
+) -> Steps[Encoded]:
+    """Run a script on a draft, and return its reply. Requires that its keys were read."""
+
+    def rows_of(keys: list[bytes]) -> dict[bytes, Row]:
+        return {key: draft.changes.get(key) or attempt.rows[key] for key in keys}
+
+    run = msgspec.structs.replace(script.run, rows=rows_of(script.keys), now_ms=draft.now_ms)
+    with closing(workers.start(run)) as job:
+        while isinstance(answer := (yield from wait_for(job.answer)), Need):
+            yield from attempt.read(answer.keys, values=True)
+            listed = []
+            if answer.prefix is not None:
+                keys = {*(yield from attempt.keys_with(answer.prefix)), *draft.changes}
+                listed = [key for key in keys if draft.changes.get(key) != ABSENT]
+            job.supply(Rows(rows_of(answer.keys), listed))
+    if answer.is_compiled:
+        server.scripts.add(script.run.digest, script.run.source)
+    for key in answer.observed:
+        draft.peek(key)
+    draft.changes |= answer.changes
+    return Encoded(answer.reply)

@@ -1,0 +1,80 @@
+"""The messages between a router and its worker, each in msgpack after a length of 4 bytes. Pure.
+
+worker   Ready                  once, after its start
+router   Run
+worker   Need                   any number of times, each answered by Rows or Abort
+worker   Done                   then the next Run may come
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from shardkv.limits import Limits
+from shardkv_router.protocols.redis.draft import Row
+
+HEADER_BYTES = 4
+
+
+class Settings(msgspec.Struct, frozen=True):
+    """The argument of a worker process, as JSON."""
+
+    limits: Limits
+    time_ms: int
+    memory_bytes: int
+
+
+class _Message(msgspec.Struct, array_like=True, tag=True):
+    pass
+
+
+class Run(_Message):
+    """A script and its input. `keys` None: only compile it."""
+
+    source: bytes
+    digest: bytes
+    keys: list[bytes] | None = None
+    arguments: list[bytes] = []
+    rows: dict[bytes, Row] = {}
+    now_ms: int = 0
+    protocol: int = 2
+    read_only: bool = False
+
+
+class Rows(_Message):
+    rows: dict[bytes, Row]
+    listed: list[bytes] = []
+    """The keys with the prefix of the `Need`."""
+
+
+class Abort(_Message):
+    """The result of the script is no longer wanted."""
+
+
+class Ready(_Message):
+    pass
+
+
+class Need(_Message):
+    """A request for keys that were not read ahead, or for the names of all keys with a prefix."""
+
+    keys: list[bytes]
+    prefix: bytes | None = None
+
+
+class Done(_Message):
+    """The encoded reply, and the keys on which it depends. A script that failed has no changes."""
+
+    reply: bytes
+    observed: list[bytes] = []
+    changes: dict[bytes, Row] = {}
+    is_compiled: bool = True
+
+
+decode_request = msgspec.msgpack.Decoder(Run | Rows | Abort).decode
+decode_answer = msgspec.msgpack.Decoder(Ready | Need | Done).decode
+
+
+def framed(message: _Message) -> bytes:
+    body = msgspec.msgpack.encode(message)
+    return len(body).to_bytes(HEADER_BYTES) + body

@@ -1,0 +1,261 @@
+"""The worker processes of a router. They are started on demand, and each runs one script at a time.
+
+Invariants: a job gets an answer or an error, whatever its worker does. A worker takes the next job only after it has
+finished the last one, also if that was abandoned.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import signal
+import socket
+import subprocess
+from collections import deque
+from typing import cast
+
+import msgspec
+
+from shardkv.config import RouterSection
+from shardkv.errors import Overloaded, ShardKVError, UnavailableError
+from shardkv.interpreter import python_environment, python_executable
+from shardkv.limits import Limits
+from shardkv.transport.loop import Tasks
+from shardkv_router.protocols.redis.scripts.messages import (
+    HEADER_BYTES,
+    Abort,
+    Done,
+    Need,
+    Rows,
+    Run,
+    Settings,
+    decode_answer,
+    framed,
+)
+
+log = logging.getLogger(__name__)
+
+WORKER_MODULE = "shardkv_router.protocols.redis.scripts.worker"
+INTERPRETER_VARIABLES = ("PYTHON", "LD_", "DYLD_", "HOME")
+"""Prefixes of the environment variables that Python may need to start. A worker gets no others."""
+
+
+class ScriptJob:
+    """One run of a script. Call `close` in any case."""
+
+    def __init__(self, workers: ScriptWorkers, run: Run) -> None:
+        self.run = run
+        self.worker: _Worker | None = None
+        self._workers = workers
+        self._answer: asyncio.Future[Need | Done | ShardKVError] = workers.loop.create_future()
+        self.timer: asyncio.TimerHandle | None = None
+        """Limits its wait for a worker."""
+
+    async def answer(self) -> Need | Done:
+        """Return the next message of the worker. Raises ShardKVError."""
+        answer = await self._answer
+        if isinstance(answer, ShardKVError):
+            raise answer
+        return answer
+
+    def supply(self, rows: Rows) -> None:
+        """Answer a `Need`."""
+        if self.worker is not None:
+            self._answer = self._workers.loop.create_future()
+            self.worker.send(rows)
+
+    def deliver(self, answer: Need | Done | ShardKVError) -> None:
+        if self._answer.done():  # the worker ended while it waited for rows
+            self._answer = self._workers.loop.create_future()
+        self._answer.set_result(answer)
+
+    def close(self) -> None:
+        if self.worker is not None:
+            self.worker.abandon()
+        elif self.timer is not None:
+            self._workers.withdraw(self)
+        self._answer.cancel()
+
+
+class ScriptWorkers:
+    """The workers, and the jobs that wait for one."""
+
+    def __init__(self, options: RouterSection, limits: Limits) -> None:
+        self.options = options
+        self.loop = asyncio.get_running_loop()
+        self._settings = Settings(limits, options.lua_time_ms, options.lua_memory_bytes)
+        self._workers: set[_Worker] = set()
+        self._idle: list[_Worker] = []
+        self._waiting: deque[ScriptJob] = deque()
+        self._tasks = Tasks()
+
+    def start(self, run: Run) -> ScriptJob:
+        job = ScriptJob(self, run)
+        if self._idle:
+            self._idle.pop().start(job)
+        else:
+            job.timer = self.loop.call_later(self.options.command_timeout_ms / 1000, self._refuse, job)
+            self._waiting.append(job)
+            self._grow()
+        return job
+
+    def withdraw(self, job: ScriptJob) -> None:
+        """Take a job out of the queue."""
+        assert job.timer is not None
+        job.timer.cancel()
+        job.timer = None
+        self._waiting.remove(job)
+
+    def release(self, worker: _Worker) -> None:
+        if self._waiting:
+            self.withdraw(job := self._waiting[0])
+            worker.start(job)
+        else:
+            self._idle.append(worker)
+
+    def remove(self, worker: _Worker) -> None:
+        """Give no more jobs to a worker that is ending."""
+        if worker in self._idle:
+            self._idle.remove(worker)
+
+    async def close(self) -> None:
+        while self._waiting:
+            self._refuse(self._waiting[0])
+        for worker in self._workers:
+            worker.kill()
+        await self._tasks.wait()
+
+    def _refuse(self, job: ScriptJob, error: ShardKVError | None = None) -> None:
+        self.withdraw(job)
+        job.deliver(error or Overloaded("Other scripts occupy all workers.", hint="Retry, or raise lua_workers."))
+
+    def _grow(self) -> None:
+        """Start another worker, if more jobs wait than workers are starting."""
+        starting = sum(not worker.is_ready for worker in self._workers)
+        if len(self._waiting) > starting and len(self._workers) < self.options.lua_workers:
+            self._workers.add(worker := _Worker(self))
+            self._tasks.start(self._keep(worker))
+
+    async def _keep(self, worker: _Worker) -> None:
+        try:
+            await worker.live(self._settings)
+        except OSError as error:
+            log.error("script_worker_not_started reason=%r", str(error))
+        self._workers.remove(worker)
+        while not worker.is_ready and not self._workers and self._waiting:
+            error_ = UnavailableError("The worker process for scripts did not start.", hint="See the router's log.")
+            self._refuse(self._waiting[0], error_)
+        if worker.is_ready:
+            self._grow()
+
+
+class _Worker(asyncio.Protocol):
+    """One process, and the socket that is its standard input."""
+
+    def __init__(self, pool: ScriptWorkers) -> None:
+        self.is_ready = False
+        self._pool = pool
+        self._process: subprocess.Popen[bytes] | None = None
+        self._is_killed = False
+        self._buffer = bytearray()
+        self._job: ScriptJob | None = None
+        self._needs_rows = False
+        self._watchdog: asyncio.TimerHandle | None = None
+        self._lost = asyncio.Event()
+
+    async def live(self, settings: Settings) -> None:
+        """Start the process, and return when it has ended. Raises OSError."""
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            self._process = process = subprocess.Popen(
+                [python_executable(), "-P", "-m", WORKER_MODULE, msgspec.json.encode(settings).decode()],
+                stdin=theirs.fileno(),
+                stdout=subprocess.DEVNULL,
+                cwd="/",
+                env={
+                    key: value for key, value in python_environment().items() if key.startswith(INTERPRETER_VARIABLES)
+                },
+                start_new_session=True,
+            )
+            await self._pool.loop.connect_accepted_socket(lambda: self, socket.socket(fileno=ours.detach()))
+        if self._is_killed:
+            process.kill()
+        await self._lost.wait()
+        process.kill()
+        self._end(await asyncio.to_thread(process.wait))
+
+    def start(self, job: ScriptJob) -> None:
+        """Run a job. The kernel limits its CPU time; the timer is for a process that is stopped or starved."""
+        options = self._pool.options
+        self._job, job.worker = job, self
+        self._watchdog = self._pool.loop.call_later(
+            (options.lua_time_ms + options.command_timeout_ms) / 1000, self.kill
+        )
+        self.send(job.run)
+
+    def send(self, message: Run | Rows | Abort) -> None:
+        self._needs_rows = False
+        if not self._transport.is_closing():
+            self._transport.write(framed(message))
+
+    def abandon(self) -> None:
+        self._detach()
+        if self._needs_rows:
+            self.send(Abort())
+
+    def kill(self) -> None:
+        self._is_killed = True
+        if self._process is not None:
+            self._process.kill()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+
+    def data_received(self, data: bytes) -> None:
+        self._buffer += data
+        if len(self._buffer) < HEADER_BYTES + int.from_bytes(self._buffer[:HEADER_BYTES]) or self._is_killed:
+            return
+        buffer, self._buffer = self._buffer, bytearray()
+        message = decode_answer(memoryview(buffer)[HEADER_BYTES:])  # an error closes the connection
+        if not isinstance(message, Need):
+            self._finish(message if isinstance(message, Done) else None)
+        elif self._job is None:
+            self.send(Abort())
+        else:
+            self._needs_rows = True
+            self._job.deliver(message)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._pool.remove(self)
+        self._lost.set()
+
+    def _finish(self, done: Done | None) -> None:
+        if self._watchdog is not None:
+            self._watchdog.cancel()
+        if (job := self._detach()) is not None and done is not None:
+            job.deliver(done)
+        self.is_ready = True
+        self._pool.release(self)
+
+    def _detach(self) -> ScriptJob | None:
+        job, self._job = self._job, None
+        if job is not None:
+            job.worker = None
+        return job
+
+    def _end(self, code: int) -> None:
+        if self._watchdog is not None:
+            self._watchdog.cancel()
+        job, time_ms = self._detach(), self._pool.options.lua_time_ms
+        error: ShardKVError
+        if code == -signal.SIGPROF:
+            message = f"The script used more than its limit of {time_ms} ms of CPU time. Nothing was written."
+            error = ShardKVError(message, hint="Shorten it, or raise lua_time_ms in [router].")
+        elif self._is_killed:
+            error = UnavailableError("The script did not finish in time. Nothing was written.")
+        else:
+            error = ShardKVError(f"The process that ran the script ended with code {code}. Nothing was written.")
+        if job is not None or not self._is_killed:
+            log.warning("script_worker_ended code=%d script=%s", code, job.run.digest.decode() if job else "-")
+        if job is not None:
+            job.deliver(error)
