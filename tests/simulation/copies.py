@@ -33,7 +33,9 @@ class Copies:
         self._lost_disks, self._lost_replicas, self.lost_nodes = set(), set(), set()
         self._lost_ranges = {}
         """The ranges whose in-sync replicas were all lost at some time."""
-        self._relatives, self._dropped = {}, set()
+        self._relatives, self._dropped, self._committed = {}, set(), set()
+        self.misled_nodes = set()
+        """Those that outdated metadata made drop their copy of a split or merge that was committed."""
 
     # The truth
 
@@ -42,6 +44,7 @@ class Copies:
         for shard in topology.shards.values():
             for other in (*shard.parents, *(shard.change.children if shard.change else ())):
                 self._relatives[self._family(other)] = self._family(shard.id)
+            self._committed |= {shard.last_change} - {""}
             keyspace = topology.keyspace_documents.get(shard.keyspace)
             if shard.dropped or keyspace is None or keyspace.dropped:
                 self._dropped.add(shard.id)
@@ -120,7 +123,12 @@ class Copies:
         name, change, close = machine.name, store.tablets.change, store.close
 
         def checked_change(created, dropped=(), *arguments, **options):
-            doomed = _copies_in(store, [number for number in dropped if number in store.tablets.labels])
+            labels = {number: store.tablets.labels[number] for number in dropped if number in store.tablets.labels}
+            doomed = _copies_in(store, labels)
+            if self._cluster.was_outdated and any(
+                parse_label(each).change in self._committed for each in labels.values()
+            ):
+                self.misled_nodes.add(name)
             change(created, dropped, *arguments, **options)
             self._check_deleted(machine, doomed)
 

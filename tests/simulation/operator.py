@@ -86,7 +86,8 @@ class Operator:
         admin, operations, names = self._admin, self._operations, step.names
         machines = [self._machines[name] for name in names if name in self._machines]
         present = [machine for machine in machines if not machine.gone]
-        lost = self._cluster.copies.lost_nodes
+        copies = self._cluster.copies
+        lost = copies.lost_nodes | (copies.misled_nodes if step.action == "recover" else set())
         if step.destroys_only_copy and step.action != "accept_clock" and not lost.issuperset(names or [None]):
             return None
         match step.action:
