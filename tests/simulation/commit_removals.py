@@ -6,6 +6,7 @@ from shardkv_node.changes.replica_changes import ReplicaSplitMerge
 from shardkv_node.claims.queue import ClaimQueue
 from shardkv_node.claims.table import ClaimTable, LockWait
 from shardkv_node.long_calls import RangeSteps
+from shardkv_node.replication.core.primary import Primary
 from shardkv_node.transactions import home, locking, parts
 from shardkv_node.transactions.home import Home
 from shardkv_node.transactions.leased_claims import LeasedClaims
@@ -36,6 +37,11 @@ COMMIT_REMOVALS = {
     "T2/bad-sum": (OUTDATED, "hides a conflict", _returns(home._rank, 0)),
     "T3/locked": ("lease_expires_before_its_holder_commits", "reads as expired", _returns(Locker._lock_expiring, None)),
     "T3/kept": (EXPIRY, "expired row returns", (locking.write_of, 'DELETE, b""', "PUT, values[place]")),
+    "T3/stuck": (
+        "lease_expires_while_a_commit_is_stuck",
+        "reads as expired",
+        (Home._write, "min(locked.expiring.values(), default=0)", "0"),
+    ),
     "T4/writes": (LOCKED, "overtakes", _returns(ClaimTable.admit, "writes")),
     "T4/conditions": (
         "conditional_put_meets_a_lock",
@@ -64,6 +70,12 @@ COMMIT_REMOVALS = {
         "period_ends_while_a_part_is_synced",
         TORN,
         (Reconciler._serve, "self._context.committer.writes_hidden_rows(tablet)", "False"),
+    ),
+    "T7/stuck": ("commit_is_stuck_on_full_disks", "declared dead", (Home.answer, "not period.is_settled", "False")),
+    "T7/late-batch": (
+        "commit_is_stuck_on_full_disks",
+        "is not loaded",
+        (Primary._on_applied, "leader.phase is Phase.READING", "False"),
     ),
     "T8/period": (
         "home_starts_another_period_during_prepare",

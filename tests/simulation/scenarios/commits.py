@@ -1,5 +1,9 @@
 """A transaction is stopped at one step, and meets what a rule of TRANSACTIONS.md protects it from."""
 
+import asyncio
+from functools import partial
+
+from shardkv import AsyncClient
 from shardkv.errors import (
     ConditionFailed,
     DiskFull,
@@ -9,12 +13,15 @@ from shardkv.errors import (
     ShardUnavailable,
     TransactionConflict,
 )
+from shardkv.wire import transactions
 from shardkv.wire.checks import CHECK, INCR, PUT
 from shardkv.wire.frames import KEEP_TTL, WANT_TTLS, Read, Write
 from shardkv.wire.messages import Count, DeleteRange, Op, ScanRequest
 from shardkv.wire.transactions import Ask, ClaimKind, ClaimRequest, Finish, Part, Prepare, Release
 from shardkv_node.transactions import parts
-from tests.simulation.scheduler import peek, rng, run
+from shardkv_node.transactions.stored import Slots
+from tests.simulation.cluster import ROUTERS
+from tests.simulation.scheduler import Loop, peek, rng, run
 from tests.simulation.stage import Sender, Stage, put
 from tests.simulation.story import FOREVER_S, expect
 
@@ -212,6 +219,51 @@ def period_ends_while_a_part_is_synced():
     return s.end()
 
 
+def _stuck_on_full_disks(s, *arguments):
+    """The followers of the home have no room for its write, and it learns that only from their refusals (S6)."""
+    followers = [s.cluster.machines[name] for name in s.cluster.nodes if name != s.node_of(s.a)]
+
+    def set_room(room):
+        for machine in followers:
+            machine.disk.room, machine.process._store.health._check_at = room, 0
+
+    s.stop_at("home.prepared", lambda node: set_room(500_000), {s.a: ADD, s.b: ADD}, *arguments)
+    run(2.5)
+    return lambda: set_room(None)
+
+
+def commit_is_stuck_on_full_disks():
+    s = Stage(3)
+    home = s.cluster.machines[s.node_of(s.a)].process._transactions._shards
+    attempts = []
+    s.faults.ambush(["home.prepared"], lambda node: [attempts.extend(each.running) for each in home.states.values()])
+    make_room = _stuck_on_full_disks(s)
+    s.expect_values({s.a: None}, "The shard of the home takes no reads")
+    peer, ask = Sender(s.node_of(s.a), "node"), Ask(s.route_of(s.a), *attempts)
+    expect(peer.call(Op.ASK, ask).wait() is not False, "An attempt is declared dead before it commits.")
+    for name in s.cluster.nodes:  # they have room for just this batch
+        s.cluster.machines[name].process._replication.core.follower._refusal = lambda sender, request: ""
+    run(2)
+    s.expect_values({s.a: b"1"}, "The batch is still stuck")
+    expect(peer.call(Op.ASK, ask).wait() is True, "The record of a late batch is not loaded.")
+    make_room()
+    s.expect_no_locks(20)
+    s.expect_values({s.a: b"1", s.b: b"1"})
+    return s.end()
+
+
+def lease_expires_while_a_commit_is_stuck():
+    s = Stage(3)
+    lease = s.a + b"lease"
+    make_room = _stuck_on_full_disks(s, {lease: s.db.put(lease, b"holder", 1000)})
+    read = s.db.read(lease)
+    run(0.5)
+    expect(not read.is_done, "A lease reads as expired before its holder commits.")
+    make_room()
+    s.expect_no_locks(20)
+    return s.end()
+
+
 def home_starts_another_period_during_prepare():
     s = Stage()
     s.faults.pause(s.node_of(s.c), 0.9)
@@ -307,7 +359,8 @@ def deposed_primary_confirms_nothing():
     s = Stage(3)
     old, route = s.shard_of(s.b), s.route_of(s.b)
     peer, shards = Sender(old.node, "node"), [(old.id, old.epoch)]
-    check = ClaimRequest(ClaimKind.CHECK, b"", [s.b + b"2"], [0], [], [], 2000, shards)
+    transactions.LEASE_MS_MAX = 60_000  # longer than a failover
+    check = ClaimRequest(ClaimKind.CHECK, b"", [s.b + b"2"], [0], [], [], 60_000, shards)
     [tickets] = peer.call(Op.CLAIM, check).wait()
     others = [name for name in s.cluster.machines if name != old.node]
     run(0.1)
@@ -431,6 +484,36 @@ def commits_keep_coming_during_a_split():
     return s.end()
 
 
+def hot_keys_are_split():
+    """64 callers, one of them slow, and a plain writer share two keys."""
+    s, loop, results = Stage(3), Loop("callers"), []
+
+    async def add(tx, think_s):
+        values = await tx.get_many([s.a, s.b])
+        await asyncio.sleep(think_s)
+        tx.put_many({key: b"%d" % (int(value or 0) + 1) for key, value in values.items()})
+
+    async def call_all():
+        async with AsyncClient(ROUTERS) as db:
+
+            async def call(make):
+                for _ in range(3):
+                    await make()
+
+            makers = [partial(db.transact, add, 0.1 * (number == 0)) for number in range(64)]
+            makers.append(partial(db.incr, s.b))
+            results.extend(await asyncio.gather(*map(call, makers), return_exceptions=True))
+
+    loop.create_task(call_all())
+    run(0.5)
+    s.admin.wait_job(s.admin.split_shard(s.shard_of(s.b).id).id)
+    expect(not results, "The split has waited for the end of the load.")
+    s.story.wait(lambda: results, 60)
+    expect(not any(results), f"A call on a hot key fails: {[*filter(None, results)][:1]}")
+    s.expect_values({s.a: b"192", s.b: b"195"}, "An update is lost")
+    return s.end()
+
+
 # T19, T20
 
 
@@ -478,13 +561,30 @@ def reservations_end_with_their_request_or_period():
     return s.end()
 
 
+def transactions_leave_only_their_counts():
+    s = Stage()
+    assert s.db.commit({s.a: ADD, s.b: ADD, s.c: ADD}).succeeds
+    run(3)
+    services = [s.cluster.machines[name].process._transactions for name in s.cluster.nodes]
+    expect(not any(each._parts._timer or each._tasks._running for each in services), "A timer or task is left.")
+    stores = [s.cluster.machines[name].process._store for name in s.cluster.nodes]
+    slots = [Slots(store.tablets.find(number)) for store in stores for number in store.tablets.labels]
+    expect(not any(each.parts or each.records for each in slots), "A hidden row is left.")
+    counters = services[s.cluster.nodes.index(s.node_of(s.a))].status
+    _is(s.db.commit({s.a: ADD}, {s.b: 1}).wait(), ConditionFailed, "An outdated read commits")
+    assert s.db.commit({s.a: ADD}).succeeds
+    wanted = {"commits": 3, "commits_across_shards": 2, "conflicts": 1, "locks": 0, "oldest_lock_ms": 0}
+    expect(counters() == wanted, f"Wrong counters: {counters()}")
+    return s.end()
+
+
 def commit_replaces_its_reservations():
     s, owner = Stage(), rng.randbytes(24)
     assert s.db.call(Op.CLAIM, ClaimRequest(ClaimKind.RESERVATION, owner, [], [], [s.a, s.b, s.c], [], 2000)).succeeds
     write = s.db.write(s.b, b"plain")
     _is(s.db.commit({s.a + b"2": ADD, s.b: ADD}).wait(), TransactionConflict, "A reservation keeps nobody away")
     expect(s.db.commit({s.a: ADD, s.b: ADD}, owner=owner).succeeds, "A commit does not pass its reservations.")
-    expect(write.succeeds and _time_of_put(s, s.a) < 0.5, "A reservation outlasts its commit.")
+    expect(_time_of_put(s, s.a) < 0.5 and write.succeeds, "A reservation outlasts its commit.")
     s.db.call(Op.RELEASE, Release(owner, [])).wait()
     expect(_time_of_put(s, s.c) < 0.5, "A reservation outlasts its release.")
     s.expect_values({s.b: b"plain"})

@@ -175,9 +175,8 @@ def _with_prepared_parts():
 
 def keyspace_is_restored_over_parts():
     s = _with_prepared_parts()
+    s.faults.heal()
     s.faults.cut_links([(s.node_of(s.a), s.node_of(key)) for key in (s.b, s.c)], 8)
-    s.cluster.bring_up(home := s.node_of(s.a))
-    s.cluster.machines[home].outages += 1
     run(2)
     s.admin.restore_backup(LOCATION, replace=True)
     s.expect_values(dict.fromkeys([s.a, s.b, s.c]), "A part reaches the restored keyspace")
@@ -201,8 +200,7 @@ def keyspace_is_dropped_with_parts():
 def home_is_recovered_without_its_record():
     s = _with_prepared_parts()
     s.cluster.wipe(home := s.node_of(s.a))
-    s.cluster.bring_up(home)
-    s.cluster.machines[home].outages += 1
+    s.faults.heal()
     run(2)
     assert s.story.operate("recover", [home]) is None
     s.admin.wait_ready(timeout=30)
