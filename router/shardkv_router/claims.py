@@ -18,11 +18,13 @@ from shardkv.topology.view import KeyspaceView
 from shardkv.transport.loop import Tasks
 from shardkv.wire.frames import shard_of
 from shardkv.wire.messages import Op, decode_any
-from shardkv.wire.transactions import Claimed, ClaimKind, ClaimRequest, Release
+from shardkv.wire.transactions import LEASE_MS_MAX, Claimed, ClaimKind, ClaimRequest, Release
 from shardkv_router.node_calls import NodeCalls
 from shardkv_router.retry import Retry, Wait, draining_error, latest_answer_time, when_to_retry
 
 CHECK_LEASE_MS = 500
+KEYS_PER_LEASE_MS = 5
+"""The lease of a check grows with its size, so that a large one can succeed on a busy node."""
 RELEASE_TIMEOUT_S = 1.0
 
 _Tickets = list[tuple[int, bytes]]
@@ -66,7 +68,7 @@ class Claims:
     async def _check(self, parts: Sequence[Placed], request: ClaimRequest, answer_by: float | None) -> None:
         """Lock all parts, then release them. If each was held until then, all were current at one moment (T16)."""
         nodes = by_node(parts).values()
-        lease_ms = CHECK_LEASE_MS if len(nodes) > 1 else 0
+        lease_ms = min(CHECK_LEASE_MS + len(request.keys) // KEYS_PER_LEASE_MS, LEASE_MS_MAX) if len(nodes) > 1 else 0
         calls = (self._take(placed, request, lease_ms, answer_by) for placed in nodes)
         answers = await asyncio.gather(*calls, return_exceptions=True)
         tickets = [ticket for answer in answers if isinstance(answer, list) for ticket in answer]

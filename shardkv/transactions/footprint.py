@@ -31,7 +31,7 @@ class Footprint:
 
     def require_room(self, keys: Collection[bytes]) -> None:
         """Raise BatchTooLarge unless these keys can be added."""
-        if len(self.keys) + len(keys) > self.keys_max and len(self.keys.union(keys)) > self.keys_max:
+        if len(self.keys) + len(keys) > self.keys_max and len(self.keys) + len({*keys} - self.keys) > self.keys_max:
             raise BatchTooLarge(
                 f"A transaction may read or write {self.keys_max} keys (operations_max); this one has more.",
                 detail={"limit": self.keys_max, "name": "operations_max"},

@@ -40,8 +40,8 @@ class Peers:
         """By node: the start that the channel leads to, and when it was created."""
         self._tasks = Tasks()
 
-    def call(self, node: str, op: Op, message: Message) -> Answer:
-        """Start a call, which ends within CALL_TIMEOUT_S. After an error it may or may not have had its effect."""
+    def call(self, node: str, op: Op, message: Message, timeout_s: float = CALL_TIMEOUT_S) -> Answer:
+        """Start a call, which ends within `timeout_s`. After an error it may or may not have had its effect."""
         answer: Answer = self._loop.create_future()
         forget: Callable[[], None] | None = None
 
@@ -53,9 +53,9 @@ class Peers:
         def give_up() -> None:
             if forget is not None:
                 forget()
-            end(ShardUnavailable(f"Node {node} did not answer within {CALL_TIMEOUT_S:g} s."))
+            end(ShardUnavailable(f"Node {node} did not answer within {timeout_s:.2g} s."))
 
-        timer = self._loop.call_later(CALL_TIMEOUT_S, give_up)
+        timer = self._loop.call_later(timeout_s, give_up)
         try:
             if node == self._name:
                 self._tasks.start(_report(self._call_self(op, message), end))
@@ -64,7 +64,7 @@ class Peers:
                 request_id = channel.send(call, lambda reply: end(_result_of(reply)))
                 forget = lambda: channel.forget(request_id)  # noqa: E731
             else:
-                self._tasks.start(_report(_call_when_connected(channel, op, message), end))
+                self._tasks.start(_report(_call_when_connected(channel, op, message, timeout_s), end))
         except ShardKVError as error:
             end(error)
         return answer
@@ -113,8 +113,8 @@ def _result_of(reply: Reply | ShardKVError) -> Any:
     return decode_any(reply.payload) if isinstance(reply, RawAnswer) else error_of(reply, "A call got rows.")
 
 
-async def _call_when_connected(channel: Channel, op: Op, message: Message) -> Any:
-    return decode_any(await channel.call(op, message, timeout_s=CALL_TIMEOUT_S))
+async def _call_when_connected(channel: Channel, op: Op, message: Message, timeout_s: float) -> Any:
+    return decode_any(await channel.call(op, message, timeout_s=timeout_s))
 
 
 async def _report(call: Awaitable[Any], end: Callable[[Any], None]) -> None:
