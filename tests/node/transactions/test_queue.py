@@ -1,0 +1,69 @@
+"""The queue of claims, against a plain statement of its rules."""
+
+import random
+from itertools import combinations
+
+import pytest
+
+from shardkv_node.claims.queue import Claim, ClaimQueue, Purpose
+
+KEYS = [bytes([letter]) for letter in b"abcdef"]
+
+
+def covered(claim):
+    in_ranges = {key for key in KEYS for start, stop in claim.ranges if start <= key and (stop is None or key < stop)}
+    return claim.shared | claim.exclusive | in_ranges
+
+
+def excludes(one, other):
+    purposes = {one.purpose, other.purpose}
+    if purposes in ({Purpose.WRITE}, {Purpose.CUT, Purpose.RESERVATION}):
+        return False
+    if one.owner and one.owner == other.owner and Purpose.RESERVATION in purposes:
+        return False
+    return bool(one.exclusive & covered(other) or other.exclusive & covered(one))
+
+
+def random_claim(rng):
+    purpose, (start, stop) = rng.choice([*Purpose]), sorted(rng.sample(KEYS, 2))
+    ranges = [(start, rng.choice([stop, None]))]
+    if purpose is Purpose.CUT:
+        return Claim(purpose, 1, ranges=ranges)
+    shared, exclusive = ({*rng.sample(KEYS, rng.randrange(3))} for _ in range(2))
+    if purpose is Purpose.WRITE:
+        return Claim(purpose, 1, shared, exclusive)
+    waits = purpose is Purpose.RESERVATION or rng.random() < 0.5
+    return Claim(purpose, 1, shared, exclusive, ranges[: rng.randrange(2)], rng.choice([b"", b"1", b"2"]), waits)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_granted_claims_never_clash_and_every_waiting_one_gets_its_turn(seed):
+    rng, queue, waited = random.Random(seed), ClaimQueue(), 0
+    for _ in range(400):
+        granted = [claim for claim in queue if claim.is_granted]
+        if rng.random() < 0.55:
+            claim, earlier = random_claim(rng), [*queue.waiting]
+            may_pass = claim.purpose is Purpose.CUT or queue.reservations_of(claim.owner)
+            decision = queue.add(claim)
+            waited += decision is None
+            assert decision is not False or not claim.waits
+            assert not decision or may_pass or not any(excludes(claim, other) for other in earlier)
+        elif granted:
+            queue.remove(rng.choice(granted))
+            queue.advance()
+        granted = [claim for claim in queue if claim.is_granted]
+        assert not any(excludes(*pair) for pair in combinations(granted, 2))
+        assert granted or not queue.waiting
+    assert waited > 50
+
+
+def test_a_lock_that_does_not_wait_still_waits_for_one_that_is_ending():
+    queue, (holder, first, second) = (
+        ClaimQueue(),
+        (Claim(Purpose.LOCK, 1, exclusive={b"k"}, waits=False) for _ in "123"),
+    )
+    assert (queue.add(holder), queue.add(first), first.obstacle) == (True, False, b"k")
+    holder.is_ending = True
+    assert queue.add(second) is None
+    queue.remove(holder)
+    assert queue.advance() == [(second, True)]
