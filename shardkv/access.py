@@ -30,7 +30,7 @@ OPERATION_RIGHTS: dict[int, str] = {
 }
 VERB_RIGHTS = {
     **dict.fromkeys(READING_VERBS, "monitor"),
-    **dict.fromkeys(("backup_view", "backup_done"), "backup"),
+    **dict.fromkeys(("backup_view", "backup_done", "follow_done"), "backup"),
     **{f"restore_{step}": "admin" for step in ("begin", "place", "loaded", "swap", "end", "document")},
     **dict.fromkeys(("add_node", "remove_node", "forget", "rebalance", "compact", "change_settings"), "admin"),
     **dict.fromkeys(("move_shard", "split_shard", "merge_shards", "create_keyspace", "drop_keyspace"), "admin"),

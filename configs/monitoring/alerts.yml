@@ -155,6 +155,13 @@ groups:
           summary: "The last backup is {{ $value | humanizeDuration }} old."
           description: "Check the command that takes the daily backup."
 
+      - alert: ShardkvFollowBehind
+        expr: min by (job) (shardkv_backup_follow_lag_seconds) > 600
+        labels: {severity: warning}
+        annotations:
+          summary: "The changes of the last {{ $value | humanizeDuration }} are not stored."
+          description: "Check that `shardkv backup follow` runs, and read its log."
+
       - alert: ShardkvCertificateExpiring
         expr: min by (job, process) (shardkv_certificate_expiry_timestamp_seconds) - time() < 30 * 86400
         labels: {severity: warning}

@@ -5,14 +5,19 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from shardkv.admin.admin_connection import AdminConnection
+from shardkv.write_batch import Text, pack_text
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from shardkv.backup.cluster import Cluster
+    from shardkv.backup.follow import Stop
+    from shardkv.backup.format import SavedKeyspace
     from shardkv.backup.repository import Location
     from shardkv.backup.results import Backup, OnProgress, Restored, RestorePlan
+    from shardkv.backup.times import When
     from shardkv.client.sync import Client
+    from shardkv.units import Ttl
 
 
 class BackupCalls:
@@ -21,6 +26,8 @@ class BackupCalls:
 
     _connection: AdminConnection
     _timeout_s: float
+    create_keyspace: Callable[..., object]
+    drop_keyspace: Callable[..., object]
 
     def _client(self, keyspace: str) -> Client[bytes]:
         raise NotImplementedError
@@ -37,6 +44,30 @@ class BackupCalls:
 
         return create(self._for_backup(rate_bytes_s, on_progress), location, full=full)
 
+    def follow_backup(
+        self,
+        location: Location,
+        *,
+        every: Ttl = 10,
+        keep: Ttl = 86_400,
+        keyspaces: Iterable[str] | None = None,
+        stop: Stop | None = None,
+        rate_bytes_s: int = 0,
+        on_progress: OnProgress | None = None,
+    ) -> None:
+        """Store all changes continuously, so that `restore_backup(at=...)` can go back to any moment.
+
+        It takes a backup first, unless it can continue an earlier run. `every`: the seconds between two moments.
+        `keep`: for how many seconds it may be down and still continue. `keyspaces`: by default all. `stop`: a
+        `threading.Event`; once that is set, it stores a last moment and returns. `rate_bytes_s`: for its backups.
+
+        It reports failures to `on_progress` and retries. Raises StoreLocked if another one is using the location.
+        """
+        from shardkv.backup.follow import Following, follow
+
+        how = Following.checked(every, keep, keyspaces)
+        follow(self._for_backup(rate_bytes_s, on_progress), location, how, self._client, stop)
+
     def restore_backup(
         self,
         location: Location,
@@ -51,6 +82,9 @@ class BackupCalls:
         rate_bytes_s: int = 0,
         on_progress: OnProgress | None = None,
         on_plan: Callable[[RestorePlan], object] | None = None,
+        at: When | None = None,
+        prefix: Text | None = None,
+        dry_run: bool = False,
     ) -> Restored:
         """Restore backup `id`, by default the newest: all keyspaces, or one `keyspace`, optionally `as_name`.
 
@@ -59,13 +93,19 @@ class BackupCalls:
         `settings`: apply the saved settings. `on_plan` is called before anything changes; raise an error in it to
         cancel the restore.
 
+        `at`: restore the last moment up to this time that `follow_backup` has stored: a datetime, a timedelta before
+        now, or text such as "10m" or "2027-01-31 14:01". `prefix`: put back only these keys, with ordinary writes, and
+        delete those that did not exist. `dry_run`: change no key, and only count the `differences`.
+
         Raises InvalidArgument without `id` if the newest backup is probably not the one that is meant, and StorageError
         if the backup is damaged. After any error, the same call continues the restore.
         """
-        from shardkv.backup.restore import Request, restore
+        from shardkv.backup.restore import Keyspaces, Request, restore
 
-        request = Request(id, keyspace, as_name, replace, replicas, users, settings, on_plan)
-        return restore(self._for_backup(rate_bytes_s, on_progress), location, request, self._is_empty)
+        packed = None if prefix is None else pack_text(prefix, "prefix")
+        request = Request(id, keyspace, as_name, replace, replicas, users, settings, on_plan, at, packed, dry_run)
+        keyspaces = Keyspaces(self._client, self._create_like, self.drop_keyspace)
+        return restore(self._for_backup(rate_bytes_s, on_progress), location, request, keyspaces)
 
     def _for_backup(self, rate_bytes_s: int, on_progress: OnProgress | None) -> Cluster:
         from shardkv.backup.cluster import Cluster
@@ -73,6 +113,5 @@ class BackupCalls:
 
         return Cluster(self._connection, self._timeout_s, rate_bytes_s, on_progress or ignore)
 
-    def _is_empty(self, keyspace: str) -> bool:
-        with self._client(keyspace) as db:
-            return not list(db.scan(keys_only=True, limit=1))
+    def _create_like(self, name: str, saved: SavedKeyspace) -> None:
+        self.create_keyspace(name, partition=saved.partition, shards=saved.initial_shards, if_not_exists=True)

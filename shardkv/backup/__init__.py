@@ -1,14 +1,26 @@
-"""Backups. `Admin.create_backup` and `Admin.restore_backup` need a cluster; the functions here need only a location.
+"""Backups. `Admin` creates, follows and restores them in a cluster; the functions here need only a location.
 
 A location is a directory or `s3://bucket/prefix`.
 """
 
-from shardkv.backup.maintenance import list_backups, unlock_backups, verify_backups
+from shardkv.backup.maintenance import list_backups, list_periods, unlock_backups, verify_backups
 from shardkv.backup.prune import prune_backups
-from shardkv.backup.results import Backup, Progress, Pruned, Restored, RestoredKeyspace, RestorePlan, Verified
+from shardkv.backup.results import (
+    Backup,
+    Differences,
+    Period,
+    Progress,
+    Pruned,
+    Restored,
+    RestoredKeyspace,
+    RestorePlan,
+    Verified,
+)
 
 __all__ = [
     "Backup",
+    "Differences",
+    "Period",
     "Progress",
     "Pruned",
     "RestorePlan",
@@ -16,6 +28,7 @@ __all__ = [
     "RestoredKeyspace",
     "Verified",
     "list_backups",
+    "list_periods",
     "prune_backups",
     "unlock_backups",
     "verify_backups",

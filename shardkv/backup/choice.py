@@ -1,4 +1,4 @@
-"""Chooses the backup to restore, and keeps `prune` away from it."""
+"""Chooses the backup or the moment to restore, and keeps `prune` away from it."""
 
 from __future__ import annotations
 
@@ -10,8 +10,12 @@ from shardkv.backup.format import Damage, Manifest
 from shardkv.backup.objects import Outage
 from shardkv.backup.repository import Location, Repository, open_objects
 from shardkv.backup.results import OnProgress, Progress
+from shardkv.backup.series import Moment, StoredChanges
+from shardkv.backup.times import format_time
 from shardkv.errors import InvalidArgument, StorageError, UnsupportedFormat
 from shardkv.units import counted
+
+PERIODS_SHOWN = 10
 
 
 @contextmanager
@@ -41,6 +45,45 @@ def opened_backup(
         raise
     finally:
         repository.warn_of_unmarked(cluster.on_progress)
+
+
+def choose_moment(
+    cluster: Cluster, location: Location, at_ms: int, shown: str, id: str | None, keyspace: str | None
+) -> tuple[StoredChanges, Moment]:
+    """Return the last stored moment up to a time. `shown`: that time, for messages. Raises InvalidArgument."""
+    objects, problems = open_objects(location, cluster.on_progress), list[str]()
+    changes, repository = StoredChanges(objects), Repository(objects)
+    stretches = changes.stretches(repository, problems)
+    if id is not None:
+        id = repository.find(id)
+        cluster_id = repository.manifest(id).cluster_id
+    else:
+        document = cluster.topology().cluster
+        owners = {stretch.header.cluster_id for stretch in stretches}
+        cluster_id = owners.pop() if len(owners) == 1 else document.cluster_id if document is not None else ""
+    fitting = [each for each in stretches if each.has(at_ms) and keyspace in (None, *each.header.cursors)]
+    for stretch in reversed([each for each in fitting if each.header.cluster_id == cluster_id]):
+        if moment := changes.moment(repository, stretch, at_ms, id):
+            return changes, moment
+    if others := [moment for each in fitting if (moment := changes.moment(repository, each, at_ms))]:
+        reason = "Only another cluster's changes" if id is None else f"Not backup {id}, but only others"
+        choices = [_choice(moment.manifest, "") for moment in others]
+        raise InvalidArgument(
+            f"{reason} in {objects.location} reach {shown}.", hint="\n".join(["Choose one:", *choices])
+        )
+    periods = [
+        f"  {format_time(each.marks[0].taken_ms)} to {format_time(each.marks[-1].taken_ms)}" for each in stretches
+    ]
+    what = "moment" if keyspace is None else f"moment of keyspace {keyspace!r}"
+    hint = (
+        ["These times can be restored:", *periods[-PERIODS_SHOWN:]]
+        if periods
+        else ["Only times at which `shardkv backup follow` ran can be restored."]
+    )
+    raise InvalidArgument(
+        f"{objects.location} has no stored {what} at {shown}.",
+        hint="\n".join([*hint, *problems[:1], "`shardkv backup list` also shows the backups, which --id restores."]),
+    )
 
 
 def _check_newest(

@@ -19,7 +19,7 @@ import msgspec
 
 from shardkv.backup import format, records
 from shardkv.backup.cluster import PAUSE_MAX_S, RETRIED, Cluster, NodeLink
-from shardkv.backup.cut import Cut, PinnedNode, prepare, take_cut
+from shardkv.backup.cut import Cut, PinnedNode, prepare, saved_keyspaces, take_cut
 from shardkv.backup.format import Manifest, SavedFile, SavedKeyspace, SavedShard
 from shardkv.backup.new_location import concerns_about
 from shardkv.backup.objects import Outage, UploadCut
@@ -185,14 +185,15 @@ class _Run:
         saved: dict[int, SavedShard] = {}
         transfer.run([partial(self._copy_node, node, transfer, saved) for node in cut.nodes])
         keyspaces = []
-        for name, view in sorted(topology.keyspaces.items()):
+        for name in saved_keyspaces(topology):
+            view = topology.keyspaces[name]
             document, shards = topology.keyspace_documents[name], [saved[shard.id] for shard in view.shards]
             keyspaces.append(SavedKeyspace(name, view.partition, document.shards, document.replicas, shards))
         return Manifest(
             id=self._id,
             cluster_id=topology.cluster.cluster_id if topology.cluster is not None else "",
             taken_ms=cut.taken_ms,
-            term=max((node.pinned.term for node in cut.nodes), default=0),
+            term=cut.term,
             keyspaces=keyspaces,
             documents=cut.documents,
             copied_bytes=sum(self._written.values()),

@@ -16,6 +16,8 @@ and these, of which a restore needs none. Version 0.2.0 neither writes nor reads
     <table or dump>.unread              empty; the file could not be read
     readers/<id>.<token>                only on S3: the lease of a `restore` or `verify` (s3_lease.py)
 
+changes.py has the objects of `backup follow`.
+
     id       = number "-" time          000012-20270131T020000Z. The number orders backups, whatever clocks do
     manifest = "shardkv-backup " format " " sha256 "\\n" body
     body     = `Manifest` as JSON, with bytes in base64; sha256 is its hash, in hex
@@ -35,6 +37,7 @@ import re
 from typing import Annotated
 
 import msgspec
+from msgspec.structs import replace
 
 from shardkv.errors import StorageError, UnsupportedFormat
 from shardkv.topology.documents import Partition, TopologyBound
@@ -50,12 +53,12 @@ PART = ".part"
 """Suffix of a file that is being written to a directory."""
 
 _TABLE = r"tables/[0-9a-f]+/[0-9]+-[0-9a-f]+\.sst"
-_ID = r"(?P<id>[0-9]{6,18}-[0-9]{8}T[0-9]{6}Z)"
-_OF_BACKUP = rf"backups/{_ID}/(?:started|manifest|[0-9]+\.dump)"
+ID = r"(?P<id>[0-9]{6,18}-[0-9]{8}T[0-9]{6}Z)"
+_OF_BACKUP = rf"backups/{ID}/(?:started|manifest|[0-9]+\.dump)"
 OWN_NAME = re.compile(rf"(?:{_TABLE}|{_OF_BACKUP})(?:\.part)?")
-RECORD_NAME = re.compile(rf"records/{_ID}\.(?P<kind>open|complete|deleting|strays)")
+RECORD_NAME = re.compile(rf"records/{ID}\.(?P<kind>open|complete|deleting|strays)")
 MARK_NAME = re.compile(rf"(?:{_TABLE}|{_OF_BACKUP})\.(?:damaged|unread)")
-READER_NAME = re.compile(rf"readers/(?:{_ID}|clock)\.[0-9a-f]+")
+READER_NAME = re.compile(rf"readers/(?:{ID}|clock)\.[0-9a-f]+")
 """Objects with other names are never read or deleted."""
 MANIFEST_BYTES_MAX = 128 << 20
 """Enough for some 400,000 tables."""
@@ -66,6 +69,16 @@ class SavedFile(msgspec.Struct, frozen=True):
     name: Annotated[str, msgspec.Meta(pattern=rf"\A{OWN_NAME.pattern}\Z")]
     size: Annotated[int, msgspec.Meta(ge=0)]
     sha256: str
+
+
+class _Layout(msgspec.Struct, array_like=True):
+    """The fields of a `PinManifest` that a backup uses."""
+
+    store_id: bytes
+    tablet: int
+    label: bytes
+    last_version: int
+    tables: list[msgspec.Raw]
 
 
 class SavedShard(msgspec.Struct, frozen=True):
@@ -83,6 +96,25 @@ class SavedShard(msgspec.Struct, frozen=True):
     @property
     def size(self) -> int:
         return sum(file.size for file in self.files)
+
+    @property
+    def last_version(self) -> int:
+        """It has the writes of its keys up to this version, and no later one. Raises Damage."""
+        return self._fields().last_version
+
+    def layout_up_to(self, version: int) -> bytes:
+        """Return the layout for a dump that has rows up to this version."""
+        return msgspec.msgpack.encode(replace(self._fields(), last_version=max(version, self.last_version)))
+
+    def emptied(self) -> SavedShard:
+        layout = msgspec.msgpack.encode(replace(self._fields(), tables=[]))
+        return SavedShard(self.start, self.stop, layout, [], None)
+
+    def _fields(self) -> _Layout:
+        try:
+            return msgspec.msgpack.decode(self.layout, type=_Layout)
+        except (msgspec.MsgspecError, RecursionError) as error:
+            raise Damage(f"The layout of a saved shard is invalid: {error}.") from None
 
 
 class SavedKeyspace(msgspec.Struct, frozen=True):

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
+from itertools import pairwise
 
 from msgspec.structs import replace
 
-from shardkv.backup.format import Damage, SavedFile
+from shardkv.backup.changes import Stored
+from shardkv.backup.format import Damage, Missing, SavedFile
 from shardkv.backup.objects import Outage
 from shardkv.backup.repository import Location, Repository, describe, open_objects, unless_outage
-from shardkv.backup.results import Backup, OnProgress, Verified
+from shardkv.backup.results import Backup, OnProgress, Period, Progress, Verified
+from shardkv.backup.series import StoredChanges
 from shardkv.backup.transfer import Transfer, ignore
 from shardkv.errors import StorageError
 
@@ -24,6 +28,17 @@ def list_backups(location: Location, *, on_progress: OnProgress | None = None) -
     """
     repository = Repository(open_objects(location, on_progress or ignore))
     return [found for id in repository.ids if (found := _check(repository, id, repository.known_error))]
+
+
+def list_periods(location: Location, *, on_progress: OnProgress | None = None) -> list[Period]:
+    """Return the times that `restore_backup(at=...)` can restore, oldest first. Damaged changes cause a warning."""
+    on_progress = on_progress or ignore
+    objects, problems = open_objects(location, on_progress), list[str]()
+    changes = StoredChanges(objects)
+    stretches = changes.stretches(Repository(objects), problems) if changes.series else []
+    for problem in problems:
+        on_progress(Progress("verifying", warning=problem))
+    return [changes.period(stretch) for stretch in stretches]
 
 
 def _check(repository: Repository, id: str, error_of: Callable[[SavedFile], StorageError | None]) -> Backup | None:
@@ -49,7 +64,7 @@ def _check(repository: Repository, id: str, error_of: Callable[[SavedFile], Stor
 def verify_backups(
     location: Location, id: str | None = None, *, quick: bool = False, on_progress: OnProgress | None = None
 ) -> Verified:
-    """Read every file of all backups, or of backup `id`, and compare its SHA-256. `quick`: compare only sizes.
+    """Read every file of all backups and changes, or of backup `id`, and compare its SHA-256. `quick`: only sizes.
 
     The next backup copies the files again that are damaged or unreadable.
     """
@@ -65,7 +80,36 @@ def verify_backups(
         return errors.get(file, StorageError(f"{repository.location}/{file.name} was not read."))
 
     backups = [found for each in ids if (found := _check(repository, each, error_of))]
-    return Verified({backup.state for backup in backups} - {"incomplete"} == {"complete"}, backups)
+    failures = [] if id is not None else _check_changes(StoredChanges(repository.objects), on_progress, quick=quick)
+    is_ok = not failures and {backup.state for backup in backups} - {"incomplete"} == {"complete"}
+    damaged = [error.message for error in failures if isinstance(error, Damage)]
+    return Verified(is_ok, backups, damaged, [error.message for error in failures if not isinstance(error, Damage)])
+
+
+def _check_changes(changes: StoredChanges, on_progress: OnProgress, *, quick: bool) -> list[StorageError]:
+    errors: list[StorageError] = []
+    transfer, objects = Transfer("verifying", on_progress), list(changes.sizes)
+
+    def read(share: list[Stored]) -> None:
+        for stored in share:
+            try:
+                with suppress(Missing):  # `prune` is running
+                    changes.read(stored)
+            except Outage:
+                raise
+            except StorageError as error:
+                errors.append(error)
+            transfer.count(changes.sizes[stored])
+
+    if quick:
+        errors += [Damage(f"{changes.location}/{each.name} is damaged.") for each in sorted(changes.damaged)]
+    elif objects:
+        transfer.expect(sum(changes.sizes.values()))
+        transfer.run([partial(read, objects[first::READERS]) for first in range(READERS)])
+    for before, after in (pair for series in changes.series.values() for pair in pairwise(series)):
+        if after.number > before.number + 1:
+            errors.append(Damage(f"Changes are missing between {changes.location}/{before.name} and the next ones."))
+    return errors
 
 
 def _read_all(repository: Repository, ids: list[str], transfer: Transfer) -> dict[SavedFile, StorageError | None]:
@@ -97,5 +141,5 @@ def _read_all(repository: Repository, ids: list[str], transfer: Transfer) -> dic
 
 
 def unlock_backups(location: Location, *, on_progress: OnProgress | None = None) -> bool:
-    """Remove the lock of a backup or prune that was killed on another machine. Return whether there was one."""
+    """Remove the lock of a backup, prune or follow that was killed on another machine. Return whether there was one."""
     return open_objects(location, on_progress or ignore).unlock()

@@ -51,8 +51,8 @@ class Objects(Protocol):
     def delete(self, names: list[str]) -> None:
         """Delete objects, durably, if they exist."""
 
-    def locked(self) -> AbstractContextManager[Callable[[], None]]:
-        """Take the lock, and yield a function that checks that it is still held. Both raise StoreLocked."""
+    def locked(self, name: str = LOCK) -> AbstractContextManager[Callable[[], None]]:
+        """Take a lock, and yield a function that checks that it is still held. Both raise StoreLocked."""
 
     def unlock(self) -> bool:
         """Remove a lock that was left behind. Return whether there was one."""
@@ -173,8 +173,8 @@ class Directory:
                     directory.rmdir()
 
     @contextmanager
-    def locked(self) -> Iterator[Callable[[], None]]:
-        path = self._root / LOCK
+    def locked(self, name: str = LOCK) -> Iterator[Callable[[], None]]:
+        path = self._root / name
 
         def check() -> None:
             with _reported("read", path):
@@ -187,8 +187,9 @@ class Directory:
         try:
             with _reported("lock", path):
                 if not try_lock(descriptor):
+                    holder = "backup or prune" if name == LOCK else "`backup follow`"
                     raise StoreLocked(
-                        f"Another backup or prune is running in {self.location}.",
+                        f"Another {holder} is running in {self.location}.",
                         hint="Wait for it, or stop it; its lock ends with its process.",
                     )
             yield check

@@ -1,4 +1,4 @@
-"""Deletes old backups, and the files that no other one uses.
+"""Deletes old backups, the files that no other one uses, and the changes before the oldest one.
 
 Invariants: nothing is deleted while a backup may be out of sight (records.py), or while one that would remain is not
 known to be usable. A backup that is being read remains. No manifest outlives its files.
@@ -15,6 +15,7 @@ from shardkv.backup.objects import Outage
 from shardkv.backup.records import doubts
 from shardkv.backup.repository import Location, Repository, open_objects
 from shardkv.backup.results import OnProgress, Pruned
+from shardkv.backup.series import StoredChanges
 from shardkv.backup.transfer import ignore
 from shardkv.errors import DiskFull, InvalidArgument, StorageError, UnsupportedFormat
 
@@ -31,6 +32,7 @@ def prune_backups(
     on_progress: OnProgress | None = None,
 ) -> Pruned:
     """Delete incomplete backups, those in `ids`, and all but the newest `keep` of each cluster; then unused files.
+    The stored changes before the oldest remaining backup go too.
 
     A backup that a restore or verify is reading is spared. `force`: continue although the location does not look as it
     was left, which destroys any backup that is out of sight.
@@ -64,10 +66,14 @@ def prune_backups(
         needed = {name for id in kept for name in (name_in(id, STARTED), name_in(id, MANIFEST))}
         needed.update(*(repository.manifest(id).files for id in kept))
         removed, unused = [id for id in expired if id not in spared], sorted(repository.sizes.keys() - needed)
+        clusters = {manifest.cluster_id for id, manifest in repository.readable_manifests().items() if id in removed}
+        changes = StoredChanges(objects).obsolete([*map(repository.manifest, kept)], clusters)
         if not dry_run:
             _record(repository, COMPLETE, spared)
-            _delete(repository, removed, unused, sorted(spared), check_lock)
-        return Pruned(removed, kept, sum(repository.sizes[name] for name in unused), sorted(spared))
+            _delete(repository, [*changes], removed, unused, sorted(spared), check_lock)
+        changes_bytes = sum(changes.values())
+        freed_bytes = changes_bytes + sum(repository.sizes[name] for name in unused)
+        return Pruned(removed, kept, freed_bytes, sorted(spared), changes_bytes)
 
 
 def _retained(repository: Repository, keep: int | None, unwanted: set[str]) -> set[str]:
@@ -104,12 +110,18 @@ def _record(repository: Repository, kind: str, ids: set[str]) -> None:
 
 
 def _delete(
-    repository: Repository, removed: list[str], unused: list[str], spared: list[str], check_lock: Callable[[], None]
+    repository: Repository,
+    changes: list[str],
+    removed: list[str],
+    unused: list[str],
+    spared: list[str],
+    check_lock: Callable[[], None],
 ) -> None:
     remaining = repository.sizes.keys() - {*unused}
     manifests = {name_in(id, MANIFEST) for id in removed}
     explanations = {record_of(id, kind) for kind, ids in repository.records.items() if kind != COMPLETE for id in ids}
     steps = (
+        changes,  # first, while the manifests that say whose they are still exist
         [record_of(id, DELETING) for id in spared] + [record_of(id, COMPLETE) for id in removed],
         sorted(manifests),
         [name for name in unused if name not in manifests],

@@ -6,31 +6,42 @@ from the topology, so a second run continues the first.
 
 from __future__ import annotations
 
+import dataclasses
+import hashlib
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
+
+import msgspec
 
 from shardkv.backup import switch
-from shardkv.backup.choice import opened_backup
+from shardkv.backup.choice import choose_moment, opened_backup
 from shardkv.backup.cluster import PAUSE_MAX_S, PAUSE_MIN_S, RETRIED, Cluster
 from shardkv.backup.format import Damage, Manifest, SavedKeyspace
+from shardkv.backup.put_back import only_prefix, put_back, wait_usable
+from shardkv.backup.replay import Replay, Spool
 from shardkv.backup.repository import Location, Repository, describe
-from shardkv.backup.results import Progress, Restored, RestoredKeyspace, RestorePlan
+from shardkv.backup.results import Differences, Progress, Restored, RestoredKeyspace, RestorePlan
+from shardkv.backup.times import When, read_time
 from shardkv.backup.upload import Uploader
 from shardkv.control.keyspaces import active_nodes
 from shardkv.control.replica_count import is_complete
-from shardkv.control.restore import AT_ONCE_MAX, loading, shards_of, stagings
+from shardkv.control.restore import AT_ONCE_MAX, SCRATCH, loading, shards_of, stagings
 from shardkv.control.terms import TERM_GAP, skip_terms
-from shardkv.errors import DeadlineExceeded, InvalidArgument, ShardKVError
+from shardkv.errors import DeadlineExceeded, InvalidArgument, ShardKVError, UnknownKeyspace
 from shardkv.names import check_name
 from shardkv.topology.documents import CONTROLLER_SETTINGS, REPLICA_COUNTS, SHARDS, USERS
 from shardkv.topology.remedies import Advice, Step, refusal
 from shardkv.topology.view import Topology
 from shardkv.wire.frames import encode
 from shardkv.wire.messages import ADMIN_BYTES_MAX
+
+if TYPE_CHECKING:
+    from shardkv.client.sync import Client
 
 FOREIGN_TERM_GAP = 65_536
 """Store terms to skip in another cluster, which cannot know how many the original used after the backup."""
@@ -51,6 +62,18 @@ class Request:
     users: bool
     settings: bool
     on_plan: Callable[[RestorePlan], object] | None = None
+    at: When | None = None
+    prefix: bytes | None = None
+    dry_run: bool = False
+
+
+@dataclass(frozen=True)
+class Keyspaces:
+    """What a restore needs of `Admin`."""
+
+    client: Callable[[str], Client[bytes]]
+    create: Callable[[str, SavedKeyspace], object]
+    drop: Callable[[str], object]
 
 
 @dataclass
@@ -66,10 +89,32 @@ class _Target:
     def size(self) -> int:
         return sum(shard.size for shard in self.saved.shards)
 
+    def result(self, differences: Differences | None = None) -> RestoredKeyspace:
+        saved = self.saved
+        return RestoredKeyspace(self.name, len(saved.shards), self.replicas, self.size, saved.replicas, differences)
 
-def restore(cluster: Cluster, location: Location, request: Request, is_empty: Callable[[str], bool]) -> Restored:
-    with opened_backup(cluster, location, request.id, replaces=request.replace) as (repository, manifest):
-        return _Run(cluster, repository, manifest, request, is_empty).run()
+
+def restore(cluster: Cluster, location: Location, request: Request, keyspaces: Keyspaces) -> Restored:
+    if request.prefix == b"":
+        raise InvalidArgument("The prefix is empty.", hint="To restore all keys, leave it out, and pass --replace.")
+    if request.prefix is not None and (request.users or request.settings or request.replicas is not None):
+        raise InvalidArgument("A restore of a prefix changes no users, settings or replicas.", hint="Leave those out.")
+    if request.at is None:
+        with opened_backup(cluster, location, request.id, replaces=request.replace) as (repository, manifest):
+            return _Run(cluster, repository, manifest, request, keyspaces, None).run()
+    now_ms = time.time_ns() // 1_000_000
+    at_ms, shown = read_time(request.at, now_ms)
+    shown += ", which is in the future" if at_ms > now_ms else ""
+    changes, moment = choose_moment(cluster, location, at_ms, shown, request.id, request.keyspace)
+    if at_ms > max(now_ms, moment.taken_ms):  # the clock of `follow` may be ahead of this one
+        raise InvalidArgument(f"Cannot restore {shown}.")
+    with (
+        opened_backup(cluster, location, moment.manifest.id, replaces=request.replace) as (repository, _),
+        closing(Spool()) as spool,
+    ):
+        replay = Replay(changes, moment, spool)
+        restored = _Run(cluster, repository, replay.manifest, request, keyspaces, replay).run()
+    return msgspec.structs.replace(restored, at_ms=at_ms)
 
 
 @dataclass
@@ -78,31 +123,88 @@ class _Run:
     repository: Repository
     manifest: Manifest
     request: Request
-    is_empty: Callable[[str], bool]
+    keyspaces: Keyspaces
+    replay: Replay | None
 
     def run(self) -> Restored:
         topology = self.cluster.topology()
         targets = [self._target(topology, saved) for saved in self._selected()]
+        if self.request.prefix is not None or self.request.dry_run:
+            return self._compare(topology, targets)
         due = [target for target in targets if self.request.replace or not self._is_in_place(topology, target)]
         self._check_replaceable(topology, due)
         self._announce(topology, due)
-        for target in due:
-            self._stage(topology, target)
-        self.cluster.retrying(lambda: self._upload(due), self._report)
+        self._load_changes(due)
         term_min, remedies = self._term_min(topology)
-        self._wait_replicated(due)
-        owners = self._swap(due, term_min)
+        owners = self._install(topology, due, term_min)
         users, names = self._restore_documents(), [target.name for target in targets]
         unreached = self.cluster.retrying(lambda: switch.check_switched(self.cluster, names, owners), self._report)
         if unreached and topology.keyspace_documents.keys() & names:
             remedies.append(switch.unreached_advice(unreached))
         for batch in _batches(names):
             self.cluster.change("restore_end", names=batch)
-        keyspaces = [
-            RestoredKeyspace(each.name, len(each.saved.shards), each.replicas, each.size, each.saved.replicas)
-            for each in targets
-        ]
+        keyspaces = [each.result() for each in targets]
         return Restored(self.manifest.id, self.manifest.taken_ms, keyspaces, users, unreached, remedies)
+
+    def _load_changes(self, targets: list[_Target]) -> None:
+        if self.replay is not None and targets:
+            names = [target.saved.name for target in targets]
+            self.replay.load(names, self.request.prefix or b"", self.cluster.on_progress)
+
+    def _install(self, topology: Topology, targets: list[_Target], term_min: int) -> set[str]:
+        """Fill the stagings, and swap them in. Return the primaries of the shards that they replace."""
+        for target in targets:
+            self._stage(topology, target)
+        self.cluster.retrying(lambda: self._upload(targets), self._report)
+        self._wait_replicated(targets)
+        return self._swap(targets, term_min)
+
+    def _compare(self, topology: Topology, targets: list[_Target]) -> Restored:
+        """Put back the keys with the prefix, or only count the differences. See put_back.py."""
+        if not self.request.dry_run:
+            self._announce(topology, targets)
+        self._load_changes(targets)
+        keyspaces = []
+        for target in targets:
+            with self._scratch(target) as saved, ExitStack() as stack:
+                exists, current = target.name in topology.keyspaces, None
+                if not exists and not self.request.dry_run:
+                    self.keyspaces.create(target.name, target.saved)
+                if exists or not self.request.dry_run:
+                    current = stack.enter_context(self.keyspaces.client(target.name))
+                    wait_usable(current, self.cluster.timeout_s)
+                prefix, on_progress = self.request.prefix or b"", self.cluster.on_progress
+                found = put_back(saved, current, prefix, on_progress, dry_run=self.request.dry_run)
+            keyspaces.append(target.result(found))
+        return Restored(self.manifest.id, self.manifest.taken_ms, keyspaces, [])
+
+    @contextmanager
+    def _scratch(self, target: _Target) -> Iterator[Client[bytes]]:
+        """Restore into a keyspace that lasts for the block. A killed run leaves it to the next one of the same keys."""
+        prefix = self.request.prefix or b""
+        source = f"{target.source}/{hashlib.sha256(prefix).hexdigest()[:32]}{SCRATCH}"
+        name = f"restore-{hashlib.sha256(f'{target.name} {source}'.encode()).hexdigest()[:12]}"
+        scratch = _Target(name, only_prefix(target.saved, prefix), source, 1)
+        try:
+            run = dataclasses.replace(self, request=dataclasses.replace(self.request, replace=True))
+            owners = run._install(self.cluster.topology(), [scratch], self.manifest.term)
+            self.cluster.retrying(lambda: switch.check_switched(self.cluster, [name], owners), self._report)
+            with self.keyspaces.client(name) as db:
+                wait_usable(db, self.cluster.timeout_s)
+                yield db
+        finally:
+            for each in filter(None, (scratch.staging, name)):
+                try:
+                    self.keyspaces.drop(each)
+                except (UnknownKeyspace, DeadlineExceeded):  # it is gone, or the cluster continues to delete it
+                    pass
+                except ShardKVError as error:
+                    warning = f"{error.message} If the temporary keyspace {each} remains, drop it."
+                    self.cluster.on_progress(Progress("comparing", warning=warning))
+
+    def _is_empty(self, name: str) -> bool:
+        with self.keyspaces.client(name) as db:
+            return not list(db.scan(keys_only=True, limit=1))
 
     def _is_in_place(self, topology: Topology, target: _Target) -> bool:
         """Whether an interrupted run has already swapped this keyspace in, and nothing was written to it since."""
@@ -121,7 +223,9 @@ class _Run:
             cluster_id = topology.cluster.cluster_id if topology.cluster is not None else ""
             replaced = [each.name for each in targets if each.name in topology.keyspaces]
             created = [each.name for each in targets if each.name not in topology.keyspaces]
-            self.request.on_plan(RestorePlan(describe(self.manifest, []), cluster_id, replaced, created))
+            self.request.on_plan(
+                RestorePlan(describe(self.manifest, []), cluster_id, replaced, created, self.request.prefix)
+            )
 
     def _report(self, error: ShardKVError) -> None:
         self.cluster.on_progress(Progress("copying", problem=error.message))
@@ -155,7 +259,7 @@ class _Run:
         hint = "Pass --replace to delete its data, or restore under another name with --keyspace and --as."
         for name in [each.name for each in targets if each.name in topology.keyspaces and not self.request.replace]:
             try:
-                if not self.is_empty(name):
+                if not self._is_empty(name):
                     raise InvalidArgument(f"Keyspace {name!r} has data.", hint=hint)
             except RETRIED as error:
                 raise InvalidArgument(f"Keyspace {name!r} may have data. {error.message}", hint=hint) from error

@@ -31,10 +31,26 @@ class Backup(msgspec.Struct, frozen=True):
     """From the run that created it; empty in a listing."""
 
 
+class Period(msgspec.Struct, frozen=True):
+    """A stretch of time without a gap, whose changes `follow` has stored."""
+
+    from_ms: int
+    to_ms: int
+    """Its first and last moment that can be restored, in milliseconds since 1970."""
+    cluster_id: str
+    keyspaces: list[str]
+    moments: int
+    bytes: int
+    """Size of its changes."""
+
+
 class Verified(msgspec.Struct, frozen=True):
     ok: bool
-    """Whether there is a complete backup, and no damaged or unreadable one."""
+    """Whether there is a complete backup, and no damaged or unreadable backup or changes."""
     backups: list[Backup]
+    damaged_changes: list[str] = []
+    """What is wrong with the stored changes."""
+    unreadable_changes: list[str] = []
 
 
 class Pruned(msgspec.Struct, frozen=True):
@@ -43,6 +59,18 @@ class Pruned(msgspec.Struct, frozen=True):
     freed_bytes: int
     spared: list[str] = []
     """The backups in `kept` that remain only because a restore or verify is reading them."""
+    changes_bytes: int = 0
+    """The part of `freed_bytes` that was changes before the oldest backup."""
+
+
+class Differences(msgspec.Struct, frozen=True):
+    """The numbers of keys that a restore has written and left alone, or would."""
+
+    added: int = 0
+    changed: int = 0
+    """Their value or TTL was different."""
+    deleted: int = 0
+    unchanged: int = 0
 
 
 class RestoredKeyspace(msgspec.Struct, frozen=True):
@@ -52,6 +80,8 @@ class RestoredKeyspace(msgspec.Struct, frozen=True):
     bytes: int
     saved_replicas: int
     """The replicas that it had when the backup was taken."""
+    differences: Differences | None = None
+    """Only with a prefix, and in a dry run."""
 
 
 class RestorePlan(msgspec.Struct, frozen=True):
@@ -63,11 +93,14 @@ class RestorePlan(msgspec.Struct, frozen=True):
     replaced: list[str]
     """The existing keyspaces whose data will be deleted."""
     created: list[str]
+    prefix: bytes | None = None
+    """If set, only the keys with this prefix are replaced."""
 
 
 class Restored(msgspec.Struct, frozen=True):
     id: str
     taken_ms: int
+    """The moment that was restored: that of the backup, or with `at` a later one."""
     keyspaces: list[RestoredKeyspace]
     users: list[str]
     """The users that were added."""
@@ -75,12 +108,14 @@ class Restored(msgspec.Struct, frozen=True):
     """The nodes that did not answer. If they still run, they may serve the data that was replaced."""
     remedies: list[Advice] = []
     """What the operator should know or do now."""
+    at_ms: int | None = None
+    """The time that `at` was read as."""
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """`done` and `total` count bytes, or shards while `replicating`. They start over after a retry."""
+    """`done` and `total` count bytes, shards while `replicating`, or keys while `comparing`. A retry resets them."""
 
-    phase: Literal["preparing", "pinning", "copying", "replicating", "verifying"]
+    phase: Literal["preparing", "pinning", "copying", "replicating", "verifying", "following", "replaying", "comparing"]
     done: int = 0
     total: int = 0
     problem: str = ""
@@ -88,6 +123,8 @@ class Progress(msgspec.Struct, frozen=True):
     notice: str = ""
     warning: str = ""
     """Something that the operator should check. A report with a notice or warning has no counts."""
+    stored_ms: int = 0
+    """While `following`: the moment that has just been stored."""
 
 
 OnProgress = Callable[[Progress], object]

@@ -13,6 +13,7 @@ from functools import partial
 import obstore
 from obstore.store import S3Store
 
+from shardkv.backup.changes import FOLLOW_LOCK
 from shardkv.backup.format import LOCK, READER_NAME, READERS
 from shardkv.backup.objects import CHUNK_BYTES, Outage, UploadCut
 from shardkv.backup.results import OnProgress, Progress
@@ -101,16 +102,19 @@ class Bucket:
             self._requests.retrying("delete", names[0], partial(self._store.delete, names))
 
     @contextmanager
-    def locked(self) -> Iterator[Callable[[], None]]:
-        lease = Lease(self._requests, LOCK)
+    def locked(self, name: str = LOCK) -> Iterator[Callable[[], None]]:
+        lease = Lease(self._requests, name)
         with lease.held():
             yield lease.check
 
     def unlock(self) -> bool:
-        if read_lease(self._requests, LOCK) is None:
-            return False
-        self.delete([LOCK])
-        return True
+        if read_lease(self._requests, LOCK) is not None:
+            self.delete([LOCK])
+            return True
+        if read_lease(self._requests, FOLLOW_LOCK) is not None:  # only then: `follow` may be running beside the other
+            self.delete([FOLLOW_LOCK])
+            return True
+        return False
 
     @contextmanager
     def reading(self, id: str) -> Iterator[None]:

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import closing
 from functools import partial
 
 import google_crc32c
 
 from shardkv.backup.cluster import Cluster, NodeLink
-from shardkv.backup.format import SavedFile, SavedShard
+from shardkv.backup.format import SavedShard
+from shardkv.backup.replay import ReplayedShard
 from shardkv.backup.repository import Repository
 from shardkv.backup.transfer import Transfer
 from shardkv.topology.documents import SHARDS
@@ -56,7 +57,10 @@ class Uploader:
         if not piece_bytes:
             self._transfer.expect(-saved.size)
             return
-        files = {DUMP: saved.dump, **{file.name.rpartition("/")[2]: file for file in saved.tables}}
+        files = {
+            DUMP: self._dump(saved),
+            **{file.name.rpartition("/")[2]: self._repository.read(file) for file in saved.tables},
+        }
         writes = (RestoreWrite(name, each) for name, file in files.items() for each in self._pieces(file, piece_bytes))
         if self._repository.objects.may_stall:  # only a link without an unanswered call can be kept alive
             for write in writes:
@@ -69,10 +73,14 @@ class Uploader:
             link.receive()
         link.call(Op.RESTORE_INSTALL, timeout_s=self._cluster.timeout_s + saved.size / INSTALL_BYTES_S_MIN)
 
-    def _pieces(self, file: SavedFile | None, size: int) -> Iterator[BackupPiece]:
+    def _dump(self, saved: SavedShard) -> Iterable[bytes]:
+        chunks = self._repository.read(saved.dump) if saved.dump is not None else ()
+        return saved.later.after(chunks) if isinstance(saved, ReplayedShard) else chunks
+
+    def _pieces(self, chunks: Iterable[bytes], size: int) -> Iterator[BackupPiece]:
         """The last piece, without which the node does not use the file, follows the check of its SHA-256."""
         crc32c = 0
-        for chunk in self._repository.read(file) if file is not None else ():
+        for chunk in chunks:
             self._transfer.count(len(chunk))
             crc32c = google_crc32c.extend(crc32c, chunk)
             for start in range(0, len(chunk), size):

@@ -15,14 +15,15 @@ import click
 from shardkv.cli.admin_options import parse_rate, plain, selected_address, size_text, with_admin
 from shardkv.cli.ending_signals import unwinding_on_signals
 from shardkv.cli.main import NOT_FOUND, UNAVAILABLE
-from shardkv.cli.options import confirm, json_option, show, yes_option
+from shardkv.cli.options import BYTES, confirm, json_option, printable, show, yes_option
 from shardkv.cli.progress import ProgressBar, cancel_slow_message, message_when_slow
 from shardkv.cli.terminal import escaped
+from shardkv.errors import InvalidArgument
 from shardkv.units import counted, table
 
 if TYPE_CHECKING:
     from shardkv.admin import Admin
-    from shardkv.backup import Backup, Progress, RestorePlan
+    from shardkv.backup import Backup, Period, Progress, Restored, RestorePlan
 
 FIRST_LINE_S, LINE_INTERVAL_S = 2.0, 10.0
 PROBLEMS_SHOWN = 20
@@ -49,6 +50,7 @@ class BackupProgress(ProgressBar):
         super().__init__("Starting", None, visible=has_bar and not quiet)
         self._quiet = quiet
         self.has_warned = False
+        self._is_behind: bool | None = None
         self._line_at = time.monotonic() + FIRST_LINE_S
 
     def __call__(self, progress: Progress) -> None:
@@ -56,6 +58,8 @@ class BackupProgress(ProgressBar):
         if progress.warning:
             self.has_warned = True
             self.print(f"Warning: {progress.warning}")
+        elif progress.phase == "following" and not progress.notice:
+            self._show_following(progress)
         elif self._quiet:
             pass
         elif progress.notice:
@@ -63,10 +67,29 @@ class BackupProgress(ProgressBar):
         else:
             self._show(progress)
 
+    def _show_following(self, progress: Progress) -> None:
+        """Print a moment only if it is the first, or follows a problem, and a problem only now and then."""
+        from shardkv.backup.times import format_time
+
+        if progress.problem:
+            if not self._is_behind or time.monotonic() >= self._line_at:
+                self._line_at = time.monotonic() + LINE_INTERVAL_S
+                self.print(f"Warning: no changes are being stored. Retrying: {progress.problem}")
+            self._is_behind = True
+            return
+        text = f"Stored the changes up to {format_time(progress.stored_ms)}."
+        self.update(0, text, description="Following", total=None)
+        if self._is_behind or (self._is_behind is None and not self._quiet):
+            self.print(text)
+        self._is_behind = False
+        show({"stored_ms": progress.stored_ms})
+
     def _show(self, progress: Progress) -> None:
         phase, done, total = progress.phase.capitalize(), progress.done, progress.total
         text = f"{done} of {total} shards" if phase == "Replicating" else f"{size_text(done)} of {size_text(total)}"
-        if not total:
+        if phase == "Comparing":
+            text = counted(done, "key")
+        elif not total:
             text = "the nodes flush and compact" if phase == "Preparing" else "waiting for the nodes"
         if not progress.problem:
             self.update(done, text, description=phase, total=total or None)
@@ -102,7 +125,7 @@ def _running(*, quiet: bool = False, when_slow: str = "") -> Iterator[BackupProg
 
 @click.group()
 def backup() -> None:
-    """Create, verify and restore backups. LOCATION is a directory or s3://BUCKET/PREFIX.
+    """Create, follow, verify and restore backups. LOCATION is a directory or s3://BUCKET/PREFIX.
 
     S3 needs the extra s3, and reads AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT_URL and
     AWS_CA_BUNDLE.
@@ -135,21 +158,55 @@ def create(admin: Admin, /, location: str, quiet: bool, **options: Any) -> None:
     show(plain(made), None if quiet else text)
 
 
+def seconds(text: str | float) -> float:
+    """Convert an option in seconds, or with units: 90, 10m, 1h30m."""
+    from shardkv.backup.times import read_seconds
+
+    with suppress(ValueError):
+        return read_seconds(str(text)) or float(text)
+    raise click.BadParameter("Write a number of seconds, or a duration such as 10m or 2d.")
+
+
+@backup.command(short_help="Store all changes, to restore any moment.")
+@location_argument
+@click.option("--every", type=seconds, default="10s", metavar="TIME", help="The time between two stored moments.")
+@click.option("--keep", type=seconds, default="1d", metavar="TIME", help="How long it may be down and still continue.")
+@click.option("--keyspace", "keyspaces", metavar="NAME", multiple=True, help="Only this keyspace. Can be repeated.")
+@rate_option
+@quiet_option
+@json_option("Print a JSON object for each stored moment.")
+@with_admin
+def follow(admin: Admin, /, location: str, keyspaces: tuple[str, ...], quiet: bool, **options: Any) -> None:
+    """Store all changes until it is stopped, so that `restore --at` can go back to any moment.
+
+    It takes a backup first, unless it can continue an earlier run. Keep running `create` and `prune` beside it.
+
+    \b
+    Example:
+      shardkv backup follow /mnt/backups
+    """
+    selected = (click.get_current_context().find_root().obj or {}).get("keyspace")
+    names = keyspaces or (None if selected is None else [selected])
+    with _running(quiet=quiet) as progress:
+        admin.follow_backup(location, keyspaces=names, on_progress=progress, **options)
+
+
 @backup.command("list")
 @location_argument
 @json_option()
 def list_command(location: str) -> int:
-    """List the backups, oldest first.
+    """List the backups, oldest first, and the times that `restore --at` can go back to.
 
     \b
     Example:
       shardkv backup list /mnt/backups
     """
-    from shardkv.backup import list_backups
+    from shardkv.backup import list_backups, list_periods
 
     with _running(when_slow="Reading the manifests ...") as progress:
         backups = list_backups(location, on_progress=progress)
-    show({"backups": plain(backups)}, _listing(backups, location))
+        periods = list_periods(location, on_progress=progress)
+    show({"backups": plain(backups), "periods": plain(periods)}, _listing(backups, location) + _periods(periods))
     return UNAVAILABLE if any(each.state == "unreadable" for each in backups) else 0
 
 
@@ -184,11 +241,15 @@ def verify(location: str, quiet: bool, **options: Any) -> int:
         lines.append(
             f"Run `shardkv backup {command}`: it copies such files again, as far as the cluster still has them."
         )
+    lines += [*result.damaged_changes, *result.unreadable_changes][:PROBLEMS_SHOWN]
+    if result.damaged_changes:
+        lines.append("Run `shardkv backup create`: the times after it can be restored again.")
     lines.append(f"Intact: {states.count('complete')} of {len(states)}.")
     show(plain(result), None if quiet and result.ok else "\n".join(lines))
     if result.ok:
         return 0
-    return UNAVAILABLE if "unreadable" in states and "damaged" not in states else NOT_FOUND
+    is_damaged = "damaged" in states or result.damaged_changes
+    return UNAVAILABLE if ("unreadable" in states or result.unreadable_changes) and not is_damaged else NOT_FOUND
 
 
 @backup.command(short_help="Delete old backups and unused files.")
@@ -200,7 +261,7 @@ def verify(location: str, quiet: bool, **options: Any) -> int:
 @quiet_option
 @json_option()
 def prune(location: str, quiet: bool, **options: Any) -> None:
-    """Delete old and incomplete backups, and the files that no remaining one uses.
+    """Delete old and incomplete backups, the files that no remaining one uses, and the changes before them.
 
     Deletes nothing if LOCATION does not look as it was left. Spares backups that are being restored or verified.
 
@@ -215,6 +276,7 @@ def prune(location: str, quiet: bool, **options: Any) -> None:
     verb = "Would delete" if options["dry_run"] else "Deleted"
     summary = f"{verb} {size_text(result.freed_bytes)}, leaving {counted(len(result.kept), 'backup')}."
     lines = [f"{verb} backup {id}." for id in result.removed]
+    lines += [f"{verb} {size_text(result.changes_bytes)} of earlier changes."] if result.changes_bytes else []
     lines += [f"Spared backup {id}, which is being read." for id in result.spared]
     show(plain(result), None if quiet else "\n".join([*lines, summary]))
 
@@ -222,6 +284,13 @@ def prune(location: str, quiet: bool, **options: Any) -> None:
 @backup.command(short_help="Restore a backup into a running cluster.")
 @location_argument
 @click.option("--id", help="The id or number of the backup. Default: the newest.")
+@click.option(
+    "--at", metavar="TIME", help="The last moment up to then that `follow` stored: 10m, 14:01, 2027-01-31T14:01Z."
+)
+@click.option(
+    "--prefix", type=BYTES, help="Put back only the keys that begin with this, and delete newer ones of them."
+)
+@click.option("--dry-run", is_flag=True, help="Only count the keys that would change.")
 @click.option("--keyspace", metavar="NAME", help="Restore only this keyspace.")
 @click.option("--as", "as_name", metavar="NAME", help="Restore it under this name.")
 @click.option("--replace", is_flag=True, help="Replace keyspaces that have data. That data is deleted.")
@@ -236,29 +305,37 @@ def prune(location: str, quiet: bool, **options: Any) -> None:
 def restore(admin: Admin, /, location: str, keyspace: str | None, yes: bool, quiet: bool, **options: Any) -> None:
     """Restore a backup into a running cluster of any size. If it is interrupted, run it again.
 
-    With --replace, it first names the cluster, the backup and the keyspaces, and asks on a terminal.
+    With --replace or --prefix, it first names the cluster, the backup and the keyspaces, and asks on a terminal.
 
     \b
     Example:
       shardkv backup restore /mnt/backups
       shardkv backup restore /mnt/backups --id 12 --keyspace shop --as shop-monday
+      shardkv backup restore /mnt/backups --at 10m --prefix user: --dry-run
     """
     if keyspace is None:
         keyspace = (click.get_current_context().find_root().obj or {}).get("keyspace")
+    read_as = ""
+    if options["at"] is not None:
+        from shardkv.backup.times import format_time, read_time
+
+        at_ms, shown = read_time(options["at"], time.time_ns() // 1_000_000)
+        read_as, options["at"] = f"Read --at {options['at']} as {shown}.", format_time(at_ms)
     with _running(quiet=quiet) as progress:
-        on_plan = functools.partial(_confirm, progress, yes=yes, quiet=quiet) if options["replace"] else None
-        result = admin.restore_backup(location, keyspace=keyspace, on_progress=progress, on_plan=on_plan, **options)
-    rows = [(each.name, str(each.shards), str(each.replicas), size_text(each.bytes)) for each in result.keyspaces]
-    lines = [
-        f"Restored backup {result.id} into the cluster at {selected_address()}.",
-        table(("keyspace", "shards", "replicas", "size"), rows),
-        *([f"Added users: {', '.join(result.users)}."] if result.users else []),
-    ]
+        asks = options["replace"] or options["prefix"] is not None
+        on_plan = functools.partial(_confirm, progress, read_as, yes=yes, quiet=quiet) if asks else None
+        try:
+            result = admin.restore_backup(location, keyspace=keyspace, on_progress=progress, on_plan=on_plan, **options)
+        except InvalidArgument:
+            if read_as:
+                progress.print(read_as)
+            raise
+    lines = [*filter(None, [read_as]), *_restored(result, options["prefix"], dry_run=options["dry_run"])]
     show(plain(result), None if quiet else "\n".join(lines))
     for remedy in result.remedies:
         click.echo(f"Warning: {remedy.text}", err=True)
     for each in result.keyspaces:
-        if each.replicas < each.saved_replicas and options["replicas"] is None:
+        if each.replicas < each.saved_replicas and options["replicas"] is None and each.differences is None:
             click.echo(
                 f"Warning: keyspace {each.name} had {each.saved_replicas} replicas, and now has {each.replicas}. With "
                 f"enough nodes, run `shardkv keyspace set {each.name} --replicas {each.saved_replicas}`.",
@@ -266,15 +343,42 @@ def restore(admin: Admin, /, location: str, keyspace: str | None, yes: bool, qui
             )
 
 
-def _confirm(progress: BackupProgress, plan: RestorePlan, *, yes: bool, quiet: bool) -> None:
+def _source(id: str, taken_ms: int, *, is_moment: bool) -> str:
+    from shardkv.backup.times import format_time
+
+    return f"the moment {format_time(taken_ms)}" if is_moment else f"backup {id}"
+
+
+def _restored(result: Restored, prefix: bytes | None, *, dry_run: bool) -> list[str]:
+    source = _source(result.id, result.taken_ms, is_moment=result.at_ms is not None)
+    keys = "" if prefix is None else f"the keys with the prefix {printable(prefix)} of "
+    first = f"{'Would restore' if dry_run else 'Restored'} {keys}{source} into the cluster at {selected_address()}."
+    if dry_run or prefix is not None:
+        counts = [
+            (each.name, *(f"{count:,}" for count in (found.added, found.changed, found.deleted, found.unchanged)))
+            for each in result.keyspaces
+            if (found := each.differences) is not None
+        ]
+        return [first, table(("keyspace", "added", "changed", "deleted", "unchanged"), counts)]
+    rows = [(each.name, str(each.shards), str(each.replicas), size_text(each.bytes)) for each in result.keyspaces]
+    users = [f"Added users: {', '.join(result.users)}."] if result.users else []
+    return [first, table(("keyspace", "shards", "replicas", "size"), rows), *users]
+
+
+def _confirm(progress: BackupProgress, read_as: str, plan: RestorePlan, *, yes: bool, quiet: bool) -> None:
     asks = not yes and sys.stdin.isatty() and sys.stderr.isatty()
     if quiet and not asks:
         return
     saved = plan.backup
     origin = "this cluster" if saved.cluster_id == plan.cluster_id else f"another cluster ({saved.cluster_id[:8]})"
+    source = _source(saved.id, saved.taken_ms, is_moment=bool(read_as))
+    effect = "deletes the current data of"
+    if plan.prefix is not None:
+        effect = f"overwrites or deletes the keys with the prefix {printable(plan.prefix)} in"
     lines = [
-        f"Restoring backup {saved.id} of {origin} into the cluster at {selected_address()} ({plan.cluster_id[:8]}).",
-        *([f"This deletes the current data of: {', '.join(plan.replaced)}."] if plan.replaced else []),
+        *([read_as] if read_as and asks else []),
+        f"Restoring {source} of {origin} into the cluster at {selected_address()} ({plan.cluster_id[:8]}).",
+        *([f"This {effect}: {', '.join(plan.replaced)}."] if plan.replaced else []),
         *([f"This creates: {', '.join(plan.created)}."] if plan.created else []),
     ]
     with progress.hidden(), suppress(BrokenPipeError):
@@ -285,8 +389,8 @@ def _confirm(progress: BackupProgress, plan: RestorePlan, *, yes: bool, quiet: b
 @location_argument
 @json_option()
 def unlock(location: str) -> None:
-    """Remove the lock that a killed `create` or `prune` left on S3, without waiting for it to expire. First make
-    sure that the command no longer runs.
+    """Remove the lock that a killed `create`, `prune` or `follow` left on S3, without waiting for it to expire. First
+    make sure that the command no longer runs.
 
     \b
     Example:
@@ -306,6 +410,22 @@ def _listing(backups: list[Backup], location: str) -> str:
     more = [f"... and {len(problems) - PROBLEMS_SHOWN} more."] if len(problems) > PROBLEMS_SHOWN else []
     header = ("backup", "state", "cluster", "keyspaces", "size", "new")
     return "\n".join([table(header, [*map(_row, backups)]), *problems[:PROBLEMS_SHOWN], *more])
+
+
+def _periods(periods: list[Period]) -> str:
+    from shardkv.backup.times import format_time
+
+    rows = [
+        (
+            *map(format_time, (each.from_ms, each.to_ms)),
+            each.cluster_id[:8],
+            str(len(each.keyspaces)),
+            size_text(each.bytes),
+        )
+        for each in periods
+    ]
+    header = ("from", "to", "cluster", "keyspaces", "changes")
+    return f"\nThese times can be restored with --at:\n{table(header, rows)}" if periods else ""
 
 
 def _row(each: Backup) -> tuple[str, ...]:

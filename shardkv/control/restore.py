@@ -46,6 +46,12 @@ from shardkv.wire.messages import MetaTxn
 
 AT_ONCE_MAX = 50
 """Shards or keyspaces in one request."""
+SCRATCH = " scratch"
+"""Ends the source of a keyspace that a restore only reads, and then drops. Backups omit it."""
+
+
+def is_scratch(source: str) -> bool:
+    return source.endswith(SCRATCH)
 
 
 def stagings(topology: Topology) -> Iterator[tuple[KeyspaceDocument, Restoring]]:
@@ -162,7 +168,9 @@ def swap(
             )
     if target is not None and target.restoring is not None:
         raise ShardUnavailable(f"Another restore is using keyspace {target.name!r}.")
-    if term and term == granted_term(topology):  # an earlier swap has skipped the terms of absent nodes
+    if is_scratch(restoring.source):  # it issues no versions, so it need not use up terms
+        term = term_min
+    elif term and term == granted_term(topology):  # an earlier swap has skipped the terms of absent nodes
         term = max(term_min, highest_term(topology, reported_terms(cluster)) + TERM_GAP_MIN)
     else:
         term = max(term_min, safe_term(cluster))

@@ -34,6 +34,7 @@ from shardkv.topology.documents import (
     SHARD_ID_COUNTER,
     ChangeKind,
     ControllerSettings,
+    FollowedDocument,
     JobDocument,
     JobKind,
     JobState,
@@ -258,6 +259,7 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     """For each process that has not loaded its changed TLS files: the reason."""
     refused_scripts: dict[str, int] = {}
     """For each router that has refused Lua scripts since its start: how many."""
+    followed: FollowedDocument | None = None
 
 
 Settings = ControllerSettings

@@ -47,9 +47,9 @@ from shardkv.control.status import (
 from shardkv.control.users import describe_users
 from shardkv.errors import InvalidArgument, MetadataUnavailable, ShardKVError, UnknownOperation
 from shardkv.metadata.access_states import AccessStates
-from shardkv.metadata.backups import backup_done, backup_view, restore_document
+from shardkv.metadata.backups import backup_done, backup_view, follow_done, restore_document
 from shardkv.metadata.meta_addresses import registered_metas, registered_version
-from shardkv.metadata.monitoring import last_backup, refused_scripts, script_warnings, slow_requests
+from shardkv.metadata.monitoring import last_backup, last_followed, refused_scripts, script_warnings, slow_requests
 from shardkv.metadata.report_poller import NodeReports
 from shardkv.metadata.store import steady_ms, wall_ms
 from shardkv.topology.documents import METAS, ROUTERS, USERS, NodeDocument
@@ -108,6 +108,7 @@ class AdminHandlers:
             "forget": partial(self._apply_once, self._forget),
             "backup_view": self._backup_view,
             "backup_done": partial(self._apply_once, partial(backup_done, self._view)),
+            "follow_done": partial(self._apply_once, partial(follow_done, self._view)),
             "restore_document": partial(self._change_users, partial(restore_document, self._view)),
         }
 
@@ -297,6 +298,7 @@ class AdminHandlers:
         status = msgspec.structs.replace(
             status, certificates=certificates, certificate_problems=problems, refused_scripts=refused
         )
+        status = msgspec.structs.replace(status, followed=last_followed(self._view))
         return {"status": msgspec.structs.replace(status, meta=[*metas.values()], last_backup=last_backup(self._view))}
 
     async def _check_processes(self) -> list[Process]:

@@ -14,12 +14,14 @@ from shardkv.metadata.store import StoreView
 from shardkv.topology.documents import (
     CLUSTER_KEY,
     CONTROLLER_SETTINGS,
+    FOLLOWED_KEY,
     KEYSPACES,
     LAST_BACKUP_KEY,
     NODES,
     SHARDS,
     USERS,
     WANTED,
+    FollowedDocument,
     LastBackupDocument,
     decode_document,
     encode_document,
@@ -46,6 +48,11 @@ def backup_done(view: StoreView, cluster: ClusterState, arguments: dict[str, Any
     if known is not None and new.taken_ms < known.taken_ms <= wall_ms:
         return MetaTxn([], []), {}
     return _put(view, LAST_BACKUP_KEY, encode_document(new)), {}
+
+
+def follow_done(view: StoreView, cluster: ClusterState, arguments: dict[str, Any], wall_ms: int) -> CommandResult:
+    """Record a moment that `backup follow` has stored, for monitoring."""
+    return _put(view, FOLLOWED_KEY, encode_document(parse_arguments(FollowedDocument, arguments))), {}
 
 
 def restore_document(view: StoreView, cluster: ClusterState, arguments: dict[str, Any], wall_ms: int) -> CommandResult:

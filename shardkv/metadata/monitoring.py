@@ -11,7 +11,7 @@ from shardkv.control.slow_nodes import slow_nodes
 from shardkv.errors import ShardKVError
 from shardkv.metadata.store import StoreView
 from shardkv.metrics import ProcessMetrics, SlowRequests
-from shardkv.topology.documents import LAST_BACKUP_KEY, LastBackupDocument
+from shardkv.topology.documents import FOLLOWED_KEY, LAST_BACKUP_KEY, FollowedDocument, LastBackupDocument
 from shardkv.topology.view import Topology
 from shardkv.transport.channel import Channel
 from shardkv.units import counted
@@ -77,3 +77,9 @@ def last_backup(view: StoreView) -> LastBackupDocument | None:
     """Return the record of the newest backup, if there is one."""
     entry = view.get(LAST_BACKUP_KEY)
     return msgspec.msgpack.decode(entry.value, type=LastBackupDocument) if entry is not None and entry.value else None
+
+
+def last_followed(view: StoreView) -> FollowedDocument | None:
+    """Return the last report of `backup follow`, if there is one."""
+    entry = view.get(FOLLOWED_KEY)
+    return msgspec.msgpack.decode(entry.value, type=FollowedDocument) if entry is not None and entry.value else None

@@ -181,3 +181,6 @@ def _add_cluster(out: _Families, snapshot: Snapshot, status: Status) -> None:
     if status.last_backup is not None:
         age_s = max(0, snapshot.at_ms - status.last_backup.taken_ms) / 1000
         out.add("last_backup_age_seconds", "Age of the data in the newest complete backup.", {}, age_s)
+    if status.followed is not None:
+        lag_s = max(0, snapshot.at_ms - status.followed.taken_ms - status.followed.every_ms) / 1000
+        out.add("backup_follow_lag_seconds", "Time since `backup follow` should have stored a moment.", {}, lag_s)

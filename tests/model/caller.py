@@ -98,7 +98,7 @@ class Caller:
         async def rows():
             return [row async for row in scan]
 
-        return self.wait(rows()) if isinstance(self.db, AsyncClient) else list(scan)
+        return self.wait(rows()) if hasattr(scan, "__aiter__") else list(scan)
 
     @contextlib.contextmanager
     def inside(self, block):

@@ -2,9 +2,11 @@
 
 import copy
 import time
+from contextlib import suppress
 
-from shardkv.errors import OutcomeUnknown
+from shardkv.errors import OutcomeUnknown, SnapshotLost
 from shardkv.topology.tokens import hash_token
+from shardkv.wire.checks import next_prefix
 from tests.model.operations import exists, get, get_versioned, operation, ttl
 
 UNRETRIED_S = 0.4
@@ -121,7 +123,9 @@ def delete_range__limited(c):
 
 @operation
 def snapshot(c):
-    with c.call("snapshot") as view:
+    """A fault may end the snapshot of a cluster."""
+    options = c.maybe(start=c.prefix, stop=next_prefix(c.prefix), prefix=c.prefix, keep=600) if c.partition else {}
+    with suppress(*() if c.calm else [SnapshotLost]), c.inside(c.call("snapshot", **options)) as view:
         earlier = copy.copy(c)
         earlier.db, earlier.rows = view, copy.deepcopy(c.rows)
         earlier.check_ttl = lambda key, seconds: None  # its clock stands still
@@ -129,4 +133,5 @@ def snapshot(c):
         delete_range(c)
         c.refill()
         for read in (get, get_versioned, exists, ttl, get_many, scan, get_range, count):
-            read(earlier)
+            if hasattr(view, read.__name__):
+                read(earlier)

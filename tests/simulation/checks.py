@@ -30,6 +30,15 @@ def at_the_end(cluster, clients):
     nothing_is_left(cluster)
 
 
+def stored_moments(following, clients, count):
+    """Requires a cluster that is ready."""
+    try:
+        following.drop_scratch()
+        following.check(clients, count)
+    except errors.ShardKVError as error:
+        scheduler.found(f"A moment that is listed cannot be restored: {error!r}")
+
+
 def replicas_are_equal(cluster, *, is_ready):
     for comparison in cluster.admin.verify():
         if comparison.state == "different":

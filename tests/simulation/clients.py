@@ -156,6 +156,10 @@ class Clients:
             started_at = scheduler.peek()
             self._saw_all(keyspace, list(db.scan()), started_at, self._marks)
 
+    def saw_copy(self, place, rows):
+        """Record all rows of a copy."""
+        self._saw_all(place, rows, scheduler.peek(), self._marks)
+
     def write_everything(self, keyspace):
         """Write each register and some new marks, with a new client."""
         with Client(ROUTERS, keyspace=keyspace, timeout=10) as db:

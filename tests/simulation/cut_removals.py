@@ -1,5 +1,9 @@
-"""The rules of cuts, T17 and T18, clause by clause: (scenario, finding, edits), as in removals.py."""
+"""The rules of cuts (T17, T18) and of `backup follow` (F1 to F4): (scenario, finding, edits), as in removals.py."""
 
+from shardkv.backup.follow import Follower
+from shardkv.backup.put_back import put_back
+from shardkv.backup.replay import Replay
+from shardkv.backup.series import StoredChanges
 from shardkv_node.claims.queue import ClaimQueue
 from shardkv_node.snapshots.cuts import HeldCut, HoldBudget
 from shardkv_router.snapshots import Snapshots
@@ -32,4 +36,32 @@ CUT_REMOVALS = {
         (HeldCut.release, "committer.replicated.", "set()."),
     ),
     "T19/cut": ("router_dies_during_a_cut", "blocks writes", (HeldCut.take, "(HOLD_S,", "(60,")),
+}
+
+LACKS, BETWEEN = "lacks a write", "transaction_comes_between_a_mark_and_its_changes"
+_BACKUP = "backup = create(self._cluster, self._location, full=False)"
+
+FOLLOW_REMOVALS = {
+    "F1/order": (
+        "writes_come_during_the_first_backup",
+        LACKS,
+        (Follower._start, _BACKUP, "pass"),
+        (Follower._start, "for name in", f"{_BACKUP}\n    for name in"),
+    ),
+    "F1/again": (
+        "keyspace_is_replaced_while_follow_is_down",
+        "was replaced",
+        (Follower._fits, "header.identities == series.identities and ", ""),
+        (Follower._resume, "cursor=cursor", "keep=self._how.keep_s"),
+    ),
+    "F2/cut": ("mark_comes_between_commit_and_finish", HALF, (ClaimQueue._rivals, _RIVALS, "self._writes")),
+    "F2/caught-up": (BETWEEN, LACKS, (Follower._catch_up, "not watch.is_caught_up", "False")),
+    "F3/mark": (BETWEEN, HALF, (Replay._add, " <= marked.at(token)", "")),
+    "F3/backup": (
+        "backup_is_taken_while_follow_is_down",
+        LACKS,
+        (StoredChanges._first_needed, "bisect_left(marks, 1, key=is_later)", "len(marks)"),
+    ),
+    "F4/deletes": ("prefix_is_put_back", "wrong keys", (put_back, "writes.delete(new[0])", "pass")),
+    "F4/prefix": ("prefix_is_put_back", "wrong keys", (put_back, "_rows(current, prefix)", '_rows(current, b"")')),
 }

@@ -44,6 +44,10 @@ class History:
         """Return what the operator did to many keys."""
         return [each for each, _ in self._events]
 
+    def add_moment(self, action, start, end):
+        """Record a copy that was made at a known time."""
+        self._events.append((Operation("", action, None, start, end, "follow"), lambda key: True))
+
     def add_number(self, keyspace, key, number, call):
         """Record a version or a fencing number. It must exceed those of earlier calls, unless the keyspace is new."""
         created = [each for each, _ in self._events if each.action == Action("put", keyspace)]

@@ -3,9 +3,11 @@
 from contextlib import contextmanager, nullcontext
 
 from shardkv import errors
+from shardkv.backup.times import format_time
 from tests.simulation import checks, scheduler
 from tests.simulation.clients import COUNTERS, OTHER, REGISTERS
-from tests.simulation.cluster import RESTART_S, SPARE
+from tests.simulation.cluster import SPARE
+from tests.simulation.following import FOLLOWED, PREFIXES, Following, place_of
 from tests.simulation.history import Action
 from tests.simulation.scheduler import note, rng
 
@@ -26,6 +28,7 @@ class Operations:
     def __init__(self, cluster):
         self._cluster, self._admin, self._history = cluster, cluster.admin, cluster.history
         self._backups = []
+        self.following = Following(cluster)
         self.last_restore = None
 
     def _node(self):
@@ -39,7 +42,7 @@ class Operations:
         return rng.choice([job.id for job in self._cluster.topology.jobs.values() if not job.ended_ms] or [1])
 
     @contextmanager
-    def _recorded(self, *actions):
+    def _recorded(self, *actions, covers=lambda key: True):
         """Add what the block does to the history. If it fails, that may still happen."""
         call, is_known = scheduler.peek(), False
         try:
@@ -47,7 +50,7 @@ class Operations:
             is_known = True
         finally:
             for action in actions:
-                self._history.add_event(action, call, is_known=is_known)
+                self._history.add_event(action, call, is_known=is_known, covers=covers)
 
     # Shards
 
@@ -173,23 +176,35 @@ class Operations:
             self._history.add_event(Action("copy", f"{backup.id}/{keyspace}", other=keyspace), call, is_known=True)
 
     @operation
-    def restore_backup(self, target=None, replicas=None):
-        if not self._backups:
+    def follow_backup(self):
+        """Between its runs, a backup may be taken, or a moment restored."""
+        following = self.following
+        following.run(rng.choice([0.5, 2]))
+        if (chance := rng.random()) < 0.25:
+            following.back_up(keep=rng.choice([1, 2]))
+        elif chance < 0.5 and (listed := following.listed()):
+            self.restore_backup(moment_ms=rng.choice(listed), prefix=rng.choice([None, rng.choice(PREFIXES)]))
+
+    @operation
+    def restore_backup(self, target=None, replicas=None, *, moment_ms=0, prefix=None):
+        if not self._backups and not moment_ms:
             self.create_backup()
             return
         target, replicas = target or rng.choice(["default", OTHER]), replicas or rng.choice([None, None, 1, 3])
-        self.last_restore = rng.choice(self._backups).id, target, replicas
+        if prefix is not None:
+            target, replicas = "default", None
+        self.last_restore = moment_ms or rng.choice(self._backups).id, target, replicas, prefix
         self.restore_again()
 
     def restore_again(self):
-        backup, target, replicas = self.last_restore
-        with self._recorded(Action("copy", target, other=f"{backup}/default")):
-            options = {"keyspace": "default", "as_name": target, "replace": True, "replicas": replicas}
-            restored = self._admin.restore_backup(LOCATION, backup, **options)
-            note(f"RESTORED {restored}")
-            for name in restored.unreached:  # as it advises; they start again like after any exit
-                self._cluster.kill(name)
-                scheduler.after(RESTART_S, self._cluster.start, name)
+        source, target, replicas, prefix = self.last_restore
+        options = {"keyspace": "default", "as_name": target, "replace": True, "replicas": replicas, "prefix": prefix}
+        if isinstance(source, int):
+            place, options = place_of(source), options | {"location": FOLLOWED, "at": format_time(source)}
+        else:
+            place, options = f"{source}/default", options | {"location": LOCATION, "id": source}
+        with self._recorded(Action("copy", target, other=place), covers=lambda key: key.startswith(prefix or b"")):
+            note(f"RESTORED {self._admin.restore_backup(**options)}")
 
     # Losses
 

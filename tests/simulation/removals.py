@@ -45,7 +45,7 @@ from shardkv_node.replication.replication import Replication
 from shardkv_node.runtime.resolver import ChangeResolver
 from shardkv_node.state_files import FenceFile
 from tests.simulation.commit_removals import COMMIT_REMOVALS
-from tests.simulation.cut_removals import CUT_REMOVALS
+from tests.simulation.cut_removals import CUT_REMOVALS, FOLLOW_REMOVALS
 from tests.simulation.watch_removals import WATCH_REMOVALS
 
 
@@ -316,7 +316,7 @@ REMOVALS = {
 """`a+b`: two rules that back each other up. `a/b`: a part of a rule. The last ones are from REPLICATION.md,
 placement and repair."""
 REMOVALS |= {name: Removal(*arguments) for name, arguments in COMMIT_REMOVALS.items()}
-REMOVALS |= {name: Removal(*arguments) for name, arguments in CUT_REMOVALS.items()}
+REMOVALS |= {name: Removal(*arguments) for name, arguments in (CUT_REMOVALS | FOLLOW_REMOVALS).items()}
 REMOVALS |= {name: Removal(*entry) for name, entry in WATCH_REMOVALS.items()}
 
 NOT_NOTICED = {"exact-epoch": "commit-confirmed", "complete-revision": "retired-ids"}

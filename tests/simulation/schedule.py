@@ -16,7 +16,16 @@ SIZES = [(3, 3), (3, 3), (4, 3), (4, 3), (2, 1), (3, 1), (3, 1), (5, 3), (5, 5)]
 """Nodes and replicas."""
 MAIN_OPERATIONS = [
     *["move_shard", "split_shard", "merge_shards"] * 2,
-    *["restore_backup", "rebuild", "set_replicas", "drop_keyspace", "remove_node", "add_node", "recover"],
+    *[
+        "restore_backup",
+        "follow_backup",
+        "rebuild",
+        "set_replicas",
+        "drop_keyspace",
+        "remove_node",
+        "add_node",
+        "recover",
+    ],
 ]
 DURATIONS_S = [0.1, 1, 2.5, 5, 10]
 

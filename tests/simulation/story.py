@@ -29,6 +29,7 @@ class Story:
         self.admin.change_settings(**{"away_ms": 5000, "backoff_most_ms": 3000, "stuck_ms": 20_000} | settings)
         self.clients = Clients(self.cluster, calls_s=calls_s)
         self.faults, self.operations = Faults(self.cluster), Operations(self.cluster)
+        self.moments_checked = 2
         self.watchers = None
 
     def check_watchers(self):
@@ -78,6 +79,7 @@ class Story:
         if self.cluster.is_wiped_out():
             note("NOTHING IS LEFT")
         elif Operator(self.cluster, self.operations).make_ready():
+            checks.stored_moments(self.operations.following, self.clients, self.moments_checked)
             checks.at_the_end(self.cluster, self.clients)
             if self.watchers:
                 self.watchers.finish()

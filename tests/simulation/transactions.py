@@ -29,6 +29,7 @@ class TransactionStory(Story):
     def __init__(self, shape, *, calls=CALLS, programs=3, tasks=2, rate_s=1.5, freezes=0.0, **options):
         super().__init__(shape, **options)
         self.bank = Bank(scheduler.peek, rng, calls=calls, think_s=rng.choice([0.003, 0.03]))
+        self.operations.following.on_rows.append(self.bank.saw_all)
         self._elsewhere = Bank(scheduler.peek, rng, calls=["blind_transfer", "move_slot"])
         """Leaves parts in the keyspace that is dropped and restored. Its history is not checked."""
         self._rate_s, self._freezes, self._trusts_clocks = rate_s, freezes, True
@@ -114,6 +115,7 @@ class TransactionStory(Story):
 
     def _read_last_backup(self):
         backups = [each for each in self.cluster.history.events() if each.action.other == "default"]
+        backups = [each for each in backups if "/" in each.action.place]
         for backup in backups[-1:]:
             options = {"keyspace": "default", "as_name": RESTORED, "replicas": 1}
             self.admin.restore_backup(LOCATION, backup.action.place.partition("/")[0], **options)

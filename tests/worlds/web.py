@@ -67,6 +67,11 @@ def web_world(directory, *options):
         yield world
 
 
+def record_followed(world, taken_ms):
+    with Admin(world.address) as admin:
+        admin._for_backup(0, None).change("follow_done", taken_ms=taken_ms, every_ms=10_000)
+
+
 def record_backup(world, taken_ms):
     put = MetaPut(LAST_BACKUP_KEY, encode_document(LastBackupDocument("nightly", taken_ms)))
     ask(world.address_of("meta"), Op.META_TXN, MetaTxn([], [put]), timeout_s=10)

@@ -52,6 +52,8 @@ backup:
   location: ""
   schedule: "0 3 * * *"
   keep: 14
+  # Also store all changes, so that any moment can be restored. A claim must then allow two pods: ReadWriteMany.
+  follow: false
   # Read all backups after each new one, so that the next one replaces damaged and archived files.
   verify: true
   # A job is stopped after this long. The next one continues with the files that have arrived.

@@ -1,12 +1,18 @@
-"""`python -m tests.shardkv.backup.make_golden DIRECTORY` writes the golden backups of a new format."""
+"""`python -m tests.shardkv.backup.make_golden DIRECTORY` writes the golden backups of a new format.
+
+For a directory named `changes-N`, it writes the golden changes.
+"""
 
 import json
 import sys
 import tempfile
 import time
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
-from tests.shardkv.backup.world import cluster, contents, fill
+from shardkv.backup.times import format_time
+from tests.shardkv.backup.world import Interrupted, cluster, contents, fill
 
 YEAR_2100 = 4_102_444_800
 
@@ -36,5 +42,46 @@ def main(location):
     location.with_suffix(".json").write_text(json.dumps(expected) + "\n")
 
 
+def with_changes(location):
+    """Two backups, four moments, and a split between them."""
+    expected = {}
+
+    def store_moment():
+        stored = []
+        with suppress(Interrupted):
+            admin.follow_backup(location, every=5, on_progress=partial(stop_at_moment, stored))
+        expected[format_time(stored[0])] = {name: as_json(contents(world, name)) for name in ("hashed", "ranged")}
+
+    def stop_at_moment(stored, progress):
+        if progress.stored_ms:
+            stored.append(progress.stored_ms)
+            raise Interrupted
+
+    with tempfile.TemporaryDirectory() as directory, cluster(Path(directory), 1) as world:
+        admin = world.admin
+        admin.drop_keyspace("default")
+        admin.create_keyspace("hashed", shards=2)
+        admin.create_keyspace("ranged", partition="range", shards=1)
+        with world.client(keyspace="hashed") as hashed, world.client(keyspace="ranged") as ranged:
+            hashed.put_many({"kept": "1", "deleted": "2", "counter": "3"})
+            ranged.put_many({"a": "1", "z": "2"})
+            store_moment()
+            hashed.delete("deleted"), hashed.incr("counter"), hashed.put(b"\xff\0", b"")
+            hashed.put("until-2100", "x", ttl=YEAR_2100 - time.time())
+            admin.wait_job(admin.split_shard(admin.shards("ranged")[0].id, at=b"m").id)
+            ranged.transact(lambda tx: (tx.add("a", 5), tx.add("z", -5)))
+            store_moment()
+            ranged.put("before the backup", "x")
+            admin.create_backup(location)
+            ranged.delete("a")
+            store_moment()
+            hashed.put("expired", "x", ttl=0.01), hashed.incr("counter"), time.sleep(0.1)
+            store_moment()
+    for lock in ("lock", "follow.lock"):
+        (location / lock).unlink()
+    location.with_suffix(".json").write_text(json.dumps(expected) + "\n")
+
+
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    target = Path(sys.argv[1])
+    (with_changes if target.name.startswith("changes") else main)(target)

@@ -13,6 +13,7 @@ from tests.worlds.cluster import SMALL_ENGINE, until
 from tests.worlds.wired_cluster import wired_cluster
 
 GOLDEN = Path(__file__).parent / "golden" / "format-1"
+GOLDEN_CHANGES = GOLDEN.with_name("changes-1")
 
 
 @contextlib.contextmanager

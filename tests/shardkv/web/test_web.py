@@ -20,7 +20,18 @@ from shardkv.web.exposition import DETAILS
 from tests.worlds.cluster import shardkv, until
 from tests.worlds.etcd_cluster import etcd_cluster
 from tests.worlds.ports import free_port
-from tests.worlds.web import Web, frozen, mostly_frozen, record_backup, repeating, samples, shards_of, total, web_world
+from tests.worlds.web import (
+    Web,
+    frozen,
+    mostly_frozen,
+    record_backup,
+    record_followed,
+    repeating,
+    samples,
+    shards_of,
+    total,
+    web_world,
+)
 
 ROOT = Path(__file__).parents[3]
 CONFIGS = ROOT / "configs" / "monitoring"
@@ -61,6 +72,11 @@ def test_the_age_of_the_last_backup(world):
     until(lambda: 7200 <= (world.web.total("last_backup_age_seconds") or 0) < 7300)
 
 
+def test_the_lag_of_follow(world):
+    record_followed(world, int((time.time() - 910) * 1000))
+    until(lambda: 900 <= (world.web.total("backup_follow_lag_seconds") or 0) < 1000)
+
+
 def test_it_only_reads_and_only_for_this_machine(world):
     web = world.web
     assert web.request("/", Host="localhost:9000")[0] == web.request("/", Host="[::1]:9000")[0] == 200
@@ -91,6 +107,7 @@ def test_the_manual_lists_exactly_the_metrics(world):
     section = (ROOT / "docs" / "monitoring.md").read_text().partition("### Metrics")[2].partition("\n## ")[0]
     listed = set(re.findall(r"`(\w+)`", "".join(re.findall(r"^\|[^|]+", section, re.M))))
     assert listed >= {name for name, _ in DETAILS.values()}
+    record_followed(world, 1)
     record_backup(world, 1)
     until(lambda: world.web.total("last_backup_age_seconds"))
     assert listed == set(re.findall(r"^# TYPE shardkv_(\w+)", world.web.get("/metrics"), re.M))
@@ -139,7 +156,7 @@ def prometheus(world, tmp_path):
 
 @needs_prometheus
 def test_prometheus_has_data_for_every_query_of_the_dashboard_and_the_alerts(world, prometheus):
-    record_backup(world, 1)
+    record_backup(world, 1), record_followed(world, 1)
     panels = json.loads((CONFIGS / "grafana-dashboard.json").read_text())["panels"]
     queries = [target["expr"] for panel in panels for target in panel.get("targets", ())]
     for rule in prometheus("rules")["groups"][0]["rules"]:

@@ -1,0 +1,36 @@
+{{- if .Values.backup.follow }}
+{{- $labels := include "shardkv.labels" (list . "follow") }}
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: {{ .Release.Name }}-follow, labels: {{ $labels }}}
+spec:
+  # Only one may hold the lock of the location.
+  replicas: 1
+  strategy: {type: Recreate}
+  selector: {matchLabels: {{ $labels }}}
+  template:
+    metadata: {labels: {{ $labels }}}
+    spec:
+      {{- with .Values.backup.serviceAccountName }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
+      {{- include "shardkv.pod" . | nindent 6 }}
+        {{- with .Values.backup.claimName }}
+        - {name: backups, persistentVolumeClaim: {claimName: {{ quote . }}}}
+        {{- end }}
+      containers:
+        - name: follow
+          command: [shardkv, backup, follow, {{ required "`backup.follow` needs `backup.location`." .Values.backup.location | quote }}]
+          env:
+            {{- include "shardkv.ownerVariables" . | nindent 12 }}
+          {{- with .Values.backup.envSecretName }}
+          envFrom:
+            - secretRef: {name: {{ quote . }}}
+          {{- end }}
+          resources:
+            requests: {cpu: 50m, memory: 128Mi}
+          {{- include "shardkv.container" . | nindent 10 }}
+            {{- if .Values.backup.claimName }}
+            - {name: backups, mountPath: /backups}
+            {{- end }}
+{{- end }}

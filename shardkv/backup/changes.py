@@ -1,0 +1,192 @@
+"""The format of stored changes, number 1. `backup follow` adds these objects to a location; 0.2.0 ignores them.
+
+    follow.lock                             taken by `follow`
+    changes/<id>/<number>                   some changes
+    changes/<id>/<number>-<from>-<until>    some changes, and a mark
+    <either>.damaged                        empty; the object did not match its checksums
+
+A *series* has all changes of some keyspaces since before backup <id> was taken, in objects that are numbered from 1. A
+*mark* is a moment that can be restored: the last version of each shard under one cut. <from> is its time, and it
+stands for the times up to <until>; both are in milliseconds since 1970.
+
+    object  = "shardkv-changes " format " " sha256 "\\n" header "\\n" frames
+    header  = `Header` as JSON, with bytes in base64; sha256 is its hash, in hex
+    frames  = { length frame }              length: of the frame, 4 bytes, big-endian
+    frame   = msgpack [keyspace, [change ...]], compressed with Zstandard
+    change  = [version, key, expiry_ms, value]      value nil: a delete; expiry_ms 0: never
+
+The changes of a key are in the order of their versions. An object with a mark and those before it have all changes up
+to that mark. They may have later ones too. So the state at a mark is any backup that was taken during the series
+and before the mark, plus the changes whose versions are above the backup's and at most the mark's.
+
+tests/shardkv/backup/golden has an example. Readers ignore unknown fields; any other change needs a new format number.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import re
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
+from typing import Annotated, Any, NamedTuple
+
+import msgspec
+import zstandard
+
+from shardkv.backup.format import ID, Damage, SavedKeyspace
+from shardkv.errors import UnsupportedFormat
+from shardkv.limits import MIB
+from shardkv.topology.documents import Partition, TopologyBound
+
+FORMAT = 1
+CHANGES = "changes"
+FOLLOW_LOCK = "follow.lock"
+NAME = re.compile(
+    rf"changes/{ID}/(?P<number>[0-9]{{1,18}})(?:-(?P<from>[0-9]{{1,14}})-(?P<until>[0-9]{{1,14}}))?"
+    r"(?:\.part|\.damaged)?"
+)
+LENGTH_BYTES = 4
+HEADER_BYTES_MAX = 64 * MIB
+FRAME_BYTES_MAX = 1024 * MIB
+"""Packed or not. A frame has about a megabyte, or a single larger change."""
+OBJECT_BYTES_MAX = 2 * FRAME_BYTES_MAX
+_FIRST_LINE = re.compile(rb"shardkv-changes ([1-9][0-9]{0,5}) ([0-9a-f]{64})\n")
+_UNDECODABLE = (msgspec.MsgspecError, zstandard.ZstdError, ValueError, RecursionError)
+
+_Natural = Annotated[int, msgspec.Meta(ge=0)]
+Change = tuple[_Natural, bytes, _Natural, bytes | None]
+Identity = tuple[int, int]
+"""Of a keyspace: the id of its first shard, and the highest `term_min`, which rises with a restore or a loss."""
+_decode_frame = msgspec.msgpack.Decoder(tuple[str, list[Change]]).decode
+
+
+class Stored(NamedTuple):
+    """An object of changes, as far as a listing shows it."""
+
+    series: str
+    number: int
+    taken_ms: int = 0
+    """0: it has no mark."""
+    until_ms: int = 0
+
+    @property
+    def name(self) -> str:
+        times = f"-{self.taken_ms}-{self.until_ms}" if self.taken_ms else ""
+        return f"{CHANGES}/{self.series}/{self.number:09d}{times}"
+
+
+class Versions(msgspec.Struct, frozen=True):
+    """The last version of each shard of a keyspace at some moment. The versions of a key only rise."""
+
+    partition: Partition
+    starts: list[TopologyBound]
+    last: list[int]
+
+    def __post_init__(self) -> None:
+        lowest = 0 if self.partition == "hash" else b""
+        if self.starts[:1] != [lowest] or len(self.last) != len(self.starts) or len({*map(type, self.starts)}) > 1:
+            raise ValueError("The shards of a mark do not cover their keyspace")
+
+    def at(self, token: Any) -> int:
+        return self.last[bisect_right(self.starts, token) - 1]
+
+    def includes(self, other: Versions) -> bool:
+        """Return whether this moment has every write that the other one has."""
+        tokens = [*self.starts, *other.starts]
+        return self.partition == other.partition and all(self.at(token) >= other.at(token) for token in tokens)
+
+    @classmethod
+    def of_backup(cls, saved: SavedKeyspace) -> Versions:
+        starts = [shard.start for shard in saved.shards]
+        return cls(saved.partition, starts, [shard.last_version for shard in saved.shards])
+
+
+class Mark(msgspec.Struct, frozen=True):
+    backup: Annotated[str, msgspec.Meta(pattern=rf"\A{ID}\Z")]
+    """The newest backup that was complete before the cut."""
+    first: int
+    """The number of the first object that was written after the cut. Earlier ones have no change beyond this mark."""
+    term: int
+    """As in a manifest."""
+    keyspaces: dict[str, Versions]
+
+
+class Header(msgspec.Struct, frozen=True):
+    name: str
+    previous: str
+    """The name of the object before it; empty for the first."""
+    cluster_id: str
+    keep_ms: int
+    identities: dict[str, Identity]
+    cursors: dict[str, str]
+    """For each keyspace, where its watch continues after this object."""
+    mark: Mark | None
+    sha256: str = ""
+    """Of the frames."""
+
+
+def encode_frame(data: bytes) -> bytes:
+    """Compress a frame, of changes or of a dump, and put its length in front."""
+    frame = zstandard.compress(data, 1)
+    return len(frame).to_bytes(LENGTH_BYTES, "big") + frame
+
+
+def encode_object(header: Header, frames: list[bytes]) -> list[bytes]:
+    body = b"".join(frames)
+    line = msgspec.json.encode(msgspec.structs.replace(header, sha256=hashlib.sha256(body).hexdigest()))
+    return [f"shardkv-changes {FORMAT} {hashlib.sha256(line).hexdigest()}\n".encode() + line + b"\n", body]
+
+
+def decode_header(chunks: Iterator[bytes], name: str, location: str) -> tuple[Header, bytes]:
+    """Read a header. Also return what was read after it. Raises Damage, UnsupportedFormat."""
+    where, data = f"{location}/{name}", bytearray()
+    while data.count(b"\n") < 2 and len(data) < HEADER_BYTES_MAX and (chunk := next(chunks, None)) is not None:
+        data += chunk
+    first = _FIRST_LINE.match(data)
+    if first is None:
+        raise Damage(f"{where} is damaged: its first line is not that of stored changes.")
+    if int(first[1]) > FORMAT:
+        raise UnsupportedFormat(
+            f"{where} has format {int(first[1])}, but this version reads only up to {FORMAT}.", hint="Upgrade shardkv."
+        )
+    line, end, rest = data[first.end() :].partition(b"\n")
+    if not end or hashlib.sha256(line).hexdigest().encode() != first[2]:
+        raise Damage(f"{where} is damaged: its header does not match its checksum.")
+    try:
+        header = msgspec.json.decode(line, type=Header)
+    except _UNDECODABLE as error:
+        raise Damage(f"{where} is invalid: {error}.") from None
+    if header.name != name or (header.mark is None) != (name.rpartition("/")[2].isdigit()):
+        raise Damage(f"{where} was written as {header.name!r}.")
+    if header.mark is not None and header.mark.keyspaces.keys() != header.cursors.keys():
+        raise Damage(f"{where} is invalid: its mark is of other keyspaces than its cursors.")
+    return header, bytes(rest)
+
+
+def decode_object(
+    chunks: Iterator[bytes], name: str, location: str
+) -> tuple[Header, Iterable[tuple[str, list[Change]]]]:
+    """Check a whole object, and return its header and its frames. Both raise Damage."""
+    header, start = decode_header(chunks, name, location)
+    body = io.BytesIO()
+    body.write(start)
+    for chunk in chunks:
+        if body.write(chunk) and body.tell() > OBJECT_BYTES_MAX:
+            break
+    if hashlib.sha256(body.getbuffer()).hexdigest() != header.sha256:
+        raise Damage(f"{location}/{name} is damaged: it does not match its checksum.")
+    body.seek(0)
+    return header, _frames(body, f"{location}/{name}")
+
+
+def _frames(body: io.BytesIO, where: str) -> Iterator[tuple[str, list[Change]]]:
+    while length := body.read(LENGTH_BYTES):
+        frame = body.read(int.from_bytes(length, "big"))
+        try:
+            if not 0 <= zstandard.frame_content_size(frame) <= FRAME_BYTES_MAX:
+                raise ValueError("a frame claims more bytes than any has")
+            found = _decode_frame(zstandard.decompress(frame))
+        except _UNDECODABLE as error:
+            raise Damage(f"{where} is invalid: {error}.") from None
+        yield found

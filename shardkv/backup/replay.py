@@ -1,0 +1,174 @@
+"""Turns a backup and the changes after it into a backup of a later moment (F3), which is then restored like any other.
+
+The changes of each shard become further slices of its dump. They wait in a temporary file, because they are stored in
+the order of time, and uploaded shard by shard.
+"""
+
+from __future__ import annotations
+
+import struct
+import tempfile
+import threading
+from bisect import bisect_right
+from collections.abc import Collection, Iterable, Iterator
+from typing import Any
+
+import msgspec
+import zstandard
+from msgspec.structs import replace
+
+from shardkv.backup.changes import LENGTH_BYTES, Change, Versions, encode_frame
+from shardkv.backup.format import Damage, Manifest, SavedKeyspace, SavedShard
+from shardkv.backup.results import OnProgress, Progress
+from shardkv.backup.series import Moment, StoredChanges
+from shardkv.errors import StorageError
+from shardkv.limits import KIB, MIB
+from shardkv.topology.tokens import TOKEN_OF
+from shardkv.wire.frames import encode
+
+SLICE_BYTES = 256 * KIB
+BUFFERED_BYTES_MAX = 16 * MIB
+ROW_OVERHEAD_BYTES = 128
+PUT, DELETE, PUT_EXPIRING = 1, 2, 4
+"""The kinds of rows in a dump."""
+
+
+class Spool:
+    """A temporary file of compressed pieces. Threads may read it at once."""
+
+    def __init__(self) -> None:
+        self._file = tempfile.SpooledTemporaryFile(MIB)  # noqa: SIM115 - see `close`
+        self._lock = threading.Lock()
+
+    def add(self, data: bytes) -> tuple[int, int]:
+        """Return the offset and size of the new piece."""
+        try:
+            return self._file.seek(0, 2), self._file.write(zstandard.compress(data, 1))
+        except OSError as error:
+            raise StorageError(
+                f"Cannot keep the changes in {tempfile.gettempdir()}: {error.strerror}.",
+                hint="Set TMPDIR to a directory with more room.",
+            ) from error
+
+    def read(self, offset: int, size: int) -> bytes:
+        with self._lock:
+            self._file.seek(offset)
+            data = self._file.read(size)
+        return zstandard.decompress(data)
+
+    def close(self) -> None:
+        self._file.close()
+
+
+class LaterRows:
+    """The rows that one shard gets on top of its dump."""
+
+    def __init__(self, spool: Spool, after_version: int) -> None:
+        self.after_version = after_version
+        self.buffered: dict[bytes, Change] = {}
+        self.buffered_bytes = 0
+        self._spool = spool
+        self._pieces: list[tuple[int, int]] = []
+
+    @property
+    def size(self) -> int:
+        return sum(size for _, size in self._pieces)
+
+    def flush(self) -> None:
+        if self.buffered:
+            versions, keys, expiries, values = zip(*map(self.buffered.__getitem__, sorted(self.buffered)), strict=True)
+            kinds = [DELETE if v is None else PUT_EXPIRING if e else PUT for e, v in zip(expiries, values, strict=True)]
+            numbers = struct.Struct(f"<{len(keys)}Q").pack
+            columns = keys, bytes(kinds), numbers(*versions), numbers(*expiries), [value or b"" for value in values]
+            self._pieces.append(self._spool.add(encode(columns)))
+            self.buffered, self.buffered_bytes = {}, 0
+
+    def after(self, dump: Iterable[bytes]) -> Iterator[bytes]:
+        """Yield the chunks of a dump, and then these rows as its next slices."""
+        slices, skipped, length = 0, 0, b""
+        for chunk in dump:
+            at = skipped
+            while at < len(chunk):
+                length += (part := chunk[at : at + LENGTH_BYTES - len(length)])
+                at += len(part)
+                if len(length) == LENGTH_BYTES:
+                    slices, at, length = slices + 1, at + int.from_bytes(length, "big"), b""
+            skipped = at - len(chunk)
+            yield chunk
+        for index, piece in enumerate(self._pieces, slices):
+            yield encode_frame(encode((index, False, msgspec.Raw(self._spool.read(*piece)))))
+
+
+class ReplayedShard(SavedShard, frozen=True):
+    later: LaterRows
+
+    @property
+    def size(self) -> int:
+        return super().size + self.later.size
+
+
+class Replay:
+    """`manifest` describes the moment. Its shards have their later rows once `load` has returned."""
+
+    def __init__(self, changes: StoredChanges, moment: Moment, spool: Spool) -> None:
+        self._changes = changes
+        self._moment = moment
+        self._rows: dict[str, list[LaterRows]] = {}
+        backup, mark = moment.manifest, moment.mark
+        keyspaces = [
+            self._replayed(each, mark.keyspaces[each.name], spool)
+            for each in backup.keyspaces
+            if each.name in mark.keyspaces
+        ]
+        self.manifest: Manifest = replace(
+            backup, taken_ms=moment.taken_ms, term=max(backup.term, mark.term), keyspaces=keyspaces
+        )
+
+    def _replayed(self, saved: SavedKeyspace, marked: Versions, spool: Spool) -> SavedKeyspace:
+        rows = self._rows[saved.name] = [LaterRows(spool, shard.last_version) for shard in saved.shards]
+        last_version = max(marked.last)
+        shards: list[SavedShard] = [
+            ReplayedShard(shard.start, shard.stop, shard.layout_up_to(last_version), shard.tables, shard.dump, later)
+            for shard, later in zip(saved.shards, rows, strict=True)
+        ]
+        return replace(saved, shards=shards)
+
+    def load(self, keyspaces: Collection[str], prefix: bytes, on_progress: OnProgress) -> None:
+        """Read the changes of these keyspaces, as far as their keys have this prefix. Raises StorageError."""
+        saved = {each.name: each for each in self.manifest.keyspaces if each.name in keyspaces}
+        objects, sizes = self._moment.objects, self._changes.sizes
+        all_rows = [rows for name in saved for rows in self._rows[name]]
+        done, total, previous = 0, sum(map(sizes.__getitem__, objects)), None
+        for stored in objects:
+            on_progress(Progress("replaying", done, total))
+            header, frames = self._changes.read(stored)
+            if previous not in (None, header.previous):
+                raise Damage(f"{stored.name} does not continue {previous}, but {header.previous!r}.")
+            for name, changes in frames:
+                if name in saved:
+                    self._add(saved[name], changes, prefix)
+                if sum(rows.buffered_bytes for rows in all_rows) > BUFFERED_BYTES_MAX:
+                    _flush(all_rows)
+            done, previous = done + sizes[stored], stored.name
+        _flush(all_rows)
+
+    def _add(self, saved: SavedKeyspace, changes: list[Change], prefix: bytes) -> None:
+        marked, all_rows, token_of = (
+            self._moment.mark.keyspaces[saved.name],
+            self._rows[saved.name],
+            TOKEN_OF[saved.partition],
+        )
+        starts: list[Any] = [shard.start for shard in saved.shards]
+        for change in changes:
+            version, key, _, value = change
+            rows = all_rows[bisect_right(starts, token := token_of(key)) - 1]
+            if rows.after_version < version <= marked.at(token) and key.startswith(prefix):
+                rows.buffered[key] = change
+                rows.buffered_bytes += len(key) + len(value or b"") + ROW_OVERHEAD_BYTES
+                if rows.buffered_bytes > SLICE_BYTES:
+                    rows.flush()
+
+
+def _flush(all_rows: list[LaterRows]) -> None:
+    for rows in all_rows:
+        rows.flush()

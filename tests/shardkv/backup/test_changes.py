@@ -1,0 +1,155 @@
+"""List, verify and prune of stored changes, on the golden ones: two backups, and two moments after each."""
+
+import random
+import shutil
+from contextlib import suppress
+
+import pytest
+from msgspec.structs import replace
+
+from shardkv.backup import list_periods, prune_backups, verify_backups
+from shardkv.backup.changes import Stored, decode_object, encode_frame, encode_object
+from shardkv.backup.format import Damage
+from shardkv.backup.objects import Directory
+from shardkv.backup.replay import LaterRows, Replay, Spool
+from shardkv.backup.repository import Repository
+from shardkv.backup.series import StoredChanges
+from shardkv.backup.transfer import ignore
+from shardkv.cli.main import main
+from shardkv.errors import StorageError, UnsupportedFormat
+from shardkv_node.backup.dump_file import read_slices
+from shardkv_node.engine.files.vfs import OsVfs
+from tests.shardkv.backup.test_repository import files, flip
+from tests.shardkv.backup.world import GOLDEN_CHANGES, Interrupted
+
+
+@pytest.fixture
+def location(tmp_path):
+    return shutil.copytree(GOLDEN_CHANGES, tmp_path / "golden")
+
+
+def objects(location):
+    return sorted(location.glob("changes/*/*[0-9]"))
+
+
+def moments(location):
+    """Return the moments that can be restored, after loading each."""
+    changes, repository, found = StoredChanges(Directory(str(location))), Repository(Directory(str(location))), []
+    for stretch in changes.stretches(repository, []):
+        for mark in stretch.marks:
+            found.append(changes.moment(repository, stretch, mark.taken_ms))
+            Replay(changes, found[-1], Spool()).load(["hashed", "ranged"], b"", ignore)
+    assert sum(period.moments for period in list_periods(location)) == len(found)
+    return [(moment.objects[-1].number, int(moment.manifest.id[:6]), moment.objects[0].number) for moment in found]
+
+
+def test_a_moment_starts_from_the_last_backup_before_it(location):
+    assert moments(location) == [(2, 1, 2), (3, 1, 2), (4, 2, 3), (5, 2, 3)]
+    flip(min(location.glob("backups/000002-*/manifest")))
+    assert moments(location)[2:] == [(4, 1, 2), (5, 1, 2)]
+
+
+def test_prune_deletes_the_changes_before_its_oldest_backup(location):
+    assert prune_backups(location).changes_bytes == 0
+    before, plan = files(location), prune_backups(location, keep=1, dry_run=True)
+    assert files(location) == before
+    assert prune_backups(location, keep=1) == plan
+    assert (len(objects(location)), moments(location)) == (3, [(4, 2, 3), (5, 2, 3)])
+    assert verify_backups(location).ok
+    prune_backups(location, ids="2")
+    assert not objects(location)
+
+
+def test_changes_are_not_deleted_because_their_backups_are_missing(location):
+    for name in ("backups", "records", "tables"):
+        shutil.rmtree(location / name, ignore_errors=True)
+    shutil.copytree(GOLDEN_CHANGES.with_name("format-1"), location, dirs_exist_ok=True)
+    prune_backups(location, keep=1, force=True)
+    assert len(objects(location)) == 5
+
+
+@pytest.mark.parametrize("deletes", range(4))
+def test_an_interrupted_prune_leaves_only_moments_that_can_be_restored(location, monkeypatch, deletes):
+    def delete(self, names, left=iter(range(deletes)), real=Directory.delete):  # noqa: B008
+        for name in names:
+            if next(left, None) is None:
+                raise Interrupted
+            real(self, [name])
+
+    monkeypatch.setattr(Directory, "delete", delete)
+    with pytest.raises(Interrupted):
+        prune_backups(location, keep=1)
+    assert moments(location)[-2:] == [(4, 2, 3), (5, 2, 3)]
+
+
+@pytest.mark.parametrize("harm", ["header", "frames", "shortened", "removed"])
+def test_lost_changes_are_reported_and_their_times_are_not_offered(location, harm, capsys):
+    path = objects(location)[3]
+    data = path.read_bytes()
+    damaged = {"header": data.replace(b"term", b"terM"), "frames": data[:-1] + b"?", "shortened": data[:-1]}
+    path.unlink() if harm == "removed" else path.write_bytes(damaged[harm])
+    assert main(["backup", "verify", str(location)]) == 1
+    assert "changes/000001-" in capsys.readouterr().out
+    assert not verify_backups(location, quick=True).ok
+    assert [moment[0] for moment in moments(location)] == [2, 3]
+    path.write_bytes(data)
+    assert verify_backups(location).ok
+    assert len(moments(location)) == 4
+
+
+def test_a_time_in_which_it_did_not_run_is_a_gap(location):
+    changes = StoredChanges(Directory(str(location)))
+    last = max(changes.sizes)
+    for taken_ms, periods in ((last.until_ms, [5]), (last.until_ms + 1, [4, 1])):
+        later = Stored(last.series, last.number + 1, taken_ms, taken_ms + 1)
+        header = replace(changes.header(last), name=later.name, previous=last.name)
+        (location / later.name).write_bytes(b"".join(encode_object(header, [])))
+        assert [period.moments for period in list_periods(location)] == periods
+        (location / later.name).unlink()
+
+
+def test_a_write_that_arrives_after_its_retry_is_ignored(location):
+    changes = StoredChanges(Directory(str(location)))
+    real = sorted(changes.sizes)[2]
+    for shift in (-1, 1):
+        twin = real._replace(taken_ms=real.taken_ms + shift)
+        header = replace(changes.header(real), name=twin.name)
+        (location / twin.name).write_bytes(b"".join(encode_object(header, [encode_frame(b"invalid")])))
+    assert len(moments(location)) == 4
+
+
+def test_any_object_is_decoded_or_refused(location):
+    rng, changes = random.Random(0), StoredChanges(Directory(str(location)))
+    stored = sorted(changes.sizes)[2]
+    header, (_, body) = changes.header(stored), (location / stored.name).read_bytes().split(b"\n", 2)[1:]
+    refused = 0
+    for _ in range(300):  # with right checksums
+        mutated = bytearray(body)
+        mutated[rng.randrange(len(body))] = rng.randrange(256)
+        try:
+            list(decode_object(iter(encode_object(header, [bytes(mutated)])), stored.name, "")[1])
+        except Damage:
+            refused += 1
+        with suppress(StorageError):
+            decode_object(iter([b"".join(encode_object(header, []))[: rng.randrange(500)]]), stored.name, "")
+            pytest.fail("A shortened header was accepted.")
+    assert refused > 50
+    with pytest.raises(UnsupportedFormat, match="format 2"):
+        decode_object(iter([b"shardkv-changes 2 " + b"0" * 64 + b"\n{}\n"]), stored.name, "")
+    with pytest.raises(Damage, match="was written as"):
+        decode_object(iter(encode_object(header, [])), stored._replace(number=9).name, "")
+
+
+@pytest.mark.parametrize("size", [1, 3, 5, 1000])
+def test_later_rows_continue_a_dump_however_it_is_read(tmp_path, size):
+    dump = b""
+    for number in range(3):
+        later = LaterRows(Spool(), 0)
+        later.buffered = {b"b": (number, b"b", 7, b"x"), b"a": (9, b"a", 0, None)}
+        later.flush()
+        dump = b"".join(later.after(dump[at : at + size] for at in range(0, len(dump), size)))
+    (tmp_path / "dump").write_bytes(dump)
+    slices = list(read_slices(OsVfs(), str(tmp_path / "dump"), 1000))
+    assert [(each.index, each.rows.keys, each.rows.version(1), each.rows.expiry(1)) for each in slices] == [
+        (number, [b"a", b"b"], number, 7) for number in range(3)
+    ]

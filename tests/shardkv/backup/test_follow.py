@@ -1,0 +1,267 @@
+"""`backup follow`, and restores of a moment or a prefix, on real processes. The simulation adds the faults."""
+
+import itertools
+import json
+import os
+import queue
+import signal
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import pytest
+
+from shardkv.backup import Differences, list_periods, prune_backups, unlock_backups, verify_backups
+from shardkv.backup.repository import open_objects
+from shardkv.backup.series import StoredChanges
+from shardkv.backup.times import format_time
+from shardkv.cli.main import main
+from shardkv.errors import InvalidArgument, StorageError, StoreLocked, UnknownKeyspace
+from shardkv.limits import MIB
+from tests.shardkv.backup.make_golden import YEAR_2100, as_json
+from tests.shardkv.backup.world import GOLDEN_CHANGES, contents, fill, states, wait_only
+from tests.shardkv.client.test_snapshots import ACCOUNTS, transfers
+from tests.worlds.cluster import shardkv, until
+from tests.worlds.releases import release
+
+
+@contextmanager
+def following(world, location, **options):
+    """Yield a function that returns the time of a moment stored after its call. Its `reports` has all others."""
+    moments, stop = queue.SimpleQueue(), threading.Event()
+
+    def report(progress):
+        moments.put(progress.stored_ms) if progress.stored_ms else moment.reports.append(progress)
+
+    def moment():
+        now_ms, stored_ms = time.time() * 1000, 0
+        while stored_ms <= now_ms + 100:  # a cut may start before the call, and be timed after it
+            until(lambda: not moments.empty() or (running.done() and running.result()), timeout_s=60)
+            stored_ms = moments.get()
+        return format_time(stored_ms)
+
+    moment.reports = []
+    with ThreadPoolExecutor(1) as thread:
+        options = {"every": 0.2, "stop": stop, "on_progress": report} | options
+        running = thread.submit(world.admin.follow_backup, location, **options)
+        try:
+            moment()
+            yield moment
+        finally:
+            stop.set()
+            running.result()
+
+
+def marks(location):
+    return [format_time(each.taken_ms) for each in sorted(StoredChanges(open_objects(location)).sizes) if each.taken_ms]
+
+
+def restored(world, location, at, keyspace="default"):
+    result = world.admin.restore_backup(location, at=at, keyspace=keyspace, as_name="copy", replace=True)
+    assert format_time(result.taken_ms) == at
+    return contents(world, "copy")
+
+
+def test_the_golden_changes_are_restored_exactly(world):
+    for at, keyspaces in json.loads(GOLDEN_CHANGES.with_suffix(".json").read_text()).items():
+        world.admin.restore_backup(GOLDEN_CHANGES, at=at, replace=True, replicas=1)
+        assert {name: as_json(contents(world, name)) for name in keyspaces} == keyspaces
+    with world.client(keyspace="hashed") as db:
+        assert time.time() + db.ttl("until-2100") == pytest.approx(YEAR_2100, abs=30)
+
+
+def test_a_prefix_is_put_back_as_of_a_moment(world, tmp_path, capsys):
+    def command(*arguments):
+        assert main(["backup", *arguments, str(tmp_path), *router * (arguments[0] == "restore")]) == 0
+        return capsys.readouterr().out
+
+    router = ["--router", world.addresses[0]]
+    with world.client(timeout=60) as db:
+        db.put_many({"user:same": "1", "user:gone": "2", "other": "old"})
+        with following(world, tmp_path) as moment:
+            db.put_many({"user:changed": "3", "user:ttl": "4"}, ttl=10_000)
+            at, before = moment(), contents(world, "default")
+            db.delete("user:gone"), db.persist("user:ttl")
+            db.put_many({"user:changed": "oops", "user:new": "5", "other": "new"})
+            spoiled, term = contents(world, "default"), db.put("other", "newer") >> 40
+            shown = command("restore", "--at", at, "--prefix", "user:", "--dry-run")
+            assert f"as {at}.\nWould restore the keys with the prefix user: of the moment {at}" in shown
+            assert shown.split()[-5:] == ["default", "1", "2", "1", "1"]
+            assert db.get("user:changed", with_version=True) == spoiled[b"user:changed"]
+            result = world.admin.restore_backup(tmp_path, at=at, prefix="user:")
+            assert result.keyspaces[0].differences == Differences(added=1, changed=2, deleted=1, unchanged=1)
+            moment()
+            assert not [each.warning for each in moment.reports if "Starting over" in each.warning]
+        assert dict(db.scan()) == {key: value for key, (value, _) in before.items()} | {b"other": b"newer"}
+        assert db.get("user:same", with_version=True) == before[b"user:same"]
+        assert 9000 < db.ttl("user:ttl") < 10_000
+        assert db.put("other", "x") >> 40 == term
+    wait_only(world, "default")
+    assert marks(tmp_path)[0] in command("list")
+    assert world.admin.status().followed.every_ms == 200
+
+
+def test_bad_arguments_change_nothing(world, tmp_path):
+    for options in ({"every": 0}, {"every": "1"}, {"keep": 5}, {"every": 50, "keep": 60}, {"keyspaces": []}):
+        with pytest.raises(InvalidArgument):
+            world.admin.follow_backup(tmp_path / "new", **options)
+    with pytest.raises(UnknownKeyspace):
+        world.admin.follow_backup(tmp_path / "new", keyspaces=["typo"])
+    assert not list(tmp_path.iterdir())
+    [period] = list_periods(GOLDEN_CHANGES)
+    first, late = format_time(period.from_ms), format_time(period.to_ms + 60_000)
+    for options, reason in [
+        ({"at": format_time(period.from_ms - 1)}, f"no stored moment.*\n *{first} to "),
+        ({"at": late}, "no stored moment|future"),
+        ({"at": "2999-01-01"}, "future"),
+        ({"at": first, "keyspace": "typo"}, "no stored moment of keyspace 'typo'"),
+        ({"prefix": ""}, "prefix is empty"),
+        ({"prefix": "a", "users": True}, "no users"),
+    ]:
+        with pytest.raises(InvalidArgument, match=reason):
+            world.admin.restore_backup(GOLDEN_CHANGES, **options)
+    wait_only(world, "default")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(("partition", "replicas"), [("hash", 1), ("range", 3)])
+def test_every_moment_has_the_same_total(world, tmp_path, partition, replicas):
+    admin, shape = world.admin, {"shards": 3} if partition == "hash" else {"split_at": ["account:3", "account:7"]}
+    admin.create_keyspace("bank", partition=partition, replicas=replicas, **shape)
+    with (
+        world.client(keyspace="bank", timeout=60) as db,
+        transfers(db),
+        following(world, tmp_path, every=0.5) as moment,
+    ):
+        left, right, last = admin.shards("bank")
+        admin.wait_job(admin.merge_shards(left.id, right.id).id)
+        admin.create_backup(tmp_path)
+        admin.wait_job(admin.split_shard(last.id).id)
+        moment()
+    states_seen = [restored(world, tmp_path, at, "bank") for at in marks(tmp_path)]
+    assert {(len(rows), sum(int(value) for value, _ in rows.values())) for rows in states_seen} == {(len(ACCOUNTS), 0)}
+    assert states_seen[0] != states_seen[-1]
+    assert not [each.warning for each in moment.reports if "Starting over" in each.warning]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_it_continues_after_a_stop_and_starts_over_for_a_new_keyspace(world, tmp_path):
+    expected = {}
+    fill(world, "default")
+    with world.client(timeout=60) as db:
+        with following(world, tmp_path) as moment:
+            with pytest.raises(StoreLocked, match="backup follow"):
+                world.admin.follow_backup(tmp_path)
+            db.delete_range(prefix="key-001")
+            expected[moment()] = contents(world, "default")
+        db.put_many({f"large-{number}": os.urandom(10 * MIB) for number in range(4)})
+        with following(world, tmp_path) as moment:
+            assert states(tmp_path) == ["complete"]
+            expected[moment()] = contents(world, "default")
+            world.admin.create_keyspace("new", shards=1)
+            highest = db.put("last", "x")
+            expected[moment()] = contents(world, "default")
+            assert states(tmp_path) == ["complete"] * 2
+        assert verify_backups(tmp_path).ok
+        for at, rows in expected.items():
+            assert restored(world, tmp_path, at) == rows
+        world.admin.restore_backup(tmp_path, at=min(expected), replace=True)
+        assert db.put("last", "x") > highest
+    assert prune_backups(tmp_path, keep=1).changes_bytes > 40 * MIB
+    assert [each.keyspaces for each in list_periods(tmp_path)] == [["default", "new"]]
+
+
+@pytest.mark.long
+def test_prune_beside_follow_keeps_what_its_oldest_backup_needs(world, tmp_path):
+    with world.client(timeout=60) as db, following(world, tmp_path) as moment:
+        db.put("a", "1")
+        early = moment()
+        for number in range(2):
+            world.admin.create_backup(tmp_path)
+            db.put("b", str(number))
+            assert prune_backups(tmp_path, keep=1).changes_bytes
+            assert restored(world, tmp_path, moment()).items() == contents(world, "default").items()
+            world.admin.drop_keyspace("copy")
+        with pytest.raises(InvalidArgument, match="no stored moment"):
+            restored(world, tmp_path, early)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_a_kill_at_any_file_operation_loses_no_moment(world, tmp_path):
+    location = tmp_path / "backups"
+    with world.client(timeout=60) as db:
+        for step in itertools.count():
+            db.incr("runs")
+            command = [sys.executable, "-m", "tests.shardkv.backup.killed_follow", str(step), "backup", "follow"]
+            command += [str(location), "--every", "0.1", "--router", world.addresses[0], "--json"]
+            killed = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+            assert killed.returncode == -signal.SIGKILL, killed.stderr
+            if step > 20 and killed.stdout.count("\n") > 1:
+                break
+        assert restored(world, location, marks(location)[-1]) == contents(world, "default")
+    assert sum(period.moments for period in list_periods(location)) == len(marks(location))
+    prune_backups(location)
+    assert verify_backups(location).ok
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_on_s3_a_signal_frees_its_lock(world, s3):
+    location = "s3://bucket/path"
+    command = shardkv("backup", "follow", location, "--every", "0.2", "--json", "--router", world.addresses[0])
+    with world.client(timeout=60) as db, subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        try:
+            process.stdout.readline()
+            db.put("key", "x")
+            now_ms = time.time() * 1000
+            at = next(ms for line in process.stdout if (ms := json.loads(line)["stored_ms"]) > now_ms + 100)
+            with pytest.raises(StoreLocked):
+                world.admin.follow_backup(location)
+            world.admin.create_backup(location)
+        finally:
+            process.terminate()
+    assert process.returncode == -signal.SIGTERM
+    assert not unlock_backups(location)
+    assert restored(world, location, format_time(at)) == contents(world, "default")
+    assert prune_backups(location, keep=1).changes_bytes
+    assert verify_backups(location).ok
+
+
+@pytest.mark.long
+def test_a_location_that_cannot_be_written_ends_it_only_at_the_start(world, tmp_path):
+    (tmp_path / "blocked").mkdir()
+    (tmp_path / "blocked" / "changes").touch()
+    with pytest.raises(StorageError, match="changes"):
+        world.admin.follow_backup(tmp_path / "blocked")
+    changes = tmp_path / "backups" / "changes"
+    with world.client(timeout=60) as db, following(world, changes.parent) as moment:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("shardkv.backup.objects.sync_file", lambda _: (_ for _ in ()).throw(OSError(28, "No space")))
+            db.put("key", "x")
+            seen = len(moment.reports)
+            until(lambda: sum("No space" in each.problem for each in moment.reports[seen:]) > 1)
+        at = moment()
+    assert restored(world, changes.parent, at) == contents(world, "default")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_version_0_2_0_backs_up_whole_transactions_and_restores_beside_the_changes(world, tmp_path):
+    def old(*arguments):
+        command = [release("a31cc32d").shardkv, "backup", *arguments, str(tmp_path), "--router", world.addresses[0]]
+        subprocess.run(command, cwd=tmp_path, check=True, capture_output=True, timeout=60)
+
+    with world.client(timeout=60) as db, transfers(db), following(world, tmp_path) as moment:
+        for _ in range(3):
+            old("create")
+        at = moment()
+    for id in "1234":
+        old("restore", "--id", id, "--as", "copy", "--replace")
+        assert sum(int(value) for value, _ in contents(world, "copy").values()) == 0
+    assert sum(int(value) for value, _ in restored(world, tmp_path, at).values()) == 0

@@ -1,0 +1,71 @@
+"""Times as people type them."""
+
+import random
+import time
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from shardkv.backup.times import format_time, read_time
+from shardkv.errors import InvalidArgument
+
+NOW_MS = int(datetime(2027, 1, 31, 14, 30, tzinfo=UTC).timestamp() * 1000)
+
+
+@pytest.fixture(autouse=True)
+def in_berlin():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
+        time.tzset()
+        yield
+    time.tzset()
+
+
+@pytest.mark.parametrize(
+    ("expected", "texts"),
+    [
+        ("2027-01-31T14:20:00.000Z", ["10m", "-10m", "10 min ago", "600s", " 10 Minutes ", timedelta(minutes=10)]),
+        ("2027-01-31T13:00:00.000Z", ["1h30m", "1h 30m", "1.5h", "14:00", "13:00Z", "13:00 UTC", "8:00 -05:00"]),
+        ("2027-01-31T13:01:00.000Z", ["2027-01-31 14:01", "2027-01-31T14:01", "2027-01-31t13:01z", "20270131T130100Z"]),
+        ("2027-01-31T13:01:00.000Z", ["2027-01-31 13:01:00 utc", "2027-01-31 15:01 +02:00", "2027-01-31 8:01-0500"]),
+        ("2027-01-31T13:01:00.000Z", [datetime(2027, 1, 31, 14, 1), datetime(2027, 1, 31, 13, 1, tzinfo=UTC)]),
+        ("2027-01-30T23:00:00.000Z", ["2027-01-31", "0:00"]),
+        ("2027-01-30T22:00:00.000Z", ["23:00"]),
+        ("2026-07-01T10:00:00.250Z", ["2026-07-01 12:00:00.25"]),
+        ("2027-01-31T14:30:00.000Z", ["now", "0s"]),
+    ],
+)
+def test_forms(expected, texts):
+    for text in texts:
+        at_ms, shown = read_time(text, NOW_MS)
+        assert format_time(at_ms) == expected == shown.split()[0], text
+        assert read_time(expected, 0)[0] == at_ms
+
+
+def test_it_says_how_a_time_was_read():
+    assert "14:01:00 in the local time zone, +0100" in read_time("14:01", NOW_MS)[1]
+    assert "0:10:00 ago" in read_time("10m", NOW_MS)[1]
+
+
+@pytest.mark.parametrize("text", ["", "600", "20270131", "10M0", "1 month", "25:00", "01/02/2027", "9" * 90 + "d", 5])
+def test_what_is_unclear_is_refused(text):
+    with pytest.raises(InvalidArgument, match=r"as a time|must be a datetime"):
+        read_time(text, NOW_MS)
+
+
+@pytest.mark.parametrize("text", ["2026-10-25 02:30", "2026-03-29 02:30"])
+def test_a_local_time_that_occurs_twice_or_never_needs_its_offset(text):
+    with pytest.raises(InvalidArgument, match=r"ambiguous.*Add its offset"):
+        read_time(text, NOW_MS)
+
+
+def test_any_text_is_read_or_refused():
+    rng, read = random.Random(0), 0
+    pieces = [*"0129-:+. TZmhd٣\0", "2027-01-31", "0001-01-01", "9999-12-31", "23:59", "ago", "UTC", "99999"]
+    for _ in range(3000):
+        with suppress(InvalidArgument):
+            at_ms, _ = read_time("".join(rng.choices(pieces, k=rng.randint(1, 4))), NOW_MS)
+            assert read_time(format_time(at_ms), 0)[0] == at_ms
+            read += 1
+    assert read > 50

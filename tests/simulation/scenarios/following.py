@@ -1,0 +1,117 @@
+"""`backup follow` and its restores meet what F1 to F4 protect them from."""
+
+from shardkv import Client
+from shardkv.backup import list_backups
+from shardkv.backup.put_back import wait_usable
+from shardkv.backup.times import format_time
+from tests.simulation import scheduler
+from tests.simulation.cluster import ROUTERS, Shape
+from tests.simulation.following import CHECKED, FOLLOWED
+from tests.simulation.scheduler import rng, run
+from tests.simulation.stage import Sender, Stage, put
+from tests.simulation.story import Story, expect
+
+
+def _restored(s, ms, *keys):
+    s.admin.restore_backup(FOLLOWED, at=format_time(ms), as_name=CHECKED, replicas=1)
+    with Client(ROUTERS, keyspace=CHECKED) as db:
+        wait_usable(db, 5)
+        values = [*db.get_many(keys).values()]
+    s.admin.drop_keyspace(CHECKED)
+    return values
+
+
+def writes_come_during_the_first_backup():
+    s = Stage()
+    following = s.story.operations.following
+    s.faults.ambush(["backup.dump"], lambda node: (s.db.write(s.a, b"1"), s.faults.pause(node, 0.3)))
+    following.run(1)
+    expect(_restored(s, max(following.moments), s.a) == [b"1"], "A moment lacks a write.")
+    return s.end()
+
+
+def transaction_comes_between_a_mark_and_its_changes():
+    """The changes of `a` are read before it, and those of `b` after it."""
+    s = Stage()
+    following, writer = s.story.operations.following, Sender(s.node_of(s.a))
+    following.run(0.1)
+    s.db.put(s.a + b"early", b"1")
+
+    def delay(node):
+        s.faults.cut_links([(router, s.node_of(s.b)) for router in ("router-1", "router-2")], 0.4)
+        scheduler.after(0.2, lambda: writer.commit({s.a: put(b"1"), s.b: put(b"1")}, route=s.route_of(s.a)))
+
+    s.faults.ambush(["backup.resumed"], delay)
+    before = len(following.moments)
+    following.run(0.1)
+    early, *halves = _restored(s, [*following.moments][before], s.a + b"early", s.a, s.b)
+    expect(early == b"1", "A moment lacks a write.")
+    expect(halves == [None, None], "A moment has half a transaction.")
+    return s.end()
+
+
+def mark_comes_between_commit_and_finish():
+    s = Stage()
+    following = s.story.operations.following
+    following.run(0.1)
+    s.commit_without_finish(0.3, {s.a: put(b"1"), s.b: put(b"1")})
+    before = len(following.moments)
+    following.run(0.1)
+    expect(_restored(s, [*following.moments][before], s.a, s.b) == [b"1", b"1"], "A moment has half a transaction.")
+    return s.end()
+
+
+def backup_is_taken_while_follow_is_down():
+    """Some changes are stored after the backup that they precede, and others are pruned."""
+    s = Stage()
+    following = s.story.operations.following
+    for number in range(3):
+        s.db.put(s.a, b"%d" % number), s.db.put(s.b + b"%d" % number, b"x")
+        following.run(0.5)
+        s.db.put(s.c + b"%d" % number, b"x")
+        following.back_up(keep=1)
+    s.db.put(s.a, b"3")
+    following.run(0.1)
+    keys = [prefix + b"%d" % number for prefix in (s.b, s.c) for number in range(3)]
+    expect(_restored(s, max(following.moments), s.a, *keys) == [b"3", *[b"x"] * 6], "A moment lacks a write.")
+    expect([each.id[:6] for each in list_backups(FOLLOWED)] == ["000004"], "It has started over.")
+    return s.end()
+
+
+def keyspace_is_replaced_while_follow_is_down():
+    s = Stage()
+    following = s.story.operations.following
+    scheduler.after(0.7, s.db.write, s.a, b"1")
+    following.run(1)
+    s.story.operations.restore_backup("default", moment_ms=min(following.moments))
+    s.db.put(s.a + b"later", b"1")
+    following.run(1)
+    expect(_restored(s, max(following.moments), s.a) == [None], "A moment has a write that was replaced.")
+    return s.end()
+
+
+def prefix_is_put_back():
+    s = Stage()
+    following, keys = s.story.operations.following, [s.a + b"old", s.a + b"new", s.b]
+    s.db.put(keys[0], b"1")
+    following.run(0.1)
+    for key in keys:
+        s.db.put(key, b"2")
+    s.admin.restore_backup(FOLLOWED, at=format_time(max(following.moments)), prefix=s.a)
+    s.expect_values(dict(zip(keys, [b"1", None, b"2"], strict=True)), "The wrong keys went back")
+    return s.end()
+
+
+def follow_runs_through_changes_and_failures():
+    story = Story(Shape(shards=2, replicas=rng.choice([1, 3]), partition=rng.choice(["hash", "range"])), calls_s=10)
+    following = story.operations.following
+    following.run(1)
+    for operation in ("split_shard", "move_shard", "merge_shards"):
+        story.operate(operation)
+        scheduler.after(rng.uniform(0, 1), story.faults.kill, rng.choice(story.cluster.nodes), 0.5)
+        following.run(2)
+        run(0.5)
+    expect(len(list_backups(FOLLOWED)) == 1, "It has started over.")
+    expect(following.listed() == [*following.moments], "A stored moment is not listed.")
+    story.moments_checked = 6
+    return story
