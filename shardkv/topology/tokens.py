@@ -42,12 +42,13 @@ def hash_tokens(keys: Sequence[bytes]) -> Iterable[int]:
     return map(hash_token if _TAG_START in b"".join(keys) else xxh3_64_intdigest, keys)
 
 
-def are_within(keys: Sequence[bytes], start: int, stop: int | None) -> bool:
+def python_are_within(keys: Sequence[bytes], start: int, stop: int | None) -> bool:
     """Return whether the tokens of all keys in a hash keyspace are in [start, stop). Requires at least one key."""
-    if compiled is not None:
-        return compiled.are_within(keys, start, stop)
     tokens = [*hash_tokens(keys)]
     return min(tokens) >= start and (stop is None or max(tokens) < stop)
+
+
+are_within = python_are_within if compiled is None else compiled.are_within
 
 
 def _tag(key: bytes) -> bytes:

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from shardkv.topology import tokens, view
-from shardkv.topology.tokens import are_within, hash_token, place_keyspace
+from shardkv.topology.tokens import hash_token, place_keyspace
 
 pytestmark = pytest.mark.skipif(tokens.compiled is None, reason="routing is not compiled")
 
@@ -24,11 +24,10 @@ def test_same_routes_and_parts(partition, count, nodes, monkeypatch):
     assert (keyspace.routes_of(keys), keyspace.by_owner(keys)) == found
 
 
-@pytest.mark.parametrize("compiled", [tokens.compiled, None])
-def test_a_shard_has_its_start_but_not_its_stop(compiled, monkeypatch):
-    monkeypatch.setattr(tokens, "compiled", compiled)
+@pytest.mark.parametrize("are_within", [tokens.are_within, tokens.python_are_within])
+def test_a_shard_has_its_start_but_not_its_stop(are_within):
     keys = [b"a", b"x{b}", b"{}c"]
     low, _, high = sorted(map(hash_token, keys))
     assert are_within(keys, low, high + 1) and are_within(keys, 0, None)
     assert not are_within(keys, low + 1, None) and not are_within(keys, low, high)
-    assert tokens.compiled is None or compiled.routes_of(keys[:1], [hash_token(b"a")], [7, 8]) == [8]
+    assert tokens.compiled.routes_of(keys[:1], [hash_token(b"a")], [7, 8]) == [8]

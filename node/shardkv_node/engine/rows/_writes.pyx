@@ -137,7 +137,10 @@ def apply_rows(rows, tablets):
     cdef object newest = number_at(versions, count - 1)
     for target in targets.values():
         target.tablet.last_version = newest
-        target.memtable.count_puts(target.new, target.taken)
+        if target.new:
+            target.memtable.count_puts(target.new, target.taken)
+        else:  # as most of a dedupe tablet's writes are: no call for each shard of a batch
+            target.memtable.resident_bytes += target.taken
         taken += target.taken
     return taken
 
