@@ -73,6 +73,7 @@ def test_the_golden_changes_are_restored_exactly(world):
         assert time.time() + db.ttl("until-2100") == pytest.approx(YEAR_2100, abs=30)
 
 
+@pytest.mark.long
 def test_a_prefix_is_put_back_as_of_a_moment(world, tmp_path, capsys):
     def command(*arguments):
         assert main(["backup", *arguments, str(tmp_path), *router * (arguments[0] == "restore")]) == 0
@@ -178,7 +179,7 @@ def test_it_continues_after_a_stop_and_starts_over_for_a_new_keyspace(world, tmp
 
 @pytest.mark.long
 def test_prune_beside_follow_keeps_what_its_oldest_backup_needs(world, tmp_path):
-    with world.client(timeout=60) as db, following(world, tmp_path) as moment:
+    with world.client(timeout=60) as db, following(world, tmp_path, keyspaces=["default"]) as moment:
         db.put("a", "1")
         early = moment()
         for number in range(2):
