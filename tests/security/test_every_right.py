@@ -229,13 +229,18 @@ def test_a_command_of_several_frames_with_one_forbidden_key_writes_nothing(world
     with redis.Redis(*world.proxies["router-1"].target, password=login["password"], **options) as db:
         with pytest.raises(redis.exceptions.NoPermissionError):
             db.delete(*keys, "a")
-        for other in (["SET", "a", 1], ["GET", "a"]):
+
+        def multi_with(*other):
             multi = db.pipeline().execute_command(*other)
             for key in keys[:20]:
                 multi.incr(key)
+            return multi.execute()
+
+        for other in (["SET", "a", 1], ["INCR", "a"]):
             with pytest.raises(redis.exceptions.NoPermissionError):
-                multi.execute()
+                multi_with(*other)
         assert db.mget(keys[:20]) == [b"1"] + [None] * 19
+        assert multi_with("GET", "a")[1:] == [2] + [1] * 19, "a transaction may read what its user may only read"
 
 
 def test_json_lines(world, user):
