@@ -14,12 +14,15 @@ from shardkv import (
     InvalidKey,
     InvalidNumber,
     Limits,
+    ShardKVError,
     TransactionConflict,
     WriteBatch,
 )
 from shardkv.transactions.attempt import Attempt
 from shardkv.transactions.cluster import ClusterBackend
-from shardkv.wire.frames import Values
+from shardkv.transactions.retries import Retries
+from shardkv.transactions.sync import drive
+from shardkv.wire.frames import Values, Written
 from shardkv_node.engine import Engine
 
 KEYS = [f"key:{number}" for number in range(8)]
@@ -116,6 +119,21 @@ def test_tasks_of_one_function_see_one_moment():
         early.send(Values(0, 0, [b""] * len(check.keys), [2] * len(check.keys)))
 
 
+@pytest.mark.parametrize("is_commit_first", [True, False])
+def test_a_read_that_outlasts_the_commit_does_not_repeat_the_function(is_commit_first):
+    """The function has left a task behind, whose check finds the write of the commit."""
+    retries = Retries(ClusterBackend(bytes(24), Limits(), 1), Limits(), 60, time.monotonic)
+    attempt = drive(retries.begin(), None)
+    drive(attempt.incr(b"n", 1, 0), lambda *_: Values(0, 0, [b"1"], [1]))
+    left_behind, commit = attempt.get(b"other"), attempt.commit()
+    next(left_behind), left_behind.send(Values(0, 0, [b"x"], [1])), next(commit)
+    answers = [(commit, Written(0, 0, 2), StopIteration), (left_behind, Values(0, 0, [b""], [2]), ShardKVError)]
+    for steps, answer, ending in answers if is_commit_first else reversed(answers):
+        with pytest.raises(ending):
+            steps.send(answer)
+    assert drive(retries.end(None), None) is False
+
+
 def test_add_is_never_outdated_and_keeps_the_ttl(db):
     db.put("n", 1, ttl=10**6)
     assert disturbed_once(db, lambda tx: tx.add("n", 10), lambda: db.incr("n", 100)) == [None]
@@ -182,7 +200,7 @@ def test_a_loop_that_is_left_after_a_conflict_warns(db):
             return
 
     with pytest.warns(RuntimeWarning, match="nothing was written"):
-        leaves(), gc.collect(0)
+        leaves(), gc.collect()
 
 
 def test_a_conflict_after_the_timeout_is_raised_with_its_key(db):
