@@ -109,6 +109,7 @@ class Claims:
             ranges=[*dict.fromkeys(chain.from_iterable(part.ranges for part in parts))],
             lease_ms=lease_ms,
             shards=[(shard.id, shard.epoch) for shard in shards],
+            writes=bool(request.exclusive),
         )
         return Claimed.decode(await self._calls.call_once(shards, Op.CLAIM, message, answer_by)).tickets
 

@@ -65,6 +65,8 @@ class ClaimRequest(Message):
     """How long the claims last. A check with 0 is released before it is answered; a router ignores it in a check."""
     shards: Annotated[list[tuple[int, int]], Bounded] | None = None
     """To a node: (shard, epoch) pairs, in token order."""
+    writes: bool = False
+    """To a node: whether the reservation has `exclusive` keys in any shard."""
 
     def part(self) -> Part:
         """Return its keys and ranges as a part without values."""

@@ -126,6 +126,7 @@ COMMIT_REMOVALS = {
     "T14/refuses": ("commits_keep_coming_during_a_split", "keep a split", _returns(Shards.require_undrained, None)),
     "T16/brief": (DEPOSED, "confirms a check", (LeasedClaims.claim, "    if is_brief:", "    if False:")),
     "T16/released": (DEPOSED, "confirms a lock", (LeasedClaims.release, "await self._shards.confirm(checked)", "pass")),
+    "T16/expired": ("lease_expires_during_a_check", "confirms an expired row", _returns(Locker.expired_key, None)),
     "T19/lease": (FROZEN, "blocks a writer", _returns(LeasedClaims._run_out, None)),
     "T19/client": (FROZEN, "blocks a writer", (LeasedClaims._run_out, "self._claims.refuse(waiting)", "pass")),
     "T19/deadline": (ENDING, "end of its request", (LeasedClaims._reserve, "claim, timeout_s)", "claim, None)")),

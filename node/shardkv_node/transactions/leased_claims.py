@@ -10,13 +10,14 @@ import os
 
 from shardkv.errors import InvalidArgument, StaleEpoch
 from shardkv.topology.parts import by_shard
+from shardkv.transactions.footprint import changed
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import route_of
 from shardkv.wire.transactions import CLIENT_BYTES, Claimed, ClaimKind, ClaimRequest, Part, Release
 from shardkv_node.claims.queue import Claim, Purpose
 from shardkv_node.ownership import Period
 from shardkv_node.runtime.node_context import NodeContext
-from shardkv_node.transactions.locking import Locker
+from shardkv_node.transactions.locking import LockedPart, Locker
 from shardkv_node.transactions.parts import TICKET_BYTES
 from shardkv_node.transactions.shards import Shards
 
@@ -30,29 +31,37 @@ class LeasedClaims:
         self._shards = shards
         self._locker = locker
         self._loop = asyncio.get_running_loop()
-        self._held: dict[bytes, tuple[Period, Claim]] = {}
-        """By ticket."""
+        self._held: dict[bytes, tuple[Claim, LockedPart | None]] = {}
+        """By ticket: a claim, and for a check its part."""
         self._waiting: dict[Claim, ServerConnection] = {}
 
     async def claim(self, connection: ServerConnection, request: ClaimRequest, deadline: float | None) -> Claimed:
         """Take the claims of a request, shard by shard. If one is refused, none is held."""
         parts, claims, tickets = self._parts_of(request), list[Claim](), list[tuple[int, bytes]]()
         is_brief = request.kind is ClaimKind.CHECK and not request.lease_ms
+        checks: list[LockedPart] = []
         try:
             for period, part in parts:
                 if request.kind is ClaimKind.CHECK:
-                    claims.append((await self._locker.lock(period, part, request.owner)).lock)
+                    checks.append(await self._locker.lock(period, part, request.owner, is_check=True))
+                    claims.append(checks[-1].lock)
                 else:
-                    claims.append(await self._reserve(connection, period, part, request.owner, deadline))
+                    claims.append(await self._reserve(connection, period, part, request, deadline))
                 if not is_brief:
-                    tickets.append((period.route, self._lease(period, claims[-1], request.lease_ms)))
+                    ticket = self._lease(claims[-1], checks[-1] if checks else None, request.lease_ms)
+                    tickets.append((period.route, ticket))
         finally:
             if len(tickets) < len(parts):
                 for claim in claims:
                     self._claims.release(claim)
         if is_brief:
+            if key := self._expired_key(checks):
+                raise changed(key)
             await self._shards.confirm([period for period, _ in parts])
         return Claimed(tickets)
+
+    def _expired_key(self, checks: list[LockedPart]) -> bytes | None:
+        return next(filter(None, map(self._locker.expired_key, checks)), None)
 
     def _parts_of(self, request: ClaimRequest) -> list[tuple[Period, Part]]:
         if not request.shards:
@@ -65,9 +74,12 @@ class LeasedClaims:
         return [(periods[shard.id], part) for shard, part in by_shard(view, request.part()) if shard.id in periods]
 
     async def _reserve(
-        self, connection: ServerConnection, period: Period, part: Part, owner: bytes, deadline: float | None
+        self, connection: ServerConnection, period: Period, part: Part, request: ClaimRequest, deadline: float | None
     ) -> Claim:
-        claim = Claim(Purpose.RESERVATION, period.tablet, {*part.read_keys}, {*part.keys}, part.ranges, owner)
+        exclusive = {*part.keys}
+        if request.writes:
+            exclusive |= await self._locker.keys_with_ttl(period, part.read_keys)
+        claim = Claim(Purpose.RESERVATION, period.tablet, {*part.read_keys}, exclusive, part.ranges, request.owner)
         self._waiting[claim] = connection
         try:
             timeout_s = 0 if connection.closed else None if deadline is None else deadline - self._loop.time()
@@ -76,9 +88,9 @@ class LeasedClaims:
             del self._waiting[claim]
         return claim
 
-    def _lease(self, period: Period, claim: Claim, lease_ms: int) -> bytes:
+    def _lease(self, claim: Claim, check: LockedPart | None, lease_ms: int) -> bytes:
         ticket = os.urandom(TICKET_BYTES)
-        self._held[ticket] = period, claim
+        self._held[ticket] = claim, check
         timer = self._loop.call_later(lease_ms / 1000, self._run_out, claim)
 
         def on_end() -> None:
@@ -96,16 +108,18 @@ class LeasedClaims:
         self._claims.release(claim)
 
     async def release(self, request: Release) -> bool:
-        """End claims. Returns whether all were still held, which for a check the followers confirm."""
+        """End claims. Returns whether all were still held; for a check, confirmed and with no row expired."""
         found = [self._held[ticket] for _, ticket in request.tickets if ticket in self._held]
-        were_held = all([self._claims.release(claim) for _, claim in found]) and len(found) == len(request.tickets)  # noqa: C419 - each is released
+        were_held = all([self._claims.release(claim) for claim, _ in found]) and len(found) == len(request.tickets)  # noqa: C419 - each is released
         if request.owner:
-            reservations = [*self._waiting, *(claim for _, claim in self._held.values())]
+            reservations = [*self._waiting, *(claim for claim, _ in self._held.values())]
             for claim in reservations:
                 if claim.owner == request.owner and claim.purpose is Purpose.RESERVATION:
                     self._claims.refuse(claim)
                     self._claims.release(claim)
-        if were_held and (checked := [period for period, claim in found if claim.purpose is Purpose.LOCK]):
+        checks = [check for _, check in found if check is not None]
+        were_held = were_held and not self._expired_key(checks)
+        if were_held and (checked := [check.period for check in checks]):
             await self._shards.confirm(checked)
         return were_held
 

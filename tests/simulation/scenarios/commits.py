@@ -104,6 +104,17 @@ def lease_expires_before_its_holder_commits():
     return s.end()
 
 
+def lease_expires_during_a_check():
+    s = Stage()
+    shard, peer = s.shard_of(s.b), Sender(s.node_of(s.b), "router")
+    version = s.db.put(s.b, b"holder", 300)
+    check = ClaimRequest(ClaimKind.CHECK, b"", [s.b], [version], [], [], 2000, [(shard.id, shard.epoch)])
+    [tickets] = peer.call(Op.CLAIM, check).wait()
+    run(0.4)
+    expect(peer.call(Op.RELEASE, Release(b"", tickets)).wait() is False, "A check confirms an expired row.")
+    return s.end()
+
+
 def lease_expires_while_a_read_waits():
     s = Stage()
     lease, written, plain = s.c + b"lease", s.c + b"written", s.c + b"plain"

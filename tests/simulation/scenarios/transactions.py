@@ -162,3 +162,41 @@ def calls_end_early_with_reservations():
     _start(story, "program", program)
     story.wait(lambda: ended or scheduler.findings)
     return story
+
+
+def _attempts_beside_leases(*, writes):
+    """32 functions read two keys with a TTL, and an absent key of their own. Returns the attempts of each."""
+    story, runs = _quiet_story(), []
+    with Client(ROUTERS) as db:
+        db.put_many(dict.fromkeys(HOT, "lease"), ttl=1000)
+
+    async def call(db):
+        key, attempts = b"d-%d" % rng.getrandbits(32), []
+
+        async def function(tx):
+            attempts.append(True)
+            await tx.get_many([*HOT, key])
+            if writes:
+                tx.put(key, "done")
+
+        await db.transact(function)
+        runs.append(len(attempts))
+
+    _start(story, "callers", call, tasks=32)
+    run(12, lambda: story.clients.failures or len(runs) == 32)
+    story.expect_no_failures(since=0)
+    expect(len(runs) == 32, "Some calls have not ended.")
+    return story, runs
+
+
+def readers_share_keys_with_a_ttl():
+    story, runs = _attempts_beside_leases(writes=False)
+    expect(max(runs) == 1, f"Readers conflict with each other: {runs}.")
+    return story
+
+
+def writers_take_turns_on_keys_with_a_ttl():
+    """Their locks on those keys are exclusive (T3), although nobody writes them."""
+    story, runs = _attempts_beside_leases(writes=True)
+    expect(max(runs) <= 5, f"Writers do not take turns: {runs}.")
+    return story
