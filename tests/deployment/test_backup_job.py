@@ -20,11 +20,11 @@ while [ "$2" = "$HANGS" ]; do sleep 0.05; done
 """
 
 
-def rendered(values=""):
+def rendered(values="", template="backup.yaml"):
     if shutil.which("helm") is None:
         pytest.skip("helm is not installed")
     values = f"image=shardkv:test,backup.location=s3://bucket{values}"
-    command = ["helm", "template", "kv", CHART, "--set", values, "--show-only", "templates/backup.yaml"]
+    command = ["helm", "template", "kv", CHART, "--set", values, "--show-only", f"templates/{template}"]
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
 
@@ -64,3 +64,9 @@ def test_the_job_has_a_deadline_and_may_have_an_account():
     text = rendered(",backup.serviceAccountName=saver,backup.deadlineSeconds=null")
     assert "activeDeadlineSeconds: 82800" in text
     assert 'serviceAccountName: "saver"' in text
+
+
+def test_follow_runs_only_if_it_is_asked_for():
+    assert 'command: [shardkv, backup, follow, "s3://bucket"]' in rendered(",backup.follow=true", "follow.yaml")
+    with pytest.raises(subprocess.CalledProcessError):
+        rendered("", "follow.yaml")
