@@ -24,7 +24,7 @@ from shardkv.wire.frames import KEEP_TTL, Message, Read, Values, Write
 from shardkv.wire.messages import Op, Page, ScanRequest
 from shardkv.wire.transactions import Claimed, ClaimRequest
 from shardkv_router.protocols.redis.database import Database
-from shardkv_router.protocols.redis.draft import Draft, Row
+from shardkv_router.protocols.redis.draft import Draft, Row, too_much_read
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.steps import Steps, call_frame, checked, write_error
 
@@ -42,6 +42,7 @@ class Attempt:
         self.now_ms = time_ns() // 1_000_000
         self.footprint = Footprint(db.limits.operations_max)
         self._with_values: set[bytes] = set()
+        self._value_bytes = 0
         self._is_verified = True
 
     def read(self, keys: Iterable[bytes], *, values: bool) -> Steps[None]:
@@ -58,6 +59,9 @@ class Attempt:
         if new:
             self.footprint.require_room(new)
             yield from self._db.read(new, self.rows, values=values)
+            self._value_bytes += sum(len(self.rows[key].value or b"") for key in new) if values else 0
+            if self._value_bytes > self._db.limits.values_bytes_max:
+                raise too_much_read(self._db.limits.values_bytes_max)
             self.footprint.add_reads({key: self.rows[key].version for key in new})
             self._with_values.update(new if values else ())
             self._is_verified = False

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 import resource
 import signal
+from contextlib import closing
 
 import psutil
 import pytest
 from lupa import lua51
 
+from shardkv.config import RouterSection
+from shardkv.errors import UnavailableError
 from shardkv.limits import MIB, Limits
 from shardkv.system import reset_on_close
 from shardkv_router.protocols.redis.draft import ABSENT
 from shardkv_router.protocols.redis.scripts.messages import Rows, Run, Settings
 from shardkv_router.protocols.redis.scripts.sandbox import Sandbox
-from shardkv_router.protocols.redis.scripts.workers import INTERPRETER_VARIABLES
+from shardkv_router.protocols.redis.scripts.workers import INTERPRETER_VARIABLES, ScriptWorkers
 from tests.router.protocols.conftest import FAST
 from tests.router.protocols.peers import NIL, RedisPeer, pack
 from tests.worlds.cluster import cluster_world, until
@@ -141,6 +145,38 @@ def test_input_past_a_limit_is_refused(redis):
     assert b"lua_memory_bytes" in run("", [b"%d" % number * MIB for number in range(9)]).reply
 
 
+@pytest.mark.long
+def test_the_values_that_a_script_reads_one_by_one_are_limited_together(redis):
+    for key in "abc":
+        redis("SETRANGE", key, 11 * MIB, "x")
+    script = "for _, key in ipairs(ARGV) do redis.call('strlen', key) end return 1"
+    assert redis("EVAL", script, 0, "a", "b") == 1
+    assert "values are more than the limit" in str(redis("EVAL", script, 0, "a", "b", "c"))
+
+
+@pytest.mark.long
+def test_a_worker_that_hangs_at_its_start_is_replaced(tmp_path, monkeypatch):
+    hanging = tmp_path / "python"
+    hanging.write_text("#!/bin/sh\nread line\n")
+    hanging.chmod(0o700)
+
+    async def main():
+        workers = ScriptWorkers(RouterSection(lua_workers=1, command_timeout_ms=20_000), SMALL.limits)
+        script = Run(b"return 1", b"digest", [])
+        try:
+            with monkeypatch.context() as patch:
+                patch.setattr(f"{ScriptWorkers.__module__}.python_executable", lambda: hanging)
+                patch.setattr(f"{ScriptWorkers.__module__}.START_TIMEOUT_S", 0.05, raising=False)
+                with closing(workers.start(script)) as job, pytest.raises(UnavailableError, match="did not start"):
+                    await job.answer()
+            with closing(workers.start(script)) as job:
+                assert (await job.answer()).reply == b":1\r\n"
+        finally:
+            await workers.close()
+
+    asyncio.run(main())
+
+
 def test_the_kernel_confines_a_worker(world, redis):
     assert redis("EVAL", "return redis.call('incrbyfloat', 'a', 0.5)", 0) == b"0.5"
     confined = [worker for worker in workers_of(world) if worker.rlimit(resource.RLIMIT_NOFILE) == (0, 0)]
@@ -167,7 +203,7 @@ def test_endless_scripts_are_ended_while_other_clients_are_served(tmp_path):
         assert bad.read() == "+PONG"
         assert good.pipeline("INCR n", ["EVAL", "return 2", 0]) == [1, 2]
         stopped.send_signal(signal.SIGKILL)
-        assert "Nothing was written" in bad.read()
+        assert bad.read().startswith("-LOADING"), "after an ERR, django-redis counts without its script"
         assert bad.pipeline("GET a", ["EVAL", "return 3", 0]) == [NIL, 3]
         workers = workers_of(world)
         world.kill("router-1")

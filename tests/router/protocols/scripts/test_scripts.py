@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import random
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
 from shardkv import Admin
+from shardkv.limits import MIB
 from shardkv_router.protocols.redis.scripts import cache
 from tests.router.protocols.conftest import FAST
 from tests.router.protocols.peers import NIL, NIL_ARRAY, RedisPeer
@@ -16,6 +18,10 @@ from tests.worlds.cluster import cluster_world
 ACCOUNTS = [f"account{number}" for number in range(6)]
 TRANSFER = "redis.call('decrby', ARGV[1], 5) redis.call('incrby', ARGV[2], 5) return redis.call('incr', 'transfers')"
 TOTAL = "local sum = 0 for _, key in ipairs(ARGV) do sum = sum + (redis.call('get', key) or 0) end return sum"
+
+
+def peak_bytes(pid):
+    return 1024 * int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0])
 
 
 def test_a_script_that_fails_writes_nothing_and_one_that_returns_an_error_writes(redis):
@@ -103,6 +109,15 @@ def test_a_script_is_loaded_and_flushed_for_all_routers(world, redis):
         assert (
             one("EVALSHA", digest, 0) == other("EVALSHA", digest, 0) == "-NOSCRIPT No matching script. Please use EVAL."
         )
+
+
+@pytest.mark.long
+def test_a_multi_holds_one_copy_of_a_script_from_another_router(world, redis):
+    with RedisPeer(world.address_of("router-1")) as one, RedisPeer(world.address_of("router-2")) as other:
+        digest = one("SCRIPT", "LOAD", "return 1".ljust(MIB))
+        before = peak_bytes(world.pid("router-2"))
+        assert other.pipeline("MULTI", *[["EVALSHA", digest, 0]] * 200, "EXEC")[-1] == [1] * 200
+        assert peak_bytes(world.pid("router-2")) - before < 50 * MIB
 
 
 def test_the_cache_is_bounded_and_generated_scripts_do_not_evict_loaded_ones():

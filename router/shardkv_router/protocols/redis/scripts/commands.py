@@ -42,7 +42,7 @@ class _Script(NamedTuple):
 def evaluate(client: Client, words: Words) -> Steps[Encoded]:
     """EVAL, EVAL_RO script; EVALSHA, EVALSHA_RO digest; each followed by: count [key ...] [argument ...]"""
     workers = _workers(client, words)
-    script = yield from _parse(client, words)
+    script = yield from _parse(client, words, {})
 
     def work(attempt: Attempt) -> Steps[tuple[Draft, Encoded]]:
         yield from attempt.read(script.keys, values=True)
@@ -63,9 +63,10 @@ def execute_multi(client: Client, commands: Commands, watched: Mapping[bytes, in
     if not scripts:
         return (yield from execute(db, commands, watched))
     workers, parsed = _workers(client, scripts[min(scripts)]), dict[int, _Script | RedisError]()
+    sources: dict[bytes, bytes | None] = {}
     for at, words in scripts.items():
         try:
-            parsed[at] = yield from _parse(client, words)
+            parsed[at] = yield from _parse(client, words, sources)
         except RedisError as error:
             parsed[at] = error
         yield from let_others_run(None)
@@ -159,7 +160,8 @@ def _find(server: RedisServer, digests: list[bytes]) -> Steps[list[bytes | None]
     return [found[digest] for digest in digests]
 
 
-def _parse(client: Client, words: Words) -> Steps[_Script]:
+def _parse(client: Client, words: Words, sources: dict[bytes, bytes | None]) -> Steps[_Script]:
+    """`sources`: the scripts of the transaction so far, by digest, so that each is fetched and held once."""
     name, limits, count = words[0].upper(), client.db.limits, to_integer(words[2])
     if count > len(words) - 3:
         raise RedisError("Number of keys can't be greater than number of args")
@@ -169,11 +171,13 @@ def _parse(client: Client, words: Words) -> Steps[_Script]:
         raise RedisError(f"The script has {count} keys; the limit is {limits.operations_max}.")
     if name.startswith(b"EVALSHA"):
         digest = words[1][: DIGEST_BYTES + 1].lower()
-        (source,) = yield from _find(client.server, [digest])
-        if source is None:
+        if digest not in sources:
+            (sources[digest],) = yield from _find(client.server, [digest])
+        if (source := sources[digest]) is None:
             raise RedisError("No matching script. Please use EVAL.", "NOSCRIPT")
     else:
         source, digest = words[1], _digest_of(words[1])
+        sources[digest] = source
     keys, arguments = list(words[3 : 3 + count]), list(words[3 + count :])
     run = Run(source, digest, keys, arguments, protocol=client.protocol, read_only=name.endswith(b"_RO"))
     return _Script(run, [key for key in keys if 0 < len(key) <= limits.key_bytes_max])

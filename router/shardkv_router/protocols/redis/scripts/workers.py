@@ -38,6 +38,7 @@ log = logging.getLogger(__name__)
 WORKER_MODULE = "shardkv_router.protocols.redis.scripts.worker"
 INTERPRETER_VARIABLES = ("PYTHON", "LD_", "DYLD_", "HOME")
 """Prefixes of the environment variables that Python may need to start. A worker gets no others."""
+START_TIMEOUT_S = 30.0
 
 
 class ScriptJob:
@@ -177,6 +178,7 @@ class _Worker(asyncio.Protocol):
                 },
                 start_new_session=True,
             )
+            self._watchdog = self._pool.loop.call_later(START_TIMEOUT_S, self.kill)
             await self._pool.loop.connect_accepted_socket(lambda: self, socket.socket(fileno=ours.detach()))
         if self._is_killed:
             process.kill()
@@ -253,9 +255,11 @@ class _Worker(asyncio.Protocol):
             error = ShardKVError(message, hint="Shorten it, or raise lua_time_ms in [router].")
         elif self._is_killed:
             error = UnavailableError("The script did not finish in time. Nothing was written.")
+        elif code in (-signal.SIGKILL, -signal.SIGTERM):  # not the script's fault, so the client may send it again
+            error = UnavailableError("The process that ran the script was killed. Nothing was written.")
         else:
             error = ShardKVError(f"The process that ran the script ended with code {code}. Nothing was written.")
-        if job is not None or not self._is_killed:
+        if job is not None or not self._is_killed or not self.is_ready:
             log.warning("script_worker_ended code=%d script=%s", code, job.run.digest.decode() if job else "-")
         if job is not None:
             job.deliver(error)
