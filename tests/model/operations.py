@@ -130,12 +130,32 @@ def persist(c):
 @operation
 def lock(c):
     name = c.prefix + b"lock"
-    with c.inside(c.call("lock", name, ttl=1000, wait=0)) as held:
+    with c.inside(c.call("lock", name, ttl=1000, wait=0, **c.maybe(auto_extend=True))) as held:
         c.check_new_version(name, held.fence)
         with pytest.raises(LockHeld):
             c.wait(c.call("lock", name, ttl=1000, wait=0).acquire())
         c.wait(held.extend(2000))
         assert 1000 < c.call("ttl", name) <= 2001
+
+
+@operation
+def watch(c):
+    """List the rows of a key or range. Then write that key, and find the write from the cursor."""
+    key, value, options, rows = c.key(), c.value(), c.maybe(keys_only=True), {}
+    keys = c.rng.choice([{"key": key}, {"prefix": c.prefix}, {"start": key, "stop": key + b"\0"}])
+
+    def expected(found):
+        return None if options else found
+
+    with c.inside(c.call("watch", **keys, initial=True, **options, **c.maybe(keep=600))) as listing:
+        while (event := c.wait(listing.poll(limit=1))[0]).kind != "ready":
+            rows |= {event.key: event.value} if event.kind == "put" else {}
+    assert rows == {each: expected(row.value) for each, row in c.rows.items() if each == key or "prefix" in keys}
+    c.wrote(key, value, version=(version := c.call("put", key, value)))
+    with c.inside(c.call("watch", cursor=listing.cursor, **options)) as resumed:
+        while (event := c.wait(resumed.poll(limit=1))[0]).kind == "expire":
+            assert event.key == key or event.key not in c.rows
+    assert (event.kind, event.key, event.value, event.version) == ("put", key, expected(value), version)
 
 
 @operation
