@@ -13,10 +13,12 @@ import pytest
 
 from shardkv.config import RouterSection
 from shardkv.control.features import FeatureGate
-from shardkv.errors import Draining, OutcomeUnknown, Overloaded, ShardUnavailable
+from shardkv.errors import DiskFull, Draining, OutcomeUnknown, Overloaded, ShardUnavailable
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.wire.frames import Read, Write, Written, problem, refused
+from shardkv.wire.features import TRANSACTIONS
+from shardkv.wire.frames import Read, Values, Write, Written, problem, refused
 from shardkv.wire.redis import RedisTotals
+from shardkv.wire.transactions import is_commit
 from shardkv_router.protocols.redis.execution import execute
 from shardkv_router.protocols.redis.session import RedisSession
 from tests.router.protocols.conftest import FAST
@@ -72,6 +74,36 @@ def test_a_read_beside_a_write_is_not_retried_if_the_pipeline_pauses_inside_a_co
                     steps.send([answers.get(type(frame), b"") for frame in next(steps)])
                 replies += end.value.value
         assert sorted(replies.splitlines()) == [b"-TRYAGAIN Failed.", b":1"], second[:at]
+
+
+@pytest.mark.parametrize(
+    ("commands", "reply"),
+    [
+        (["DEL a b"], b":2\r\n"),
+        (["MULTI", "DEL a", "UNLINK b", "EXEC"], b"*2\r\n:1\r\n:1\r\n"),
+        (["MULTI", "DEL a", "SET b 1", "EXEC"], b"Full.\r\n"),
+    ],
+)
+def test_a_full_disk_refuses_commits_but_keys_can_be_deleted(commands, reply):
+    def answer(frame):
+        count = len(frame.keys)
+        if isinstance(frame, Read):
+            return Values(0, 0, [b""] * count, [1] * count, ttls=[0] * count)
+        return refused(0, 0, DiskFull("Full.")) if is_commit(frame) else Written(0, 0, existed=[True] * count)
+
+    router, replies = backend(), b""
+    router.features = SimpleNamespace(enabled=TRANSACTIONS, require=lambda _: None)
+    router.new_owner, router.topology = lambda: bytes(24), SimpleNamespace(keyspaces={})
+    login = SimpleNamespace(guard=SimpleNamespace(checks_all=False), check_write=lambda *_: None)
+    session = RedisSession(router, DEFAULT_LIMITS, login)
+    session.buffer += b"".join(map(pack, commands))
+    while (steps := session.next_command(at_end=False)) is not None:
+        with pytest.raises(StopIteration) as end:
+            frames = next(steps)
+            while True:
+                frames = steps.send([*map(answer, frames)])
+        replies += end.value.value
+    assert replies.endswith(reply)
 
 
 def test_a_long_transaction_lets_other_connections_run():

@@ -7,7 +7,9 @@ from functools import partial
 from time import time_ns
 from typing import Any
 
+from shardkv.errors import DiskFull
 from shardkv.wire.features import TRANSACTIONS
+from shardkv_router.protocols.redis import strings
 from shardkv_router.protocols.redis.database import Database
 from shardkv_router.protocols.redis.draft import Draft
 from shardkv_router.protocols.redis.drafting import Commands, run_on_draft
@@ -32,9 +34,13 @@ def execute(db: Database, commands: Commands, watched: Mapping[bytes, int]) -> S
     keys = len(plan.observed) + len(plan.changes)
     if keys <= 2 * db.limits.operations_max:
         keys = len(plan.observed.keys() | plan.changes.keys())
-    if not is_atomic(db, keys, is_needed=bool(watched) or any(len(group) > 1 for group in plan.inseparable)):
-        return (yield from PerShard(db, commands, watched, now_ms).run(plan, results))
-    return (yield from transact(db, partial(_attempt, db, commands, watched, plan, results)))
+    if is_atomic(db, keys, is_needed=bool(watched) or any(len(group) > 1 for group in plan.inseparable)):
+        try:
+            return (yield from transact(db, partial(_attempt, db, commands, watched, plan, results)))
+        except DiskFull:  # which refuses a commit across shards, but admits plain deletes
+            if watched or any(run is not strings.delete for run, _ in commands):
+                raise
+    return (yield from PerShard(db, commands, watched, now_ms).run(plan, results))
 
 
 def _attempt(

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from time import time_ns
 from typing import Any
 
-from shardkv.errors import DiskFull, InvalidNumber
+from shardkv.errors import InvalidNumber
 from shardkv.units import format_number
 from shardkv.wire.checks import DELETE, EXPIRE, INCR, check_keys
 from shardkv.wire.frames import KEEP_TTL, WANT_EXISTED, Write
@@ -44,8 +43,7 @@ def delete(db: Database, words: Words) -> Steps[int]:
     keys, count = list(distinct), db.limits.operations_max
     if len(keys) > 1 and is_atomic(db, len(keys)):
         db.login.check_write(db.keyspace, keys)
-        with suppress(DiskFull):  # which refuses a commit across shards, but admits plain deletes
-            return (yield from on_draft(db, strings.delete, words))  # type: ignore[no-any-return]
+        return (yield from on_draft(db, strings.delete, words))  # type: ignore[no-any-return]
     parts, deleted = [keys[at : at + count] for at in range(0, len(keys), count)], 0
     for part in parts:
         check_keys(part, db.limits)
