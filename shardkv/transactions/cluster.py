@@ -78,7 +78,7 @@ class ClusterBackend:
             reads = reads | {key: 0 for key in footprint.writes if footprint.expected(key) == 0}
         frame = commit_frame(footprint.writes, reads, footprint.ranges, b"" if reserved is None else self._owner)
         frame.want = WANT_VERSIONS
-        self._require_one_frame(frame)
+        self._require_one_frame(frame, reads.keys() & footprint.writes.keys())
         answer: Written = yield frame, self._timeout_s
         if reserved is not None and reserved.keys <= footprint.keys and reserved.ranges == footprint.ranges:
             self._reserved = None  # the commit has replaced it in every shard
@@ -108,8 +108,9 @@ class ClusterBackend:
             with suppress(ShardKVError):
                 yield Release(self._owner, self._tickets), RELEASE_TIMEOUT_S
 
-    def _require_one_frame(self, frame: Write) -> None:
+    def _require_one_frame(self, frame: Write, read_and_written: Collection[bytes]) -> None:
         size = sum(map(len, frame.keys)) + sum(map(len, frame.values)) + ROW_OVERHEAD_BYTES * len(frame.keys)
+        size += sum(map(len, read_and_written))  # a PREPARE has them twice
         limit = self._limits.frame_bytes_max
         if size + FRAME_OVERHEAD_BYTES > limit:
             raise BatchTooLarge(

@@ -134,6 +134,16 @@ def test_a_read_that_outlasts_the_commit_does_not_repeat_the_function(is_commit_
     assert drive(retries.end(None), None) is False
 
 
+def test_a_key_that_is_read_and_written_counts_twice_in_any_shard():
+    """A PREPARE has it twice."""
+    limits = Limits(frame_bytes_max=3500)
+    attempt = Attempt(ClusterBackend(bytes(24), limits, 1), limits)
+    drive(attempt.incr(b"a", 1, 0), lambda *_: Values(0, 0, [b"1"], [1]))
+    drive(attempt.incr(b"k" * 2000, 1, 0), lambda *_: Values(0, 0, [b"1"], [1]))
+    with pytest.raises(BatchTooLarge, match="frame_bytes_max"):
+        next(attempt.commit())
+
+
 def test_add_is_never_outdated_and_keeps_the_ttl(db):
     db.put("n", 1, ttl=10**6)
     assert disturbed_once(db, lambda tx: tx.add("n", 10), lambda: db.incr("n", 100)) == [None]
