@@ -82,6 +82,12 @@ class _Acquisition:
         self.loss: LockLost | None = None
         """What an automatic extension has found, until the program was told."""
         self.stop_extending: Callable[[], object] = lambda: None
+        self.is_ending = False
+        """Set before a release waits for `mutex`: if that wait is interrupted, the lock must still expire."""
+
+    @property
+    def is_wanted(self) -> bool:
+        return bool(self.version) and not self.is_ending
 
 
 class _Sleep:
@@ -228,7 +234,7 @@ class _Lock(Generic[Store]):
         return max(held.until - time.monotonic() - self.ttl * 2 / 3, self.ttl / 30)
 
     def _is_extension_due(self, held: _Acquisition) -> bool:
-        return bool(held.version) and not held.released and held.until - time.monotonic() < self.ttl * 0.7
+        return held.is_wanted and held.until - time.monotonic() < self.ttl * 0.7
 
     def _extension_timeout(self, held: _Acquisition) -> dict[str, Any]:
         left_s = max(held.until - time.monotonic(), self.ttl / 3)
@@ -321,7 +327,7 @@ class Lock(_Lock[_Store[int, object, float | None]]):
 
     def _start_extending(self, held: _Acquisition) -> None:
         def extend() -> None:
-            while held.version and not stopped.wait(min(self._until_extension_s(held), threading.TIMEOUT_MAX)):
+            while held.is_wanted and not stopped.wait(min(self._until_extension_s(held), threading.TIMEOUT_MAX)):
                 with held.mutex, self._in_background(held):
                     if self._is_extension_due(held):
                         self._extend(held, self.ttl, self._extension_timeout(held))
@@ -345,6 +351,7 @@ class Lock(_Lock[_Store[int, object, float | None]]):
     def release(self) -> None:
         """Release the lock. Raises LockLost if it has expired."""
         held = self._acquisition()
+        held.is_ending = True
         with held.mutex:
             self._release(held)
 
@@ -363,6 +370,7 @@ class Lock(_Lock[_Store[int, object, float | None]]):
     def __exit__(self, *failure: object) -> None:
         """Release what this block acquired. Raises LockLost if that has expired, unless the block failed anyway."""
         held = self._leave_block()
+        held.is_ending = True
         with held.mutex, self._at_exit(held, failed=failure[0] is not None):
             if held.version or held.loss:  # otherwise the block released it, or got LockLost
                 self._release(held)
@@ -405,7 +413,7 @@ class AsyncLock(_Lock[_Store[Awaitable[int], Awaitable[object], Awaitable[float 
         import asyncio
 
         async def extend() -> None:
-            while held.version:
+            while held.is_wanted:
                 await asyncio.sleep(self._until_extension_s(held))
                 async with held.mutex:
                     with self._in_background(held):
@@ -434,6 +442,7 @@ class AsyncLock(_Lock[_Store[Awaitable[int], Awaitable[object], Awaitable[float 
     async def release(self) -> None:
         """Release the lock. Raises LockLost if it has expired."""
         held = self._acquisition()
+        held.is_ending = True
         async with held.mutex:
             await self._release(held)
 
@@ -452,6 +461,7 @@ class AsyncLock(_Lock[_Store[Awaitable[int], Awaitable[object], Awaitable[float 
     async def __aexit__(self, *failure: object) -> None:
         """Release what this block acquired. Raises LockLost if that has expired, unless the block failed anyway."""
         held = self._leave_block()
+        held.is_ending = True
         async with held.mutex:
             with self._at_exit(held, failed=failure[0] is not None):
                 if held.version or held.loss:  # otherwise the block released it, or got LockLost
