@@ -21,6 +21,8 @@ _UNITS_S = {
 }
 _AMOUNT = re.compile(r"(\d+(?:\.\d+)?) ?([a-z]+) ?", re.ASCII)
 _TIME_OF_DAY = re.compile(r"\d\d:\d\d.*")
+_MISREAD = re.compile(r"^\d{4}-?\d\d-?\d\d[+-]|(?:[T ]|^)\d\d(?::?\d\d)?[.,]")
+"""Python takes the zone after a date for its time, and 14.30 for 0.3 seconds after 14:00."""
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND = timedelta(milliseconds=1)
 
@@ -70,6 +72,8 @@ def _parse(text: str, now_ms: int) -> datetime | timedelta:
     text = re.sub(r" ?(?:UTC|GMT)$", "Z", text.upper())
     text = re.sub(r" (?=Z$|[+-]\d\d(?::?\d\d)?$)", "", text)
     text = re.sub(r"(?:^|(?<=\d[T ]))(?=\d:\d\d)", "0", text)
+    if _MISREAD.search(text):
+        raise ValueError("unclear")
     if not _TIME_OF_DAY.fullmatch(text):
         return datetime.fromisoformat(text)
     clock = time.fromisoformat(text)

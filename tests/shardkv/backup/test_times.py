@@ -54,6 +54,12 @@ def test_what_is_unclear_is_refused(text):
         read_time(text, NOW_MS)
 
 
+@pytest.mark.parametrize("text", ["2027-01-31 14.30", "14:01.5", "2027-01-31 +02:00", "2027-01-31-05:00"])
+def test_what_python_would_read_as_another_time_is_refused(text):
+    with pytest.raises(InvalidArgument, match="as a time"):
+        read_time(text, NOW_MS)
+
+
 @pytest.mark.parametrize("text", ["2026-10-25 02:30", "2026-03-29 02:30"])
 def test_a_local_time_that_occurs_twice_or_never_needs_its_offset(text):
     with pytest.raises(InvalidArgument, match=r"ambiguous.*Add its offset"):
