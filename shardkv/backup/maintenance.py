@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from shardkv.backup.changes import Stored
 from shardkv.backup.format import Damage, Missing, SavedFile
-from shardkv.backup.objects import Outage
+from shardkv.backup.objects import Objects, Outage
 from shardkv.backup.repository import Location, Repository, describe, open_objects, unless_outage
 from shardkv.backup.results import Backup, OnProgress, Period, Progress, Verified
 from shardkv.backup.series import StoredChanges
@@ -80,14 +80,18 @@ def verify_backups(
         return errors.get(file, StorageError(f"{repository.location}/{file.name} was not read."))
 
     backups = [found for each in ids if (found := _check(repository, each, error_of))]
-    failures = [] if id is not None else _check_changes(StoredChanges(repository.objects), on_progress, quick=quick)
+    failures = [] if id is not None else _check_changes(repository.objects, on_progress, quick=quick)
     is_ok = not failures and {backup.state for backup in backups} - {"incomplete"} == {"complete"}
     damaged = [error.message for error in failures if isinstance(error, Damage)]
     return Verified(is_ok, backups, damaged, [error.message for error in failures if not isinstance(error, Damage)])
 
 
-def _check_changes(changes: StoredChanges, on_progress: OnProgress, *, quick: bool) -> list[StorageError]:
+def _check_changes(location: Objects, on_progress: OnProgress, *, quick: bool) -> list[StorageError]:
     errors: list[StorageError] = []
+    changes = StoredChanges(location)
+    if changes.series:
+        with unless_outage():  # a new listing: `prune` records the backups that it deletes before it deletes changes
+            errors += map(Damage, changes.lost_starts(Repository(location)))
     transfer, objects = Transfer("verifying", on_progress), list(changes.sizes)
 
     def read(share: list[Stored]) -> None:

@@ -70,12 +70,18 @@ class StoredChanges:
         self.series = dict(by_series)
         """The objects of each series. Both are in order."""
         self._headers: dict[Stored, Header] = {}
+        self._unusable: dict[Stored, Damage] = {}
+        """The objects whose headers were found damaged or missing since the listing."""
 
     # Reading
 
     def header(self, stored: Stored) -> Header:
         if stored not in self._headers:
-            self._headers[stored] = decode_header(self._objects.read(stored.name), stored.name, self.location)[0]
+            try:
+                self._headers[stored] = decode_header(self._objects.read(stored.name), stored.name, self.location)[0]
+            except Damage as error:
+                self._unusable[stored] = error
+                raise
         return self._headers[stored]
 
     def _mark(self, stored: Stored) -> Mark:
@@ -154,18 +160,42 @@ class StoredChanges:
 
     def stretches(self, repository: Repository, problems: list[str]) -> list[Stretch]:
         """Return the times that can be restored. Adds to `problems` why others cannot."""
-        found = []
+        found: list[Stretch] = []
         problems += [f"{self.location}/{stored.name} is damaged." for stored in sorted(self.damaged)]
         for series in self.series:
             try:
-                for run in self.runs(series):
-                    marks = self._restorable(repository, run)
-                    found += [Stretch(self.header(some[0]), some, run) for some in _without_gaps(marks)]
+                found += self._stretches_of(repository, series, problems)
             except Outage:
                 raise
             except StorageError as error:
                 problems.append(error.message)
         return found
+
+    def _stretches_of(self, repository: Repository, series: str, problems: list[str]) -> Iterator[Stretch]:
+        """A header that turns out to be unusable splits its run, as if it were known to be damaged."""
+        runs = self.runs(series)[::-1]
+        while runs:
+            run = runs.pop()
+            try:
+                marks = self._restorable(repository, run)
+                yield from [Stretch(self.header(some[0]), some, run) for some in _without_gaps(marks)]
+            except Damage as error:
+                at = next(at for at, stored in enumerate(run) if self._unusable.get(stored) is error)
+                if isinstance(error, Missing):  # `prune` is running, and has deleted the earlier ones too
+                    runs.append(run[at + 1 :])
+                else:
+                    problems.append(error.message)
+                    runs += [run[at + 1 :], run[:at]]
+
+    def lost_starts(self, repository: Repository) -> Iterator[str]:
+        """Yield a message for each series that lacks the first changes after the oldest backup that it builds on."""
+        for objects in self.series.values():
+            with suppress(Damage, UnsupportedFormat):  # it is reported where the object is read
+                marks = [stored for stored in objects if stored.taken_ms]
+                base = next(self._bases(repository, objects), None) if marks else None
+                is_used = base is not None and number_of(self._mark(marks[-1]).backup) >= number_of(base.id)
+                if base is not None and is_used and self._first_needed(base, objects) is None:
+                    yield f"Changes are missing between backup {base.id} and {self.location}/{objects[0].name}."
 
     def _restorable(self, repository: Repository, run: list[Stored]) -> list[Stored]:
         marks = [stored for stored in run if stored.taken_ms]

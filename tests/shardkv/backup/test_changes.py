@@ -153,3 +153,30 @@ def test_later_rows_continue_a_dump_however_it_is_read(tmp_path, size):
     assert [(each.index, each.rows.keys, each.rows.version(1), each.rows.expiry(1)) for each in slices] == [
         (number, [b"a", b"b"], number, 7) for number in range(3)
     ]
+
+
+@pytest.mark.parametrize(("index", "left"), [(4, [2, 3, 4]), (3, [2, 3])])
+def test_a_damaged_header_that_no_verify_has_seen_costs_only_its_own_times(location, index, left):
+    objects(location)[index].write_bytes(b"")
+    assert [moment[0] for moment in moments(location)] == left
+    reports = []
+    list_periods(location, on_progress=reports.append)
+    assert ["is damaged" in each.warning for each in reports] == [True]
+
+
+def test_a_prune_after_the_listing_costs_only_the_times_that_it_deletes(location):
+    changes, repository = StoredChanges(Directory(str(location))), Repository(Directory(str(location)))
+    repository.readable_manifests()
+    prune_backups(location, keep=1)
+    problems = []
+    assert [mark.number for each in changes.stretches(repository, problems) for mark in each.marks] == [4, 5]
+    assert not problems
+
+
+@pytest.mark.parametrize("quick", [False, True])
+def test_verify_reports_that_the_first_changes_after_a_backup_are_lost(location, quick):
+    for path in objects(location)[:2]:
+        path.unlink()
+    assert [moment[0] for moment in moments(location)] == [4, 5]
+    [problem] = verify_backups(location, quick=quick).damaged_changes
+    assert "missing between backup 000001-" in problem
