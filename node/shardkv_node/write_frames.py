@@ -17,7 +17,7 @@ import msgspec
 
 from shardkv.errors import OutcomeUnknown, ShardFenced, ShardKVError, ShardUnavailable, StorePoisoned
 from shardkv.transport.server_connection import DEADLINE_MS_MAX, ServerConnection
-from shardkv.wire.frames import KEEP_TTL, WANT_EXISTED, WANT_VERSIONS, Written, problem
+from shardkv.wire.frames import KEEP_TTL, WANT_EXISTED, WANT_SOON, WANT_VERSIONS, Written, problem
 from shardkv.wire.frames import Write as WriteFrame
 from shardkv.wire.messages import Kind
 from shardkv.wire.rows import Gathered, join
@@ -94,10 +94,14 @@ class Writing:
             writes.numbers = numbers if isinstance(numbers, list) else [numbers]
         if len(frames) == 1:
             writes.deadline = frames[0][2]
+            if all_rows.want & WANT_SOON:
+                writes.waits_briefly = [True] * len(keys)
         else:
             writes.deadlines = deadlines = []
+            writes.waits_briefly = waits_briefly = []
             for _, frame, deadline in frames:
                 deadlines += [deadline] * len(frame.keys)
+                waits_briefly += [bool(frame.want & WANT_SOON)] * len(frame.keys)
             writes.deadline = min(filter(None, deadlines), default=None)
         try:
             self._committer.submit_plain(writes)
@@ -163,6 +167,7 @@ class Writing:
             [frame.values[row] for row in rows],
             conditions=conditions,  # type: ignore[arg-type]  # no version is None
             want_existed=bool(frame.want & WANT_EXISTED),
+            waits_briefly=bool(frame.want & WANT_SOON),
             done=done,
         )
         if frame.sessions is not None:

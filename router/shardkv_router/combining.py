@@ -20,7 +20,7 @@ from typing import cast
 from shardkv.errors import ShardKVError
 from shardkv.limits import Limits
 from shardkv.wire.checks import PUT
-from shardkv.wire.frames import Read, Rows, Values, Write, Written
+from shardkv.wire.frames import WANT_SOON, Read, Rows, Values, Write, Written
 from shardkv.wire.rows import UNANSWERED, RowAnswer, keep
 from shardkv_router.client_request import ClientRequest, RowSlice
 from shardkv_router.protocols.backend import WriteIds
@@ -157,6 +157,7 @@ class Combiner:
             values = [*chain.from_iterable([frame.values for frame in cast("list[Write]", frames)])]
             rows = Write(0, 0, 0, first.rows.deadline_ms, None, 0, PUT, keys, values)
             on_done = partial(self._write_ids.take_back, self._write_ids.lend(rows))
+        rows.want = WANT_SOON
         return CombinedRequest(
             first._connection,
             rows,

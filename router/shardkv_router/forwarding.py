@@ -32,7 +32,7 @@ from shardkv.topology.scatter import DISPENSABLE, as_read, missing_shard, scatte
 from shardkv.topology.view import Topology
 from shardkv.transport.admission import overloaded
 from shardkv.transport.channel import Channel
-from shardkv.wire.frames import Read, Rows, Values, Write, Written, route_of, shard_of
+from shardkv.wire.frames import WANT_SOON, Read, Rows, Values, Write, Written, route_of, shard_of
 from shardkv.wire.rows import join, join_key
 from shardkv.wire.transactions import is_commit
 from shardkv_router.client_request import ClientRequest, NodeRequest, RowSlice
@@ -171,6 +171,8 @@ class Forwarder:
             self._send_group(peer, group[:half])
             self._send_group(peer, group[half:])
         else:
+            if len(group) > 1:
+                rows.want |= WANT_SOON
             self._send(peer, [row_slice for row_slice, _ in group], rows)
 
     def _send(self, peer: Channel, row_slices: list[RowSlice], rows: Rows) -> None:

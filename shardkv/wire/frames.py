@@ -30,6 +30,8 @@ SESSION_ID_BYTES = 16
 WANT_VERSIONS, WANT_EXISTED, WANT_TTLS, WANT_NO_VALUES = 1, 2, 4, 8
 """Bits of `want`: what the answer has for each row in addition to its value. WANT_TTLS and WANT_NO_VALUES: only
 reads."""
+WANT_SOON = 16
+"""Another bit of `want`, to a node: the rows are those of several clients, so they wait only briefly for locks."""
 
 KEEP_TTL = -1
 """A value for TTLs: the key keeps its expiry. If the key does not exist yet, it never expires; with KEEP_TTL - N it

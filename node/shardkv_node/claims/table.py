@@ -25,6 +25,8 @@ WAIT_S = 1.5
 """How long a plain request or a commit waits for claims."""
 ANSWER_MARGIN_S = 0.15
 """It stops waiting this long before its deadline, so that the router can report a refusal, not an unknown outcome."""
+BRIEF_WAIT_S = 0.01
+"""The wait of rows whose frame has those of other clients. The router then sends the refused ones alone."""
 WAITS_KEPT = 256
 
 Writes = WriteRequest | PlainWrites
@@ -215,7 +217,7 @@ class ClaimTable:
 
     def _divert(self, write: WriteRequest, claim: Claim) -> None:
         started, done = monotonic(), write.done
-        timer = self._loop.call_later(self.wait_s(write.deadline), self.refuse, claim)
+        timer = self._loop.call_later(self.wait_s(write.deadline, is_brief=write.waits_briefly), self.refuse, claim)
 
         def on_done(write: WriteRequest) -> None:
             self.release(claim)
@@ -236,16 +238,17 @@ class ClaimTable:
 
     # Plain reads
 
-    def new_wait(self, deadline: float | None = None) -> LockWait:
+    def new_wait(self, deadline: float | None = None, *, is_brief: bool = False) -> LockWait:
         """Start the wait of a read. It ignores most locks that are granted from now on."""
-        return LockWait(self, self.wait_s(deadline))
+        return LockWait(self, self.wait_s(deadline, is_brief=is_brief))
 
-    def wait_s(self, deadline: float | None) -> float:
+    def wait_s(self, deadline: float | None, *, is_brief: bool = False) -> float:
         """Return how long a request with this deadline may wait for claims."""
+        longest_s = BRIEF_WAIT_S if is_brief else WAIT_S
         if deadline is None:
-            return WAIT_S
+            return longest_s
         left_s = deadline - self._loop.time()
-        return min(WAIT_S, max(left_s - ANSWER_MARGIN_S, left_s / 10))
+        return min(longest_s, max(left_s - ANSWER_MARGIN_S, left_s / 10))
 
     def note_wait(self, tablet: int, started: float) -> None:
         self._waits.append((tablet, (started, monotonic())))

@@ -75,6 +75,8 @@ class WriteRequest:
     """With `pops` and a write id: until when the value is kept for a retry, in ms since 1970. 0: as long as the id."""
     deadline: float | None = None
     """When the caller stops waiting. Used by the owner of the store, who queues writes."""
+    waits_briefly: bool = False
+    """For the owner of the store: whether other callers would wait with it, if it meets a lock."""
     done: Callable[[WriteRequest], None] | None = None
     """Called when the write is applied or, with `error` set, refused."""
 
@@ -131,6 +133,8 @@ class PlainWrites(msgspec.Struct, eq=False):
     """The earliest deadline of these writes, as in `WriteRequest`."""
     deadlines: Sequence[float | None] | None = None
     """The deadline of each row; None: all have `deadline`."""
+    waits_briefly: Sequence[bool] = ()
+    """For each row, as in `WriteRequest`; empty: none does."""
 
     versions: Sequence[int] = ()
     """Version of each write, assigned at sequencing."""
@@ -157,6 +161,7 @@ class PlainWrites(msgspec.Struct, eq=False):
                 self.expiries if isinstance(self.expiries, int) else pack_u64([expiries[row] for row in rows]),
                 token=None if self.sessions is None else (self.sessions[write], self.numbers[write]),
                 deadline=self.deadline if self.deadlines is None else self.deadlines[rows[0]],
+                waits_briefly=bool(self.waits_briefly) and self.waits_briefly[rows[0]],
                 done=partial(self.part_done, rows),
                 version=self.versions[write] if self.versions else 0,
             )
