@@ -59,7 +59,7 @@ class _FileOrUrl(click.Path):
         return parse_url(value) if is_url(value) and not os.path.exists(value) else super().convert(value, param, ctx)
 
 
-@click.command("import")
+@click.command("import", context_settings={"allow_extra_args": True})
 @click.argument("file", type=_FileOrUrl(exists=True, dir_okay=False, allow_dash=True))
 @click.option("--format", type=click.Choice(["jsonl", "csv", "tsv"]), help="File format.  [default: detected]")
 @click.option("--key", metavar="COLUMN", help="Column to use as the key, or a template such as '{a}:{b}'.")
@@ -97,6 +97,8 @@ def import_command(target: ClientOptions, /, file: str | RedisUrl, *, resume: bo
       shardkv export - | shardkv --router 10.0.0.5:7400 import -
       shardkv import redis://10.0.0.9:6379/0
     """
+    if click.get_current_context().args:  # click's own message would repeat a URL, with its password
+        raise click.UsageError("Got an unexpected extra argument. Import one file or URL at a time.")
     if isinstance(file, RedisUrl):
         if unfit := [name for name, value in {**given, "resume": resume}.items() if value and name != "prefix"]:
             raise click.UsageError(f"--{unfit[0].replace('_', '-')} applies only to files; omit it.")

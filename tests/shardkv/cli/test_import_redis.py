@@ -127,6 +127,7 @@ def test_errors_name_their_cause_and_never_the_password(source, target, tmp_path
             ([url + "9"], "DB index is out of range"),
             ([f"redis://:s3cret@127.0.0.1:{free_port()}"], "Connection refused"),
             ([url.replace("://", ":/")], "neither a file nor"),
+            ([url, url], "one file or URL"),
             ([url, "--resume"], "--resume applies only to files"),
         ]:
             code, output = import_(*words)
