@@ -16,6 +16,7 @@ import selectors
 from collections import Counter
 from collections.abc import Coroutine
 from dataclasses import dataclass, replace
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -46,6 +47,7 @@ from shardkv.wire.frames import (
     encode,
     refused,
 )
+from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Kind
 from shardkv_node.committer import Committer
 from shardkv_node.engine.store import Store
@@ -128,6 +130,8 @@ class SimConnection:
 
     limits = DEFAULT_LIMITS
     writable = True
+    peer = Identity("router", "router-1").hello()
+    handshake = SimpleNamespace(rights=None)
 
     def __init__(self, peer: SimPeer) -> None:
         self._peer = peer
@@ -237,9 +241,12 @@ class SimLinks:
     """As `NodeLinks` is."""
 
     unavailable = NodeLinks.unavailable
+    note_refusal = NodeLinks.note_refusal
+    _reason = NodeLinks._reason
 
     def __init__(self, peers: dict[str, SimPeer]) -> None:
         self.peers = peers
+        self._disks: dict[int, str] = {}
 
     def usable(self, node: str) -> SimPeer | None:
         return self.peers[node] if self.peers[node].writable else None
