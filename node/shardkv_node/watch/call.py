@@ -41,6 +41,8 @@ from shardkv_node.watch.replies import Draft, Replies
 
 PROBLEM_WAIT_MS = 200
 """Maximum wait of a call that names a shard which is not served here: its client must ask elsewhere."""
+BURST_INTERVAL_S = 2
+"""Long waits end at multiples of this, so that idle watchers wake each process once for many calls."""
 
 
 @dataclass(slots=True)
@@ -280,7 +282,11 @@ class WatchCall:
         if self._timer is None or found.problems:
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer = asyncio.get_running_loop().call_later(wait_ms / 1000, self.release)
+            loop = asyncio.get_running_loop()
+            due_at = loop.time() + wait_ms / 1000
+            if wait_ms >= 5000 * BURST_INTERVAL_S:
+                due_at -= due_at % BURST_INTERVAL_S
+            self._timer = loop.call_at(due_at, self.release)
         for place, keeper in found.idle:
             assert place.part.position is not None
             keeper.waiting.add(place, place.part.position)
