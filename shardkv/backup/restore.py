@@ -32,7 +32,7 @@ from shardkv.control.keyspaces import active_nodes
 from shardkv.control.replica_count import is_complete
 from shardkv.control.restore import AT_ONCE_MAX, SCRATCH, loading, shards_of, stagings
 from shardkv.control.terms import TERM_GAP, skip_terms
-from shardkv.errors import DeadlineExceeded, InvalidArgument, ShardKVError, UnknownKeyspace
+from shardkv.errors import DeadlineExceeded, InvalidArgument, ShardKVError
 from shardkv.names import check_name
 from shardkv.topology.documents import CONTROLLER_SETTINGS, REPLICA_COUNTS, SHARDS, USERS
 from shardkv.topology.remedies import Advice, Step, refusal
@@ -195,8 +195,10 @@ class _Run:
         finally:
             for each in filter(None, (scratch.staging, name)):
                 try:
-                    self.keyspaces.drop(each)
-                except (UnknownKeyspace, DeadlineExceeded):  # it is gone, or the cluster continues to delete it
+                    document = self.cluster.topology().keyspace_documents.get(each)
+                    if document is not None and not document.dropped:
+                        self.keyspaces.drop(each)
+                except DeadlineExceeded:  # the cluster continues to delete it
                     pass
                 except ShardKVError as error:
                     warning = f"{error.message} If the temporary keyspace {each} remains, drop it."

@@ -77,7 +77,9 @@ def test_the_golden_changes_are_restored_exactly(world):
 def test_a_prefix_is_put_back_as_of_a_moment(world, tmp_path, capsys):
     def command(*arguments):
         assert main(["backup", *arguments, str(tmp_path), *router * (arguments[0] == "restore")]) == 0
-        return capsys.readouterr().out
+        out, err = capsys.readouterr()
+        assert "Warning" not in err
+        return out
 
     router = ["--router", world.addresses[0]]
     with world.client(timeout=60) as db:
