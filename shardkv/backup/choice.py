@@ -64,6 +64,12 @@ def choose_moment(
     fitting = [each for each in stretches if each.has(at_ms) and keyspace in (None, *each.header.cursors)]
     for stretch in reversed([each for each in fitting if each.header.cluster_id == cluster_id]):
         if moment := changes.moment(repository, stretch, at_ms, id):
+            if (late_ms := at_ms - stretch.marks[-1].taken_ms) > 0:
+                warning = (
+                    f"The stored moments end at {format_time(moment.taken_ms)}. The writes of the {late_ms / 1000:g} s "
+                    "from there to the given time are not restored."
+                )
+                cluster.on_progress(Progress("preparing", warning=warning))
             return changes, moment
     if others := [moment for each in fitting if (moment := changes.moment(repository, each, at_ms))]:
         reason = "Only another cluster's changes" if id is None else f"Not backup {id}, but only others"

@@ -64,6 +64,7 @@ class StoredChanges:
                     self.unfinished.add(stored)
                 elif name == stored.name:
                     self.sizes[stored] = size
+        self.damaged &= self.sizes.keys()
         by_series = defaultdict[str, list[Stored]](list)
         for stored in sorted(self.sizes, key=lambda each: (number_of(each.series), each)):
             by_series[stored.series].append(stored)

@@ -3,12 +3,14 @@
 import random
 import shutil
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
 from shardkv.backup import list_periods, prune_backups, verify_backups
 from shardkv.backup.changes import Stored, decode_object, encode_frame, encode_object
+from shardkv.backup.choice import choose_moment
 from shardkv.backup.format import Damage
 from shardkv.backup.objects import Directory
 from shardkv.backup.replay import LaterRows, Replay, Spool
@@ -180,3 +182,21 @@ def test_verify_reports_that_the_first_changes_after_a_backup_are_lost(location,
     assert [moment[0] for moment in moments(location)] == [4, 5]
     [problem] = verify_backups(location, quick=quick).damaged_changes
     assert "missing between backup 000001-" in problem
+
+
+def test_a_time_just_after_the_last_moment_gets_it_with_a_warning(location):
+    [period] = list_periods(location)
+    for late_ms, expected in ((-1, []), (0, []), (4000, [True])):
+        reports = []
+        cluster = SimpleNamespace(on_progress=reports.append)
+        choose_moment(cluster, location, period.to_ms + late_ms, "then", "2", None)
+        assert ["The writes of the 4 s" in each.warning for each in reports] == expected
+
+
+def test_the_mark_of_a_damaged_object_ends_with_the_object(location):
+    path = objects(location)[0]
+    flip(path)
+    assert not verify_backups(location).ok
+    path.unlink()
+    prune_backups(location, keep=1)
+    assert verify_backups(location, quick=True).ok
