@@ -158,6 +158,11 @@ def test_no_password_is_sent_over_a_network_in_plain_text():
         next(authenticate(me, me.hello(), Link("192.0.2.1", is_private=False)))
 
 
+async def test_a_wrong_password_that_ends_in_a_newline_says_so():
+    with pytest.raises(AuthError, match=r"is wrong\. The password ends in a newline"):
+        await passwords.Passwords().check(Login("app", b"secret\n"), [], "host")
+
+
 async def test_many_wrong_passwords_do_not_keep_another_user_out(monkeypatch):
     right, hashed, proceed = Credential("password", b"x"), [], threading.Event()
 

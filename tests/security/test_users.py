@@ -68,7 +68,6 @@ def test_wrong_logins_are_told_apart_from_missing_ones_only(world, face):
     login = world.new_user("write")
     for change, message in [
         ({"password": "skv_" + "0" * 64}, "name or the password is wrong"),
-        ({"password": login["password"] + "\n"}, "is wrong. The password ends in a newline"),
         ({"user": "nobody"}, "name or the password is wrong"),
         ({"user": None, "password": None}, "requires authentication"),
         ({"ca_file": None}, "requires TLS"),

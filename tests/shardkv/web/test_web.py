@@ -14,7 +14,7 @@ from urllib.parse import urlencode
 import psutil
 import pytest
 
-from shardkv import Admin, ConditionFailed, WriteBatch
+from shardkv import Admin, ConditionFailed, WriteBatch, extras
 from shardkv.cli.main import main
 from shardkv.web.exposition import DETAILS
 from tests.worlds.cluster import shardkv, until
@@ -98,7 +98,7 @@ def test_a_start_that_cannot_work_says_what_to_do(world, capsys, monkeypatch):
     assert "Choose another port" in capsys.readouterr().err
     assert main([*command, "--bind", "0.0.0.0"]) == 2
     assert "--insecure" in capsys.readouterr().err
-    monkeypatch.setattr("shardkv.web.LIBRARIES", ["not_installed"])
+    monkeypatch.setitem(extras.EXTRAS, "web", ["not_installed"])
     assert main(command) == 2
     assert "[web]'`" in capsys.readouterr().err
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import closing
 from functools import partial
-from hashlib import sha1
 from time import time_ns
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
@@ -146,6 +145,8 @@ def _workers(client: Client, words: Words) -> ScriptWorkers:
 def _digest_of(source: bytes) -> bytes:
     if len(source) > SCRIPT_BYTES_MAX:
         raise RedisError(f"The script has {len(source)} bytes; the limit is {SCRIPT_BYTES_MAX}. Pass data in ARGV.")
+    from hashlib import sha1  # a router without scripts does not load it
+
     return sha1(source, usedforsecurity=False).hexdigest().encode()
 
 
