@@ -16,6 +16,7 @@ class Rows(Protocol):
 class Cells(Protocol):
     """A `Memtable`."""
 
+    resident_bytes: int
     @property
     def dicts(self) -> tuple[dict[bytes, bytes], ...]: ...
     @property
