@@ -296,7 +296,8 @@ class Pool:
                     refused = refused and nothing_runs(address, error)
                 except ShardKVError as error:
                     unverified += isinstance(error, TlsError)
-                    if unverified == len(self._addresses) or not (error.retriable or isinstance(error, TlsError)):
+                    may_retry = error.retriable or isinstance(error, TlsError | DeadlineExceeded)  # that of the attempt
+                    if unverified == len(self._addresses) or not may_retry:
                         raise
                     reasons[format_address(*address)] = error.message.rstrip(".")
                     refused = False

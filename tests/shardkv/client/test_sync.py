@@ -11,6 +11,7 @@ from dataclasses import replace
 import pytest
 
 from shardkv import BatchTooLarge, Client, ClientClosed, DeadlineExceeded
+from shardkv.client.blocking_connection import BlockingConnection
 from shardkv.errors import Draining, Overloaded
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.wire.frames import Write
@@ -306,3 +307,17 @@ def test_a_scan_of_a_closed_client_says_so(paged):
         next(rows)
     while paged.connections:
         time.sleep(0.001)
+
+
+def test_a_login_that_outlasts_one_attempt_to_connect_is_repeated(router, monkeypatch):
+    """On a busy router, hashing a password can take longer than the first attempt has."""
+    late, connect = [DeadlineExceeded("The request was not answered by its deadline.")], BlockingConnection.open
+
+    def slow_at_first(*arguments, **options):
+        if late:
+            raise late.pop()
+        return connect(*arguments, **options)
+
+    monkeypatch.setattr(BlockingConnection, "open", slow_at_first)
+    with Client(router.address, timeout=30) as db:
+        assert db.get("k") is None and not late
