@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 def test_idle_shards_keep_their_replicas_and_fail_over_in_both_directions(tmp_path):
     with closing(MixedCluster(tmp_path, partition="hash", nodes=3, routers=1, config="")) as world:
-        world.commit, world.upgraded = THIRD, {"meta", "router-1", "node-1", "node-2"}
+        world.commit, world.upgraded = THIRD, {"meta", "router-1"}  # new nodes alone would shut out the old one
         world.start()
         with Admin(world.addresses, timeout=60) as admin, world.client(timeout=60) as db:
             finish(admin, admin.set_replicas("default", 3))

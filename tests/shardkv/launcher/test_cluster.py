@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import socket
@@ -176,7 +177,12 @@ def test_a_new_launcher_takes_over_what_the_killed_one_left(world: ClusterWorld)
     before = {name: world.pid(name) for name in world.records()}
     world.kill("launcher")
     world.kill("node-2")
-    told = command("cluster", "status", "--data-dir", world.data_dir).stdout
+
+    def status() -> str:
+        return command("cluster", "status", "--data-dir", world.data_dir).stdout
+
+    until(lambda: re.search(r"node-2 +\S+ +not answering", status()), timeout_s=HANGS_S, what="the node is missed")
+    told = status()
     assert "not running; crashed processes are not restarted until you run `shardkv cluster up`" in told
     process, node = [line.split() for line in told.splitlines() if line.strip().startswith("node-2 ")]
     assert process[1] == "ended"
