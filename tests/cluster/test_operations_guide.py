@@ -86,5 +86,8 @@ def test_the_units_call_programs_with_options_they_have(unit: Path) -> None:
 
 
 def test_every_setting_is_explained() -> None:
+    reference = (ROOT / "docs" / "admin.md").read_text(encoding="utf-8")
+    table = reference.partition("### ControllerSettings")[2].partition("\n##")[0]
+    explained = GUIDE + "".join(row for row in table.splitlines() if not row.endswith("|  |"))
     for field in ControllerSettings.__struct_fields__:
-        assert f"`{field}`" in GUIDE, field
+        assert f"`{field}`" in explained, field
