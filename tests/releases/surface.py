@@ -27,11 +27,11 @@ from shardkv.wire import frames, messages
 from shardkv_node.engine import Engine
 
 LIST = Path(__file__).with_name("surface.txt")
-PACKAGES = ("shardkv", "shardkv.admin", "shardkv_node.engine")
+PACKAGES = ("shardkv", "shardkv.admin", "shardkv.backup", "shardkv_node.engine")
 CLASSES = ("shardkv.pytest_plugin.ShardkvCluster", "shardkv.compat.KVClient", "shardkv_node.compat.StorageEngine")
 KEY_COMMANDS = (
     "put a 1; get a; exists a; incr a; expire a 100; ttl a; persist a; batch b 2 c 3; scan; count; "
-    "range a z; ping; "
+    "range a z; ping; watch a --initial --limit 1; "
     "export {work}/rows.jsonl; import {work}/rows.jsonl; pop b; delete a; delete-range --prefix c --yes; "
     "bench --workload read --keys 5 --operations 5 --clients 1; shard list"
 )
@@ -45,9 +45,14 @@ CHANGING_COMMANDS = (
     "cluster up --detach --nodes=1 --shards=2 --port={port}; cluster add-node; shard split 1; shard merge 3 4; "
     "cluster add-node --no-rebalance; shard move 5 node-3; cluster remove-node node-3 --yes; job list; job show 1; "
     "job watch 1; cluster compact; cluster logs; cluster restart --rolling; "
-    "cluster add-node --host 127.0.0.1 --no-wait; job pause 6; job resume 6; job cancel 6; cluster down"
+    "keyspace set default --replicas 1; cluster wait; cluster verify; cluster slow; "
+    "backup create b; backup follow b --every 1; backup list b; backup verify b; backup restore b --replace --yes; "
+    "backup restore b --prefix a --dry-run; backup prune b --keep 1; backup unlock b; "
+    "user add ann; user grant ann read; user list; user revoke ann read; user rotate ann; user remove ann; "
+    "cluster add-node --host 127.0.0.1 --no-wait; job pause 7; job resume 7; job cancel 7; cluster down"
 )
 """They need a cluster of their own."""
+GROUPS = ("keyspace", "cluster", "store", "shard", "job", "meta", "backup", "user")
 USERS_NAMES = ("keyspaces", "before", "after", "asked")
 """JSON objects whose keys depend on the cluster."""
 
@@ -147,23 +152,29 @@ def printed_in_changes(work):
     """Return the same for the commands that change a cluster. `work`: an empty directory."""
 
     def run(*words):
-        done = subprocess.run([sys.executable, "-m", "shardkv", *words, "--json"], cwd=work, capture_output=True)
+        command = [sys.executable, "-m", "shardkv", *words, "--json"]
+        if words[:2] == ("backup", "follow"):  # it never ends
+            with subprocess.Popen(command, cwd=work, stdout=subprocess.PIPE) as process:
+                line = process.stdout.readline()
+                process.terminate()
+            return _output(words, line)
+        done = subprocess.run(command, cwd=work, capture_output=True)
         assert done.returncode == 0, (words, done.stdout, done.stderr)
         return _output(words, done.stdout)
 
-    facts, data = set(), work / "data"
+    facts, data = set(), work / "shardkv-data"
     try:
         for line in CHANGING_COMMANDS.format(port=_free_port()).split("; "):
-            facts.update(run(*line.split(), "--data-dir", data))
+            facts.update(run(*line.split()))
     except BaseException:
-        run("cluster", "down", "--data-dir", data)
+        run("cluster", "down")
         raise
     shutil.rmtree(data / "meta")
     return {*facts, *run("meta", "rebuild", data)}
 
 
 def command_of(words):
-    return " ".join(words[: 2 if words[0] in ("keyspace", "cluster", "store", "shard", "job", "meta") else 1])
+    return " ".join(words[: 2 if words[0] in GROUPS else 1])
 
 
 def _output(words, text):
