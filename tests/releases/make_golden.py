@@ -13,6 +13,7 @@ import tarfile
 import tempfile
 import time
 from contextlib import chdir
+from itertools import islice
 from pathlib import Path
 
 import psutil
@@ -23,6 +24,8 @@ from shardkv_node.engine import Engine
 PORT = 7390
 CENTURY_S = 100 * 365 * 86_400
 KEYS = [*(f"k{number:03}" for number in range(300)), "counter", "lasting", "expired"]
+EVENTS = len(KEYS[1:300:50] + KEYS[:300:3] + KEYS[3:300:17])
+"""The watched writes: those of the transaction, and of turn 3."""
 
 
 def write(db, turn):
@@ -46,6 +49,15 @@ def watched_transaction(db):
         return watch.cursor
 
 
+def watched(db, cursor, count):
+    """Return that many events after the cursor, sorted by key and version."""
+    with db.watch(cursor=cursor) as watch:
+        events = [
+            [each.key.decode(), each.version, each.kind, (each.value or b"").decode()] for each in islice(watch, count)
+        ]
+    return sorted(events)
+
+
 def fill_cluster(address, node):
     with Admin(address, timeout=60) as admin:
         admin.create_keyspace("ordered", partition="range", split_at=["k100", "k200"])
@@ -61,10 +73,13 @@ def fill_cluster(address, node):
         if hasattr(admin, "set_replicas"):
             admin.wait_joined(admin.add_node("node-3", rebalance=False).node)
             admin.wait_job(admin.set_replicas("ordered", 3).id)
-        watches = {name: watched_transaction(db) for name, db in clients.items() if hasattr(db, "watch")}
+        cursors = {name: watched_transaction(db) for name, db in clients.items() if hasattr(db, "watch")}
         for db in clients.values():
             write(db, 3)
         time.sleep(2)  # the key expires, and the nodes save the topology
+        watches = {
+            name: {"cursor": each, "events": watched(clients[name], each, EVENTS)} for name, each in cursors.items()
+        }
         shards = [[shard.id, shard.node, shard.epoch] for shard in admin.shards()]
         return {"rows": {name: read(db) for name, db in clients.items()}, "shards": shards, "watches": watches}
 

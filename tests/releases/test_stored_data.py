@@ -9,14 +9,14 @@ import pytest
 
 from shardkv import Admin
 from shardkv_node.engine import Engine
-from tests.releases.make_golden import CENTURY_S, read
+from tests.releases.make_golden import CENTURY_S, read, watched
 from tests.worlds.cluster import ClusterWorld
 from tests.worlds.releases import FIRST, SECOND, THIRD
 
 
-@pytest.mark.parametrize("commit", [FIRST, SECOND, THIRD])
-def test_the_data_of_a_release_opens_whole(commit, tmp_path):
-    subprocess.run(["tar", "-xf", Path(__file__).with_name("golden") / f"{commit}.tar.gz"], cwd=tmp_path, check=True)
+@pytest.mark.parametrize("release", [FIRST, SECOND, THIRD, "0.3.0"])
+def test_the_data_of_a_release_opens_whole(release, tmp_path):
+    subprocess.run(["tar", "-xf", Path(__file__).with_name("golden") / f"{release}.tar.gz"], cwd=tmp_path, check=True)
     expected = json.loads((tmp_path / "expected.json").read_text())
     with Engine.open(tmp_path / "embedded", workers=0) as store:
         assert read(store) == expected["embedded"]
@@ -29,3 +29,5 @@ def test_the_data_of_a_release_opens_whole(commit, tmp_path):
             with world.client(keyspace=keyspace, timeout=30) as db:
                 assert (read(db), db.count()) == (rows, len(rows))
                 assert CENTURY_S / 2 < db.ttl("lasting") < CENTURY_S * 1.1
+                if watch := expected.get("watches", {}).get(keyspace):
+                    assert watched(db, watch["cursor"], len(watch["events"])) == watch["events"]
