@@ -21,7 +21,7 @@ from shardkv.cli.options import DEFAULT_KEYSPACE, ClientOptions, with_target
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.cli.shell_line import split_line
 from shardkv.cli.terminal import echo
-from shardkv.errors import AuthError, ShardKVError
+from shardkv.errors import AuthError, DeadlineExceeded, ShardKVError, ShardUnavailable
 
 if TYPE_CHECKING:
     from prompt_toolkit import PromptSession
@@ -107,7 +107,7 @@ def run_line(session: Session, line: str) -> int | None:
 
 
 def _use(session: Session, names: list[str]) -> int:
-    """Make a keyspace that of the session, if it exists."""
+    """Select a keyspace for the session, unless it is known not to exist."""
     if len(names) != 1:
         echo(f"Error: Name one keyspace, as in `use {session['keyspace']}`. `keyspace list` shows them.", err=True)
         return USAGE
@@ -115,7 +115,7 @@ def _use(session: Session, names: list[str]) -> int:
     try:
         with ExitStack() as at_end:
             db = at_end.enter_context(target.client())
-            with suppress(AuthError):  # the user may have rights only on other keys
+            with suppress(AuthError, ShardUnavailable, DeadlineExceeded):  # other keys may be allowed, or available
                 db.exists(b"k")
             at_end.pop_all()
     except ShardKVError as error:

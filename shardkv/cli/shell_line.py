@@ -4,6 +4,8 @@ Quoting is as in a POSIX shell, except for the value of `put`, which stays as it
 
     [OPTIONS] put [OPTIONS] KEY [OPTIONS] VALUE [OPTIONS]
     [OPTIONS] put [OPTIONS] -- KEY VALUE
+
+If options come before `put`, only JSON stays as it is typed: scripts for 0.2.0 quote such a line as a command line.
 """
 
 from __future__ import annotations
@@ -36,22 +38,33 @@ def split_line(line: str, known: Options) -> Line:
     before, at = _options(line, 0, known)
     name = WORD.match(line, at)
     if name is None or name[1].lower() != "put":
-        words = shlex.split(line[at:], comments=True)
+        words = _split(line[at:])
         return Line([*before, words[0].lower(), *words[1:]] if words else before)
     options, at = _options(line, name.end(), known)
     key = WORD.match(line, at)
     if literal := key is not None and key[1] == "--":
         key = WORD.match(line, key.end())
     value = line[key.end() :].strip() if key else ""
+    start = [*before, "put", *options]
     if key is None or not value or (key[1].startswith("--") and not literal):
-        return Line([*before, "put", *options, *shlex.split(line[at:], comments=True)])
-    doubtful = None
+        return Line([*start, *_split(line[at:])])
+    doubtful, more = None, list[str]()
     if not literal and not _is_closed(value):
         value, more = _without_options(value, known)
-        options += more
         doubtful = None if _is_closed(value) else OPTION.search(value)
-    values = shlex.split(value, comments=True) if not value or QUOTED.fullmatch(value) else [value]
-    return Line([*before, "put", *options, "--", *shlex.split(key[1]), *values], doubtful[0] if doubtful else "")
+    if before and not _is_closed(value):
+        return Line([*start, *_split(line[at:])])
+    values = _split(value) if not value or QUOTED.fullmatch(value) else [value]
+    return Line([*start, *more, "--", *shlex.split(key[1]), *values], doubtful[0] if doubtful else "")
+
+
+def _split(text: str) -> list[str]:
+    """Split a text up to its comment. Unlike for shlex, a `#` inside a word starts none: `user#1` is not `user`."""
+    at = 0
+    while not END.fullmatch(text, at):
+        word = WORD.match(text, at)
+        at = word.end() if word else len(text)
+    return shlex.split(text[:at])
 
 
 def _options(text: str, at: int, known: Options) -> tuple[list[str], int]:

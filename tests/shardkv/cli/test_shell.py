@@ -3,11 +3,14 @@
 import json
 import random
 import shlex
+from unittest.mock import Mock
 
 import pytest
 
+from shardkv import Client
 from shardkv.cli.shell import PUT_OPTIONS
 from shardkv.cli.shell_line import split_line
+from shardkv.errors import DeadlineExceeded, ShardUnavailable
 
 
 @pytest.mark.parametrize(
@@ -59,3 +62,31 @@ def test_use_selects_a_keyspace_and_a_script_ends_if_it_is_unknown(run, shared_c
     for keyspace, keys in ((one, [b"a"]), (two, [b"b", b"c"])):
         with shared_cluster.client(keyspace=keyspace) as db:
             assert list(db.scan(keys_only=True)) == keys
+
+
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ("delete user#1", ["delete", "user#1"]),
+        ("delete-range --prefix 'a b'#1 # it's a comment", ["delete-range", "--prefix", "a b#1"]),
+        ("get '#1' \\#2", ["get", "#1", "#2"]),
+        ("# put k v", []),
+    ],
+)
+def test_a_comment_starts_only_at_the_start_of_a_word(line, words):
+    assert split_line(line, PUT_OPTIONS).words == words
+
+
+@pytest.mark.parametrize(
+    ("typed", "value"), [("v # a comment", b"v"), (shlex.quote("it's"), b"it's"), ("a\\ b", b"a b")]
+)
+def test_a_put_after_options_is_quoted_as_in_earlier_releases(run, router, typed, value):
+    run("shell", stdin=f"--keyspace default put k {typed}".encode())
+    assert router.store == {b"k": value}
+
+
+@pytest.mark.parametrize("error", [ShardUnavailable, DeadlineExceeded])
+def test_use_does_not_need_every_shard(run, router, monkeypatch, error):
+    monkeypatch.setattr(Client, "exists", Mock(side_effect=error("The shard does not answer.")))
+    done = run("shell", stdin=b"use default\nput a 1")
+    assert (done.code, router.store) == (0, {b"a": b"1"})
