@@ -56,6 +56,7 @@ class GuardedCommand:
         self.out_of_time = False
         """Whether it was stopped because of the deadline."""
         self._deadline = deadline
+        self._keeps_daemons = keep_daemons
         self._tree = ProcessTree()
         self._link, theirs = socket.socketpair()
         self._pid = os.fork()
@@ -89,7 +90,8 @@ class GuardedCommand:
         try:
             code = os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1])
         finally:
-            if code < 0 or code == EXIT_GUARD_FAILED:  # also after a second Ctrl-C
+            # Also after a second Ctrl-C. EXIT_GUARD_FAILED can be the command's own code, as that of `docker run`.
+            if code < 0 or (code == EXIT_GUARD_FAILED and not self._keeps_daemons):
                 self._tree.kill()
             self._tree.close()
             self._link.close()

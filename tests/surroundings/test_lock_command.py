@@ -8,6 +8,7 @@ from contextlib import suppress
 import psutil
 import pytest
 
+from shardkv.cli.lock_guard import EXIT_GUARD_FAILED
 from shardkv.cli.main import main
 from shardkv.system import birth_of
 from tests.worlds.cluster import shardkv
@@ -82,8 +83,9 @@ def test_the_command_keeps_its_terminal_and_outlasts_the_ttl(lock, tmp_path):
         assert screen.process.wait(30) == 130
 
 
-def test_a_daemon_can_be_kept(lock, capfd):
-    assert main([*lock, "--keep-daemons", "job", "--", "sh", "-c", "setsid sleep 100 & echo $!; exit 7"]) == 7
+@pytest.mark.parametrize("code", [7, EXIT_GUARD_FAILED])
+def test_a_daemon_can_be_kept(lock, capfd, code):
+    assert main([*lock, "--keep-daemons", "job", "sh", "-c", f"setsid sleep 100 & echo $!; exit {code}"]) == code
     daemon = psutil.Process(int(capfd.readouterr().out))
     try:
         assert birth_of(daemon.pid) is not None
