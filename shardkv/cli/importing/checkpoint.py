@@ -28,7 +28,7 @@ class Checkpoint:
         self._lines = lines
         # Progress files of earlier releases have exactly these four options.
         usual = {"format": format_of_name(lines.name) or "jsonl", "key": None, "prefix": "", "keyspace": keyspace}
-        self._options = usual | {name: value for name, value in asdict(options).items() if value is not None}
+        self._options = usual | {name: value for name, value in asdict(options).items() if value not in (None, False)}
 
     def save(self, rows: int, warn: Callable[[str], None]) -> None:
         """Record that the `rows` rows up to the position of the lines are acknowledged."""

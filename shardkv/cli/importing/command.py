@@ -70,8 +70,8 @@ class _FileOrUrl(click.Path):
 @click.option(
     "--header-line", type=click.IntRange(1, 10**9), metavar="N", help="Line with the column names.  [default: detected]"
 )
-@click.option("--skip-spaces", is_flag=True, default=None, help="Ignore spaces at the start of a cell, as in `a, b`.")
-@click.option("--keep-headers", is_flag=True, default=None, help="Import rows that equal the header; do not skip them.")
+@click.option("--skip-spaces", is_flag=True, help="Ignore spaces at the start of a cell, as in `a, b`.")
+@click.option("--keep-headers", is_flag=True, help="Import rows that equal the header; do not skip them.")
 @click.option("--resume", is_flag=True, help="Resume after the last acknowledged row.")
 @json_option("Print the number of rows as a JSON object.")
 @with_target

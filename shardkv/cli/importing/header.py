@@ -25,7 +25,9 @@ class Header(NamedTuple):
     complete: bool
 
 
-def find_header(sample: list[str], needed: list[str], *, usual: str, delimiter: str | None) -> Header:
+def find_header(
+    sample: list[str], needed: list[str], *, usual: str, delimiter: str | None, skip_spaces: bool
+) -> Header:
     """Find the header in `sample`. `usual`: the delimiter to try first. `delimiter`: the only one to try."""
     sep = _SEP.fullmatch(sample[0]) if sample else None
     if sep and f"sep={sep[1]}".lower() in map(folded, needed):  # it is the name of a column
@@ -37,7 +39,7 @@ def find_header(sample: list[str], needed: list[str], *, usual: str, delimiter: 
     first_seen: dict[tuple[str, ...], int] = {}
     for index in indexes:
         for choice in choices:
-            names = _filled_cells(sample[index:], choice)
+            names = _filled_cells(sample[index:], choice, skip_spaces=skip_spaces)
             if len(names) > width:
                 widest, width = Header(index, choice, complete=False), len(names)
             first = first_seen.setdefault((choice, *names), index)  # the lines above a repeated header are rows
@@ -57,9 +59,10 @@ def _is_title(lines: list[str], delimiter: str, columns: int, matched: int) -> b
     return len(widths) == 1 and matched > 1
 
 
-def _filled_cells(lines: list[str], delimiter: str) -> list[str]:
+def _filled_cells(lines: list[str], delimiter: str, *, skip_spaces: bool = False) -> list[str]:
     """Return the cells of the first row that are not blank."""
     try:
-        return [cell for cell in next(csv.reader(lines, delimiter=delimiter), []) if cell.strip()]
+        cells = next(csv.reader(lines, delimiter=delimiter, skipinitialspace=skip_spaces), [])
+        return [cell for cell in cells if cell.strip()]
     except csv.Error:
         return []

@@ -27,8 +27,8 @@ class ReadOptions:
     encoding: str | None = None
     quotes: str | None = None
     header_line: int | None = None
-    skip_spaces: bool | None = None
-    keep_headers: bool | None = None
+    skip_spaces: bool = False
+    keep_headers: bool = False
 
 
 def format_of_name(name: str) -> str | None:
@@ -54,8 +54,8 @@ class Reader:
                 header,
                 quotes=options.quotes,
                 whole=whole,
-                skip_spaces=bool(options.skip_spaces),
-                keep_headers=bool(options.keep_headers),
+                skip_spaces=options.skip_spaces,
+                keep_headers=options.keep_headers,
             )
             self._records.require(needed)
             form = f"columns separated by {DELIMITERS.get(header.delimiter, repr(header.delimiter))}"
@@ -92,7 +92,8 @@ def _header_of(lines: Lines, needed: list[str], options: ReadOptions) -> Header 
     sample = [line + newline for line in text.split(newline)]
     if options.header_line:
         sample = sample[options.header_line - 1 : options.header_line]
-    header = find_header(sample, needed, usual="\t" if form == "tsv" else ",", delimiter=options.delimiter)
+    usual = "\t" if form == "tsv" else ","
+    header = find_header(sample, needed, usual=usual, delimiter=options.delimiter, skip_spaces=options.skip_spaces)
     if options.header_line:
         return header._replace(lines_above=options.header_line - 1)
     if options.format or options.delimiter:

@@ -82,7 +82,7 @@ class Table:
         self._key_columns = [at for at, name in enumerate(self._names) if folded(name) in in_key]
 
     def _note_spaces(self, cells: list[str]) -> None:
-        if len(cells) > 1 and all(cell.startswith(" ") for cell in cells[1:]):
+        if {cell[0] for cell in cells[1:] if cell} == {" "}:
             self._remarks.setdefault(SPACES_REMARK, self._lines.number)
 
     def __iter__(self) -> Iterator[tuple[Columns, str]]:
@@ -197,7 +197,7 @@ class Table:
                 like_rows = self._doubts_quotes and self._is_complete(line)
                 if like_rows:
                     self._outer_lines = (line, line)
-                if self._doubts_quotes and (line[0] == '"' or '\t"' in line):
+                if self._doubts_quotes and self._has_quoted_cell(line):
                     self._remarks.setdefault(f"has a quoted cell, which is read as in CSV. {QUOTES_HINT}", lines.number)
             if cells >= COLUMNS_MAX:
                 raise lines.bad(f"it has more than {COLUMNS_MAX:,} columns", line=self._row_line)
@@ -216,6 +216,10 @@ class Table:
                 self._skip("repeated title line")
                 return True
         return False
+
+    def _has_quoted_cell(self, line: str) -> bool:
+        text = line.replace(" ", "") if self._skips_spaces else line
+        return text.startswith('"') or '\t"' in text
 
     def _is_complete(self, line: str) -> bool:
         return line.count(self._delimiter) + 1 == len(self._names)

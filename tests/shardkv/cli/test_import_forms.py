@@ -114,6 +114,20 @@ def test_spaces_after_delimiters_are_kept_with_a_warning_or_skipped(run, router,
     assert (router.store[b"Paris, TX"], "--skip-spaces" in done.err) == (b'{"id":"1","city":"Paris, TX"}', False)
 
 
+def test_a_quoted_header_is_found_among_skipped_spaces():
+    content = '"id", "name"\n1, "Lovelace, Ada"\n'
+    assert items_of(content, key="name", skip_spaces=True) == [{"id": "1", "name": "Lovelace, Ada"}]
+
+
+def test_spaces_are_noticed_beside_an_empty_last_cell(run, router):
+    assert "pass --skip-spaces" in run("import", "-", "--key", "city", stdin=b"id, city,\n1, London,\n").err
+
+
+def test_a_quote_after_a_skipped_space_does_not_join_lines_silently(run, router):
+    content = b'id\t a\t b\n1\t "\n2\t "\t x\n'
+    assert "Line 2 has a quoted cell" in run("import", "-", "--key", "id", "--skip-spaces", stdin=content).err
+
+
 def test_rows_that_equal_the_header_can_be_kept(run, router):
     words = b"word,meaning\ncat,animal\nword,meaning\n"
     assert "pass --keep-headers" in run("import", "-", "--key", "word", stdin=words).err
