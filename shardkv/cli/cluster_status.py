@@ -157,13 +157,16 @@ def _headline(status: dict[str, Any]) -> str:
 
 def _local_headline(status: dict[str, Any]) -> str:
     """Return the state of a cluster on this machine."""
-    cluster, keyspaces = status["cluster"], status["keyspaces"] or {"default": status}  # now, or when it was created
-    if cluster is not None and (outage := _outage(cluster)):
+    cluster, state = status["cluster"], status["state"]
+    if cluster is None:
+        unknown = " Shards may be unavailable: no metadata process answers." if state == "degraded" else ""
+        return f"The cluster is {state}.{unknown}"
+    if outage := _outage(cluster):
         return f"The cluster has an outage: {outage}."
-    kind = counted(len(keyspaces), "keyspace") if len(keyspaces) > 1 else next(iter(keyspaces.values()))["partition"]
-    shards = counted(sum(each["shards"] for each in keyspaces.values()), "shard")
-    detail = _availability(cluster) if cluster is not None and status["state"] != SERVING else ""
-    return f"The cluster is {status['state']}: {kind}, {shards}.{detail}"
+    keyspaces = _in_use(cluster)
+    kind = keyspaces[0]["partition"] if len(keyspaces) == 1 else counted(len(keyspaces), "keyspace")
+    shards = counted(sum(each["shards"] for each in keyspaces), "shard")
+    return f"The cluster is {state}: {kind}, {shards}.{_availability(cluster) if state != SERVING else ''}"
 
 
 def _in_use(cluster: dict[str, Any]) -> list[dict[str, Any]]:
@@ -179,12 +182,14 @@ def _outage(cluster: dict[str, Any]) -> str:
 
 def _availability(cluster: dict[str, Any]) -> str:
     """Say what a cluster without an outage still offers, as far as that is known."""
+    if any(node["state"].startswith("not reached") for node in cluster["nodes"]):
+        return " A router does not reach all nodes."
     if "unseen" in cluster or cluster.get("store_problem"):
         return ""
     if not any(each["role"] == "router" and each["state"] == SERVING for each in cluster["processes"]):
         return " No router serves, so new clients cannot connect."
-    if any(node["state"].startswith("not reached") for node in cluster["nodes"]):
-        return " A router does not reach all nodes."
+    if any(node.get("disk_problem") for node in cluster["nodes"]):
+        return " A disk is full or slow."
     if any(each.get("unavailable") is None for each in _in_use(cluster)):  # a metadata process of 0.2.0
         return ""
     short = sum(each["shards"] - each["fully_replicated"] for each in _replicated(cluster))

@@ -36,13 +36,16 @@ def shard_states(snapshot: Snapshot) -> dict[int, str]:
     up = {process.name for process in snapshot.processes if process.role == "node" and process.up}
     nodes = snapshot.status.nodes if snapshot.status is not None else []
     missing = {(node.name, shard) for node in nodes for shard in node.missing}
-    wanted = {each.name: each.replicas for each in snapshot.status.keyspaces} if snapshot.status is not None else {}
+    keyspaces = snapshot.status.keyspaces if snapshot.status is not None else []
+    wanted = {each.name: each.replicas for each in keyspaces}
+    with_outage = {each.name for each in keyspaces if each.unavailable and not snapshot.problem}
     states = {}
     for shard in snapshot.shards:
         target = shard.change.target if shard.change else ""  # its copy is an extra one until the move ends
         copies = {shard.node, *(each.node for each in shard.replicas if each.node != target)}
         in_sync = up & {shard.node, *(each.node for each in shard.replicas if each.in_sync)}
-        if shard.node not in up or (shard.node, shard.id) in missing or len(in_sync) < shard.min_isr:
+        unserved = shard.keyspace in with_outage and shard.bytes is None  # its node may run, as for a shard in doubt
+        if unserved or shard.node not in up or (shard.node, shard.id) in missing or len(in_sync) < shard.min_isr:
             states[shard.id] = "unavailable"
         elif copies <= in_sync and len(in_sync) >= wanted.get(shard.keyspace, 1):
             states[shard.id] = "healthy"

@@ -10,6 +10,7 @@ import msgspec
 from shardkv.control.status import Job, Shard
 from shardkv.metrics import CAUSES, HISTORY_S
 from shardkv.topology.documents import TopologyBound
+from shardkv.transport.meter import CONFLICTS
 from shardkv.web.collector import ProcessState, Snapshot
 from shardkv.web.health import health_of, shard_states, slow_nodes_of
 
@@ -19,7 +20,11 @@ BOUND_BYTES_SHOWN = 80
 
 def overview(snapshot: Snapshot) -> bytes:
     status, states, slow = snapshot.status, shard_states(snapshot), slow_nodes_of(snapshot)
-    requests = [request for process in snapshot.processes for request in process.slow]
+    requests = [
+        msgspec.structs.replace(request, error="") if request.error in CONFLICTS else request
+        for process in snapshot.processes
+        for request in process.slow
+    ]
     return msgspec.json.encode(
         {
             "at_ms": snapshot.at_ms,

@@ -50,3 +50,35 @@ def test_a_cluster_loses_a_spare_copy_and_then_its_shards(tmp_path, run):
             says("has an outage: 20 of 20 shards are unavailable.")
         finally:
             world.kill("node-1", "node-2", number=signal.SIGCONT)
+
+
+def local_headline(state, cluster):
+    """Return the headline of a local cluster that was created with 16 shards, and whose router reports nothing."""
+    launcher = {"launcher_pid": 0, "launched_elsewhere": False, "address": "r:1", "data_dir": "d", "processes": []}
+    status = {"state": state, "cluster": cluster, "partition": "hash", "shards": 16, "keyspaces": {}}
+    return cluster_text(launcher | status).splitlines()[0]
+
+
+def one_node(**fields):
+    processes = [Process("m", "meta", "m:1", "serving"), Process("r", "router", "r:1", "serving")]
+    keyspaces = [Keyspace("a", "range", "serving", 20, unavailable=0)]
+    return plain(Status("id", 1, [Node("n", "serving", "active", **fields)], keyspaces, [], processes=processes))
+
+
+def test_a_local_cluster_does_not_pass_its_first_shape_off_as_the_current_one():
+    assert local_headline("stopped", None) == "The cluster is stopped."
+    assert (
+        local_headline("degraded", None)
+        == "The cluster is degraded. Shards may be unavailable: no metadata process answers."
+    )
+    assert local_headline("degraded", one_node()).startswith("The cluster is degraded: range, 20 shards.")
+
+
+def test_shards_on_a_full_disk_are_not_called_available():
+    assert local_headline("degraded", one_node(disk_problem="It is full.")).endswith("shards. A disk is full or slow.")
+
+
+def test_a_node_that_a_router_misses_is_named_without_the_metadata_too():
+    cluster = one_node() | {"unseen": "etcd", "processes": []}
+    cluster["nodes"][0]["state"] = "not reached by r"
+    assert "A router does not reach all nodes." in cluster_text({"cluster": cluster}).splitlines()[0]

@@ -1,12 +1,17 @@
 """Metrics and verdicts for states that take long to bring about in a real cluster."""
 
-import pytest
+import json
 
-from shardkv.control.status import ChangeStatus, ReplicaStatus, Shard, Status
+import pytest
+from msgspec.structs import replace
+
+from shardkv.control.status import ChangeStatus, Keyspace, ReplicaStatus, Shard, Status
+from shardkv.metrics import SlowRequest
 from shardkv.transport.meter import Meter
 from shardkv.web.collector import ProcessState, Snapshot
 from shardkv.web.exposition import exposition
 from shardkv.web.health import health_of, shard_states
+from shardkv.web.overview import overview
 from tests.worlds.web import total
 
 
@@ -46,6 +51,21 @@ def snapshot(details, *, in_sync=True, down="", change=None, min_isr=1):
 def test_the_state_of_a_shard_follows_its_replicas(options, state, level, title):
     seen = snapshot({}, **options)
     assert (shard_states(seen), health_of(seen).level, health_of(seen).title) == ({1: state}, level, title)
+
+
+def test_a_shard_that_its_running_primary_does_not_serve_is_an_outage():
+    seen = snapshot({})  # as for a shard in doubt: no node reports its size
+    seen.status.keyspaces.append(Keyspace("k", "hash", "serving", 2, replicas=2, unavailable=1))
+    seen.shards.append(replace(seen.shards[0], id=2, bytes=0))
+    assert shard_states(seen) == {1: "unavailable", 2: "healthy"}
+    assert health_of(seen).title == "Outage: 1 of 2 shards unavailable"
+
+
+@pytest.mark.parametrize(("code", "shown"), [("condition_failed", ""), ("transaction_conflict", ""), ("auth", "auth")])
+def test_a_slow_request_that_ends_in_a_conflict_shows_no_error(code, shown):
+    seen = snapshot({})
+    seen.processes[0].slow.append(SlowRequest(1, "a", "put", 1.0, 1, "k", [1], ["a"], {}, code))
+    assert json.loads(overview(seen))["slow"][0]["error"] == shown
 
 
 def test_damage_comes_before_a_disk_that_is_nearly_full():
