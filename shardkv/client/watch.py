@@ -57,6 +57,9 @@ WAIT_MS_MIN = 1000
 """A call waits for as long as the watch has existed, but at least this long. The servers then keep the calls of a
 watch that was closed for no longer than it was open."""
 PAUSE_INITIAL_S, PAUSE_MAX_S = 0.02, 1.0
+BUSY_CHANGES, BUSY_INTERVAL_S = 32, 0.01
+"""A group that has reached the head with this many changes pauses this long. A call costs as much as dozens of events,
+so fewer, larger answers leave more CPU for the writers."""
 
 Key = TypeVar("Key", covariant=True)
 Value = TypeVar("Value", covariant=True)
@@ -242,6 +245,8 @@ class WatchPlan:
             self._pause(group, now)
         else:
             group.pause_s = 0.0
+            if not group.is_confirming and _is_busy(answer.pages):
+                group.due_at = now + BUSY_INTERVAL_S
 
     def start_error(self, timeout_s: float) -> ShardKVError:
         """Return the error for a start that has run out of time."""
@@ -277,7 +282,7 @@ class WatchPlan:
     def is_behind(self) -> bool:
         """Whether the last page that has arrived is followed by more."""
         page = self._arrived[-1].page if self._arrived else None
-        return page is not None and (not page.at_head or page.following[0].frontier is not None)
+        return page is not None and _has_more(page)
 
     def next_event(self, now: float) -> Event[Any, Any]:
         """Take an event, even if it cannot be decoded, which raises an error. Requires: `has_events`."""
@@ -320,6 +325,16 @@ class WatchPlan:
             if page is not None and taken < len(arrived.rows):
                 parts = [*_without(parts, [page.part]), _inside(page, taken)]
         return encode_cursor(replace(self._cursor, is_ready_due=self._is_ready_due, parts=sorted(parts, key=_LOW)))
+
+
+def _has_more(page: WatchPage) -> bool:
+    return not page.at_head or page.following[0].frontier is not None
+
+
+def _is_busy(pages: list[WatchPage]) -> bool:
+    """Return whether an answer has reached the head with many changes."""
+    with_events = [page for page in pages if page.changes or page.listed]
+    return sum(len(page.changes) for page in with_events) >= BUSY_CHANGES and not any(map(_has_more, with_events))
 
 
 def _inside(page: WatchPage, taken: int) -> Part:

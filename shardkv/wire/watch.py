@@ -16,7 +16,7 @@ PUT, DELETE, EXPIRE = 1, 2, 3
 """Kinds of changes. Stored in change rows: never renumber."""
 
 KEEP_MS_MIN, KEEP_MS_MAX = 10_000, 7 * 24 * 3600 * 1000
-WAIT_MS_MAX = 60_000
+WAIT_MS_MAX = 120_000
 PAGE_BYTES_MAX = 1024 * 1024
 
 Change = tuple[int, bytes, int, int, bytes]

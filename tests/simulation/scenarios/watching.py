@@ -1,7 +1,9 @@
 """Watches in the situations that the rules of WATCH.md are for. See watch_removals.py."""
 
 import asyncio
+import time
 from functools import partial
+from itertools import repeat
 
 from shardkv import AsyncClient, Client, WriteBatch, errors
 from shardkv.config import NodeSection
@@ -15,7 +17,7 @@ from shardkv_node.watch import keepers
 from tests.simulation import cluster, scheduler
 from tests.simulation.cluster import ROUTERS, Shape
 from tests.simulation.operations import attempt
-from tests.simulation.scheduler import run
+from tests.simulation.scheduler import rng, run
 from tests.simulation.story import FOREVER_S, Story, expect
 from tests.simulation.watchers import Watched
 
@@ -201,6 +203,26 @@ def cursor_has_passed_a_lost_write():
     return story
 
 
+def loss_of_a_watched_shard_is_accepted():
+    story, db = _story(nodes=2, replicas=1, shards=2, partition="range")
+    lower = story.cluster.topology.keyspaces["default"].shards[0]
+    connected, suspended, spared = (
+        Watched(story, may_expire=True),
+        Watched(story, may_expire=True),
+        Watched(story, b"z"),
+    )
+    db.put(KEYS[0], "lost"), db.put("z", "kept")
+    connected.read(), suspended.suspend()
+    story.faults.lose_disk(lower.node, 0.1), run(2)
+    expect(story.operate("recover", [lower.node]) is None, "The loss is not accepted.")
+    story.admin.wait_ready(timeout=30)
+    again = Watched(story)
+    db.put(KEYS[0], "new"), connected.read(2)
+    _expect_expired(connected), _expect_expired(suspended)
+    expect(spared.read() == [("put", b"z")] and again.read() == [("put", KEYS[0])], "A watcher got a gap.")
+    return story
+
+
 def range_ends_and_is_recorded_again():
     story, db = _story(**ONE_NODE)
     Watched(story, *_one_key(b"a"))
@@ -365,6 +387,29 @@ def rows_change_while_they_are_listed():
     return story
 
 
+def _expire_around(change, **shape):
+    """Let keys expire just before a change and just after it, while others are deleted or extended in time."""
+    story, db = _story(**shape)
+    watched = Watched(story)
+    _write_all(db, b"v", ttl=1)
+    db.delete_many(KEYS[::4])
+    for key, ttl in [*zip(KEYS[1::4], repeat(3600)), *zip(KEYS[2::4], repeat(4))]:
+        db.expire(key, ttl)
+    watched.read(0.1), watched.suspend(), run(rng.uniform(0, 0.9))
+    change(story)
+    expected = [("expire", key) for key in sorted(KEYS[2::4] + KEYS[3::4])]
+    expect(sorted(watched.read(8)) == expected, "An expiry is wrong or missing.")
+    return story
+
+
+def keys_expire_around_a_failover():
+    return _expire_around(lambda story: story.faults.kill(story.replicas_of_first_shard()[0], 10), shards=1)
+
+
+def keys_expire_around_a_merge():
+    return _expire_around(_merge, nodes=2, replicas=1, shards=2)
+
+
 def keys_expire_unless_they_are_deleted_or_extended():
     story, db = _story(**ONE_NODE)
     db.put("before", "v", ttl=2)
@@ -492,6 +537,17 @@ def idle_watchers_outnumber_the_limits_on_requests():
                 expect(not attempt(other.get, "k"), "Idle watchers stop other requests.")
         db.put(f"k{number}", "v")
     expect(run(1, watching.done), "Idle watchers stop other requests.")
+    return story
+
+
+def busy_range_is_read_in_batches_and_a_quiet_one_at_once():
+    story, db = _story(**ONE_NODE)
+    watched = Watched(story)
+    for count, is_batched in ((40, True), (2, False)):
+        run(1), db.put_many({f"k{number}": "v" for number in range(count)})
+        watched.read(limit=count)
+        due_in_s = watched.watch._plan.next_call_at() - time.monotonic()
+        expect((due_in_s > 0) == is_batched and due_in_s <= 0.01, f"The next call is due in {due_in_s} s.")
     return story
 
 
