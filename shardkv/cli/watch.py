@@ -175,6 +175,8 @@ class _CursorFile:
                 self._saved = file.read(CURSOR_BYTES_MAX).decode("utf-8-sig", errors="replace").strip()
         except OSError as error:
             raise self.unusable(f"{error.strerror}.") from None
+        if not self._saved:
+            echo(f"{self.path} is empty. Starting a new watch, without earlier changes.", err=True)
         return self._saved or None
 
     def write(self, cursor: str) -> None:

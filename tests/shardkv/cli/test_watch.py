@@ -46,6 +46,15 @@ def test_lines_continue_from_the_cursor_file(db, run, tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["cursor"]
 
 
+def test_a_cursor_file_may_be_saved_again_by_an_editor_and_an_empty_one_is_reported(db, command, run, tmp_path, capfd):
+    (file := tmp_path / "cursor").touch()
+    assert main([*command, "--cursor-file", str(file), "--limit", "0"]) == 0
+    assert f"{file} is empty" in capfd.readouterr().err
+    file.write_text(f"\ufeff{file.read_text().strip()} \r\n\r\n")
+    db.put("k", "v")
+    assert run("--cursor-file", file, "--limit", 1) == "put\tk\tv\n"
+
+
 def test_bad_input_is_refused_and_changes_no_file(run, tmp_path):
     (notes := tmp_path / "notes").write_text("my notes")
     assert f"Cannot continue from {notes}" in run("--cursor-file", notes, code=2) and notes.read_text() == "my notes"
@@ -53,6 +62,15 @@ def test_bad_input_is_refused_and_changes_no_file(run, tmp_path):
     assert "not both" in run("k", "--prefix", "k", code=2)
     assert "not a time" in run("--keep", "soon", code=2)
     assert "10 seconds to 7 days" in run("--keep", "8d", code=2)
+
+
+@pytest.mark.long
+def test_a_cursor_continues_in_another_process(db, command, tmp_path):
+    with db.watch("k") as watch:
+        (tmp_path / "cursor").write_text(watch.cursor)
+    db.put("k", "v")
+    resumed = shardkv(*command, "--cursor-file", str(tmp_path / "cursor"), "--limit", "1")
+    assert subprocess.check_output(resumed) == b"put\tk\tv\n"
 
 
 @pytest.mark.long
