@@ -11,16 +11,18 @@ import itertools
 import statistics
 import time
 from contextlib import asynccontextmanager
+from unittest import mock
 
 import psutil
 
 from shardkv import AsyncClient
 from shardkv.loadgen.cpu import cpu_s
+from shardkv.wire.watch import WAIT_MS_MAX
 from tests.bench.replica_worlds import TIMEOUT_S, VALUE, cluster, scratch, show
 from tests.bench.report import LESS, RATE, WITHIN, heading, machine, machine_lines
 from tests.worlds.etcd import HOST, etcd_world
 
-ROUNDS, ROUND_S = 3, 0.4
+ROUNDS, ROUND_S = 5, 0.4
 BATCH, WRITERS, PUTS = 100, 4, 60
 BACKLOG = 10_000
 IDLE_WATCHERS = 10_000
@@ -205,38 +207,54 @@ def three(scale):
 
 
 def idle(scale):
-    """CPU and memory of router and nodes for idle watchers of single keys, and a put beside them. Takes 3 minutes."""
-    with cluster(replicas=1) as (world, _):
-        pids = [record["pid"] for record in world.records().values() if record["role"] in ("node", "router")]
-        asyncio.run(_idle(world.address, pids))
+    """Router and nodes with idle watchers of single keys, against a cluster without any. Takes 150 seconds."""
+    with (
+        cluster(replicas=1) as (watched, _),
+        cluster(replicas=1) as (plain, _),
+        mock.patch("shardkv.client.watch.WAIT_MS_MIN", WAIT_MS_MAX),  # the wait of a watch that is no longer new
+    ):
+        asyncio.run(_idle(watched, plain, scale * ROUND_S))
 
 
-async def _idle(address, pids):
+def _server_pids(world):
+    return [record["pid"] for record in world.records().values() if record["role"] in ("node", "router")]
+
+
+async def _idle(watched, plain, seconds):
     def memory_mb():
-        return sum(psutil.Process(pid).memory_info().rss for pid in pids) / 1e6
+        return sum(psutil.Process(pid).memory_info().rss for pid in _server_pids(watched)) / 1e6
 
-    async def core_share(seconds):
-        before = sum(map(cpu_s, pids))
-        await asyncio.sleep(seconds)
-        return (sum(map(cpu_s, pids)) - before) / seconds
+    def extra_cpu_s():
+        return sum(map(cpu_s, _server_pids(watched))) - sum(map(cpu_s, _server_pids(plain)))
 
-    async def cpu_ms_per_put():
-        before = sum(map(cpu_s, pids))
-        for number in range(2000):
-            await db.put(b"written:%d" % number, VALUE)
-        return (sum(map(cpu_s, pids)) - before) / 2
-
-    async with AsyncClient(address, timeout=TIMEOUT_S) as db:
-        put_before, share_before, before_mb, readers = await cpu_ms_per_put(), await core_share(10), memory_mb(), []
+    async with (
+        AsyncClient(watched.address, timeout=TIMEOUT_S) as db,
+        AsyncClient(plain.address, timeout=TIMEOUT_S) as other,
+    ):
+        await _puts_per_s(db, seconds), await _puts_per_s(other, seconds)
+        title, before_mb, readers = f"{IDLE_WATCHERS:,} idle watchers", memory_mb(), []
         for first in range(0, IDLE_WATCHERS, 100):
             watches = await asyncio.gather(*(db.watch(b"idle:%d" % number) for number in range(first, first + 100)))
             readers += [asyncio.ensure_future(anext(watch)) for watch in watches]
-        await asyncio.sleep(70)  # until the calls wait for a minute each
-        show(f"{IDLE_WATCHERS:,} idle watchers: % of a core", WITHIN, 3, [100 * (await core_share(60) - share_before)])
-        show(f"{IDLE_WATCHERS:,} idle watchers: MB", WITHIN, 60, [memory_mb() - before_mb])
-        show("ms of CPU for a put beside them, against before", LESS, None, [await cpu_ms_per_put()], [put_before])
+        await asyncio.sleep(1)
+        before_s, period_s = extra_cpu_s(), WAIT_MS_MAX / 1000
+        await asyncio.sleep(period_s)  # each call is renewed once
+        show(f"{title}: % of a core", WITHIN, 3, [100 * (extra_cpu_s() - before_s) / period_s])
+        show(f"{title}: MB", WITHIN, 60, [memory_mb() - before_mb])
+        rates = [[await _puts_per_s(each, seconds) for each in (db, other)] for _ in range(2 * ROUNDS)]
+        show(f"{title}: puts/s against a cluster without", RATE, 0.9, *zip(*rates, strict=True))
         await db.put_many({b"idle:%d" % number: VALUE for number in range(IDLE_WATCHERS)})
         await asyncio.gather(*readers)
+
+
+async def _puts_per_s(db, seconds):
+    async def write():
+        while time.monotonic() < started + seconds:
+            await db.put(b"written:%d" % next(numbers), VALUE)
+
+    numbers, started = itertools.count(), time.monotonic()
+    await asyncio.gather(*(write() for _ in range(WRITERS)))
+    return next(numbers) / (time.monotonic() - started)
 
 
 PARTS = {part.__name__: part for part in (one, three, idle)}
