@@ -1,9 +1,13 @@
 """Watches, locks and the recipes that use them, on real processes that are killed, paused and reshaped."""
 
+import asyncio
 import itertools
 import logging
 import random
+import re
+import shutil
 import signal
+import subprocess
 import threading
 import time
 from collections import Counter, defaultdict
@@ -13,9 +17,13 @@ from contextlib import contextmanager, suppress
 import psutil
 import pytest
 
-from shardkv import Admin, Client, CursorExpired, LockLost, ShardKVError, WriteBatch
+from shardkv import Admin, AsyncClient, Client, CursorExpired, LockLost, ShardKVError, WriteBatch
+from shardkv.wire.watch import WAIT_MS_MAX
+from tests.cluster.test_call_budget import _calls, _total
 from tests.cluster.test_recipes import PAGES, blocks
-from tests.worlds.cluster import cluster_world, until
+from tests.worlds import counting
+from tests.worlds.cluster import cluster_world, shardkv, until
+from tests.worlds.web import web_world
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
@@ -126,6 +134,81 @@ def test_a_stopped_watcher_costs_bounded_memory_and_history(tmp_path):
         until(lambda: 0 < admin.status().nodes[0].history_bytes <= 4 << 20)
         with pytest.raises(CursorExpired):
             list(stopped)
+
+
+def test_a_cursor_expires_after_a_repair(tmp_path):
+    with cluster_world(tmp_path, "--nodes", "1", "--routers", "1", "--shards", "1") as world:
+        with world.client(timeout=60) as db, db.watch() as watch, Admin(world.address, timeout=60) as admin:
+            db.put_many(dict.fromkeys(KEYS, "may be lost"))
+            admin.compact(["node-1"])
+        world.stop()
+        min(world.data_dir.glob("node-1/**/*.sst"), key=lambda path: path.stat().st_size).unlink()
+        repair = shardkv("store", "repair", str(world.data_dir / "node-1"), "--replace")
+        assert "all its 64 rows" in subprocess.run(repair, capture_output=True, text=True, check=False).stdout
+        world.start()
+        with world.client(timeout=60) as db, db.watch() as new:
+            db.put("after", "v")
+            assert next(new).key == b"after"
+            with pytest.raises(CursorExpired):
+                db.watch(cursor=watch.cursor).poll()
+
+
+def test_status_and_metrics_show_watches_and_the_history(watched_world):
+    world, history = watched_world
+    until(lambda: (world.web.total("watches", role="router"), world.web.total("history_bytes")) == (3, history))
+    until(lambda: re.search(r"watches +history\n.*node-1 +3 +5\d", world.run("cluster", "status"), re.DOTALL))
+
+
+@pytest.mark.skipif(not shutil.which("chromium"), reason="chromium is not installed")
+def test_the_page_shows_watches_and_the_history(watched_world):
+    from playwright.sync_api import sync_playwright
+
+    with sync_playwright() as tool, tool.chromium.launch(executable_path=shutil.which("chromium")) as browser:
+        page = browser.new_page()
+        page.goto(watched_world[0].web.url)
+        until(
+            lambda: re.search(r"\tWatches\tHistory\t.*node-1[^\n]*\t3\t5\d", page.inner_text("#processes"), re.DOTALL)
+        )
+
+
+@pytest.fixture(scope="module")
+def watched_world(tmp_path_factory):
+    """A cluster with a web process and three waiting watches, and the size of its history."""
+    with (
+        web_world(tmp_path_factory.mktemp("watched"), "--nodes", "1", "--routers", "1") as world,
+        ThreadPoolExecutor(3) as pool,
+        world.client(timeout=60) as db,
+        Admin(world.address) as admin,
+    ):
+        for watch in [db.watch("k") for _ in range(3)]:
+            pool.submit(list, watch)
+        db.put("k", bytes(55_000))
+        until(lambda: admin.status().nodes[0].history_bytes > 55_000)
+        yield world, admin.status().nodes[0].history_bytes
+
+
+def test_idle_watchers_add_no_calls_to_a_put(tmp_path, monkeypatch):
+    def calls_for_a_put():
+        return min(_total(_calls(world, lambda: db.put("other", "v"))) for _ in range(5))
+
+    async def with_watchers(count):
+        async with AsyncClient(world.address, timeout=60) as adb:
+            for watch in await asyncio.gather(*(adb.watch(f"idle:{number}") for number in range(count))):
+                await watch.poll(0)
+            await asyncio.to_thread(until, lambda: db.status()["nodes"]["node-1"]["watches"] >= count)
+            return calls_for_a_put()
+
+    monkeypatch.setenv("PYTHONPATH", counting.__path__[0])
+    monkeypatch.setenv("CALLS_DIRECTORY", str(tmp_path))
+    monkeypatch.setattr("shardkv.client.watch.WAIT_MS_MIN", WAIT_MS_MAX)
+    config = '[engine]\ndurability = "interval"\n'
+    with (
+        cluster_world(tmp_path, "--nodes", "1", "--shards", "1", config=config) as world,
+        world.client(direct=False, timeout=60) as db,
+    ):
+        unwatched = calls_for_a_put()
+        beside_one, beside_many = asyncio.run(with_watchers(1)), asyncio.run(with_watchers(1000))
+        assert unwatched < beside_one == beside_many <= unwatched + 5
 
 
 def test_a_hundred_threads_of_one_client_share_a_lock(shared_cluster):

@@ -2,7 +2,9 @@
 
 import asyncio
 import math
+import os
 import threading
+import traceback
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from itertools import islice
@@ -12,6 +14,7 @@ import pytest
 from shardkv import (
     AsyncClient,
     ClientClosed,
+    ConditionFailed,
     CursorExpired,
     Event,
     InvalidArgument,
@@ -23,6 +26,7 @@ from shardkv import (
 from shardkv.client.scan import encode_cursor
 from shardkv.client.watch import WatchCursor
 from shardkv.wire.watch import Part
+from tests.worlds.cluster import until
 
 
 @pytest.fixture(params=["hash", "range"])
@@ -39,6 +43,17 @@ def db(shared_cluster):
 
 def take(watch, count):
     return [(event.kind, event.key, event.value) for event in islice(watch, count)]
+
+
+def succeeds_in_a_child(work):
+    if (child := os.fork()) == 0:
+        try:
+            work()
+            os._exit(0)
+        finally:
+            traceback.print_exc()
+            os._exit(1)
+    return os.waitpid(child, 0)[1] == 0
 
 
 def test_every_kind_of_write_is_reported_with_its_version_and_ttl(db):
@@ -86,6 +101,17 @@ def test_of_equal_keys_in_a_batch_the_last_counts_and_keys_are_in_order(db):
         assert watch.poll() == [Event("put", b"a", b"3", version, math.inf), Event("delete", b"b", None, version)]
 
 
+def test_only_committed_transactions_are_reported(any_db):
+    db, keys, batch = any_db, [b"%c" % letter for letter in b"0cnz"], WriteBatch()
+    batch.put_many(keys, ["refused"] * len(keys))
+    with db.watch() as watch:
+        with pytest.raises(ConditionFailed):
+            db.write(batch, atomic=True, if_versions={"z": 1})
+        db.transact(lambda tx: [tx.put(key, "committed") for key in keys])
+        db.transact(lambda tx: tx.delete("c"))
+        assert sorted(take(watch, 5)) == [("delete", b"c", None), *(("put", key, b"committed") for key in keys)]
+
+
 def test_a_key_that_had_its_ttl_before_the_watch_expires_for_it(db):
     db.put("old", "v", ttl=3600), db.put("gone", "v", ttl=3600)
     with db.watch(initial=True) as watch:
@@ -116,6 +142,51 @@ def test_another_thread_can_close_a_watch(db):
         assert seen.result() == [b"v"]
     with pytest.raises(ClientClosed, match="watch"):
         watch.poll(0)
+
+
+def test_parent_and_child_each_continue_a_watch_after_a_fork(db):
+    def in_child():
+        with db, db.watch("new") as new:
+            db.put_many({"c": "3", "new": "4"})
+            assert [event.key for event in islice(inherited, 3)] == [b"b", b"c", b"new"]
+            assert next(new).key == b"new"
+            assert idle.poll(0) == []
+
+    inherited, idle, unused = db.watch(), db.watch("idle"), db.watch("idle")
+    db.put_many({"a": "1", "b": "2"})
+    assert next(inherited).key == b"a" and idle.poll(0) == unused.poll(0) == []
+    connections = [watch._connection for watch in (inherited, idle, unused)]
+    assert succeeds_in_a_child(in_child)
+    db.put("idle", "5")
+    assert [event.key for event in islice(inherited, 4)] == [b"b", b"c", b"new", b"idle"]
+    assert next(idle).value == next(unused).value == b"5"
+    assert [watch._connection for watch in (inherited, idle, unused)] == connections
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_child_that_closes_its_client_does_not_interrupt_a_waiting_thread(db):
+    with ThreadPoolExecutor(1) as pool, db.watch("k") as watch:
+        connection, event = watch._connection, pool.submit(next, watch)
+        until(lambda: watch._calls)
+        assert succeeds_in_a_child(db.close)
+        db.put("k", "v")
+        assert event.result().value == b"v" and watch._connection is connection
+
+
+async def test_a_child_continues_an_async_watch_from_its_cursor(shared_cluster, db):
+    async def in_child():
+        with pytest.raises(InvalidArgument, match="event loop"):
+            await inherited.poll()
+        await inherited.close()
+        async with adb, adb.watch(cursor=inherited.cursor) as watch:
+            await adb.put("k", "v")
+            assert (await anext(watch)).value == b"v"
+
+    async with AsyncClient(shared_cluster.address, keyspace=db.keyspace, timeout=60) as adb:
+        inherited = await adb.watch("k")
+        assert await inherited.poll(0) == []
+        assert succeeds_in_a_child(lambda: asyncio.run(in_child()))
+        assert (await anext(inherited)).value == b"v"
 
 
 async def test_watches_of_an_async_client_use_none_of_its_requests(shared_cluster, db):
