@@ -2,6 +2,8 @@
 
 The saved keys are restored into a *scratch* keyspace and compared with the current ones. The differences are ordinary
 writes, so the other keys, and all watches, continue undisturbed. It is not atomic, and can be repeated.
+
+Invariant: nothing is written before all saved keys are read, and proven to be complete (scratch.py).
 """
 
 from __future__ import annotations
@@ -9,17 +11,21 @@ from __future__ import annotations
 import math
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import closing
 from typing import TYPE_CHECKING
 
+import msgspec
 from msgspec.structs import replace
 
 from shardkv.backup.cluster import PAUSE_MIN_S
 from shardkv.backup.format import SavedKeyspace, SavedShard
+from shardkv.backup.replay import Spool
 from shardkv.backup.results import Differences, OnProgress, Progress
 from shardkv.errors import UnknownKeyspace
 from shardkv.limits import MIB
 from shardkv.wire.checks import next_prefix
+from shardkv.wire.frames import encode
 
 if TYPE_CHECKING:
     from shardkv.client.sync import Client
@@ -31,6 +37,7 @@ SAME_TTL_S = 2.0
 
 _Row = tuple[bytes, bytes, float]
 """Key, value, and the monotonic time at which it expires."""
+_decode_batch = msgspec.msgpack.Decoder(tuple[list[_Row], list[bytes]]).decode
 
 
 def only_prefix(saved: SavedKeyspace, prefix: bytes) -> SavedKeyspace:
@@ -59,24 +66,36 @@ def wait_usable(db: Client[bytes], timeout_s: float) -> None:
 
 
 def put_back(
-    saved: Client[bytes], current: Client[bytes] | None, prefix: bytes, on_progress: OnProgress, *, dry_run: bool
+    saved: Client[bytes],
+    prove: Callable[[], None],
+    current: Client[bytes] | None,
+    prefix: bytes,
+    on_progress: OnProgress,
+    *,
+    dry_run: bool,
 ) -> Differences:
-    """Make the keys of `current` with this prefix equal to those of `saved`. None: that keyspace does not exist."""
-    counts, writes = Counter[str](), _Writes(None if dry_run else current)
-    pairs = _pairs(_rows(saved, prefix), _rows(current, prefix) if current is not None else iter(()))
-    for number, (old, new) in enumerate(pairs):
-        if old is None:
-            assert new is not None
-            counts["deleted"] += 1
-            writes.delete(new[0])
-        elif new is not None and old[1] == new[1] and math.isclose(old[2], new[2], rel_tol=0, abs_tol=SAME_TTL_S):
-            counts["unchanged"] += 1
-        else:
-            counts["added" if new is None else "changed"] += 1
-            writes.put(old)
-        if number % BATCH_KEYS == 0:
-            on_progress(Progress("comparing", number))
-    writes.flush()
+    """Make the keys of `current` with this prefix equal to those of `saved`. None: that keyspace does not exist.
+
+    `prove` raises an error if the rows that were read from `saved` are in doubt.
+    """
+    with closing(Spool()) as spool:
+        counts, writes = Counter[str](), _Writes(None if dry_run else spool)
+        pairs = _pairs(_rows(saved, prefix), _rows(current, prefix) if current is not None else iter(()))
+        for number, (old, new) in enumerate(pairs):
+            if old is None:
+                assert new is not None
+                counts["deleted"] += 1
+                writes.delete(new[0])
+            elif new is not None and old[1] == new[1] and math.isclose(old[2], new[2], rel_tol=0, abs_tol=SAME_TTL_S):
+                counts["unchanged"] += 1
+            else:
+                counts["added" if new is None else "changed"] += 1
+                writes.put(old)
+            if number % BATCH_KEYS == 0:
+                on_progress(Progress("comparing", number))
+        prove()
+        if current is not None:
+            writes.send(current, on_progress)
     return Differences(**counts)
 
 
@@ -96,10 +115,11 @@ def _pairs(left: Iterator[_Row], right: Iterator[_Row]) -> Iterator[tuple[_Row |
 
 
 class _Writes:
-    """Collects writes, and sends them in batches. Without a client, it discards them."""
+    """Collects writes, in batches that wait in a spool. Without one, it discards them."""
 
-    def __init__(self, db: Client[bytes] | None) -> None:
-        self._db = db
+    def __init__(self, spool: Spool | None) -> None:
+        self._spool = spool
+        self._batches: list[tuple[int, int]] = []
         self._puts: list[_Row] = []
         self._deletes: list[bytes] = []
         self._bytes = 0
@@ -115,12 +135,22 @@ class _Writes:
     def _added(self, size: int) -> None:
         self._bytes += size
         if self._bytes >= BATCH_BYTES or len(self._puts) + len(self._deletes) >= BATCH_KEYS:
-            self.flush()
+            self._end_batch()
 
-    def flush(self) -> None:
-        if self._db is not None:
-            now, puts = time.monotonic(), self._puts
-            ttls = [max(0.001, expires_at - now) for _, _, expires_at in puts]
-            self._db.batch_put([row[0] for row in puts], [row[1] for row in puts], ttl=ttls)
-            self._db.delete_many(self._deletes)
+    def _end_batch(self) -> None:
+        if self._spool is not None:
+            self._batches.append(self._spool.add(encode((self._puts, self._deletes))))
         self._puts, self._deletes, self._bytes = [], [], 0
+
+    def send(self, db: Client[bytes], on_progress: OnProgress) -> None:
+        if self._spool is None:
+            return
+        self._end_batch()
+        done = 0
+        for batch in self._batches:
+            puts, deletes = _decode_batch(self._spool.read(*batch))
+            now = time.monotonic()
+            ttls = [max(0.001, expires_at - now) for _, _, expires_at in puts]
+            db.batch_put([row[0] for row in puts], [row[1] for row in puts], ttl=ttls)
+            db.delete_many(deletes)
+            on_progress(Progress("writing", done := done + len(puts) + len(deletes)))

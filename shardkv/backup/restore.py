@@ -7,7 +7,6 @@ from the topology, so a second run continues the first.
 from __future__ import annotations
 
 import dataclasses
-import hashlib
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -26,17 +25,20 @@ from shardkv.backup.put_back import only_prefix, put_back, wait_usable
 from shardkv.backup.replay import Replay, Spool
 from shardkv.backup.repository import Location, Repository, describe
 from shardkv.backup.results import Differences, Progress, Restored, RestoredKeyspace, RestorePlan
+from shardkv.backup.scratch import Scratch
 from shardkv.backup.times import When, read_time
 from shardkv.backup.upload import Uploader
 from shardkv.control.keyspaces import active_nodes
+from shardkv.control.placement import outdated_processes, upgrade_hint
 from shardkv.control.replica_count import is_complete
-from shardkv.control.restore import AT_ONCE_MAX, SCRATCH, loading, shards_of, stagings
+from shardkv.control.restore import AT_ONCE_MAX, loading, shards_of, stagings
 from shardkv.control.terms import TERM_GAP, skip_terms
 from shardkv.errors import DeadlineExceeded, InvalidArgument, ShardKVError
 from shardkv.names import check_name
 from shardkv.topology.documents import CONTROLLER_SETTINGS, REPLICA_COUNTS, SHARDS, USERS
 from shardkv.topology.remedies import Advice, Step, refusal
 from shardkv.topology.view import Topology
+from shardkv.wire.features import WATCH
 from shardkv.wire.frames import encode
 from shardkv.wire.messages import ADMIN_BYTES_MAX
 
@@ -161,12 +163,15 @@ class _Run:
 
     def _compare(self, topology: Topology, targets: list[_Target]) -> Restored:
         """Put back the keys with the prefix, or only count the differences. See put_back.py."""
+        if outdated := outdated_processes(topology, WATCH):  # they cannot prove a scratch
+            problem = f"These processes run a version without --prefix and --dry-run: {', '.join(outdated)}."
+            raise refusal(InvalidArgument, problem, upgrade_hint(topology, WATCH))
         if not self.request.dry_run:
             self._announce(topology, targets)
         self._load_changes(targets)
         keyspaces = []
         for target in targets:
-            with self._scratch(target) as saved, ExitStack() as stack:
+            with self._scratch(target) as (saved, prove), ExitStack() as stack:
                 exists, current = target.name in topology.keyspaces, None
                 if not exists and not self.request.dry_run:
                     self.keyspaces.create(target.name, target.saved)
@@ -174,35 +179,38 @@ class _Run:
                     current = stack.enter_context(self.keyspaces.client(target.name))
                     wait_usable(current, self.cluster.timeout_s)
                 prefix, on_progress = self.request.prefix or b"", self.cluster.on_progress
-                found = put_back(saved, current, prefix, on_progress, dry_run=self.request.dry_run)
+                found = put_back(saved, prove, current, prefix, on_progress, dry_run=self.request.dry_run)
             keyspaces.append(target.result(found))
         return Restored(self.manifest.id, self.manifest.taken_ms, keyspaces, [])
 
     @contextmanager
-    def _scratch(self, target: _Target) -> Iterator[Client[bytes]]:
-        """Restore into a keyspace that lasts for the block. A killed run leaves it to the next one of the same keys."""
-        prefix = self.request.prefix or b""
-        source = f"{target.source}/{hashlib.sha256(prefix).hexdigest()[:32]}{SCRATCH}"
-        name = f"restore-{hashlib.sha256(f'{target.name} {source}'.encode()).hexdigest()[:12]}"
-        scratch = _Target(name, only_prefix(target.saved, prefix), source, 1)
+    def _scratch(self, target: _Target) -> Iterator[tuple[Client[bytes], Callable[[], None]]]:
+        """Restore into a keyspace that lasts for the block. Yield a client of it, and its `Scratch.prove`."""
+        prefix, topology = self.request.prefix or b"", self.cluster.topology()
+        scratch = Scratch.new(topology, target.name, target.source, prefix, self.manifest.term)
+        filled = _Target(scratch.name, only_prefix(target.saved, prefix), scratch.source, 1)
+        self._drop(scratch.leftovers())
         try:
             run = dataclasses.replace(self, request=dataclasses.replace(self.request, replace=True))
-            owners = run._install(self.cluster.topology(), [scratch], self.manifest.term)
-            self.cluster.retrying(lambda: switch.check_switched(self.cluster, [name], owners), self._report)
-            with self.keyspaces.client(name) as db:
+            run._install(topology, [filled], scratch.term_min)
+            self.cluster.retrying(lambda: switch.check_switched(self.cluster, [scratch.name], ()), self._report)
+            with self.keyspaces.client(scratch.name) as db:
                 wait_usable(db, self.cluster.timeout_s)
-                yield db
+                yield db, partial(scratch.prove, self.cluster, target.name)
         finally:
-            for each in filter(None, (scratch.staging, name)):
-                try:
-                    document = self.cluster.topology().keyspace_documents.get(each)
-                    if document is not None and not document.dropped:
-                        self.keyspaces.drop(each)
-                except DeadlineExceeded:  # the cluster continues to delete it
-                    pass
-                except ShardKVError as error:
-                    warning = f"{error.message} If the temporary keyspace {each} remains, drop it."
-                    self.cluster.on_progress(Progress("comparing", warning=warning))
+            self._drop([filled.staging, scratch.name])
+
+    def _drop(self, temporary: list[str]) -> None:
+        for name in filter(None, temporary):
+            try:
+                document = self.cluster.topology().keyspace_documents.get(name)
+                if document is not None and not document.dropped:
+                    self.keyspaces.drop(name)
+            except DeadlineExceeded:  # the cluster continues to delete it
+                pass
+            except ShardKVError as error:
+                warning = f"{error.message} If the temporary keyspace {name} remains, drop it."
+                self.cluster.on_progress(Progress("comparing", warning=warning))
 
     def _is_empty(self, name: str) -> bool:
         with self.keyspaces.client(name) as db:

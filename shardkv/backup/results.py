@@ -113,9 +113,12 @@ class Restored(msgspec.Struct, frozen=True):
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """`done` and `total` count bytes, shards while `replicating`, or keys while `comparing`. A retry resets them."""
+    """`done` and `total` count bytes; shards while `replicating`; keys while `comparing` and `writing`. A retry resets
+    them."""
 
-    phase: Literal["preparing", "pinning", "copying", "replicating", "verifying", "following", "replaying", "comparing"]
+    phase: Literal[
+        "preparing", "pinning", "copying", "replicating", "verifying", "following", "replaying", "comparing", "writing"
+    ]
     done: int = 0
     total: int = 0
     problem: str = ""

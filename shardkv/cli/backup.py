@@ -87,7 +87,7 @@ class BackupProgress(ProgressBar):
     def _show(self, progress: Progress) -> None:
         phase, done, total = progress.phase.capitalize(), progress.done, progress.total
         text = f"{done} of {total} shards" if phase == "Replicating" else f"{size_text(done)} of {size_text(total)}"
-        if phase == "Comparing":
+        if phase in ("Comparing", "Writing"):
             text = counted(done, "key")
         elif not total:
             text = "the nodes flush and compact" if phase == "Preparing" else "waiting for the nodes"

@@ -3,6 +3,7 @@
 from shardkv.backup.follow import Follower
 from shardkv.backup.put_back import put_back
 from shardkv.backup.replay import Replay
+from shardkv.backup.scratch import Scratch
 from shardkv.backup.series import StoredChanges
 from shardkv_node.claims.queue import ClaimQueue
 from shardkv_node.snapshots.cuts import HeldCut, HoldBudget
@@ -39,6 +40,7 @@ CUT_REMOVALS = {
 }
 
 LACKS, BETWEEN = "lacks a write", "transaction_comes_between_a_mark_and_its_changes"
+SUFFERED = "has suffered"
 _BACKUP = "backup = create(self._cluster, self._location, full=False)"
 
 FOLLOW_REMOVALS = {
@@ -64,4 +66,15 @@ FOLLOW_REMOVALS = {
     ),
     "F4/deletes": ("prefix_is_put_back", "wrong keys", (put_back, "writes.delete(new[0])", "pass")),
     "F4/prefix": ("prefix_is_put_back", "wrong keys", (put_back, "_rows(current, prefix)", '_rows(current, b"")')),
+    "F4/proof": ("scratch_is_replaced", SUFFERED, (put_back, "    prove()", "    pass")),
+    "F4/written": (
+        "scratch_is_written_to_and_moved",
+        SUFFERED,
+        (Scratch._doubt, '"" if switch', '"" if True or switch'),
+    ),
+    "F4/restarted": (
+        "scratch_is_written_to_and_its_directory_put_back",
+        SUFFERED,
+        (Scratch._doubt, "before.get(name) != after.get(name)", "False"),
+    ),
 }

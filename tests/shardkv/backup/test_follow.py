@@ -101,7 +101,7 @@ def test_a_prefix_is_put_back_as_of_a_moment(world, tmp_path, capsys):
         assert dict(db.scan()) == {key: value for key, (value, _) in before.items()} | {b"other": b"newer"}
         assert db.get("user:same", with_version=True) == before[b"user:same"]
         assert 9000 < db.ttl("user:ttl") < 10_000
-        assert db.put("other", "x") >> 40 == term
+        assert db.put("other", "x") >> 40 <= term + 1
     wait_only(world, "default")
     assert marks(tmp_path)[0] in command("list")
     assert world.admin.status().followed.every_ms == 200

@@ -7,6 +7,7 @@ from shardkv.backup.times import format_time
 from tests.simulation import scheduler
 from tests.simulation.cluster import ROUTERS, Shape
 from tests.simulation.following import CHECKED, FOLLOWED
+from tests.simulation.operations import attempt
 from tests.simulation.scheduler import rng, run
 from tests.simulation.stage import Sender, Stage, put
 from tests.simulation.story import Story, expect
@@ -115,3 +116,108 @@ def follow_runs_through_changes_and_failures():
     expect(following.listed() == [*following.moments], "A stored moment is not listed.")
     story.moments_checked = 6
     return story
+
+
+def _put_back_despite(s, harm, on_progress=None):
+    """Call `harm` with the temporary keyspace before it is read. No live key may suffer, and a second run works."""
+    keys, harmed = [s.a + b"%d" % number for number in range(3)], []
+    for key in keys:
+        s.db.put(key, b"1")
+    s.admin.create_backup(FOLLOWED)
+    s.db.put(keys[0], b"2")
+
+    def client(name, real=s.admin._client):
+        if name.startswith("restore-") and not harmed:
+            harmed.append(name)
+            with real(name) as db:
+                wait_usable(db, 5)
+                harm(db, s.cluster.topology.keyspaces[name].shard_for(s.a))
+        return real(name)
+
+    def restore():
+        s.admin.restore_backup(FOLLOWED, prefix=s.a, on_progress=on_progress)
+
+    s.admin._client = client
+    error = attempt(restore)
+    assert harmed
+    s.expect_values(dict.fromkeys(keys[1:], b"1"), "A live key has suffered")
+    if error is not None:
+        s.expect_values({keys[0]: b"2"}, "A refused restore has written")
+        restore()
+    s.expect_values(dict.fromkeys(keys, b"1"), "The wrong keys went back")
+    expect([each.name for each in s.admin.keyspaces()] == ["default"], "A temporary keyspace is left.")
+    return error
+
+
+def _other_node(s, shard):
+    return next(name for name in s.cluster.nodes if name != shard.node)
+
+
+def scratch_loses_a_shard():
+    def lose(db, shard):
+        s.faults.lose_disk(shard.node, 0.1)
+        run(3)
+        s.story.operations.recover([shard.node])
+        run(3)
+
+    s = Stage(replicas=3)
+    _put_back_despite(s, lose)
+    return s.end()
+
+
+def scratch_is_written_to():
+    s = Stage()
+    _put_back_despite(s, lambda db, shard: (db.delete(s.a + b"1"), db.put(s.a + b"2", b"other")))
+    return s.end()
+
+
+def scratch_is_written_to_and_moved():
+    def harm(db, shard):
+        db.delete(s.a + b"1")
+        s.admin.wait_job(s.admin.move_shard(shard.id, _other_node(s, shard)).id)
+
+    s = Stage()
+    _put_back_despite(s, harm)
+    return s.end()
+
+
+def scratch_is_written_to_and_its_directory_put_back():
+    copies = []
+
+    def harm(db, shard):
+        copies.append((shard.node, s.cluster.save_directory(shard.node)))
+        db.delete(s.a + b"1")
+
+    def hide(progress):
+        if progress.phase == "comparing" and copies:
+            node, directory = copies.pop()
+            s.cluster.copies.lose(node, whole_disk=False)
+            s.cluster.replace_directory(node, directory)
+            s.faults.kill(node, 0.1)
+            run(3)
+
+    s = Stage()
+    _put_back_despite(s, harm, hide)
+    return s.end()
+
+
+def scratch_is_replaced():
+    def harm(db, shard):
+        s.admin.drop_keyspace(db.keyspace)
+        s.admin.create_keyspace(db.keyspace, shards=1)
+
+    s = Stage()
+    _put_back_despite(s, harm)
+    return s.end()
+
+
+def scratch_is_moved_split_and_merged():
+    def change(db, shard):
+        s.admin.wait_job(s.admin.move_shard(shard.id, _other_node(s, shard)).id)
+        s.admin.wait_job(s.admin.split_shard(shard.id).id)
+        left, right, *_ = s.admin.shards(db.keyspace)
+        s.admin.wait_job(s.admin.merge_shards(left.id, right.id).id)
+
+    s = Stage()
+    expect(_put_back_despite(s, change) is None, "A restore of a prefix fails although no row was lost.")
+    return s.end()
