@@ -1,13 +1,14 @@
 """The format of stored changes, number 1. `backup follow` adds these objects to a location; 0.2.0 ignores them.
 
-    follow.lock                             taken by `follow`
-    changes/<id>/<number>                   some changes
-    changes/<id>/<number>-<from>-<until>    some changes, and a mark
-    <either>.damaged                        empty; the object did not match its checksums
+    follow.lock                                     taken by `follow`
+    changes/<id>/<number>.<size>                    some changes; <size> is that of the object, in bytes
+    changes/<id>/<number>-<from>-<until>.<size>     some changes, and a mark
+    <either>.damaged                                empty; the object did not match its checksums
+    ends/<backup>                                   a line with the name of the last object whose mark has this backup
 
 A *series* has all changes of some keyspaces since before backup <id> was taken, in objects that are numbered from 1. A
 *mark* is a moment that can be restored: the last version of each shard under one cut. <from> is its time, and it
-stands for the times up to <until>; both are in milliseconds since 1970.
+stands for the times up to the next mark if that comes by <until>; both are in milliseconds since 1970.
 
     object  = "shardkv-changes " format " " sha256 "\\n" header "\\n" frames
     header  = `Header` as JSON, with bytes in base64; sha256 is its hash, in hex
@@ -40,11 +41,11 @@ from shardkv.limits import MIB
 from shardkv.topology.documents import Partition, TopologyBound
 
 FORMAT = 1
-CHANGES = "changes"
+CHANGES, ENDS = "changes", "ends"
 FOLLOW_LOCK = "follow.lock"
-NAME = re.compile(
+_NAME = re.compile(
     rf"changes/{ID}/(?P<number>[0-9]{{1,18}})(?:-(?P<from>[0-9]{{1,14}})-(?P<until>[0-9]{{1,14}}))?"
-    r"(?:\.part|\.damaged)?"
+    r"\.(?P<size>[0-9]{1,12})"
 )
 LENGTH_BYTES = 4
 HEADER_BYTES_MAX = 64 * MIB
@@ -69,9 +70,21 @@ class Stored(NamedTuple):
     taken_ms: int = 0
     """0: it has no mark."""
     until_ms: int = 0
+    size: int = 0
+
+    @classmethod
+    def parse(cls, name: str) -> Stored | None:
+        if not (found := _NAME.fullmatch(name)):
+            return None
+        stored = cls(found["id"], *(int(found[part] or 0) for part in ("number", "from", "until", "size")))
+        return stored if stored.name == name else None
 
     @property
     def name(self) -> str:
+        return f"{self.stem}.{self.size}"
+
+    @property
+    def stem(self) -> str:
         times = f"-{self.taken_ms}-{self.until_ms}" if self.taken_ms else ""
         return f"{CHANGES}/{self.series}/{self.number:09d}{times}"
 
@@ -114,6 +127,7 @@ class Mark(msgspec.Struct, frozen=True):
 
 class Header(msgspec.Struct, frozen=True):
     name: str
+    """Without the size."""
     previous: str
     """The name of the object before it; empty for the first."""
     cluster_id: str
@@ -138,6 +152,10 @@ def encode_object(header: Header, frames: list[bytes]) -> list[bytes]:
     return [f"shardkv-changes {FORMAT} {hashlib.sha256(line).hexdigest()}\n".encode() + line + b"\n", body]
 
 
+def sized(stored: Stored, chunks: list[bytes]) -> Stored:
+    return stored._replace(size=sum(map(len, chunks)))
+
+
 def decode_header(chunks: Iterator[bytes], name: str, location: str) -> tuple[Header, bytes]:
     """Read a header. Also return what was read after it. Raises Damage, UnsupportedFormat."""
     where, data = f"{location}/{name}", bytearray()
@@ -157,7 +175,8 @@ def decode_header(chunks: Iterator[bytes], name: str, location: str) -> tuple[He
         header = msgspec.json.decode(line, type=Header)
     except _UNDECODABLE as error:
         raise Damage(f"{where} is invalid: {error}.") from None
-    if header.name != name or (header.mark is None) != (name.rpartition("/")[2].isdigit()):
+    stem = name.rpartition(".")[0]
+    if header.name != stem or (header.mark is None) != (stem.rpartition("/")[2].isdigit()):
         raise Damage(f"{where} was written as {header.name!r}.")
     if header.mark is not None and header.mark.keyspaces.keys() != header.cursors.keys():
         raise Damage(f"{where} is invalid: its mark is of other keyspaces than its cursors.")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
@@ -10,12 +12,13 @@ from shardkv.backup.format import Damage, Manifest
 from shardkv.backup.objects import Outage
 from shardkv.backup.repository import Location, Repository, open_objects
 from shardkv.backup.results import OnProgress, Progress
-from shardkv.backup.series import Moment, StoredChanges
+from shardkv.backup.series import Moment, StoredChanges, Stretch
 from shardkv.backup.times import format_time
 from shardkv.errors import InvalidArgument, StorageError, UnsupportedFormat
 from shardkv.units import counted
 
 PERIODS_SHOWN = 10
+POLL_S = 0.5
 
 
 @contextmanager
@@ -50,27 +53,30 @@ def opened_backup(
 def choose_moment(
     cluster: Cluster, location: Location, at_ms: int, shown: str, id: str | None, keyspace: str | None
 ) -> tuple[StoredChanges, Moment]:
-    """Return the last stored moment up to a time. `shown`: that time, for messages. Raises InvalidArgument."""
-    objects, problems = open_objects(location, cluster.on_progress), list[str]()
-    changes, repository = StoredChanges(objects), Repository(objects)
-    stretches = changes.stretches(repository, problems)
-    if id is not None:
-        id = repository.find(id)
-        cluster_id = repository.manifest(id).cluster_id
-    else:
-        document = cluster.topology().cluster
-        owners = {stretch.header.cluster_id for stretch in stretches}
-        cluster_id = owners.pop() if len(owners) == 1 else document.cluster_id if document is not None else ""
-    fitting = [each for each in stretches if each.has(at_ms) and keyspace in (None, *each.header.cursors)]
-    for stretch in reversed([each for each in fitting if each.header.cluster_id == cluster_id]):
-        if moment := changes.moment(repository, stretch, at_ms, id):
-            if (late_ms := at_ms - stretch.marks[-1].taken_ms) > 0:
-                warning = (
-                    f"The stored moments end at {format_time(moment.taken_ms)}. The writes of the {late_ms / 1000:g} s "
-                    "from there to the given time are not restored."
-                )
-                cluster.on_progress(Progress("preparing", warning=warning))
-            return changes, moment
+    """Return the last stored moment up to a time. `shown`: that time, for messages. Raises InvalidArgument.
+
+    Only a later moment shows which one that is, so this waits if a running `follow` is about to store it.
+    """
+    objects, end = open_objects(location, cluster.on_progress), time.monotonic() + cluster.timeout_s
+    for attempt in itertools.count():
+        now_ms, problems = time.time_ns() // 1_000_000, list[str]()
+        changes, repository = StoredChanges(objects), Repository(objects)
+        stretches = changes.stretches(repository, problems)
+        id = None if id is None else repository.find(id)
+        cluster_id = _owner(cluster, stretches) if id is None else repository.manifest(id).cluster_id
+        stretches = [each for each in stretches if keyspace in (None, *each.header.cursors)]
+        own = [each for each in stretches if each.header.cluster_id == cluster_id]
+        for stretch in reversed(own):
+            if stretch.has(at_ms) and (moment := changes.moment(repository, stretch, at_ms, id)):
+                return changes, moment
+        earlier = [each.marks[-1] for each in own if each.marks[-1].taken_ms < at_ms]
+        last = max(earlier, key=lambda stored: stored.taken_ms, default=None)
+        if last is None or not at_ms <= now_ms <= last.until_ms or time.monotonic() > end:
+            break
+        if not attempt:
+            cluster.on_progress(Progress("preparing", notice="Waiting until `backup follow` has stored that time."))
+        time.sleep(POLL_S)
+    fitting = [each for each in stretches if each.has(at_ms)]
     if others := [moment for each in fitting if (moment := changes.moment(repository, each, at_ms))]:
         reason = "Only another cluster's changes" if id is None else f"Not backup {id}, but only others"
         choices = [_choice(moment.manifest, "") for moment in others]
@@ -86,10 +92,18 @@ def choose_moment(
         if periods
         else ["Only times at which `shardkv backup follow` ran can be restored."]
     )
+    if last is not None:
+        hint.append(f"For the last moment before that time, pass `--at {format_time(last.taken_ms)}`.")
     raise InvalidArgument(
         f"{objects.location} has no stored {what} at {shown}.",
         hint="\n".join([*hint, *problems[:1], "`shardkv backup list` also shows the backups, which --id restores."]),
     )
+
+
+def _owner(cluster: Cluster, stretches: list[Stretch]) -> str:
+    """Return the cluster whose changes are meant: the only one that has any, or else this one."""
+    document, owners = cluster.topology().cluster, {stretch.header.cluster_id for stretch in stretches}
+    return owners.pop() if len(owners) == 1 else document.cluster_id if document is not None else ""
 
 
 def _check_newest(

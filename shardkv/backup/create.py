@@ -45,7 +45,7 @@ class _DamagedSource(StorageError):
         self.node, self.shard = node, shard
 
 
-def create(cluster: Cluster, location: Location, *, full: bool) -> Backup:
+def create(cluster: Cluster, location: Location, *, full: bool, by_follow: bool = False) -> Backup:
     warnings: list[str] = []
     on_progress = cluster.on_progress
 
@@ -63,7 +63,7 @@ def create(cluster: Cluster, location: Location, *, full: bool) -> Backup:
             report(Progress("preparing", notice=f"Starting a new backup location in {objects.location}."))
             for concern in concerns:
                 report(Progress("preparing", warning=concern))
-        manifest = _Run(cluster, repository, check_lock, full=full).run()
+        manifest = _Run(cluster, repository, check_lock, full=full).run(by_follow=by_follow)
     with suppress(*RETRIED, StorageError):  # the backup is complete; only its reported age stays too high
         cluster.change("backup_done", id=manifest.id, taken_ms=manifest.taken_ms)
     return msgspec.structs.replace(describe(manifest, []), warnings=warnings)
@@ -87,11 +87,11 @@ class _Run:
         """The files that this run has written, or has compared with the node's."""
         self._written: dict[str, int] = {}
 
-    def run(self) -> Manifest:
+    def run(self, *, by_follow: bool) -> Manifest:
         objects, opened = self._objects, format.record_of(self._id, format.OPEN)
         records.open_backup(self._repository, self._id, self._cluster.on_progress)
         try:
-            manifest = self._copy()
+            manifest = msgspec.structs.replace(self._copy(), by_follow=by_follow)
             data = format.encode_manifest(manifest)
             if len(data) > format.MANIFEST_BYTES_MAX:
                 raise StorageError(f"The manifest of {len(manifest.files):,} files is too large to be restored.")

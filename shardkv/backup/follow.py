@@ -6,7 +6,7 @@ F2  A mark is a cut that pins nothing, so it has whole transactions. It is store
     since shown every watch at its head, so the objects up to it have all its changes.
 
 Invariant: the stored cursors are exactly behind the stored changes. After any failure of the location, `follow`
-continues from what it finds there.
+continues from what it finds there. It also checks now and then that its next mark could be restored.
 """
 
 from __future__ import annotations
@@ -27,10 +27,12 @@ from shardkv.backup.changes import (
     Versions,
     encode_frame,
     encode_object,
+    sized,
 )
 from shardkv.backup.cluster import RETRIED, Cluster
 from shardkv.backup.create import create
 from shardkv.backup.cut import Cut, saved_keyspaces, take_cut
+from shardkv.backup.ends import lost_ends, read_ends, record_end
 from shardkv.backup.format import PART, RECORDS
 from shardkv.backup.new_location import concerns_about
 from shardkv.backup.objects import Objects
@@ -67,6 +69,8 @@ CHANGE_OVERHEAD_BYTES = 128
 POLL_S = 0.1
 REPORT_INTERVAL_S = 60.0
 """Each report is a write to the metadata, which all processes receive."""
+CHECK_INTERVAL_S, CHECK_REST = 60.0, 50
+"""A check lists the whole location, so the next one also waits this many times as long as it took."""
 
 
 class Stop(Protocol):
@@ -168,7 +172,7 @@ class Follower:
         self._ended = ""
         """A series that cannot be continued."""
         self._has_stored = False
-        self._report_at = 0.0
+        self._report_at = self._check_at = 0.0
 
     @property
     def is_following(self) -> bool:
@@ -227,11 +231,15 @@ class Follower:
         identities = self._identities(topology)
         if topology.cluster is None or not identities:
             raise ShardUnavailable("There is no keyspace to follow.")
-        changes = StoredChanges(self._objects)
+        ends, changes = read_ends(self._objects), StoredChanges(self._objects)
         self._objects.delete([stored.name + PART for stored in changes.unfinished])
+        self._check_at = time.monotonic() + CHECK_INTERVAL_S
         self._series = series = _Series(topology.cluster.cluster_id, identities)
         try:
-            last = changes.continuable(Repository(self._objects), series.cluster_id)
+            last = changes.continuable(repository := Repository(self._objects), series.cluster_id)
+            if last is not None and (loss := lost_ends(ends, changes, repository).get(last.series)):
+                self._cluster.on_progress(Progress("following", warning=f"{loss} Starting over with a new backup."))
+                last = None
             if last is not None and last.series != self._ended and self._fits(changes.header(last), series):
                 series.last = last
                 self._resume(series, changes.header(last).cursors)
@@ -256,7 +264,7 @@ class Follower:
         for name in series.identities:
             db = series.resources.enter_context(self._client(name))
             series.watches[name] = series.resources.enter_context(db.watch(keep=self._how.keep_s))
-        backup = create(self._cluster, self._location, full=False)
+        backup = create(self._cluster, self._location, full=False, by_follow=True)
         series.last = Stored(backup.id, 0)
         self._store(series, None)
         notice = f"Created backup {backup.id}. Storing the changes every {self._how.every_s:g} s."
@@ -265,17 +273,32 @@ class Follower:
     # Marks
 
     def _mark(self, series: _Series) -> Stored:
+        if time.monotonic() >= self._check_at:
+            self._check_stored(series)
         base = self._newest_base(series)
         with closing(self._cluster.retrying(lambda: self._cut(series), lambda error: None)) as cut:
             mark = Mark(base, series.last.number + 1, cut.term, _versions(cut, series.identities))
         self._catch_up(series)
         self._store(series, mark, cut.taken_ms)
+        record_end(self._objects, base, series.last)
         self._cluster.on_progress(Progress("following", stored_ms=cut.taken_ms))
         if time.monotonic() >= self._report_at:
             with suppress(*RETRIED, StorageError):  # the mark is stored; only its reported age stays too high
                 self._cluster.change("follow_done", taken_ms=cut.taken_ms, every_ms=round(1000 * self._how.every_s))
                 self._report_at = time.monotonic() + REPORT_INTERVAL_S
         return series.last
+
+    def _check_stored(self, series: _Series) -> None:
+        def is_intact() -> bool:
+            last = StoredChanges(self._objects).continuable(Repository(self._objects), series.cluster_id)
+            return last is not None and (last.series, last.number) == (series.last.series, series.last.number)
+
+        started = time.monotonic()
+        if not is_intact():
+            with suppress(StoreLocked), self._objects.locked():  # else it may have been `prune`
+                if not is_intact():
+                    raise _SeriesEnded(f"Changes or their backup in {self._objects.location} are lost or damaged.")
+        self._check_at = time.monotonic() + max(CHECK_INTERVAL_S, CHECK_REST * (time.monotonic() - started))
 
     def _newest_base(self, series: _Series) -> str:
         records = self._objects.sizes(RECORDS).keys()
@@ -327,9 +350,10 @@ class Follower:
         stored = Stored(last.series, last.number + 1, taken_ms, until_ms)
         cursors = {name: watch.cursor for name, watch in series.watches.items()}
         previous, keep_ms = last.name if last.number else "", round(1000 * self._how.keep_s)
-        header = Header(stored.name, previous, series.cluster_id, keep_ms, series.identities, cursors, mark)
+        header = Header(stored.stem, previous, series.cluster_id, keep_ms, series.identities, cursors, mark)
+        stored = sized(stored, chunks := encode_object(header, series.frames))
         self._check_lock()
-        self._objects.write(stored.name, encode_object(header, series.frames))
+        self._objects.write(stored.name, chunks)
         series.last, series.frames, self._has_stored = stored, [], True
 
 

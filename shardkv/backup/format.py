@@ -142,6 +142,8 @@ class Manifest(msgspec.Struct, frozen=True):
     """Users and settings, by their keys in the metadata store."""
     copied_bytes: int
     pause_ms: float
+    by_follow: bool = False
+    """Whether `follow` took it to start a series."""
 
     @property
     def files(self) -> dict[str, SavedFile]:

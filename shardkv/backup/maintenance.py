@@ -10,6 +10,7 @@ from itertools import pairwise
 from msgspec.structs import replace
 
 from shardkv.backup.changes import Stored
+from shardkv.backup.ends import Ends, lost_ends, read_ends
 from shardkv.backup.format import Damage, Missing, SavedFile
 from shardkv.backup.objects import Objects, Outage
 from shardkv.backup.repository import Location, Repository, describe, open_objects, unless_outage
@@ -88,10 +89,18 @@ def verify_backups(
 
 def _check_changes(location: Objects, on_progress: OnProgress, *, quick: bool) -> list[StorageError]:
     errors: list[StorageError] = []
+    ends: Ends = {}
+    try:
+        ends = read_ends(location)
+    except Outage:
+        raise
+    except StorageError as error:
+        errors.append(error)
     changes = StoredChanges(location)
-    if changes.series:
+    if changes.series or ends:
         with unless_outage():  # a new listing: `prune` records the backups that it deletes before it deletes changes
-            errors += map(Damage, changes.lost_starts(Repository(location)))
+            errors += map(Damage, lost_ends(ends, changes, repository := Repository(location)).values())
+            errors += map(Damage, changes.lost_starts(repository))
     transfer, objects = Transfer("verifying", on_progress), list(changes.sizes)
 
     def read(share: list[Stored]) -> None:

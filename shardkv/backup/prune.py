@@ -10,6 +10,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext, suppress
 
+from shardkv.backup.ends import obsolete_ends
 from shardkv.backup.format import COMPLETE, DELETING, MANIFEST, STARTED, Damage, name_in, record_of
 from shardkv.backup.objects import Outage
 from shardkv.backup.records import doubts
@@ -32,7 +33,8 @@ def prune_backups(
     on_progress: OnProgress | None = None,
 ) -> Pruned:
     """Delete incomplete backups, those in `ids`, and all but the newest `keep` of each cluster; then unused files.
-    The stored changes before the oldest remaining backup go too.
+    The stored changes before the oldest remaining backup go too. The backups that `follow` took do not count, and
+    remain unless they are older than all of those `keep`.
 
     A backup that a restore or verify is reading is spared. `force`: continue although the location does not look as it
     was left, which destroys any backup that is out of sight.
@@ -70,7 +72,7 @@ def prune_backups(
         changes = StoredChanges(objects).obsolete([*map(repository.manifest, kept)], clusters)
         if not dry_run:
             _record(repository, COMPLETE, spared)
-            _delete(repository, [*changes], removed, unused, sorted(spared), check_lock)
+            _delete(repository, [*obsolete_ends(objects, kept), *changes], removed, unused, sorted(spared), check_lock)
         changes_bytes = sum(changes.values())
         freed_bytes = changes_bytes + sum(repository.sizes[name] for name in unused)
         return Pruned(removed, kept, freed_bytes, sorted(spared), changes_bytes)
@@ -83,9 +85,9 @@ def _retained(repository: Repository, keep: int | None, unwanted: set[str]) -> s
     for id in [id for id in reversed(repository.finished) if id not in unwanted]:
         try:
             manifest = repository.manifest(id)
-            by_cluster[manifest.cluster_id] += 1
-            if keep is not None and by_cluster[manifest.cluster_id] > keep:
+            if by_cluster[manifest.cluster_id] == keep:
                 continue
+            by_cluster[manifest.cluster_id] += not manifest.by_follow  # a few new keyspaces would use up `keep`
             for file in manifest.files.values():
                 if isinstance(known := repository.known_error(file), Damage):
                     raise known

@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import groupby
 
-from shardkv.backup.changes import CHANGES, NAME, Change, Header, Mark, Stored, Versions, decode_header, decode_object
+from shardkv.backup.changes import CHANGES, Change, Header, Mark, Stored, Versions, decode_header, decode_object
 from shardkv.backup.format import DAMAGED, PART, Damage, Manifest, Missing, number_of
 from shardkv.backup.objects import Objects, Outage
 from shardkv.backup.repository import Repository
@@ -42,7 +42,7 @@ class Stretch:
     run: list[Stored]
 
     def has(self, at_ms: int) -> bool:
-        return self.marks[0].taken_ms <= at_ms <= self.marks[-1].until_ms
+        return self.marks[0].taken_ms <= at_ms <= self.marks[-1].taken_ms
 
 
 class StoredChanges:
@@ -56,14 +56,14 @@ class StoredChanges:
         self.unfinished: set[Stored] = set()
         """The files that a killed `follow` was writing."""
         for name, size in objects.sizes(CHANGES).items():
-            if found := NAME.fullmatch(name):
-                stored = Stored(found["id"], *(int(found[part] or 0) for part in ("number", "from", "until")))
-                if name == stored.name + DAMAGED:
+            if stored := Stored.parse(name):
+                self.sizes[stored] = size
+                if size != stored.size:
                     self.damaged.add(stored)
-                elif name == stored.name + PART:
-                    self.unfinished.add(stored)
-                elif name == stored.name:
-                    self.sizes[stored] = size
+            elif stored := Stored.parse(name.removesuffix(DAMAGED)):
+                self.damaged.add(stored)
+            elif stored := Stored.parse(name.removesuffix(PART)):
+                self.unfinished.add(stored)
         self.damaged &= self.sizes.keys()
         by_series = defaultdict[str, list[Stored]](list)
         for stored in sorted(self.sizes, key=lambda each: (number_of(each.series), each)):
@@ -200,11 +200,16 @@ class StoredChanges:
 
     def _restorable(self, repository: Repository, run: list[Stored]) -> list[Stored]:
         marks = [stored for stored in run if stored.taken_ms]
+        if marks and self._mark(marks[0]).first < run[0].number:
+            del marks[0]
         for manifest in self._bases(repository, run) if marks else ():
             if self._first_needed(manifest, run) is not None:
-                number = number_of(manifest.id)
-                return marks[bisect_left(marks, number, key=lambda stored: number_of(self._mark(stored).backup)) :]
+                return self._marks_after(manifest, marks)
         return []
+
+    def _marks_after(self, manifest: Manifest, marks: list[Stored]) -> list[Stored]:
+        number = number_of(manifest.id)
+        return marks[bisect_left(marks, number, key=lambda stored: number_of(self._mark(stored).backup)) :]
 
     def period(self, stretch: Stretch) -> Period:
         first, last = stretch.marks[0], stretch.marks[-1]
@@ -252,10 +257,11 @@ class StoredChanges:
 
     def _first_kept(self, series: str, oldest: Manifest, *, has_ended: bool) -> float:
         runs = self.runs(series)
-        marks = [stored for run in runs for stored in run if stored.taken_ms]
-        if has_ended and not (marks and number_of(self._mark(marks[-1]).backup) >= number_of(oldest.id)):
+        later = self._marks_after(oldest, [stored for run in runs for stored in run if stored.taken_ms])
+        if has_ended and not later:
             return float("inf")
-        return max((self._first_needed(oldest, run) or 0 for run in runs), default=0)
+        first = max((self._first_needed(oldest, run) or 0 for run in runs), default=0)
+        return min(first, self._mark(later[0]).first) if later else first  # without writes, they equal the backup
 
 
 def bases_of(repository: Repository, series: str, cluster_id: str, keyspaces: Collection[str]) -> Iterator[Manifest]:

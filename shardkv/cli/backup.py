@@ -254,7 +254,12 @@ def verify(location: str, quiet: bool, **options: Any) -> int:
 
 @backup.command(short_help="Delete old backups and unused files.")
 @location_argument
-@click.option("--keep", type=int, metavar="N", help="Keep the newest N backups of each cluster. Default: all.")
+@click.option(
+    "--keep",
+    type=int,
+    metavar="N",
+    help="Keep the newest N backups of each cluster, not counting those of `follow`. Default: all.",
+)
 @click.option("--id", "ids", multiple=True, help="Delete the backup with this id or number. Can be repeated.")
 @click.option("--dry-run", is_flag=True, help="Only show what would be deleted.")
 @click.option("--force", is_flag=True, help="Prune although files are unaccounted for. Backups out of sight are lost.")

@@ -41,7 +41,7 @@ CUT_REMOVALS = {
 
 LACKS, BETWEEN = "lacks a write", "transaction_comes_between_a_mark_and_its_changes"
 SUFFERED = "has suffered"
-_BACKUP = "backup = create(self._cluster, self._location, full=False)"
+_BACKUP = "backup = create(self._cluster, self._location, full=False, by_follow=True)"
 
 FOLLOW_REMOVALS = {
     "F1/order": (

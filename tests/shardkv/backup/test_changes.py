@@ -9,16 +9,17 @@ import pytest
 from msgspec.structs import replace
 
 from shardkv.backup import list_periods, prune_backups, verify_backups
-from shardkv.backup.changes import Stored, decode_object, encode_frame, encode_object
+from shardkv.backup.changes import Stored, Versions, decode_object, encode_frame, encode_object, sized
 from shardkv.backup.choice import choose_moment
 from shardkv.backup.format import Damage
 from shardkv.backup.objects import Directory
 from shardkv.backup.replay import LaterRows, Replay, Spool
 from shardkv.backup.repository import Repository
 from shardkv.backup.series import StoredChanges
+from shardkv.backup.times import format_time
 from shardkv.backup.transfer import ignore
 from shardkv.cli.main import main
-from shardkv.errors import StorageError, UnsupportedFormat
+from shardkv.errors import InvalidArgument, StorageError, UnsupportedFormat
 from shardkv_node.backup.dump_file import read_slices
 from shardkv_node.engine.files.vfs import OsVfs
 from tests.shardkv.backup.test_repository import files, flip
@@ -32,6 +33,12 @@ def location(tmp_path):
 
 def objects(location):
     return sorted(location.glob("changes/*/*[0-9]"))
+
+
+def add_object(location, stored, header, frames):
+    chunks = encode_object(replace(header, name=stored.stem), frames)
+    (path := location / sized(stored, chunks).name).write_bytes(b"".join(chunks))
+    return path
 
 
 def moments(location):
@@ -104,10 +111,9 @@ def test_a_time_in_which_it_did_not_run_is_a_gap(location):
     last = max(changes.sizes)
     for taken_ms, periods in ((last.until_ms, [5]), (last.until_ms + 1, [4, 1])):
         later = Stored(last.series, last.number + 1, taken_ms, taken_ms + 1)
-        header = replace(changes.header(last), name=later.name, previous=last.name)
-        (location / later.name).write_bytes(b"".join(encode_object(header, [])))
+        path = add_object(location, later, replace(changes.header(last), previous=last.name), [])
         assert [period.moments for period in list_periods(location)] == periods
-        (location / later.name).unlink()
+        path.unlink()
 
 
 def test_a_write_that_arrives_after_its_retry_is_ignored(location):
@@ -115,8 +121,7 @@ def test_a_write_that_arrives_after_its_retry_is_ignored(location):
     real = sorted(changes.sizes)[2]
     for shift in (-1, 1):
         twin = real._replace(taken_ms=real.taken_ms + shift)
-        header = replace(changes.header(real), name=twin.name)
-        (location / twin.name).write_bytes(b"".join(encode_object(header, [encode_frame(b"invalid")])))
+        add_object(location, twin, changes.header(real), [encode_frame(b"invalid")])
     assert len(moments(location)) == 4
 
 
@@ -159,7 +164,8 @@ def test_later_rows_continue_a_dump_however_it_is_read(tmp_path, size):
 
 @pytest.mark.parametrize(("index", "left"), [(4, [2, 3, 4]), (3, [2, 3])])
 def test_a_damaged_header_that_no_verify_has_seen_costs_only_its_own_times(location, index, left):
-    objects(location)[index].write_bytes(b"")
+    path = objects(location)[index]
+    path.write_bytes(bytes(path.stat().st_size))
     assert [moment[0] for moment in moments(location)] == left
     reports = []
     list_periods(location, on_progress=reports.append)
@@ -184,13 +190,47 @@ def test_verify_reports_that_the_first_changes_after_a_backup_are_lost(location,
     assert "missing between backup 000001-" in problem
 
 
-def test_a_time_just_after_the_last_moment_gets_it_with_a_warning(location):
-    [period] = list_periods(location)
-    for late_ms, expected in ((-1, []), (0, []), (4000, [True])):
-        reports = []
-        cluster = SimpleNamespace(on_progress=reports.append)
-        choose_moment(cluster, location, period.to_ms + late_ms, "then", "2", None)
-        assert ["The writes of the 4 s" in each.warning for each in reports] == expected
+@pytest.mark.parametrize(("index", "left"), [(0, [2, 3, 4, 5]), (1, [4, 5]), (2, [2]), (3, [2, 3]), (4, [2, 3, 4])])
+def test_the_times_of_a_shortened_object_are_not_listed_even_without_a_verify(location, index, left):
+    path = objects(location)[index]
+    path.write_bytes(path.read_bytes()[:-1])
+    assert [moment[0] for moment in moments(location)] == left
+
+
+@pytest.mark.parametrize("quick", [False, True])
+@pytest.mark.parametrize("lost", [1, 2, 5])
+def test_verify_reports_that_the_last_changes_are_lost(location, lost, quick):
+    for path in objects(location)[-lost:]:
+        path.unlink()
+    assert len(moments(location)) == max(0, 4 - lost)
+    [problem] = verify_backups(location, quick=quick).damaged_changes
+    assert "The last changes, up to " in problem
+    prune_backups(location, ids="2")
+    assert verify_backups(location).ok == (lost < 5)
+    assert [path.name[:6] for path in location.glob("ends/*")] == ["000001"]
+
+
+def test_verify_reports_a_damaged_record_of_the_end(location):
+    min(location.glob("ends/*")).write_bytes(b"\xff")
+    [problem] = verify_backups(location).damaged_changes
+    assert "ends/000001-" in problem
+
+
+@pytest.mark.parametrize(
+    ("ago_ms", "timeout_s", "pauses"), [(1, 100, 30), (1, 2, 5), (14_000, 100, 3), (15_001, 100, 0)]
+)
+def test_a_time_after_the_last_moment_is_refused_once_the_next_is_overdue(
+    location, monkeypatch, ago_ms, timeout_s, pauses
+):
+    [period], slept = list_periods(location), []
+    clock = SimpleNamespace(sleep=slept.append, monotonic=lambda: sum(slept))
+    clock.time_ns = lambda: (period.to_ms + ago_ms + round(1000 * sum(slept))) * 1_000_000
+    monkeypatch.setattr("shardkv.backup.choice.time", clock)
+    cluster = SimpleNamespace(on_progress=ignore, timeout_s=timeout_s)
+    assert choose_moment(cluster, location, period.to_ms, "then", "2", None)[1].taken_ms == period.to_ms
+    with pytest.raises(InvalidArgument, match=f"pass `--at {format_time(period.to_ms)}`"):
+        choose_moment(cluster, location, period.to_ms + 1, "then", "2", None)
+    assert len(slept) == pauses
 
 
 def test_the_mark_of_a_damaged_object_ends_with_the_object(location):
@@ -200,3 +240,29 @@ def test_the_mark_of_a_damaged_object_ends_with_the_object(location):
     path.unlink()
     prune_backups(location, keep=1)
     assert verify_backups(location, quick=True).ok
+
+
+def add_idle_marks(location, firsts):
+    """Replace the marks after the second backup by some that equal it. `firsts`: by number, their `Mark.first`."""
+    changes = StoredChanges(Directory(str(location)))
+    last, saved = max(changes.sizes), [*Repository(Directory(str(location))).readable_manifests().values()][-1]
+    header, versions = changes.header(last), {each.name: Versions.of_backup(each) for each in saved.keyspaces}
+    for path in [*objects(location)[3:], *location.glob("ends/*")]:
+        path.unlink()
+    previous = sorted(changes.sizes)[2].name
+    for number, first in firsts.items():
+        mark = replace(header.mark, first=first, keyspaces=versions)
+        stored = last._replace(number=number, taken_ms=last.taken_ms + number)
+        path = add_object(location, stored, replace(header, previous=previous, mark=mark), [])
+        previous = str(path.relative_to(location))
+
+
+def test_prune_keeps_the_moments_after_its_oldest_backup_in_which_nothing_was_written(location):
+    add_idle_marks(location, {4: 4, 5: 5, 6: 6})
+    prune_backups(location, keep=1)
+    assert [moment[0] for moment in moments(location)] == [4, 5, 6]
+
+
+def test_a_moment_is_not_listed_without_the_objects_since_its_cut(location):
+    add_idle_marks(location, {5: 4, 6: 6})
+    assert [moment[0] for moment in moments(location)] == [2, 3, 6]

@@ -4,6 +4,7 @@ import itertools
 import json
 import os
 import queue
+import shutil
 import signal
 import subprocess
 import sys
@@ -11,6 +12,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
@@ -107,6 +109,21 @@ def test_a_prefix_is_put_back_as_of_a_moment(world, tmp_path, capsys):
     assert world.admin.status().followed.every_ms == 200
 
 
+@pytest.mark.skipif(not shutil.which("promtool"), reason="prometheus is not installed")
+def test_the_alert_fires_when_it_is_ten_minutes_behind(tmp_path):
+    lags = {"keeps-up": "60x30", "stopped": "0+60x30", "returned": "0+60x12 0x17"}
+    series = [{"series": f'shardkv_backup_follow_lag_seconds{{job="{job}"}}', "values": lags[job]} for job in lags]
+    query = 'count by (job) (ALERTS{alertname="ShardkvFollowBehind", alertstate="firing"})'
+    checks = [
+        {"expr": query, "eval_time": at, "exp_samples": [{"labels": f'{{job="{job}"}}', "value": 1} for job in jobs]}
+        for at, jobs in {"10m": [], "11m": ["stopped", "returned"], "20m": ["stopped"]}.items()
+    ]
+    rules = Path(__file__).parents[3] / "configs" / "monitoring" / "alerts.yml"
+    tests = [{"interval": "1m", "input_series": series, "promql_expr_test": checks}]
+    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(rules)], "tests": tests}))
+    subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
+
+
 def test_bad_arguments_change_nothing(world, tmp_path):
     for options in ({"every": 0}, {"every": "1"}, {"keep": 5}, {"every": 50, "keep": 60}, {"keyspaces": []}):
         with pytest.raises(InvalidArgument):
@@ -175,8 +192,64 @@ def test_it_continues_after_a_stop_and_starts_over_for_a_new_keyspace(world, tmp
             assert restored(world, tmp_path, at) == rows
         world.admin.restore_backup(tmp_path, at=min(expected), replace=True)
         assert db.put("last", "x") > highest
-    assert prune_backups(tmp_path, keep=1).changes_bytes > 40 * MIB
+    assert not prune_backups(tmp_path, keep=1).removed
+    assert prune_backups(tmp_path, ids="1").changes_bytes > 40 * MIB
     assert [each.keyspaces for each in list_periods(tmp_path)] == [["default", "new"]]
+
+
+@pytest.mark.long
+def test_the_backups_for_new_keyspaces_do_not_use_up_the_retention(world, tmp_path):
+    with world.client(timeout=60) as db, following(world, tmp_path) as moment:
+        world.admin.create_backup(tmp_path)
+        db.put("key", "x")
+        at, rows = moment(), contents(world, "default")
+        for name in ("one", "two"):
+            world.admin.create_keyspace(name, shards=1)
+            moment()
+    assert [id[:6] for id in prune_backups(tmp_path, keep=1).removed] == ["000001"]
+    assert restored(world, tmp_path, at) == rows
+    newest = world.admin.create_backup(tmp_path)
+    assert prune_backups(tmp_path, keep=1).kept == [newest.id]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("lost", ["changes/*/000000002-*", "changes/*/*[0-9]", "tables/*/*"])
+def test_it_starts_over_when_it_misses_what_it_has_stored(world, tmp_path, monkeypatch, lost):
+    monkeypatch.setattr("shardkv.backup.follow.CHECK_INTERVAL_S", 0)
+    monkeypatch.setattr("shardkv.backup.follow.CHECK_REST", 0)
+    fill(world, "default")
+    with world.client(timeout=60) as db, following(world, tmp_path) as moment:
+        db.put("key", "x")
+        moment()
+        assert states(tmp_path) == ["complete"]
+        for path in [*tmp_path.glob(lost)]:
+            path.unlink()
+        until(lambda: [each for each in moment.reports if "lost or damaged. Starting over" in each.warning])
+        at = moment()
+    assert restored(world, tmp_path, at) == contents(world, "default")
+
+
+@pytest.mark.long
+def test_a_new_run_does_not_hide_that_the_last_changes_are_lost(world, tmp_path):
+    with following(world, tmp_path):
+        pass
+    max(tmp_path.glob("changes/*/*")).unlink()
+    with following(world, tmp_path) as moment:
+        assert [each for each in moment.reports if "The last changes" in each.warning]
+    assert len(verify_backups(tmp_path).damaged_changes) == 1
+    world.admin.create_backup(tmp_path)
+    prune_backups(tmp_path, keep=1)
+    assert verify_backups(tmp_path).ok
+
+
+@pytest.mark.long
+def test_now_can_be_restored_while_it_runs(world, tmp_path):
+    with world.client(timeout=60) as db, following(world, tmp_path, every=1) as moment:
+        db.put("key", "x")
+        moment()
+        result = world.admin.restore_backup(tmp_path, at="now", prefix="key", dry_run=True)
+    assert result.keyspaces[0].differences == Differences(unchanged=1)
+    assert result.taken_ms <= result.at_ms <= list_periods(tmp_path)[-1].to_ms
 
 
 @pytest.mark.long

@@ -9,6 +9,7 @@ from shardkv.backup import list_backups, prune_backups, unlock_backups, verify_b
 from shardkv.backup.repository import open_objects
 from shardkv.errors import StorageError, StoreLocked
 from tests.shardkv.backup.test_failures import killed_at
+from tests.shardkv.backup.test_follow import following, restored
 from tests.shardkv.backup.world import Interrupted, contents, fill, states
 from tests.worlds.s3 import BUCKET, s3_server
 
@@ -36,6 +37,30 @@ def test_all_commands_work_after_a_killed_one(world):
     objects = open_objects(location)
     objects.delete([min(objects.sizes("tables"))])
     assert states(location) == ["damaged"]
+
+
+def test_moments_are_stored_restored_and_pruned(world):
+    location = f"s3://{BUCKET}/Zürich/followed 1/"
+    with world.client(timeout=60) as db:
+        with following(world, location) as moment:
+            db.put_many({f"large-{number}": os.urandom(6_000_000) for number in range(4)} | {"user:1": "Ada"})
+            early, rows = moment(), contents(world, "default")
+            with pytest.raises(StoreLocked):
+                world.admin.follow_backup(location)
+        db.put_many({"user:1": "Oops", "user:2": "new"})
+        with following(world, location) as moment:
+            assert states(location) == ["complete"]
+            world.admin.create_backup(location)
+            late = moment()
+            world.admin.restore_backup(location, at=early, prefix="user:")
+        assert dict(db.scan(prefix="user:")) == {b"user:1": b"Ada"}
+    assert restored(world, location, early) == rows
+    assert prune_backups(location, keep=1).changes_bytes
+    assert restored(world, location, late)[b"user:1"][0] == b"Oops"
+    assert verify_backups(location).ok
+    objects = open_objects(location)
+    objects.delete([max(objects.sizes("changes"))])
+    assert verify_backups(location, quick=True).damaged_changes
 
 
 def test_a_lock_that_may_be_held_needs_unlock(world):

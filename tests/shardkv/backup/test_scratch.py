@@ -28,7 +28,7 @@ def test_rows_that_a_repair_drops_from_it_delete_no_key(tmp_path, monkeypatch):
         store, before = tmp_path / "node-1" / "store", contents(world, "default")
         own_tables = {*store.rglob("*.sst")}
         monkeypatch.setattr(switch, "check_switched", repair)
-        with pytest.raises(ShardUnavailable, match="node-1 was restarted.* No key of 'default' was changed"):
+        with pytest.raises(ShardUnavailable, match=r"node-1 was restarted.* No key of 'default' was changed"):
             world.admin.restore_backup(tmp_path / "backups", prefix="key-")
         assert contents(world, "default") == before
 
