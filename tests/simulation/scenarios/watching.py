@@ -565,7 +565,7 @@ def keyspace_is_restored_or_dropped():
     story.operations.create_backup()
     connected, suspended = Watched(story, may_expire=True), Watched(story, may_expire=True)
     db.put("a", "v"), connected.read(), suspended.suspend()
-    story.operations.restore_backup("default")
+    story.operations.restore_backup("default", replicas=1)
     expect(_hidden_letters(story) == set() or run(5, lambda: not _hidden_letters(story)), "A backup has a history.")
     _expect_expired(connected), _expect_expired(suspended)
     return story
