@@ -39,7 +39,6 @@ from shardkv.wire.frames import Reply, payload_of
 from shardkv.wire.spans import outside
 from shardkv.wire.watch import (
     EXPIRE,
-    PAGE_BYTES_MAX,
     PUT,
     WAIT_MS_MAX,
     Change,
@@ -57,6 +56,8 @@ WAIT_MS_MIN = 1000
 """A call waits for as long as the watch has existed, but at least this long. The servers then keep the calls of a
 watch that was closed for no longer than it was open."""
 PAUSE_INITIAL_S, PAUSE_MAX_S = 0.02, 1.0
+ANSWER_BYTES = 256 * 1024
+"""One step of a node. The program takes these events while the node reads the next ones."""
 BUSY_CHANGES, BUSY_INTERVAL_S = 32, 0.01
 """A group that has reached the head with this many changes pauses this long. A call costs as much as dozens of events,
 so fewer, larger answers leave more CPU for the writers."""
@@ -176,7 +177,7 @@ class WatchPlan:
             self._decode_value is None,
             cursor.keep_ms,
             wait_ms if self.has_started or not self._has_positions else 0,
-            PAGE_BYTES_MAX,
+            ANSWER_BYTES,
             cursor.cluster_id,
             confirm=group.is_confirming,
         )
