@@ -50,6 +50,7 @@ from shardkv.errors import (
 )
 from shardkv.limits import MIB
 from shardkv.names import check_name
+from shardkv.topology.tokens import TOKEN_OF
 from shardkv.topology.view import Topology
 from shardkv.units import Ttl, to_seconds
 from shardkv.wire import watch as wire
@@ -278,7 +279,7 @@ class Follower:
         base = self._newest_base(series)
         with closing(self._cluster.retrying(lambda: self._cut(series), lambda error: None)) as cut:
             mark = Mark(base, series.last.number + 1, cut.term, _versions(cut, series.identities))
-        self._catch_up(series)
+        self._catch_up(series, mark)
         self._store(series, mark, cut.taken_ms)
         record_end(self._objects, base, series.last)
         self._cluster.on_progress(Progress("following", stored_ms=cut.taken_ms))
@@ -316,21 +317,26 @@ class Follower:
             raise _SeriesEnded("A keyspace was created, dropped or replaced, or has lost data.")
         return cut
 
-    def _catch_up(self, series: _Series) -> None:
-        """Read all changes up to now. Raises ShardUnavailable if there is no progress for the timeout."""
+    def _catch_up(self, series: _Series, mark: Mark) -> None:
+        """Read all changes up to now. Raises ShardUnavailable if there is no progress for the timeout.
+
+        Changes beyond the mark are no progress: other shards keep delivering them while one is unavailable.
+        """
         for name, watch in series.watches.items():
             watch.catch_up()
-            end = time.monotonic() + self._cluster.timeout_s
+            end, marked = time.monotonic() + self._cluster.timeout_s, mark.keyspaces[name]
             while not watch.is_caught_up:
-                if self._add(series, name, [change for page in watch.pages(POLL_S) for change in page.changes]):
+                events = [change for page in watch.pages(POLL_S) for change in page.changes]
+                self._add(series, name, events)
+                if any(version <= marked.at(TOKEN_OF[marked.partition](key)) for version, key, *_ in events):
                     end = time.monotonic() + self._cluster.timeout_s
                 elif time.monotonic() > end:
                     raise ShardUnavailable(f"Some shards of keyspace {name!r} do not deliver their changes.")
                 if sum(map(len, series.frames)) >= OBJECT_BYTES:
                     self._store(series, None)
 
-    def _add(self, series: _Series, keyspace: str, events: list[wire.Change]) -> bool:
-        """Add frames with these events, and return whether there are any. An expiry follows from its put."""
+    def _add(self, series: _Series, keyspace: str, events: list[wire.Change]) -> None:
+        """Add frames with these events. An expiry follows from its put."""
         changes: list[Change] = []
         size = 0
         for version, key, kind, expiry_ms, value in events:
@@ -342,7 +348,6 @@ class Follower:
                 changes, size = [], 0
         if changes:
             series.frames.append(encode_frame(encode((keyspace, changes))))
-        return bool(events)
 
     def _store(self, series: _Series, mark: Mark | None, taken_ms: int = 0) -> None:
         every_s, last = self._how.every_s, series.last

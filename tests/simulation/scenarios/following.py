@@ -221,3 +221,18 @@ def scratch_is_moved_split_and_merged():
     s = Stage()
     expect(_put_back_despite(s, change) is None, "A restore of a prefix fails although no row was lost.")
     return s.end()
+
+
+def shard_fails_after_a_mark_while_others_are_written_to():
+    """Their changes must not count as progress, or `follow` would neither report the failure nor stop."""
+    s = Stage()
+    following, writer = s.story.operations.following, Sender(s.node_of(s.a))
+    following.run(0.1)
+    links = [(router, s.node_of(s.b)) for router in ("router-1", "router-2")]
+    s.faults.ambush(["backup.resumed"], lambda node: s.faults.cut_links(links, 40))
+    for second in range(40):
+        scheduler.after(second, lambda: writer.commit({s.a: put(b"1")}, route=s.route_of(s.a)))
+    started = scheduler.peek()
+    following.run(0.1)
+    expect(scheduler.peek() < started + 35, "It waits for a shard without end.")
+    return s.end()
