@@ -36,7 +36,7 @@ CHANGES = [
     (r"\bawait ", ""),
     (r"\basync (?=def|for|with)", ""),
     (r"\bAwaitable\[(\w+)\]", r"\1"),
-    (r"\brequire_awaitable\b", "require_result"),
+    (r"arguments\.require_awaitable\((.*?\))\)", r"\1"),
     (r"\btransactions\.aio\b", "transactions.sync"),
     (r"\bAsyncGenerator\[Page, None\]", "Iterator[Page]"),
     (r"\bAsyncGenerator, Awaitable, ", "Iterator, "),

@@ -301,7 +301,7 @@ class AsyncTransactionLoop(Generic[Out, Value, In]):
         """Call `function(tx, *args)` and commit, in each attempt. Returns the result of the last call."""
         async for attempt in self:
             async with attempt as tx:
-                result = await arguments.require_awaitable(function(tx, *args))
+                result = arguments.require_result(await arguments.require_awaitable(function(tx, *args)))
                 if not self._attempt.has_ended:
                     await tx.commit()
         return result

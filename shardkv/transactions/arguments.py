@@ -95,6 +95,7 @@ def changes_of(batch: WriteBatch[Any]) -> dict[bytes, Change]:
 def require_awaitable(result: Awaitable[Result]) -> Awaitable[Result]:
     """Return what the function of an `AsyncClient` returned. Raises InvalidArgument if it is no coroutine."""
     if not inspect.isawaitable(result):
+        require_result(result)
         raise InvalidArgument(
             "The function of this transaction must be a coroutine function. Nothing was written.",
             hint="Define it with `async def`.",
@@ -103,12 +104,17 @@ def require_awaitable(result: Awaitable[Result]) -> Awaitable[Result]:
 
 
 def require_result(result: Result) -> Result:
-    """Return what a blocking function returned. Raises InvalidArgument if it has not run yet."""
+    """Return the result of a function. Raises InvalidArgument if it is code that would run only after the commit."""
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise InvalidArgument(
+            "The function of this transaction returned a generator, which would run too late. Nothing was written.",
+            hint="Return a list instead of using `yield` or a generator expression.",
+        )
     if inspect.iscoroutine(result):
         result.close()
         raise InvalidArgument(
-            "The function of this transaction is a coroutine function. Nothing was written.",
-            hint="Define it without `async`, or use AsyncClient.",
+            "The function of this transaction returned a coroutine, which would run too late. Nothing was written.",
+            hint="With Client or Engine, define it without `async`. With AsyncClient, add the missing `await`.",
         )
     return result
 

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from shardkv import (
+    AsyncClient,
     BatchTooLarge,
     Client,
     ConditionFailed,
@@ -226,12 +227,53 @@ def test_a_conflict_after_the_timeout_is_raised_with_its_key(db):
     assert raised.value.detail == {"key": b"n", "attempts": 1} and db.get("n") == 10
 
 
-def test_misuse_is_named(db):
-    async def coroutine(tx):
-        pass
+async def coroutine(tx):
+    tx.put("late", "1")
 
-    with pytest.raises(InvalidArgument, match="coroutine function"):
-        db.transact(coroutine)
+
+def generator(tx):
+    yield tx.put("late", "1")
+
+
+async def async_generator(tx):
+    yield tx.put("late", "1")
+
+
+def expression(tx):
+    return (tx.put(key, "1") for key in ["late"])
+
+
+UNRUN = [coroutine, generator, async_generator, expression]
+
+
+@pytest.mark.parametrize("unrun", UNRUN)
+def test_a_function_that_has_not_run_is_refused(db, unrun):
+    def wrapper(tx):
+        tx.put("early", "1")
+        return unrun(tx)
+
+    for function in (unrun, wrapper):
+        with pytest.raises(InvalidArgument, match="returned a " + ("coroutine" if unrun is coroutine else "generator")):
+            db.transact(function)
+    assert db.count() == 0
+
+
+@pytest.mark.parametrize("unrun", UNRUN)
+async def test_the_asyncio_client_refuses_it_too(shared_cluster, unrun):
+    async def wrapper(tx):
+        tx.put("early", "1")
+        return unrun(tx)
+
+    async with AsyncClient(shared_cluster.address, timeout=60) as db:
+        for function in [wrapper] if unrun is coroutine else [wrapper, unrun]:
+            with pytest.raises(
+                InvalidArgument, match="returned a " + ("coroutine" if unrun is coroutine else "generator")
+            ):
+                await db.transact(function)
+        assert not await db.exists("early")
+
+
+def test_misuse_is_named(db):
     with pytest.raises(InvalidArgument, match="has ended"):
         db.transact(lambda tx: tx).get("a")
     with pytest.raises(InvalidArgument, match="entered once"):
