@@ -15,7 +15,6 @@ from unittest.mock import patch
 
 from shardkv import AsyncClient
 from shardkv.topology.tokens import hash_token
-from shardkv.wire.transactions import LEASE_MS_MAX, OWNER_BYTES, ClaimKind, ClaimRequest, Release
 from tests.bench import postgres
 from tests.bench.replica_speed import CALLS, calls_per_s
 from tests.bench.replica_worlds import KEYS, TIMEOUT_S, VALUE, cluster, scratch, show
@@ -29,11 +28,13 @@ CALLERS = (1, 64)
 BEFORE_TRANSACTIONS = "a31cc32d"
 TAGGED = [[b"user:{%07d}:%d" % (number, side) for side in (0, 1)] for number in range(1000)]
 HOT = [[b"hot"]]
+OTHER_KEYS = [b"other:%d" % number for number in range(400)]
+TRANSFERS_PER_S = 50
 
 
-def _pairs_across_shards(admin):
+def _pairs_across_shards(admin, keys=KEYS):
     starts = [shard.start for shard in admin.shards("default")]
-    pairs = [KEYS[first : first + 2] for first in range(0, len(KEYS), 2)]
+    pairs = [keys[first : first + 2] for first in range(0, len(keys), 2)]
     return [pair for pair in pairs if len({bisect_right(starts, hash_token(key)) for key in pair}) == 2]
 
 
@@ -93,24 +94,37 @@ async def _against_peers(address, etcd_port, sql, across, seconds):
 
 
 def beside(scale):
-    """Plain calls while other keys are claimed in every shard, against the same calls without claims."""
-    with cluster() as (world, _):
-        asyncio.run(_beside_claims(world.address, min(scale * ROUND_S, LEASE_MS_MAX / 2000)))
+    """Plain calls beside transfers on other keys, against the same calls beside as many plain reads and writes."""
+    with cluster() as (world, admin):
+        asyncio.run(_beside_transfers(world.address, _pairs_across_shards(admin, OTHER_KEYS), scale * ROUND_S))
 
 
-async def _beside_claims(address, seconds):
-    owner, others = bytes(OWNER_BYTES), [b"other:%d" % number for number in range(200)]
-    claim = ClaimRequest(ClaimKind.RESERVATION, owner, [], [], others, [], LEASE_MS_MAX)
-    async with AsyncClient(address, timeout=TIMEOUT_S) as db:
+async def _beside_transfers(address, pairs, seconds):
+    async def plainly(each, keys):
+        """The requests and syncs of a transfer, without its locks."""
+        for _ in range(2):
+            await each.db.get_many(keys)
+        for key in (keys[1], *keys):
+            await each.db.put(key, VALUE)
+
+    async def rate_beside(load, call, callers):
+        async with asyncio.TaskGroup() as tasks:
+            measured = tasks.create_task(calls_per_s(db, call, callers, seconds / 2))
+            while load and not measured.done():
+                tasks.create_task(load(neighbor, next_pair()))
+                await asyncio.wait([measured], timeout=1 / TRANSFERS_PER_S)
+        return measured.result()
+
+    next_pair, loads = itertools.cycle(pairs).__next__, (lambda each, keys: each.update(keys, keys), plainly, None)
+    async with Ours.connect(address, OTHER_KEYS) as neighbor, AsyncClient(address, timeout=TIMEOUT_S) as db:
         await db.put_many(dict.fromkeys(KEYS, VALUE))
+        await _measure(neighbor, loads[0], pairs, max(CALLERS), seconds / 2)
+        await calls_per_s(db, CALLS["get"], 1, seconds / 2)
         for (name, call), callers in itertools.product(CALLS.items(), CALLERS):
-            with_claims, without = [], []
-            for _ in range(2 * ROUNDS + 1):
-                without.append(await calls_per_s(db, call, callers, seconds / 2))
-                claimed = await db._send(claim, TIMEOUT_S)
-                with_claims.append(await calls_per_s(db, call, callers, seconds / 2))
-                assert await db._send(Release(owner, claimed.tickets), TIMEOUT_S), "The claims ran out."
-            show(f"{name}, {callers}: calls/s beside claims against without", RATE, 0.9, with_claims, without)
+            rounds = [[await rate_beside(load, call, callers) for load in loads] for _ in range(2 * ROUNDS + 1)]
+            ours, equal_load, idle = zip(*rounds, strict=True)
+            show(f"{name}, {callers}: beside transfers against beside plain calls", RATE, 0.9, ours, equal_load)
+            show("  against an idle cluster", RATE, None, ours, idle)
 
 
 def plain(scale):
