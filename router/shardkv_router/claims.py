@@ -10,6 +10,8 @@ import asyncio
 from collections.abc import Callable, Sequence
 from itertools import chain, groupby
 
+from msgspec.structs import replace
+
 from shardkv.errors import FINAL_REFUSALS, ShardKVError, TransactionConflict
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.parts import Placed, by_node, by_shard
@@ -55,7 +57,8 @@ class Claims:
                 if request.kind is ClaimKind.CHECK:
                     await self._check(parts, request, answer_by)
                     return Claimed([])
-                return Claimed(await self._reserve(parts, request, answer_by, is_gone))
+                aged = replace(request, age_ms=request.age_ms + int(1000 * (self._loop.time() - now)))
+                return Claimed(await self._reserve(parts, aged, answer_by, is_gone))
             except ShardKVError as error:
                 if when_to_retry(error, repeatable=True, may_park=True) is Retry.NEVER:
                     raise
@@ -110,6 +113,7 @@ class Claims:
             lease_ms=lease_ms,
             shards=[(shard.id, shard.epoch) for shard in shards],
             writes=bool(request.exclusive),
+            age_ms=request.age_ms,
         )
         return Claimed.decode(await self._calls.call_once(shards, Op.CLAIM, message, answer_by)).tickets
 

@@ -21,7 +21,7 @@ class Backend(Protocol):
     """`verify` and `commit` raise ConditionFailed if a read is outdated, and TransactionConflict for any conflict."""
 
     def read(self, keys: list[bytes]) -> Steps[list[StoredRow]]:
-        """Return the row of each key."""
+        """Return the row of each key. The rows of several keys may be outdated until `verify` has checked them all."""
         ...
 
     def page(self, scan: ScanRequest) -> Steps[Page]:
@@ -39,6 +39,7 @@ class Backend(Protocol):
     def reserve(self, footprint: Footprint, last_attempt_s: float, timeout_s: float) -> Steps[bool]:
         """Hold back other writers of these keys and ranges for the next attempt. Returns whether that succeeded.
 
+        `timeout_s`: what is left of the timeout of the call.
         Raises TransactionConflict if the caller has lost its place in the queue.
         """
         ...

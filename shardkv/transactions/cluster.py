@@ -16,7 +16,7 @@ from shardkv.limits import Limits
 from shardkv.transactions.backend import Steps
 from shardkv.transactions.changes import StoredRow
 from shardkv.transactions.footprint import Footprint, changed
-from shardkv.wire.frames import WANT_NO_VALUES, WANT_TTLS, WANT_VERSIONS, Read, Values, Write, Written
+from shardkv.wire.frames import WANT_NO_VALUES, WANT_TTLS, WANT_UNCONFIRMED, WANT_VERSIONS, Read, Values, Write, Written
 from shardkv.wire.messages import Page, ScanRequest
 from shardkv.wire.transactions import LEASE_MS_MAX, Claimed, ClaimKind, ClaimRequest, Release, commit_frame
 
@@ -44,8 +44,9 @@ class ClusterBackend:
 
     def read(self, keys: list[bytes]) -> Steps[list[StoredRow]]:
         rows: list[StoredRow] = []
+        want = WANT_VERSIONS | WANT_TTLS | (WANT_UNCONFIRMED if len(keys) > 1 else 0)
         for first in range(0, len(keys), READ_KEYS_MAX):
-            read = Read(0, 0, 0, None, keys[first : first + READ_KEYS_MAX], want=WANT_VERSIONS | WANT_TTLS)
+            read = Read(0, 0, 0, None, keys[first : first + READ_KEYS_MAX], want=want)
             answer: Values = yield read, self._timeout_s
             rows += map(StoredRow, answer.values, answer.versions or (), answer.ttls or repeat(0))
         return rows
@@ -91,6 +92,7 @@ class ClusterBackend:
         claim = ClaimRequest(
             ClaimKind.RESERVATION, self._owner, shared, [], [*footprint.writes], footprint.ranges, lease_ms
         )
+        claim.age_ms = max(0, round(1000 * (self._timeout_s - timeout_s)))
         self._reserved, self._tickets = footprint, []
         try:
             answer: Claimed = yield claim, timeout_s

@@ -32,6 +32,8 @@ WANT_VERSIONS, WANT_EXISTED, WANT_TTLS, WANT_NO_VALUES = 1, 2, 4, 8
 reads."""
 WANT_SOON = 16
 """Another bit of `want`, to a node: the rows are those of several clients, so they wait only briefly for locks."""
+WANT_UNCONFIRMED = 32
+"""Another bit of `want`, for a read whose sender will check the versions (T15): a deposed primary may answer it."""
 
 KEEP_TTL = -1
 """A value for TTLs: the key keeps its expiry. If the key does not exist yet, it never expires; with KEEP_TTL - N it

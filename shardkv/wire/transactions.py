@@ -67,6 +67,8 @@ class ClaimRequest(Message):
     """To a node: (shard, epoch) pairs, in token order."""
     writes: bool = False
     """To a node: whether the reservation has `exclusive` keys in any shard."""
+    age_ms: Natural = 0
+    """In a reservation: the time since the start of its call. Older calls go first."""
 
     def part(self) -> Part:
         """Return its keys and ranges as a part without values."""

@@ -43,6 +43,8 @@ class Claim:
     """If not, it waits only for claims that are ending, and is refused if any other is in its way."""
     decided: Callable[[bool], None] = lambda granted: None
     """Called once by the owner of the queue: with whether the claim was granted."""
+    called_at: float = 0.0
+    """Of a reservation: when its call of `transact` started."""
 
     is_granted: bool = False
     is_ending: bool = False
@@ -89,7 +91,7 @@ class ClaimQueue:
         self._writes: dict[Claim, None] = {}
         """Granted plain writes."""
         self.waiting: dict[Claim, None] = {}
-        """In their order: cuts, locks whose owner has a reservation, then the others as they came; see `add_write`."""
+        """In their order: cuts, locks whose owner has a reservation, then the others; see `_place_of`, `add_write`."""
 
     def __bool__(self) -> bool:
         return bool(self.holders or self._writes or self.waiting)
@@ -105,12 +107,24 @@ class ClaimQueue:
         ahead = [*self.waiting]
         if claim.purpose is Purpose.CUT or (claim.owner and self.reservations_of(claim.owner)):
             ahead = [each for each in ahead if each.purpose is Purpose.CUT]
+        elif claim.purpose is Purpose.RESERVATION:
+            del ahead[self._place_of(claim) :]
         decision = self._decide(claim, ahead)
         if decision is None and len(ahead) < len(self.waiting):
             self.waiting = dict.fromkeys([*ahead, claim, *self.waiting])
         elif decision is None:
             self.waiting[claim] = None
         return decision
+
+    def _place_of(self, reservation: Claim) -> int:
+        """Return a place ahead of later calls, so that a call waits for its turn only once, but behind plain writes."""
+        place = len(self.waiting)
+        for at, each in reversed([*enumerate(self.waiting)]):
+            if each.purpose is Purpose.WRITE:
+                break
+            if each.purpose is Purpose.RESERVATION and each.called_at > reservation.called_at:
+                place = at
+        return place
 
     def add_write(self, claim: Claim) -> None:
         """Queue a plain write that clashes with one of `obstacles_to_writes`.

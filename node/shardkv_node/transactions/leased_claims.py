@@ -80,6 +80,7 @@ class LeasedClaims:
         if request.writes:
             exclusive |= await self._locker.keys_with_ttl(period, part.read_keys)
         claim = Claim(Purpose.RESERVATION, period.tablet, {*part.read_keys}, exclusive, part.ranges, request.owner)
+        claim.called_at = self._loop.time() - request.age_ms / 1000
         self._waiting[claim] = connection
         try:
             timeout_s = 0 if connection.closed else None if deadline is None else deadline - self._loop.time()

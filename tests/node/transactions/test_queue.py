@@ -67,3 +67,14 @@ def test_a_lock_that_does_not_wait_still_waits_for_one_that_is_ending():
     assert queue.add(second) is None
     queue.remove(holder)
     assert queue.advance() == [(second, True)]
+
+
+def test_the_reservation_of_an_earlier_call_passes_later_ones_but_no_plain_write():
+    queue, write = ClaimQueue(), Claim(Purpose.WRITE, 1, exclusive={b"k"})
+    calls = {at: Claim(Purpose.RESERVATION, 1, exclusive={b"k"}, called_at=at) for at in (9, 5, 7, 3, 6, 1)}
+    for at in (9, 5, 7, 3, 6):
+        queue.add(calls[at])
+    assert [claim.called_at for claim in queue] == [9, 3, 5, 6, 7]
+    queue.add_write(write)
+    queue.add(calls[1])
+    assert [*queue.waiting] == [calls[3], write, calls[1], calls[5], calls[6], calls[7]]

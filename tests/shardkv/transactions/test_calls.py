@@ -23,7 +23,8 @@ from shardkv.transactions.attempt import Attempt
 from shardkv.transactions.cluster import ClusterBackend
 from shardkv.transactions.retries import Retries
 from shardkv.transactions.sync import drive
-from shardkv.wire.frames import Values, Written
+from shardkv.wire.frames import WANT_UNCONFIRMED, Values, Written
+from shardkv.wire.transactions import ClaimRequest
 from shardkv_node.engine import Engine
 
 KEYS = [f"key:{number}" for number in range(8)]
@@ -225,6 +226,43 @@ def test_a_conflict_after_the_timeout_is_raised_with_its_key(db):
     with pytest.raises(TransactionConflict, match="1 attempt ") as raised:
         loop.run(slow)
     assert raised.value.detail == {"key": b"n", "attempts": 1} and db.get("n") == 10
+
+
+@pytest.mark.parametrize("keys", ["a", "aa", "ab", "abc"])
+@pytest.mark.parametrize("stale", [Values(0, 0, [b"old"], [1]), Values(0, 0, [None], [0])])
+def test_a_function_never_sees_the_unconfirmed_answer_of_a_deposed_primary(shared_cluster, keys, stale):
+    with shared_cluster.client(keyspace=shared_cluster.new_keyspace(shards=3), timeout=60) as db:
+        db.put_many(dict.fromkeys("abc", "new"))
+        send, lies = db._send, [stale]
+
+        def send_to_deposed(request, timeout_s):
+            if lies and getattr(request, "want", 0) & WANT_UNCONFIRMED:
+                return Values(0, 0, lies.pop().values * len(request.keys), stale.versions * len(request.keys))
+            return send(request, timeout_s)
+
+        db._send, seen = send_to_deposed, []
+        db.transact(lambda tx: seen.append(tx.get_many([*keys])))
+        assert seen == [dict.fromkeys(keys, b"new")] and bool(lies) == (len({*keys}) == 1)
+
+
+@pytest.mark.parametrize("change", [lambda tx: tx.incr("b"), lambda tx: tx.pop("b"), lambda tx: tx.expire("b", 99)])
+def test_a_call_reserves_the_key_that_it_was_about_to_change_and_passes_its_age(shared_cluster, change):
+    with shared_cluster.client(keyspace=shared_cluster.new_keyspace(shards=3), timeout=60, codec="json") as db:
+        db.put_many({"a": 1, "b": 1})
+        send, claims = db._send, []
+
+        def send_and_note(request, timeout_s):
+            claims.extend([request] if isinstance(request, ClaimRequest) else [])
+            return send(request, timeout_s)
+
+        def function(tx):
+            if tx.get("a") == 1:
+                db.put("a", 2), time.sleep(0.01)
+            change(tx)
+
+        db._send = send_and_note
+        db.transact(function)
+        assert [(each.keys, each.exclusive, each.age_ms >= 10) for each in claims] == [([b"a"], [b"b"], True)]
 
 
 async def coroutine(tx):

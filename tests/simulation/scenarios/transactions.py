@@ -6,7 +6,9 @@ from contextlib import suppress
 from shardkv import AsyncClient, Client, WriteBatch
 from tests.simulation import scheduler
 from tests.simulation.cluster import ROUTERS, Shape
+from tests.simulation.network import BlockingSocket
 from tests.simulation.scheduler import rng, run
+from tests.simulation.stage import Stage, put
 from tests.simulation.story import expect
 from tests.simulation.transactions import TransactionStory
 
@@ -22,7 +24,7 @@ def _start(story, name, function, tasks=1):
     """Start a program whose tasks each await `function(db)`. Returns its loop."""
 
     async def program():
-        db = AsyncClient(ROUTERS, timeout=8)  # 64 commits take 2 s on these disks, and a call may queue three times
+        db = AsyncClient(ROUTERS)
         await asyncio.gather(*(story.as_program(function(db)) for _ in range(tasks)))
 
     loop = scheduler.Loop(name)
@@ -162,6 +164,51 @@ def calls_end_early_with_reservations():
     _start(story, "program", program)
     story.wait(lambda: ended or scheduler.findings)
     return story
+
+
+def _redis(*commands):
+    """Return the replies to inline commands."""
+    connection = BlockingSocket(("router-1", 1), scheduler.peek() + 1)
+    connection.settimeout(10)
+    connection.send(b"\r\n".join([*commands, b"PING\r\n"]))
+    replies, room = b"", bytearray(4096)
+    while not replies.endswith(b"+PONG\r\n"):
+        expect(count := connection.recv_into(room), f"The router has hung up after {replies}.")
+        replies += room[:count]
+    connection.close()
+    return replies.split(b"\r\n")[:-2]
+
+
+def _redis_deletes_on_a_full_disk(replicas):
+    """The disk is that of the home, then that of the other part. With replicas, all disks are full."""
+    s = Stage(replicas)
+    keys = a, b = s.a, s.b
+    for full in [[a], [b]] if replicas == 1 else [[a, b, s.c]]:
+        rows = {key + number: put(b"1") for key in keys for number in (b"", b"2")}
+        assert s.db.commit(rows).succeeds
+        s.expect_no_locks()
+        disks = [s.cluster.machines[s.node_of(key)].disk for key in full]
+        for disk in disks:
+            disk.room = 4 << 20
+        run(1.5)
+        refusal = _redis(b"MULTI", b"DEL " + a, b"SET " + b + b" 2", b"EXEC")[-1]
+        expect(refusal.startswith(b"-") and b"only deletes" in refusal, f"A full disk answers a commit with {refusal}.")
+        s.expect_values(dict.fromkeys(rows, b"1"))
+        replies = _redis(b"DEL %s %s none" % keys, b"MULTI", b"DEL %s2" % a, b"UNLINK %s2" % b, b"EXEC")
+        expect([replies[0], *replies[-3:]] == [b":2", b"*2", b":1", b":1"], f"A full disk refuses DEL: {replies}.")
+        s.expect_values(dict.fromkeys(rows), "A deleted key remains")
+        for disk in disks:
+            disk.room = None
+        s.story.wait(lambda: s.db.commit(dict.fromkeys(keys, put(b"0"))).succeeds)
+    return s.end()
+
+
+def redis_deletes_on_a_full_disk():
+    return _redis_deletes_on_a_full_disk(1)
+
+
+def redis_deletes_on_full_replicas():
+    return _redis_deletes_on_a_full_disk(3)
 
 
 def _attempts_beside_leases(*, writes):
