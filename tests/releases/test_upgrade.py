@@ -151,6 +151,27 @@ def test_a_replicated_and_secured_cluster_gains_the_new_features_with_its_last_r
         assert load.returncode == 0
 
 
+def test_a_node_of_the_last_release_cannot_join_after_the_upgrade(tmp_path):
+    def start_old_node(name, directory):
+        options = ["--name", name, "--meta", meta, "--data-dir", directory]
+        command = [release(THIRD).shardkv, "node", "run", *options]
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=40)
+        assert done.returncode
+        return done.stderr
+
+    with old_cluster(THIRD, tmp_path) as (address, run, upgrade):
+        upgrade()
+        run("cluster restart --rolling")
+        with Client(address, timeout=60) as db:
+            db.transact(lambda tx: [tx.add(f"account{number}", 1) for number in range(40)])
+        records = json.loads((tmp_path / "shardkv-data/run/processes.json").read_text())["processes"]
+        meta = next(record["address"] for record in records if record["name"] == "meta")
+        assert "without transactions" in start_old_node("node-3", "new-node")
+        with Admin(address, timeout=60) as admin:
+            assert [node.name for node in admin.nodes()] == ["node-1", "node-2"]
+    assert "format 3" in start_old_node("node-1", "shardkv-data/node-1")
+
+
 def test_the_first_release_needs_a_full_stop_and_is_told_so(tmp_path):
     with old_cluster(FIRST, tmp_path) as (address, run, upgrade):
         run(f"put a kept --router {address}")

@@ -177,13 +177,15 @@ def test_a_snapshot_ends_after_its_last_read_or_with_a_node(own_cluster):
 
 
 @pytest.mark.long
-def test_a_node_limits_the_number_and_the_memory_of_snapshots(own_cluster):
+def test_a_node_limits_the_number_and_the_memory_of_snapshots_but_not_backups(own_cluster, tmp_path):
     with own_cluster.client(keyspace=own_cluster.new_keyspace(shards=1), timeout=60) as db:
         with ExitStack() as stack:
             for _ in range(64):
                 stack.enter_context(db.snapshot())
             with pytest.raises(Overloaded, match="64 open snapshots"):
                 db.snapshot(timeout=2)
+            with Admin(own_cluster.address, timeout=60) as admin:
+                admin.create_backup(tmp_path)
         until(lambda: open_snapshots(db) == 0)
         with ExitStack() as stack, pytest.raises(Overloaded, match="4 times memtable_bytes_max"):
             for number in range(60):
