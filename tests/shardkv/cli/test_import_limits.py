@@ -33,7 +33,7 @@ LISTS = b"[%b[]]" % (b"[]," * 1_500_000)
         ("a.jsonl", None, b'{"key":%b,"value":1}' % LISTS, "neither a string nor a number"),
         ("a.csv", "id", b"id,x\n1,%b\n" % (b"\1" * 4_000_000), "line 2: its value has 24,000,017 bytes"),
     ],
-    ids=lambda value: str(value)[:20],
+    ids=lambda value: str(value and value[:20])[:20],
 )
 def test_a_row_past_a_limit_takes_little_memory(name, key, data, reason):
     tracemalloc.start()
