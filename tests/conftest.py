@@ -12,8 +12,10 @@ from contextlib import suppress
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from tests.worlds.cluster import SMALL_ENGINE, ClusterWorld, cluster_world
+from tests.worlds.forked import FORKS
 
 # A shell starts what runs in the background with SIGINT ignored, and every program we start would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -28,10 +30,11 @@ SLOW = ("tests/test_", "tests/cluster/", "tests/shardkv/launcher/", "tests/shard
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """In the default run, property tests try 40 in 100 examples."""
+    """In the default run, property tests try 40 in 100 examples, and do not borrow constants from the sources."""
     if config.getoption("markexpr") == "not long":
         settings.register_profile("default run", settings(), max_examples=40)
         settings.load_profile("default run")
+        providers.is_local_module_file = lambda path: False  # or each process parses every source file
 
 
 @pytest.hookimpl(wrapper=True)
@@ -58,6 +61,12 @@ def _import_share(config: pytest.Config) -> None:
     for file in files[int(worker["workerid"].removeprefix("gw")) :: worker["workercount"]]:
         with suppress(Exception, pytest.skip.Exception):  # the collection reports it
             importlib.import_module(".".join(file.relative_to(config.rootpath).with_suffix("").parts))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Imports would take a fifth of the default run. The long battery starts its processes as users do."""
+    FORKS.enabled = not any(item.get_closest_marker(name) for name in ("long", "new_interpreters"))
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -6,7 +6,7 @@
 # Five processes share the test files: many tests wait, for processes or time. -n 0 runs them in one.
 set -eu
 cd "$(dirname -- "$0")/.."
-unset PYTHONDONTWRITEBYTECODE # or each of a thousand processes would compile the sources again
+unset PYTHONDONTWRITEBYTECODE # or each new process would compile the sources again
 SHARDKV_PREPARE=test ./run_cluster.sh
 
 if [ "${1:-}" = "--long" ]; then

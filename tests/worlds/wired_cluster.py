@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 
 from shardkv import Client
 from shardkv.errors import ShardKVError
-from tests.worlds.forked import ForkedProcess, start_module
+from tests.worlds.forked import start_module
 from tests.worlds.ports import kept_port
 from tests.worlds.proxy import Proxy
 
@@ -79,7 +79,7 @@ class WiredCluster:
         self.meta_links: dict[str, list[Proxy]] = {}
         """By node or router, if `split_meta_links`: its links to the metadata processes."""
         self._metas_known = self.proxies["meta"].address
-        self._processes: dict[str, ForkedProcess | subprocess.Popen[bytes]] = {}
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
         meta = ["shardkv", "meta", "run", "--nodes", str(nodes), "--partition", partition, "--shards", str(2 * nodes)]
         self._commands = {"meta": [*meta, "--data-dir", str(directory / "meta"), "--port", str(ports["meta"])]}
         for name in self.nodes:

@@ -74,6 +74,7 @@ def test_a_command_loads_no_other():
     subprocess.run([sys.executable, "-c", code], check=True, stderr=subprocess.PIPE, timeout=30)
 
 
+@pytest.mark.new_interpreters
 def test_python_m_shardkv_is_the_command():
     done = subprocess.run([sys.executable, "-m", "shardkv", "--version"], capture_output=True, text=True, timeout=30)
     assert done.returncode == 0

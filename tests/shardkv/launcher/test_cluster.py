@@ -76,6 +76,7 @@ def restarted(world: ClusterWorld) -> None:
     until(lambda: world.output.count("Try this") > started, timeout_s=HANGS_S)
 
 
+@pytest.mark.new_interpreters
 def test_up_prints_address_directory_processes_and_what_to_try(world: ClusterWorld) -> None:
     lines = world.output.splitlines()
     assert any(line.split() == ["address", world.address] for line in lines)

@@ -115,6 +115,7 @@ def wait_until(condition: Callable[[], bool]) -> None:
         time.sleep(0.005)
 
 
+@pytest.mark.new_interpreters
 def test_a_worker_does_jobs_and_ends_with_the_runner(tmp_path: Path) -> None:
     owner = Owner()
     with running(owner) as runner:
@@ -165,7 +166,7 @@ def test_a_flush_never_waits_behind_a_compaction(tmp_path: Path) -> None:
         )
         runner.submit(empty, owner.outcomes.append)
         assert owner.wait() == [JobResult({})]
-        assert len(runner.worker_pids) == 2
+        wait_until(lambda: len(runner.worker_pids) == 2)
 
 
 def test_a_flush_in_the_middle_of_a_compaction_leaves_both_whole(tmp_path: Path) -> None:
