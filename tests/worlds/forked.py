@@ -89,7 +89,7 @@ class Forks:
     def __init__(self) -> None:
         self.enabled = False
         self.own(None)
-        self._read_at_start = _read_at_start(os.environ)
+        self._fixed = _fixed(os.environ)
         self._environment = dict(os.environ)
 
     def own(self, channel: socket.socket | None) -> None:
@@ -105,7 +105,7 @@ class Forks:
         command = [os.fsdecode(word) for word in given["args"]]
         variables = os.environ if given["env"] is None else given["env"]
         environment = {os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()}
-        if not _is_program(command) or _read_at_start(environment) != self._read_at_start:
+        if not _is_program(command) or _fixed(environment) != self._fixed:
             return 0
         umask = int(Path("/proc/self/status").read_text().partition("Umask:")[2].split()[0], 8)
         limits = [resource.getrlimit(limit) for limit in LIMITS]
@@ -143,8 +143,10 @@ class Forks:
         return ours
 
 
-def _read_at_start(environment: Mapping[str, str]) -> dict[str, str]:
-    return {name: value for name, value in environment.items() if name.startswith(READ_AT_START)}
+def _fixed(environment: Mapping[str, str]) -> object:
+    """What a fork has from its server, and not from its caller: some variables, the user and the network."""
+    variables = {name: value for name, value in environment.items() if name.startswith(READ_AT_START)}
+    return variables, os.geteuid(), os.path.realpath("/proc/thread-self/ns/net").rpartition("/")[2]
 
 
 def _is_program(command: list[str]) -> bool:
