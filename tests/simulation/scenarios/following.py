@@ -6,7 +6,7 @@ from shardkv.backup.put_back import wait_usable
 from shardkv.backup.times import format_time
 from tests.simulation import scheduler
 from tests.simulation.cluster import ROUTERS, Shape
-from tests.simulation.following import CHECKED, FOLLOWED
+from tests.simulation.following import CHECKED, FOLLOWED, PREFIXES
 from tests.simulation.operations import attempt
 from tests.simulation.scheduler import rng, run
 from tests.simulation.stage import Sender, Stage, put
@@ -236,3 +236,18 @@ def shard_fails_after_a_mark_while_others_are_written_to():
     following.run(0.1)
     expect(scheduler.peek() < started + 35, "It waits for a shard without end.")
     return s.end()
+
+
+def prefixes_are_put_back_through_faults():
+    story = Story(Shape(shards=2, replicas=rng.choice([1, 3]), partition=rng.choice(["hash", "range"])), calls_s=10)
+    operations, kinds = story.operations, ["kill", "power_loss", "pause", "cut_from_meta", "kill_meta", "lose_disk"]
+    run(1)
+    operations.following.run(1)
+    for _ in range(3):
+        fault = rng.choice(kinds), rng.choice(story.cluster.nodes), 0.5
+        scheduler.after(rng.uniform(0, 0.6), story.faults.strike, *fault)
+        operations.last_restore = rng.choice([*operations.following.moments]), "default", None, rng.choice(PREFIXES)
+        story.operate("restore_again")
+        run(2)
+        story.operate("recover")
+    return story
