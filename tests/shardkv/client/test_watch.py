@@ -150,14 +150,14 @@ def test_parent_and_child_each_continue_a_watch_after_a_fork(db):
             db.put_many({"c": "3", "new": "4"})
             assert [event.key for event in islice(inherited, 3)] == [b"b", b"c", b"new"]
             assert next(new).key == b"new"
-            assert idle.poll(0) == []
+            db.put("idle", "5")
+            assert next(idle).value == b"5"
 
     inherited, idle, unused = db.watch(), db.watch("idle"), db.watch("idle")
     db.put_many({"a": "1", "b": "2"})
     assert next(inherited).key == b"a" and idle.poll(0) == unused.poll(0) == []
     connections = [watch._connection for watch in (inherited, idle, unused)]
     assert succeeds_in_a_child(in_child)
-    db.put("idle", "5")
     assert [event.key for event in islice(inherited, 4)] == [b"b", b"c", b"new", b"idle"]
     assert next(idle).value == next(unused).value == b"5"
     assert [watch._connection for watch in (inherited, idle, unused)] == connections
