@@ -35,7 +35,7 @@ SPANNING = (delete_range, scan, write)
 class Setup:
     seed: int = 1
     brief: bool = False
-    """Save CPU time: one random operation in a round, longer pauses, and most callers in one keyspace only."""
+    """Save CPU time: one random operation in a round, and most operations have a caller in one keyspace only."""
     cluster: Callable = field(default=partial(wired_cluster, partition="hash", nodes=2))
     """Takes a directory and `config`, and returns a context manager of a running `WiredCluster`."""
     config: str = SMALL_ENGINE
@@ -175,7 +175,7 @@ class Run:
             step(caller)
         while self._keep_busy:
             caller.rng.choice(others)(caller)
-            time.sleep(caller.rng.uniform(0, 0.4 if self.setup.brief else 0.1))
+            time.sleep(caller.rng.uniform(0, 0.1))
         caller.check_everything()
         caller.refill()
 
