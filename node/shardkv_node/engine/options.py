@@ -36,7 +36,7 @@ class Options(EngineSection):
     def validate(self) -> None:
         """Raise `ConfigError` with a message for every invalid option."""
         problems = []
-        for name, kind in get_type_hints(Options, include_extras=True).items():
+        for name, kind in _TYPES.items():
             value, (first, *others) = getattr(self, name), get_args(kind)
             if first is not int:
                 if value not in (first, *others):
@@ -52,3 +52,6 @@ class Options(EngineSection):
             )
         if problems:
             raise ConfigError(problems, where="the engine options")
+
+
+_TYPES = get_type_hints(Options, include_extras=True)
