@@ -17,8 +17,9 @@ from shardkv.client.target import to_target
 from shardkv.errors import AuthError, DeadlineExceeded, InvalidArgument, ShardKVError, UnavailableError
 from shardkv.wire.frames import decode_reply
 from shardkv.wire.messages import Op
+from tests.cases import long_only
 from tests.security.peers import Peer, call
-from tests.shardkv.client.faces import DIRECT_FACES, FACES, open_face
+from tests.shardkv.client.faces import FACES, open_face
 from tests.worlds.cluster import until
 
 KEYS = [f"k{number}" for number in range(40)]
@@ -34,7 +35,7 @@ def go_direct(world, db):
     until(is_direct)
 
 
-@pytest.mark.parametrize("face", FACES + DIRECT_FACES)
+@pytest.mark.parametrize("face", ["sync", "async direct", *long_only("async", "sync direct")])
 def test_changes_of_rights_reach_open_connections(world, face):
     login = world.new_user("read", "write", prefix="k")
     with open_face(face, world.addresses, timeout=30, **login) as db, world.admin() as admin:
