@@ -25,8 +25,12 @@ settings.register_profile("any machine", deadline=None, suppress_health_check=[H
 settings.load_profile("any machine")
 
 
-SLOW = ("tests/test_", "tests/cluster/", "tests/shardkv/launcher/", "tests/shardkv/cli/", "tests/node/engine/test_")
-"""Where the tests are that wait for processes and disks."""
+ORDER = (
+    *("tests/simulation/", "tests/model/", "tests/test_", "tests/cluster/", "tests/security/", "tests/releases/"),
+    *(f"tests/shardkv/{part}/" for part in ("launcher", "backup", "web", "admin", "cli", "client")),
+    *("tests/router/", "tests/node/engine/test_", "tests/node/replication/"),
+)
+"""First the longest files, then those that wait for processes and disks."""
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -46,6 +50,7 @@ def pytest_collection(session: pytest.Session) -> Generator[None, object, object
         return (yield)
     finally:
         gc.freeze()
+        gc.set_threshold(10_000)
         gc.enable()
 
 
@@ -81,7 +86,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """The slow files first: several processes share the files, and a short one is the best one to end with."""
-    items.sort(key=lambda item: not item.nodeid.startswith(SLOW))
+    items.sort(key=lambda item: [not item.nodeid.startswith(start) for start in ORDER])
 
 
 @pytest.fixture(scope="session")
