@@ -18,7 +18,7 @@ def output(tmp_path_factory: pytest.TempPathFactory) -> str:
     """What mypy prints of copies of the programs outside of this tree, with nobody's configuration."""
     directory = tmp_path_factory.mktemp("typing")
     programs = [shutil.copy(program, directory) for program in sorted(PROGRAMS.glob("*.py"))]
-    command = [sys.executable, "-m", "mypy", "--strict", "--config-file=", f"--cache-dir={directory}", *programs]
+    command = [sys.executable, "-m", "mypy", "--strict", "--config-file=", "--cache-dir=/dev/null", *programs]
     done = subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=300, check=False)
     assert done.returncode == 1, done.stdout + done.stderr
     return done.stdout

@@ -10,8 +10,6 @@ from pathlib import Path
 import google_crc32c
 import pytest
 
-import shardkv_node.__main__
-import shardkv_node.process  # noqa: F401 - loaded here once, not in the fork of each command
 from shardkv import Client, WriteBatch
 from shardkv.errors import BatchTooLarge, KeyTooLarge, ValueTooLarge
 from shardkv.limits import Limits

@@ -26,16 +26,19 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
-PROGRAMS = ("shardkv", "shardkv_node", "shardkv_router", "shardkv_node.engine.compaction.worker", "tests.worlds.")
+PROGRAMS = ("shardkv", "shardkv_node", "shardkv_router", "shardkv_node.engine.compaction.worker")
+TEST_PROGRAMS = ("tests.worlds.", "tests.node.engine.")
+"""Prefixes."""
 PRELOADED = (
     "shardkv.admin.admin",
     "shardkv.cli.admin_commands",
     "shardkv.cli.cluster",
+    "shardkv.cli.importing.command",
     "shardkv.cli.key_commands",
     "shardkv.cli.main",
     "shardkv.cli.meta",
@@ -46,6 +49,7 @@ PRELOADED = (
     "shardkv.metadata.service",
     "shardkv.server_command",
     "shardkv_node.process",
+    "shardkv_node.store_command",
     "shardkv_router.process",
     "tomllib",
     "uvloop",
@@ -153,7 +157,7 @@ def _is_program(command: list[str]) -> bool:
     words = [word for word in command[:4] if word != "-P"]
     if words[:2] != [sys.executable, "-m"] or len(words) < 3 or words[2] == __name__:
         return False
-    return words[2] in PROGRAMS or words[2].startswith(PROGRAMS[-1])
+    return words[2] in PROGRAMS or words[2].startswith(TEST_PROGRAMS)
 
 
 def _prctl(*arguments: int) -> int:
@@ -174,17 +178,23 @@ if sys.platform == "linux":
     subprocess.Popen._execute_child = _fork_or_execute
 
 
+@contextmanager
+def forking() -> Iterator[None]:
+    """Use forks in any test."""
+    before, FORKS.enabled = FORKS.enabled, True
+    try:
+        yield
+    finally:
+        FORKS.enabled = before
+
+
 def start_module(
     module: str, arguments: Sequence[str], *, output: Path, environment: Mapping[str, str]
 ) -> subprocess.Popen[bytes]:
     """Start `python -P -m module arguments`, as a fork in any test; what it prints is appended to `output`."""
     command = [sys.executable, "-P", "-m", module, *arguments]
-    before, FORKS.enabled = FORKS.enabled, True
-    try:
-        with output.open("ab") as file:
-            return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, env=environment)
-    finally:
-        FORKS.enabled = before
+    with forking(), output.open("ab") as file:
+        return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, env=environment)
 
 
 # The server's process
@@ -211,12 +221,13 @@ def _serve(channel: socket.socket) -> tuple[Request, list[int]]:
 
 
 def _serve_descendants(channel: socket.socket) -> tuple[Request, list[int]]:
-    """`_serve`; a launcher or a node first forks a server of its own."""
+    """`_serve`; a process that may start others first forks a server of its own."""
     while True:
         request, descriptors = _serve(channel)
         if request.new_session:
             os.setsid()
-        FORKS.enabled = request.argv[0] == "shardkv_node" or request.argv[:3] == ["shardkv", "cluster", "up"]
+        module, *arguments = request.argv
+        FORKS.enabled = module == "shardkv_node" or module.startswith(TEST_PROGRAMS) or "up" in arguments
         if not FORKS.enabled:
             return request, descriptors
         ours, channel = socket.socketpair(type=socket.SOCK_SEQPACKET)

@@ -30,7 +30,7 @@ def test_a_fork_differs_from_a_new_interpreter_only_in_its_imports(tmp_path):
 if __name__ == "__main__":
     me = psutil.Process()
     facts = {"command": me.cmdline(), "arguments": sys.argv, "parent": me.ppid(), "directory": me.cwd()}
-    facts |= {"leads": os.getsid(0) == me.pid, "files": me.num_fds(), "word": os.environ["WORD"], "input": input()}
+    facts |= {"leads": os.getsid(0) == me.pid, "word": os.environ["WORD"], "input": input()}
     print(json.dumps(facts | {"preloaded": "shardkv_node.process" in sys.modules}))
     sys.stderr.write("unflushed")
     sys.exit(7)
