@@ -182,7 +182,7 @@ class Operations:
         following.run(rng.choice([0.5, 2]))
         if (chance := rng.random()) < 0.25:
             following.back_up(keep=rng.choice([1, 2]))
-        elif chance < 0.5 and (listed := following.listed()):
+        elif chance < 0.85 and (listed := following.listed()):
             self.restore_backup(moment_ms=rng.choice(listed), prefix=rng.choice([None, rng.choice(PREFIXES)]))
 
     @operation
