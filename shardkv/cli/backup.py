@@ -15,7 +15,7 @@ import click
 from shardkv.cli.admin_options import parse_rate, plain, selected_address, size_text, with_admin
 from shardkv.cli.ending_signals import unwinding_on_signals
 from shardkv.cli.main import NOT_FOUND, UNAVAILABLE
-from shardkv.cli.options import BYTES, confirm, json_option, printable, show, yes_option
+from shardkv.cli.options import BYTES, confirm, in_shell, json_option, printable, show, yes_option
 from shardkv.cli.progress import ProgressBar, cancel_slow_message, message_when_slow
 from shardkv.cli.terminal import escaped
 from shardkv.errors import InvalidArgument
@@ -185,7 +185,7 @@ def follow(admin: Admin, /, location: str, keyspaces: tuple[str, ...], quiet: bo
     Example:
       shardkv backup follow /mnt/backups
     """
-    selected = (click.get_current_context().find_root().obj or {}).get("keyspace")
+    selected = None if in_shell() else (click.get_current_context().find_root().obj or {}).get("keyspace")
     names = keyspaces or (None if selected is None else [selected])
     with _running(quiet=quiet) as progress:
         admin.follow_backup(location, keyspaces=names, on_progress=progress, **options)

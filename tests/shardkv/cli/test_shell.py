@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from shardkv import Client
+from shardkv import Admin, Client
 from shardkv.cli.shell import PUT_OPTIONS
 from shardkv.cli.shell_line import split_line
 from shardkv.errors import DeadlineExceeded, ShardUnavailable
@@ -90,3 +90,9 @@ def test_use_does_not_need_every_shard(run, router, monkeypatch, error):
     monkeypatch.setattr(Client, "exists", Mock(side_effect=error("The shard does not answer.")))
     done = run("shell", stdin=b"use default\nput a 1")
     assert (done.code, router.store) == (0, {b"a": b"1"})
+
+
+def test_follow_protects_all_keyspaces_unless_its_own_line_names_one(run, router, monkeypatch):
+    monkeypatch.setattr(Admin, "follow_backup", follow := Mock())
+    run("shell", stdin=b"backup follow b\n--keyspace p backup follow b\nbackup follow b --keyspace q")
+    assert [call.kwargs["keyspaces"] for call in follow.call_args_list] == [None, ["p"], ("q",)]
