@@ -11,6 +11,7 @@ import tempfile
 import threading
 from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -43,7 +44,9 @@ class Spool:
     def add(self, data: bytes) -> tuple[int, int]:
         """Return the offset and size of the new piece."""
         try:
-            return self._file.seek(0, 2), self._file.write(zstandard.compress(data, 1))
+            piece = self._file.seek(0, 2), self._file.write(zstandard.compress(data, 1))
+            self._file.flush()
+            return piece
         except OSError as error:
             raise StorageError(
                 f"Cannot keep the changes in {tempfile.gettempdir()}: {error.strerror}.",
@@ -57,7 +60,8 @@ class Spool:
         return zstandard.decompress(data)
 
     def close(self) -> None:
-        self._file.close()
+        with suppress(OSError):  # it tries again to write what `add` could not
+            self._file.close()
 
 
 class LaterRows:

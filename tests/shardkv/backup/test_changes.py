@@ -1,8 +1,11 @@
 """List, verify and prune of stored changes, on the golden ones: two backups, and two moments after each."""
 
+import errno
+import io
 import random
 import shutil
-from contextlib import suppress
+import tempfile
+from contextlib import closing, suppress
 from types import SimpleNamespace
 
 import pytest
@@ -266,3 +269,16 @@ def test_prune_keeps_the_moments_after_its_oldest_backup_in_which_nothing_was_wr
 def test_a_moment_is_not_listed_without_the_objects_since_its_cut(location):
     add_idle_marks(location, {5: 4, 6: 6})
     assert [moment[0] for moment in moments(location)] == [2, 3, 6]
+
+
+def test_a_full_temporary_directory_is_named_also_for_small_pieces(monkeypatch):
+    class Disk(io.BytesIO):
+        def write(self, data):
+            if self.tell() > 1_500_000:
+                raise OSError(errno.ENOSPC, "No space left on device")
+            return super().write(data)
+
+    monkeypatch.setattr(tempfile, "TemporaryFile", lambda **options: io.BufferedRandom(Disk()))
+    with pytest.raises(StorageError, match="Cannot keep the changes"), closing(Spool()) as spool:
+        for _ in range(1000):
+            spool.add(random.randbytes(2000))
