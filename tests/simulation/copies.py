@@ -9,6 +9,7 @@ from contextlib import suppress
 from shardkv.control.keyspaces import desired_state
 from shardkv.control.node_steps import parse_label
 from shardkv.errors import StorageError
+from shardkv.topology.history import disputed_shards, rebuilds
 from shardkv.topology.tokens import TOKEN_OF
 from shardkv_node.replication.log.records import NO_ROWS
 from tests.simulation import scheduler
@@ -34,6 +35,8 @@ class Copies:
         self._lost_ranges = {}
         """The ranges whose in-sync replicas were all lost at some time."""
         self._relatives, self._dropped, self._committed = {}, set(), set()
+        self.undone = []
+        """What the metadata had whenever it was put back. Until a rebuild, the data is where these say."""
         self.misled_nodes = set()
         """Those that outdated metadata made drop their copy of a split or merge that was committed."""
 
@@ -102,6 +105,12 @@ class Copies:
         for shard in topology.shards.held_by(name):
             self._lost_replicas |= {(shard.id, name, each.since) for each in shard.replicas if each.node == name}
         self.observe(topology, at_a_loss=True)
+        for real in (each for each in self.undone if rebuilds(each) == rebuilds(topology)):
+            for shard in map(real.shards.get, disputed_shards(real, topology)):
+                if shard and not shard.dropped and not self.intact(real, shard, disks_only=True):
+                    self._lost_ranges[
+                        shard.keyspace, real.keyspace_documents[shard.keyspace].partition, shard.start, shard.stop
+                    ] = None
 
     def excuse_losses(self):
         """Excuse what is really lost, before the operator accepts a loss. Returns the call that ends the acceptance."""

@@ -261,6 +261,7 @@ class Faults:
             if not self._is_calm and not cluster.metadata_lost and not self._revives_an_owner(topology):
                 note("REVERTED the metadata")
                 cluster.was_outdated = True
+                cluster.copies.undone.append(cluster.topology)
                 cluster.replace_directory(cluster.store_host, snapshot)
                 self.kill(cluster.store_host, 0.5)
 
