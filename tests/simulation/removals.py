@@ -247,6 +247,9 @@ REMOVALS = {
         (Chain.data_end.fget, "return next(with_rows, self.applied)", "return self.end"),
     ),
     "saved-first": Removal("rebuild_twice_around_a_fence", STUCK, _returns(Reconciler._joins_rewrite, False)),
+    "saved-first/upload": Removal(
+        "metadata_is_lost_right_after_an_upload", LEFT, (Reconciler.wait_saved, "await self._save()", "")
+    ),
     "refuted": Removal("commit_of_a_split_is_taken_back", STUCK, _returns(rebuilding.refuted_shards, "set()")),
     "own-starts": Removal(
         "rebuild_from_an_old_copy_that_has_tried_to_start", WRONG, (meta_rebuild._is_old_copy, " or is_foreign", "")

@@ -29,11 +29,11 @@ T = TypeVar("T", Cut, Upload)
 
 
 class BackupService:
-    """`handlers` are for the node's server. `carried_out` waits until the node has acted on a revision."""
+    """`handlers` are for the node's server. `saved` waits until the node has acted on a revision and saved it."""
 
-    def __init__(self, context: NodeContext, carried_out: Callable[[int], Awaitable[None]]) -> None:
+    def __init__(self, context: NodeContext, saved: Callable[[int], Awaitable[None]]) -> None:
         self._context = context
-        self._carried_out = carried_out
+        self._saved = saved
         self._piece_bytes = min(MIB, context.limits.frame_bytes_max // 2)
         self._sessions: dict[ServerConnection, Cut | Upload] = {}
         self._running: dict[ServerConnection, asyncio.Task[Any] | None] = {}
@@ -104,7 +104,7 @@ class BackupService:
     async def _begin(self, connection: ServerConnection, call: Call) -> int:
         self._end_session(connection)
         request = wire.RestoreBegin.decode(call.payload)
-        await self._carried_out(request.revision)
+        await self._saved(request.revision)
         self._sessions[connection] = upload = Upload(self._context, request)
         return self._piece_bytes if await upload.begin() else 0
 

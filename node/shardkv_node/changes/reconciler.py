@@ -136,6 +136,11 @@ class Reconciler:
         while self._context.ownership.revision < revision:
             await self._finished.wait()
 
+    async def wait_saved(self, revision: int) -> None:
+        """Wait until such a view is also on disk, as it must be before a tablet is created. Raises StorageError."""
+        await self.wait_carried_out(revision)
+        await self._save()
+
     async def close(self) -> None:
         """Stop all change tasks. After its next start, the node resumes or aborts their changes."""
         for task in list(self._tasks.values()):

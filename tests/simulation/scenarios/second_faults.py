@@ -175,3 +175,31 @@ def outdated_metadata_removes_no_node():
     run(2)
     expect(story.operate("remove_node", target), "The node with the only copy is removed as an empty one.")
     return story
+
+
+def metadata_is_lost_right_after_an_upload():
+    story = Story(Shape(nodes=2, replicas=1, shards=2))
+    story.write_everywhere()
+    story.operations.create_backup()
+
+    def strike(name):
+        story.cluster.lose_metadata()
+        for each in story.cluster.nodes:
+            story.faults.kill(each, 1)
+
+    story.operate_until("restore.installed", strike, "restore_backup", OTHER)
+    story.operations.last_restore = None
+    return story
+
+
+def move_of_an_only_copy_is_taken_back_and_its_target_lost():
+    story = Story(Shape(nodes=2, replicas=1, shards=2))
+    story.write_everywhere()
+    source = story.replicas_of_first_shard()[0]
+    (target,) = {*story.cluster.nodes} - {source}
+    story.faults.revert_metadata(source, 3)
+    story.admin.wait_job(story.admin.move_shard(story.cluster.topology.keyspaces["default"].shards[0].id, target).id)
+    story.wait(lambda: story.cluster.was_outdated)
+    run(2)
+    story.faults.lose_disk(target, 1)
+    return story
