@@ -215,7 +215,7 @@ class Bank:
     @call
     async def snapshot(self, db, book):
         started_at = self.clock()
-        async with db.snapshot() as snapshot:
+        async with db.snapshot(keep=20) as snapshot:  # if its close is lost, it ends before the last check
             opened_at = self.clock()
             self.saw_all([row async for row in snapshot.scan()], started_at, opened_at)
 
