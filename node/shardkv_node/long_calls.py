@@ -180,7 +180,10 @@ class RangeSteps:
         if request_args.session is not None:
             write.token = request_args.session, request_args.number
             write.is_attempt, write.again = True, request_args.again
-        self._committer.submit(write, deadline)
+        try:
+            self._committer.submit(write, deadline)
+        except ShardKVError as error:
+            raise to_reported_error(error) from None
 
     def _page(
         self, route: int | None, start: bytes, stop: bytes | None, limit: int

@@ -359,6 +359,14 @@ async def test_a_range_that_makes_no_sense_is_refused(
         assert isinstance(await ask(world, op, message, lambda payload: payload), kind)
 
 
+async def test_a_failed_store_lets_the_delete_of_a_range_be_retried_like_any_write(tmp_path: Path) -> None:
+    async with serving(tmp_path) as world:
+        await write(world, tag_in(world, 1))
+        world.node._store.health.poison(OSError("The disk failed."))
+        error = await ask(world, Op.DELETE_RANGE, DeleteRange(b"", None, None), DeleteRangeReply.decode)
+        assert error.code == "outcome_unknown"
+
+
 async def test_ranges_of_other_shards_and_epochs_are_refused(tmp_path: Path) -> None:
     async with serving(tmp_path) as world:
         await write(world, tag_in(world, 1))
