@@ -11,6 +11,7 @@ from shardkv.control.node_steps import parse_label
 from shardkv.errors import StorageError
 from shardkv.topology.history import disputed_shards, rebuilds
 from shardkv.topology.tokens import TOKEN_OF
+from shardkv.topology.view import Topology
 from shardkv_node.replication.log.records import NO_ROWS
 from tests.simulation import scheduler
 from tests.simulation.history import Action
@@ -35,6 +36,8 @@ class Copies:
         self._lost_ranges = {}
         """The ranges whose in-sync replicas were all lost at some time."""
         self._relatives, self._dropped, self._committed = {}, set(), set()
+        self._observed = Topology()
+        """The last metadata. The cluster has none from a rebuild until its metadata process has started."""
         self.undone = []
         """What the metadata had whenever it was put back. Until a rebuild, the data is where these say."""
         self.misled_nodes = set()
@@ -44,6 +47,7 @@ class Copies:
 
     def observe(self, topology, *, at_a_loss=False):
         """A replica that went back in time excuses a loss only at that moment: the cluster must not choose it later."""
+        self._observed = topology
         for shard in topology.shards.values():
             for other in (*shard.parents, *(shard.change.children if shard.change else ())):
                 self._relatives[self._family(other)] = self._family(shard.id)
@@ -96,7 +100,7 @@ class Copies:
 
     def lose(self, name, *, whole_disk):
         """Record that a node loses all or some of its data now."""
-        topology, machine = self._cluster.topology, self._cluster.machines[name]
+        topology, machine = self._observed, self._cluster.machines[name]
         self.lost_nodes.add(name)
         self._lost.append((scheduler.peek(), self.held_by(name)))
         if whole_disk:
