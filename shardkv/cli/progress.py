@@ -104,5 +104,6 @@ class RowProgress(ProgressBar):
 
     def show(self, bytes_done: int, rows: int, *, rows_before: int = 0) -> None:
         """Update the bar. `rows_before`: rows of an earlier run, which are not part of the rate."""
+        cancel_slow_message()
         rate = (rows - rows_before) / max(time.monotonic() - self._started, 1e-3)
         self.update(bytes_done, f"{rows:,} rows, {rate:,.0f}/s")

@@ -6,6 +6,7 @@ import json
 import os
 import shlex
 
+import click
 import pytest
 
 from shardkv.cli import progress
@@ -324,3 +325,9 @@ def test_percentiles():
     assert percentiles_ms([]) == {}
     took = [number / 1000 for number in range(1, 1001)]
     assert percentiles_ms(took) == {"p50": 501.0, "p99": 991.0, "p99.9": 1000.0, "max": 1000.0}
+
+
+def test_rows_that_arrive_end_the_wait_for_the_cluster_also_without_a_terminal():
+    with click.Context(click.Command("import")) as context, progress.message_when_slow("Waiting"):
+        progress.RowProgress("Importing", None).show(0, 1)
+        assert context.meta[progress._SLOW].finished.is_set()
