@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import random
+import re
+import shlex
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -22,6 +24,12 @@ TOTAL = "local sum = 0 for _, key in ipairs(ARGV) do sum = sum + (redis.call('ge
 
 def peak_bytes(pid):
     return 1024 * int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0])
+
+
+def test_the_example_of_the_manual(redis):
+    page = (Path(__file__).parents[4] / "docs/redis.md").read_text()
+    command, shown = re.search(r"^\$ redis-cli -p 7400 (EVAL .*)\n\(integer\) (.*)", page, re.M).groups()
+    assert redis(*shlex.split(command)) == int(shown)
 
 
 def test_a_script_that_fails_writes_nothing_and_one_that_returns_an_error_writes(redis):
