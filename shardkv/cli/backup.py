@@ -379,7 +379,7 @@ def _confirm(progress: BackupProgress, read_as: str, plan: RestorePlan, *, yes: 
     source = _source(saved.id, saved.taken_ms, is_moment=bool(read_as))
     effect = "deletes the current data of"
     if plan.prefix is not None:
-        effect = f"overwrites or deletes the keys with the prefix {printable(plan.prefix)} in"
+        effect = f"overwrites or deletes the keys with the prefix `{printable(plan.prefix)}` in"
     lines = [
         *([read_as] if read_as and asks else []),
         f"Restoring {source} of {origin} into the cluster at {selected_address()} ({plan.cluster_id[:8]}).",
