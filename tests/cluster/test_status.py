@@ -10,9 +10,10 @@ import pytest
 
 from shardkv.cli.cluster_status import seen_by_router, serves
 from shardkv.errors import InvalidArgument, MetadataUnavailable
-from tests.cases import long_only
 from tests.worlds.cluster import until
 from tests.worlds.hosts import ROUTER_PORT, Hosts, hosts_world
+
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")
@@ -45,7 +46,7 @@ def wait_advice(world: Hosts, *words: str) -> None:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("name", ["meta-2", *long_only("router-2", "etcd-2", "node-2")])
+@pytest.mark.parametrize("name", ["meta-2", "router-2", "etcd-2", "node-2"])
 def test_one_stopped_process_is_missed_and_named(world: Hosts, name: str) -> None:
     """Also one that was stopped in order."""
     wait_well(world)
@@ -65,7 +66,6 @@ ETCD_IS_AWAY = r"etcd(://| at http://).* (did not answer|cannot be reached)"
 """By the member that the metadata process asked last: one without a majority, or one that is down."""
 
 
-@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_etcd_is_named_when_it_is_the_cause(world: Hosts) -> None:
     wait_well(world)
@@ -87,7 +87,6 @@ def test_etcd_is_named_when_it_is_the_cause(world: Hosts) -> None:
     wait_well(world)
 
 
-@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_without_any_metadata_process_a_router_says_what_it_sees_and_what_it_does_not(world: Hosts) -> None:
     wait_well(world)
@@ -102,7 +101,6 @@ def test_without_any_metadata_process_a_router_says_what_it_sees_and_what_it_doe
     wait_well(world)
 
 
-@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_a_node_that_only_one_machine_does_not_reach_is_named_with_that_side(world: Hosts) -> None:
     """The router there says so, unless the metadata process that checked the others is on that machine, too."""

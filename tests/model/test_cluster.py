@@ -11,6 +11,7 @@ from tests.model.run import Setup, model_run
 
 ONLY_LONG = {
     "paused_node",
+    "slow_move",
     "restarted_router",
     "restarted_hung_node",
     "lost_router_replies",
