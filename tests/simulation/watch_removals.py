@@ -61,7 +61,7 @@ WATCH_REMOVALS = {
     ),
     "W5/joints": (HASH, EXPIRED, (_Update._join, "in tokens.items():", "in ():")),
     "W5/token-filter": (HASH, DUPLICATE, _returns(Reader._with_token, "changes")),
-    "W5/equal-parts": (HASH, "A watcher got a", _returns(watching._continues, "one.high == other.low")),
+    "W5/equal-parts": (HASH, "FINDING A ", _returns(watching._continues, "one.high == other.low")),
     "W6/merge-head": (UPPER, EXPIRED, (history_rows.merged_row, "_merged_head(sides, boundary)", "sides[0]")),
     "W6/merge-timers": (UPPER, BEHIND, (history_rows.merged_row, "return sides[bool(", "return sides[0 and (")),
     "W6/merge-ranges": (UPPER, EXPIRED, (history_rows.merged_row, "Ranges.decode(sides[1]).entries", "()")),
