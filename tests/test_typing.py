@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 
 PROGRAMS = Path(__file__).parent / "typing"
+pytestmark = pytest.mark.long
+"""`.ci/run` runs these with its other static checks."""
 
 
 @pytest.fixture(scope="module")

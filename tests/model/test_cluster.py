@@ -12,6 +12,8 @@ from tests.model.run import Setup, model_run
 ONLY_LONG = {
     "paused_node",
     "slow_move",
+    "merge",
+    "late_node_requests",
     "restarted_router",
     "restarted_hung_node",
     "lost_router_replies",
