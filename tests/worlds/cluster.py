@@ -27,6 +27,7 @@ from shardkv.transport.address import parse_address
 from tests.worlds.ports import connect, free_port
 
 START_TIMEOUT_S = 60
+READY = "shardkv is ready"
 SMALL_ENGINE = """
 [engine]
 memtable_bytes_max = 65536
@@ -54,12 +55,17 @@ class ClusterWorld:
         self._keyspaces = itertools.count(1)
 
     def start(self) -> None:
-        """`shardkv cluster up`, and wait until it serves."""
+        """`shardkv cluster up`, and wait until it says that it is ready, and serves.
+
+        Its processes can serve before it has recorded them: `records` would be missing, or those of the last start.
+        """
+        before = self.output.count(READY)
         command = [*shardkv("cluster", "up"), "--port", str(self.port), "--data-dir", str(self.data_dir)]
         with self._output.open("ab") as output:
             self._launcher = subprocess.Popen(
                 [*command, *self._options], stdout=output, stderr=output, stdin=subprocess.DEVNULL
             )
+        until(lambda: self.output.count(READY) > before or not self.launcher_lives, timeout_s=START_TIMEOUT_S)
         self.wait_serving()
 
     def wait_serving(self, timeout_s: float = START_TIMEOUT_S) -> None:
