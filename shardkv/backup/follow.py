@@ -312,9 +312,9 @@ class Follower:
 
     def _cut(self, series: _Series) -> Cut:
         cut = take_cut(self._cluster, marks_of=series.identities)
-        if self._identities(cut.topology) != series.identities:
+        if (identities := self._identities(cut.topology)) != series.identities:
             cut.close()
-            raise _SeriesEnded("A keyspace was created, dropped or replaced, or has lost data.")
+            raise _SeriesEnded(_describe_change(series.identities, identities))
         return cut
 
     def _catch_up(self, series: _Series, mark: Mark) -> None:
@@ -360,6 +360,15 @@ class Follower:
         self._check_lock()
         self._objects.write(stored.name, chunks)
         series.last, series.frames, self._has_stored = stored, [], True
+
+
+def _describe_change(before: dict[str, Identity], now: dict[str, Identity]) -> str:
+    """Say what has happened to the first keyspace that differs."""
+    name = min(name for name in before | now if before.get(name) != now.get(name))
+    if name not in before or name not in now:
+        return f"Keyspace {name!r} was {'created' if name in now else 'dropped'}."
+    is_same = before[name][0] == now[name][0]
+    return f"Keyspace {name!r} {'may have lost data' if is_same else 'was replaced'}."
 
 
 def _versions(cut: Cut, keyspaces: Iterable[str]) -> dict[str, Versions]:

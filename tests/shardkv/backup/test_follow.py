@@ -198,6 +198,19 @@ def test_it_continues_after_a_stop_and_starts_over_for_a_new_keyspace(world, tmp
 
 
 @pytest.mark.long
+def test_it_names_the_keyspace_that_makes_it_start_over(world, tmp_path):
+    with following(world, tmp_path) as moment:
+        world.admin.create_keyspace("new", shards=1)
+        at = moment()
+        world.admin.restore_backup(tmp_path, at=at, keyspace="new", replace=True)
+        moment()
+        world.admin.drop_keyspace("new")
+        moment()
+    reasons = [each.warning.partition(" Starting over")[0] for each in moment.reports if "over" in each.warning]
+    assert reasons == [f"Keyspace 'new' was {what}." for what in ("created", "replaced", "dropped")]
+
+
+@pytest.mark.long
 def test_the_backups_for_new_keyspaces_do_not_use_up_the_retention(world, tmp_path):
     with world.client(timeout=60) as db, following(world, tmp_path) as moment:
         world.admin.create_backup(tmp_path)
