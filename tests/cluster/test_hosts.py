@@ -185,7 +185,7 @@ def test_a_machine_that_was_lost_has_its_shards_when_it_is_back(tmp_path: Path) 
 def says_what_to_do(world: Hosts) -> bool:
     with world.admin(timeout=20) as admin:
         advice = " ".join(admin.status().advice)
-    return "node-2 does not answer" in advice and "check on host-2 that it runs" in advice
+    return "node-2 does not answer" in advice and "Start node-2 on host-2" in advice
 
 
 def outcome(db: Client[bytes], key: bytes) -> str:

@@ -15,21 +15,20 @@ from typing import Any
 
 import msgspec
 
-from shardkv.wire.frames import route_of
 from shardkv_node.__main__ import node
 from shardkv_node.changes.reconciler import Reconciler
 from shardkv_node.engine.rows.columns import Columns
 from shardkv_node.engine.transfer.incoming import Incoming
 from shardkv_node.engine.transfer.memtable_dump import DumpSlice
 from shardkv_node.engine.transfer.staging import StagingImport
-from shardkv_node.ownership import Ownership
+from shardkv_node.ownership import Ownership, Period
 from shardkv_node.replication.log.storage import Storage
 from shardkv_node.service import NodeService
 
 
 def reads_while_fenced() -> None:
     fence = Ownership.fence
-    was_served: dict[int, tuple[int, int]] = {}
+    was_served: dict[int, Period] = {}
 
     def remembering(self: Ownership, shard: int, epoch: int) -> None:
         if shard in self._served:
@@ -47,7 +46,7 @@ def reads_while_fenced() -> None:
             if "epoch" in detail and shard in was_served
         }
         ownership._served = {**served, **fenced}
-        routes = {route_of(shard, epoch): tablet for shard, (epoch, tablet) in fenced.items()}
+        routes = {period.route: period.tablet for period in fenced.values()}
         ownership.tablets = {**tablets, **routes}
         try:
             read(self, *arguments)
@@ -56,11 +55,11 @@ def reads_while_fenced() -> None:
 
     carry_out = Reconciler._carry_out
 
-    async def slowly(self, topology):
+    async def slowly(self, *arguments):
         """No bug by itself: the source is slow to act on its commit, so the target serves first."""
         if self.fenced:
             await asyncio.sleep(0.5)
-        await carry_out(self, topology)
+        await carry_out(self, *arguments)
 
     Reconciler._carry_out = slowly
     Ownership.fence = remembering  # type: ignore[method-assign]
