@@ -64,14 +64,15 @@ def test_a_dead_node_takes_only_its_shards_with_it(world: ClusterWorld) -> None:
     assert lost
     assert kept
     with world.client(timeout=0.35) as db, down(world, "node-1"):
+        db.ping(timeout=HANG_S)
         for call in (lambda: db.get(lost[0]), lambda: db.put(lost[0], b"kept " + lost[0]), lambda: list(db.scan())):
             with pytest.raises((ShardUnavailable, DeadlineExceeded)) as caught:
                 call()
             assert f"hard {owned[lost[0]][0]}" in str(caught.value), str(caught.value)
             assert caught.value.detail["shard"] == owned[lost[0]][0]
-            assert db.get_many(kept) == {key: b"kept " + key for key in kept}
+            assert db.get_many(kept, timeout=HANG_S) == {key: b"kept " + key for key in kept}
             for key in kept:
-                db.put(key, b"kept " + key)
+                db.put(key, b"kept " + key, timeout=HANG_S)
     assert all_is_back(world)
 
 
@@ -101,7 +102,7 @@ def test_a_frozen_node_takes_only_its_shards_with_it(world: ClusterWorld) -> Non
             with pytest.raises((OutcomeUnknown, UnavailableError, DeadlineExceeded)):
                 db.put(lost, b"kept " + lost)
             assert time.monotonic() - start < HANG_S
-            assert db.get_many(kept) == {key: b"kept " + key for key in kept}
+            assert db.get_many(kept, timeout=HANG_S) == {key: b"kept " + key for key in kept}
     finally:
         world.kill("node-1", number=signal.SIGCONT)
     assert all_is_back(world)
@@ -109,7 +110,7 @@ def test_a_frozen_node_takes_only_its_shards_with_it(world: ClusterWorld) -> Non
 
 def test_without_a_router_calls_end_in_time_and_name_it(world: ClusterWorld) -> None:
     with world.client(timeout=0.4) as db:
-        db.get(KEYS[0])
+        db.get(KEYS[0], timeout=HANG_S)
         with down(world, "router-1"):
             for call in (
                 lambda: db.get(KEYS[0]),

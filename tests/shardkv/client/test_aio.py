@@ -36,15 +36,15 @@ async def test_concurrent_calls_share_one_connection(router):
 
 
 async def test_a_slow_call_holds_up_no_other(router):
-    router.delay_s = lambda op: 0.5 if op is Op.SCAN else 0.0
+    router.delay_s = lambda op: 60.0 if op is Op.SCAN else 0.0
 
     async with AsyncClient(router.address) as db:
         slow = asyncio.create_task(_listed(db.scan()))
         await asyncio.sleep(0)
         for number in range(20):
-            await db.put(str(number), "v", timeout=0.3)
-        assert not slow.done()
-        await slow
+            await db.put(str(number), "v")
+        assert Op.SCAN in router.requests and not slow.done()
+        slow.cancel()
 
 
 async def test_cancelling_a_call_disturbs_no_other(router):

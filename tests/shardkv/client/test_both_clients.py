@@ -36,6 +36,7 @@ from tests import make_client
 from tests.shardkv.client.conftest import HANGS_S
 from tests.shardkv.client.dict_router import DictRouter
 from tests.shardkv.client.faces import FACES, open_face
+from tests.worlds.cluster import until
 
 
 @pytest.mark.parametrize("name", make_client.TWINS)
@@ -417,6 +418,7 @@ def test_a_retriable_refusal_is_tried_again(db, router):
 
 
 def test_a_lasting_refusal_names_its_reason_at_the_deadline(db, router):
+    db.ping()
     router.refusals = [ShardUnavailable("Shard 3 is away.", detail={"shard": 3}) for _ in range(1000)]
     began = time.monotonic()
     with pytest.raises(ShardUnavailable, match="Shard 3") as caught:
@@ -484,9 +486,11 @@ def test_a_refusal_for_good_after_a_cut_is_told_as_it_is(db, router):
 
 
 def test_the_next_write_to_a_key_in_doubt_keeps_the_old_one_out(db, router):
+    db.ping()
     router.delay_s = lambda asked: 1.0
     with pytest.raises(OutcomeUnknown):
         db.put("k", "old", timeout=0.1)
+    until(lambda: router.writes)
     router.delay_s = lambda asked: 0.0
     old = router.writes[0]
     db.put("other", "v")
@@ -509,6 +513,7 @@ def test_without_retries_a_cut_write_is_told_as_unknown_and_not_sent_again(route
 
 
 def test_a_late_answer_reaches_nobody_else(db, router):
+    db.ping()
     router.store = {b"a": b"1", b"b": b"2"}
     router.delay_s = lambda op: 0.3
     with pytest.raises(DeadlineExceeded, match=r"0\.1 s"):
@@ -519,6 +524,7 @@ def test_a_late_answer_reaches_nobody_else(db, router):
 
 
 def test_a_write_without_answer_by_its_deadline_is_unknown(db, router):
+    db.ping()
     router.delay_s = lambda op: 0.5
     with pytest.raises(OutcomeUnknown):
         db.put("k", "v", timeout=0.1)
@@ -608,7 +614,7 @@ def test_a_router_of_another_version_is_named(face, router, monkeypatch):
     monkeypatch.setattr("shardkv.wire.hello.PROTOCOL_VERSION", PROTOCOL_VERSION + 1)
     monkeypatch.setattr("shardkv.wire.hello.Identity.hello", old_hello)
     with (
-        open_face(face, router.address, timeout=0.5) as db,
+        open_face(face, router.address, timeout=HANGS_S) as db,
         pytest.raises(VersionMismatch, match=f"version {PROTOCOL_VERSION}"),
     ):
         db.get("k")

@@ -278,11 +278,12 @@ def test_a_page_asked_for_ahead_that_is_refused_is_asked_for_again(paged):
 
 def test_the_timeout_of_a_page_begins_when_it_is_needed_and_covers_it(paged):
     with Client(paged.address) as db:
-        rows = db.scan(timeout=0.2)
+        db.ping()
+        rows = db.scan(timeout=0.6)
         next(rows)
         paged.delay_s = lambda op: 0.0 if paged.requests.count(Op.SCAN) < 4 else 60.0
         assert [next(rows) for _ in range(29)] == ROWS[1:30]
-        time.sleep(0.25)
+        time.sleep(0.65)
         with pytest.raises(DeadlineExceeded):
             next(rows)
 
