@@ -31,6 +31,8 @@ ORDER = (
     *("tests/router/", "tests/node/engine/test_", "tests/node/replication/"),
 )
 """First the longest files, then those that wait for processes and disks."""
+LONG_TIMEOUT_S = 600
+"""For long tests without their own. Some need 40 s of CPU, and get a third of a core."""
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -87,6 +89,11 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """The slow files first: several processes share the files, and a short one is the best one to end with."""
     items.sort(key=lambda item: [not item.nodeid.startswith(start) for start in ORDER])
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if item.get_closest_marker("long") and not item.get_closest_marker("timeout"):
+        item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S))
 
 
 @pytest.fixture(scope="session")

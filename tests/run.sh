@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs what the tests need into .venv (made when there is none) and runs them.
-#   tests/run.sh                  the default run: about 4 minutes on two cores
+#   tests/run.sh                  the default run: 3 to 4 minutes on two cores
 #   tests/run.sh --long           the long battery as well
 #   tests/run.sh -k scan -x       any other argument goes to pytest
 # Five processes share the test files: many tests wait, for processes or time. -n 0 runs them in one.
