@@ -314,7 +314,7 @@ class Follower:
         cut = take_cut(self._cluster, marks_of=series.identities)
         if (identities := self._identities(cut.topology)) != series.identities:
             cut.close()
-            raise _SeriesEnded(_describe_change(series.identities, identities))
+            raise _SeriesEnded(_describe_changes(series.identities, identities))
         return cut
 
     def _catch_up(self, series: _Series, mark: Mark) -> None:
@@ -362,13 +362,16 @@ class Follower:
         series.last, series.frames, self._has_stored = stored, [], True
 
 
-def _describe_change(before: dict[str, Identity], now: dict[str, Identity]) -> str:
-    """Say what has happened to the first keyspace that differs."""
-    name = min(name for name in before | now if before.get(name) != now.get(name))
-    if name not in before or name not in now:
-        return f"Keyspace {name!r} was {'created' if name in now else 'dropped'}."
-    is_same = before[name][0] == now[name][0]
-    return f"Keyspace {name!r} {'may have lost data' if is_same else 'was replaced'}."
+def _describe_changes(before: dict[str, Identity], now: dict[str, Identity]) -> str:
+    """Say what has happened to each keyspace that differs."""
+
+    def change(name: str) -> str:
+        if name not in before or name not in now:
+            return "was created" if name in now else "was dropped"
+        return "may have lost data" if before[name][0] == now[name][0] else "was replaced"
+
+    changed = sorted(name for name in before | now if before.get(name) != now.get(name))
+    return " ".join(f"Keyspace {name!r} {change(name)}." for name in changed)
 
 
 def _versions(cut: Cut, keyspaces: Iterable[str]) -> dict[str, Versions]:

@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.backup import Differences, list_periods, prune_backups, unlock_backups, verify_backups
+from shardkv.backup.follow import _describe_changes
 from shardkv.backup.repository import open_objects
 from shardkv.backup.series import StoredChanges
 from shardkv.backup.times import format_time
@@ -187,6 +188,7 @@ def test_it_continues_after_a_stop_and_starts_over_for_a_new_keyspace(world, tmp
             highest = db.put("last", "x")
             expected[moment()] = contents(world, "default")
             assert states(tmp_path) == ["complete"] * 2
+            assert any(each.warning.startswith("Keyspace 'new' was created. Starting over") for each in moment.reports)
         assert verify_backups(tmp_path).ok
         for at, rows in expected.items():
             assert restored(world, tmp_path, at) == rows
@@ -197,17 +199,12 @@ def test_it_continues_after_a_stop_and_starts_over_for_a_new_keyspace(world, tmp
     assert [each.keyspaces for each in list_periods(tmp_path)] == [["default", "new"]]
 
 
-@pytest.mark.long
-def test_it_names_the_keyspace_that_makes_it_start_over(world, tmp_path):
-    with following(world, tmp_path) as moment:
-        world.admin.create_keyspace("new", shards=1)
-        at = moment()
-        world.admin.restore_backup(tmp_path, at=at, keyspace="new", replace=True)
-        moment()
-        world.admin.drop_keyspace("new")
-        moment()
-    reasons = [each.warning.partition(" Starting over")[0] for each in moment.reports if "over" in each.warning]
-    assert reasons == [f"Keyspace 'new' was {what}." for what in ("created", "replaced", "dropped")]
+def test_a_new_keyspace_does_not_hide_what_has_happened_to_others():
+    before = {"b": (1, 0), "c": (2, 0), "d": (3, 0), "same": (4, 0)}
+    assert _describe_changes(before, {"a": (8, 0), "b": (1, 7), "c": (9, 7), "same": (4, 0)}) == (
+        "Keyspace 'a' was created. Keyspace 'b' may have lost data. "
+        "Keyspace 'c' was replaced. Keyspace 'd' was dropped."
+    )
 
 
 @pytest.mark.long
