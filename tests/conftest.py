@@ -92,7 +92,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if item.get_closest_marker("long") and not item.get_closest_marker("timeout"):
+    has_timeout = item.get_closest_marker("timeout") or item.config.getoption("timeout") is not None
+    if item.get_closest_marker("long") and not has_timeout:
         item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S))
 
 

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 import pytest
 
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, RouterUnavailable, ShardUnavailable, UnavailableError
+from shardkv.system import birth_of
 from tests.worlds.cluster import ClusterWorld, cluster_world, until
 
 CONFIG = """
@@ -53,6 +54,7 @@ def down(world: ClusterWorld, name: str) -> Iterator[None]:
 
 def all_is_back(world: ClusterWorld) -> bool:
     world.wait_serving()
+    until(lambda: all(birth_of(each["pid"]) for each in world.records().values()), what="the new pid is recorded")
     with world.client(timeout=10) as db:
         return db.get_many(KEYS) == {key: b"kept " + key for key in KEYS} == dict(db.scan())
 
@@ -79,6 +81,7 @@ def test_a_dead_node_takes_only_its_shards_with_it(world: ClusterWorld) -> None:
 def test_a_write_to_both_says_which_shard_took_nothing(world: ClusterWorld) -> None:
     owned = owners(world)
     with world.client(timeout=0.8) as db, down(world, "node-2"):
+        db.ping(timeout=HANG_S)
         with pytest.raises((UnavailableError, DeadlineExceeded, OutcomeUnknown)) as caught:
             db.put_many({key: b"kept " + key for key in KEYS})
         detail = caught.value.detail
@@ -96,6 +99,7 @@ def test_a_frozen_node_takes_only_its_shards_with_it(world: ClusterWorld) -> Non
     world.kill("node-1", number=signal.SIGSTOP)
     try:
         with world.client(timeout=0.5) as db:
+            db.ping(timeout=HANG_S)
             start = time.monotonic()
             with pytest.raises((UnavailableError, DeadlineExceeded)):
                 db.get(lost)

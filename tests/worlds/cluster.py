@@ -65,7 +65,10 @@ class ClusterWorld:
             self._launcher = subprocess.Popen(
                 [*command, *self._options], stdout=output, stderr=output, stdin=subprocess.DEVNULL
             )
-        until(lambda: self.output.count(READY) > before or not self.launcher_lives, timeout_s=START_TIMEOUT_S)
+        try:
+            until(lambda: self.output.count(READY) > before or not self.launcher_lives, timeout_s=START_TIMEOUT_S)
+        except AssertionError:
+            raise AssertionError(f"not ready:\n{self.output}\n{self.logs()}") from None
         self.wait_serving()
 
     def wait_serving(self, timeout_s: float = START_TIMEOUT_S) -> None:
