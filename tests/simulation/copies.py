@@ -116,6 +116,16 @@ class Copies:
                         shard.keyspace, real.keyspace_documents[shard.keyspace].partition, shard.start, shard.stop
                     ] = None
 
+    def note_rebuild(self):
+        """A node on an old copy of its directory has no witness if all other replicas are lost with the metadata."""
+        topology = self._observed
+        old = {name for name, machine in self._cluster.machines.items() if machine.last_used}
+        for shard in (each for each in topology.shards.values() if each.id not in self._dropped):
+            intact = {*self.intact(topology, shard, disks_only=True)}
+            if intact and intact <= old and len(intact) < len(shard.isr):
+                partition = topology.keyspace_documents[shard.keyspace].partition
+                self._lost_ranges[shard.keyspace, partition, shard.start, shard.stop] = None
+
     def excuse_losses(self):
         """Excuse what is really lost, before the operator accepts a loss. Returns the call that ends the acceptance."""
         call = scheduler.peek()

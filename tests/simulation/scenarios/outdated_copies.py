@@ -33,6 +33,21 @@ def reverted_primary_meets_a_stale_follower():
     return story
 
 
+def old_copy_is_all_that_a_rebuild_finds():
+    """Nobody is left who knows of a later start. The loss needs the operator's consent, but the old data is served."""
+    story = Story(Shape(shards=1))
+    cluster, machine = story.cluster, story.cluster.machines["node-1"]
+    snapshot = cluster.save_directory("node-1")
+    story.write_everywhere()
+    cluster.lose_metadata()
+    for name in ("node-2", "node-3"):
+        story.faults.lose_disk(name, 1)
+    directory = cluster.replace_directory("node-1", snapshot)
+    machine.last_used = directory, cluster.copies.keep_in_mind(directory[1])
+    story.operate("rebuild")
+    return story
+
+
 def reverted_follower_of_an_idle_shard():
     story = Story(Shape(shards=1))
     story.clients.stop()
