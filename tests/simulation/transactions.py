@@ -3,6 +3,7 @@
 import asyncio
 
 from shardkv import AsyncClient, Client, errors
+from shardkv.backup.put_back import wait_usable
 from shardkv_node.engine.writes import hidden_keys
 from tests.simulation import scheduler
 from tests.simulation.checks import CLEAN_UP_S
@@ -120,6 +121,7 @@ class TransactionStory(Story):
             options = {"keyspace": "default", "as_name": RESTORED, "replicas": 1}
             self.admin.restore_backup(LOCATION, backup.action.place.partition("/")[0], **options)
             with Client(ROUTERS, keyspace=RESTORED, timeout=10) as db:
+                wait_usable(db, 5)
                 self.bank.saw_all(db.scan(), backup.call, backup.end)
 
     def claims(self):
