@@ -31,8 +31,8 @@ from shardkv.control.rebuilding import Documents
 from shardkv.control.survivors import Survey
 from shardkv.control.terms import TERM_GAP, granted_term, skip_terms
 from shardkv.data_directory import DirectoryLock, make_directory, sync_directory
-from shardkv.errors import Corruption, InvalidArgument, StorageError
-from shardkv.metadata.sqlite_store import SqliteStore
+from shardkv.errors import Corruption, InvalidArgument, ShardKVError, StorageError
+from shardkv.metadata.sqlite_store import SqliteStore, read_closed
 from shardkv.metadata.store import EMBEDDED, LOCK_FILE, StoreSpec, parse_store, wall_ms
 from shardkv.topology.documents import (
     NODES,
@@ -136,7 +136,7 @@ def rebuild(
         assert newest.cluster is not None
         report = Report(newest.cluster.cluster_id, [node.name for node in nodes], newest.revision)
         report.damaged = {node.name: node.damage for node in nodes if node.damage}
-        topology = _rebuilt(newest, nodes, {*accepted}, report)
+        topology = _rebuilt(newest, nodes, _replaced_registrations(root), {*accepted}, report)
         puts = [MetaPut(key, encode_document(each)) for key, each in topology.changed_since(Topology()).items() if each]
         seen = [newest.revision, *(node.revision for node in nodes)]
         seen += [tablet.since for node in nodes for tablet in node.tablets if tablet.change]
@@ -175,6 +175,15 @@ def _read_node(directory: Path, locks: ExitStack) -> _Node:
     return node
 
 
+def _replaced_registrations(root: Path) -> Topology:
+    """Return the registered nodes of the store that will be replaced; none if it is lost or cannot be read."""
+    try:
+        entries = read_closed(root / META, NODES) if (root / META).exists() else []
+        return Topology().with_entries(1, [(each.key, each.value) for each in entries])
+    except (ShardKVError, OSError, msgspec.MsgspecError):
+        return Topology()
+
+
 def _newest(root: Path, nodes: list[_Node]) -> Topology:
     """Return the newest saved topology. Raises InvalidArgument if there is none, or the nodes are of two clusters."""
     clusters = defaultdict(list)
@@ -206,9 +215,11 @@ def _refuted(nodes: list[_Node]) -> set[int]:
     return rebuilding.refuted_shards({node.name: node.saved for node in nodes if node.saved is not None})
 
 
-def _rebuilt(newest: Topology, nodes: list[_Node], accepted: set[str], report: Report) -> Topology:
+def _rebuilt(newest: Topology, nodes: list[_Node], replaced: Topology, accepted: set[str], report: Report) -> Topology:
     """Return the new metadata, and add the shards that need attention to the report."""
     topology = _merged(newest, nodes)
+    outdated = [node.name for node in nodes if _is_old_copy(node, replaced) and not _is_old_copy(node, topology)]
+    topology = _with(topology, {f"{NODES}{name}": replaced.nodes[name] for name in outdated if name in topology.nodes})
     nodes = [node for node in nodes if desired_state(topology, node.name) != "removed"] or nodes
     usable = [node for node in nodes if _is_usable(node, topology)]
     trusted = [node for node in usable if not _is_old_copy(node, topology)]
@@ -265,7 +276,7 @@ def _is_usable(node: _Node, topology: Topology) -> bool:
 
 
 def _is_old_copy(node: _Node, topology: Topology) -> bool:
-    """Whether another node has seen a later start of this directory. Refused starts raise its incarnation too."""
+    """Whether a topology has a later start of this directory. Refused starts raise its incarnation too."""
     registered = topology.nodes.get(node.name)
     if registered is None or node.store is None:
         return False

@@ -18,11 +18,13 @@ import functools
 import itertools
 import logging
 import os
+import shutil
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from ctypes import CFUNCTYPE, POINTER, byref, c_char_p, c_int, c_void_p, cast, memmove
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from urllib.parse import quote
 
 from shardkv.control.status import Process
@@ -263,6 +265,19 @@ class SqliteStore:
             if self._db.in_transaction:
                 execute("ROLLBACK")
             raise
+
+
+def read_closed(directory: Path, prefix: str) -> list[MetaEntry]:
+    """Return entries of a store that no process has open. It reads a copy, since SQLite would change the files.
+
+    Raises StorageError, UnsupportedFormat, OSError.
+    """
+    with TemporaryDirectory() as scratch:
+        for path in directory.glob(f"{FILE_NAME}*"):
+            shutil.copyfile(path, Path(scratch, path.name))
+        store = SqliteStore(Path(scratch))
+        with closing(store._db):
+            return store._rows("key >= ? AND key < ? AND value IS NOT NULL", prefix, prefix + _LAST_CHARACTER)
 
 
 @contextmanager

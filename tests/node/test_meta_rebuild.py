@@ -24,6 +24,7 @@ from shardkv.topology.documents import (
     encode_document,
 )
 from shardkv.topology.view import Topology
+from shardkv.wire.messages import MetaPut
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.store import Store
 from shardkv_node.meta_rebuild import rebuild
@@ -208,3 +209,22 @@ def test_an_old_copy_of_a_directory_proves_nothing(tmp_path):
     assert rebuild(str(tmp_path)).missing == {"node-2": [2]}
     assert rebuild(str(tmp_path), ["node-2"]).given == {"node-2": [2]}
     assert served(made(tmp_path), "node-2", [b"2"]) == {2} and made(tmp_path).shards[2].term_min > 1000
+
+
+@pytest.mark.parametrize("is_readable", [True, False])
+def test_the_replaced_store_can_show_that_a_directory_is_an_old_copy(tmp_path, is_readable):
+    known = topology([shard(1, "node-1"), shard(2, "node-2")])
+    for number in (1, 2):
+        make_node(tmp_path, f"node-{number}", [b"%d" % number], known)
+    (tmp_path / "meta").mkdir()
+    store = SqliteStore(tmp_path / "meta")
+    store.restore(70, [MetaPut("nodes/node-2", encode_document(NodeDocument("node-2", "32" * 16, 5, "h:1", 1)))])
+    asyncio.run(store.aclose())
+    stored = store.path.read_bytes()[: None if is_readable else 3000]
+    store.path.write_bytes(stored)
+    for _ in range(2):
+        assert rebuild(str(tmp_path)).missing == ({"node-2": [2]} if is_readable else {})
+    assert (tmp_path / "meta.before-1" / store.path.name).read_bytes() == stored
+    assert not rebuild(str(tmp_path), ["node-2"]).missing
+    assert not rebuild(str(tmp_path)).missing
+    assert served(made(tmp_path), "node-2", [b"2"]) == {2}

@@ -254,6 +254,11 @@ REMOVALS = {
     "own-starts": Removal(
         "rebuild_from_an_old_copy_that_has_tried_to_start", WRONG, (meta_rebuild._is_old_copy, " or is_foreign", "")
     ),
+    "own-starts/store": Removal(
+        "rebuild_from_old_copies_of_all_directories",
+        WRONG,
+        _returns(meta_rebuild._replaced_registrations, "Topology()"),
+    ),
     "news-first/testimony": Removal("news_is_slower_than_the_report", WRONG, _returns(doubts.has_testified, True)),
     "news-counted": Removal("news_reaches_outdated_metadata", "news hides", (history.rebuilds, "return ", _WITH_NEWS)),
     "skipped-ids/epochs": Removal(

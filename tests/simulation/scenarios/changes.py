@@ -445,6 +445,26 @@ def rebuild_from_an_old_copy_that_has_tried_to_start():
     return story
 
 
+def rebuild_from_old_copies_of_all_directories():
+    """Only the store that is replaced knows of the later starts."""
+    story = Story(Shape(shards=1))
+    cluster = story.cluster
+    snapshots = {name: cluster.save_directory(name) for name in cluster.nodes}
+    for name in snapshots:
+        story.faults.kill(name, 0.1)
+    run(2)
+    story.write_everywhere()
+    for name, snapshot in snapshots.items():
+        directory = cluster.replace_directory(name, snapshot)
+        cluster.machines[name].last_used = directory, cluster.copies.keep_in_mind(directory[1])
+        cluster.start(name)
+    run(2)
+    for _ in range(2):
+        cluster.rebuild()
+        run(2)
+    return story
+
+
 def commit_of_a_split_is_taken_back():
     """Only one replica has seen it. The others abort the split in the outdated metadata, and take writes."""
     story = Story(Shape(shards=1), attempts_max=1)
