@@ -217,15 +217,6 @@ def test_redis_py_logs_in_and_only_the_denied_command_of_a_pipeline_fails(world,
     assert (stored, type(denied), length) == (True, redis.exceptions.NoPermissionError, 99_999)
 
 
-def test_redis_says_that_a_wrong_password_ends_in_a_newline(world):
-    options = {"ssl": True, "ssl_ca_certs": str(world.ca_file), "username": "app", "retry": None}
-    with (
-        redis.Redis(*world.proxies["router-1"].target, password="secret\n", **options) as db,
-        pytest.raises(redis.AuthenticationError, match=r"user is disabled\. The password ends in a newline"),
-    ):
-        db.ping()
-
-
 def test_a_command_of_several_frames_with_one_forbidden_key_writes_nothing(world):
     login, keys = world.new_user("write", prefix="whole"), [f"whole{number}" for number in range(10_000)]
     with world.admin() as admin:

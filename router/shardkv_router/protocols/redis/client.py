@@ -81,8 +81,9 @@ class Client:
             try:
                 yield from self.login.log_in(user, words[-1])
             except AuthError as error:
-                wrong = f"invalid username-password pair or user is disabled. {error.hint}".rstrip()
-                raise RedisError(wrong if error.message == WRONG_LOGIN else error.message, "WRONGPASS") from None
+                is_wrong = error.message == WRONG_LOGIN
+                reason = "invalid username-password pair or user is disabled." if is_wrong else error.message
+                raise RedisError(reason, "WRONGPASS") from None
         elif len(words) == 2:
             raise RedisError(
                 "AUTH <password> called without any password configured for the default user. "
