@@ -31,7 +31,7 @@ from shardkv.control.rebuilding import Documents
 from shardkv.control.survivors import Survey
 from shardkv.control.terms import TERM_GAP, granted_term, skip_terms
 from shardkv.data_directory import DirectoryLock, make_directory, sync_directory
-from shardkv.errors import Corruption, InvalidArgument, ShardKVError, StorageError
+from shardkv.errors import Corruption, InvalidArgument, StorageError
 from shardkv.metadata.sqlite_store import SqliteStore, read_closed
 from shardkv.metadata.store import EMBEDDED, LOCK_FILE, StoreSpec, parse_store, wall_ms
 from shardkv.topology.documents import (
@@ -43,7 +43,7 @@ from shardkv.topology.documents import (
     ShardDocument,
     encode_document,
 )
-from shardkv.topology.history import REBUILD_COUNTER, history_of, lost_change
+from shardkv.topology.history import REBUILD_COUNTER, history_of, lost_change, rebuilds
 from shardkv.topology.view import Topology
 from shardkv.units import counted
 from shardkv.wire.messages import MetaPut
@@ -77,6 +77,9 @@ class Report:
     """Path of the previous metadata store."""
     damaged: dict[str, str] = field(default_factory=dict)
     """By node with a damaged log, whose data counts as missing: the damage."""
+    old_copies: list[str] = field(default_factory=list)
+    """Nodes that cannot start, because they have run on a later state of their directory."""
+    kept_is_unreadable: bool = False
 
     def as_json(self) -> str:
         return msgspec.json.encode(self).decode()
@@ -89,9 +92,19 @@ class Report:
         ]
         if self.kept:
             lines.append(f"The one that was there is in {self.kept}.")
+        if self.kept_is_unreadable:
+            lines.append("It cannot be read, so it cannot show whether the directory of a node is an old copy.")
         for node, damage in self.damaged.items():
             lines.append(f"The data of node {node} counts as missing. {damage} Its start names the remedy.")
+        if self.old_copies and self.missing:
+            flags = " ".join(f"--accept-data-loss {node}" for node in sorted({*self.old_copies, *self.missing}))
+            lines.append(
+                f"In doubt: {', '.join(self.old_copies)} cannot start on an old copy of the data directory. Put back "
+                f"the one last used, and start the cluster. If that is lost, repeat this command with `{flags}`."
+            )
         for node, shards in self.missing.items():
+            if node in self.old_copies:
+                continue
             lines.append(
                 f"In doubt: node {node} may have had the newest data of {counted(len(shards), 'shard')}, which is not "
                 "here. Start the cluster: that data is served once the node runs on its original directory. If that is "
@@ -136,7 +149,7 @@ def rebuild(
         assert newest.cluster is not None
         report = Report(newest.cluster.cluster_id, [node.name for node in nodes], newest.revision)
         report.damaged = {node.name: node.damage for node in nodes if node.damage}
-        topology = _rebuilt(newest, nodes, _replaced_registrations(root), {*accepted}, report)
+        topology = _rebuilt(newest, nodes, _replaced_store(root, newest, report), {*accepted}, report)
         puts = [MetaPut(key, encode_document(each)) for key, each in topology.changed_since(Topology()).items() if each]
         seen = [newest.revision, *(node.revision for node in nodes)]
         seen += [tablet.since for node in nodes for tablet in node.tablets if tablet.change]
@@ -175,13 +188,15 @@ def _read_node(directory: Path, locks: ExitStack) -> _Node:
     return node
 
 
-def _replaced_registrations(root: Path) -> Topology:
-    """Return the registered nodes of the store that will be replaced; none if it is lost or cannot be read."""
+def _replaced_store(root: Path, newest: Topology, report: Report) -> Topology:
+    """Return what the existing store has. Empty if it cannot be read, or an earlier rebuild has superseded it."""
     try:
-        entries = read_closed(root / META, NODES) if (root / META).exists() else []
-        return Topology().with_entries(1, [(each.key, each.value) for each in entries])
-    except (ShardKVError, OSError, msgspec.MsgspecError):
+        entries = read_closed(root / META) if (root / META).exists() else []
+        replaced = Topology().with_entries(1, [(each.key, each.value) for each in entries])
+    except Exception:  # noqa: BLE001  (no kind of damage may prevent its replacement)
+        report.kept_is_unreadable = True
         return Topology()
+    return replaced if rebuilds(replaced) >= rebuilds(newest) else Topology()
 
 
 def _newest(root: Path, nodes: list[_Node]) -> Topology:
@@ -218,8 +233,7 @@ def _refuted(nodes: list[_Node]) -> set[int]:
 def _rebuilt(newest: Topology, nodes: list[_Node], replaced: Topology, accepted: set[str], report: Report) -> Topology:
     """Return the new metadata, and add the shards that need attention to the report."""
     topology = _merged(newest, nodes)
-    outdated = [node.name for node in nodes if _is_old_copy(node, replaced) and not _is_old_copy(node, topology)]
-    topology = _with(topology, {f"{NODES}{name}": replaced.nodes[name] for name in outdated if name in topology.nodes})
+    topology = _with(topology, _later_registrations(topology, replaced, nodes))
     nodes = [node for node in nodes if desired_state(topology, node.name) != "removed"] or nodes
     usable = [node for node in nodes if _is_usable(node, topology)]
     trusted = [node for node in usable if not _is_old_copy(node, topology)]
@@ -238,7 +252,22 @@ def _rebuilt(newest: Topology, nodes: list[_Node], replaced: Topology, accepted:
         documents[f"{SHARDS}{number}"] = after or shard
     topology = _with(topology, documents)
     report.shards = len(topology.shards)
+    doubted = {name for shard in topology.shards.in_doubt.values() for name in shard.holders}
+    refused = [node for node in usable if node not in trusted and node.name in doubted]  # it would count as proof
+    usable = [node for node in usable if node not in refused]
+    report.old_copies = [node.name for node in nodes if node not in usable and _is_old_copy(node, topology)]
     return _with(topology, _registrations(topology, usable, accepted))
+
+
+def _later_registrations(topology: Topology, replaced: Topology, nodes: list[_Node]) -> Documents:
+    """Return the starts that only the replaced store knows, also of absent nodes: their old copies must not start."""
+    exposed = {node.name for node in nodes if _is_old_copy(node, replaced) and not _is_old_copy(node, topology)}
+    return {
+        f"{NODES}{name}": theirs
+        for name, ours in topology.nodes.items()
+        if (theirs := replaced.nodes.get(name)) is not None
+        and (name in exposed or (theirs.store_id == ours.store_id and theirs.incarnation > ours.incarnation))
+    }
 
 
 def _merged(newest: Topology, nodes: list[_Node]) -> Topology:

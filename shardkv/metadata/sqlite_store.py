@@ -267,8 +267,8 @@ class SqliteStore:
             raise
 
 
-def read_closed(directory: Path, prefix: str) -> list[MetaEntry]:
-    """Return entries of a store that no process has open. It reads a copy, since SQLite would change the files.
+def read_closed(directory: Path) -> list[MetaEntry]:
+    """Return the entries of a store that no process has open. It reads a copy, since SQLite would change the files.
 
     Raises StorageError, UnsupportedFormat, OSError.
     """
@@ -277,7 +277,7 @@ def read_closed(directory: Path, prefix: str) -> list[MetaEntry]:
             shutil.copyfile(path, Path(scratch, path.name))
         store = SqliteStore(Path(scratch))
         with closing(store._db):
-            return store._rows("key >= ? AND key < ? AND value IS NOT NULL", prefix, prefix + _LAST_CHARACTER)
+            return store._rows("value IS NOT NULL")
 
 
 @contextmanager

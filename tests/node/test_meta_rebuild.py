@@ -16,6 +16,7 @@ from shardkv.topology.documents import (
     CLUSTER_KEY,
     Change,
     ClusterDocument,
+    CounterDocument,
     DesiredNodeDocument,
     KeyspaceDocument,
     NodeDocument,
@@ -23,6 +24,7 @@ from shardkv.topology.documents import (
     ShardDocument,
     encode_document,
 )
+from shardkv.topology.history import REBUILD_COUNTER
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaPut
 from shardkv_node.engine.options import Options
@@ -211,20 +213,63 @@ def test_an_old_copy_of_a_directory_proves_nothing(tmp_path):
     assert served(made(tmp_path), "node-2", [b"2"]) == {2} and made(tmp_path).shards[2].term_min > 1000
 
 
-@pytest.mark.parametrize("is_readable", [True, False])
-def test_the_replaced_store_can_show_that_a_directory_is_an_old_copy(tmp_path, is_readable):
-    known = topology([shard(1, "node-1"), shard(2, "node-2")])
-    for number in (1, 2):
-        make_node(tmp_path, f"node-{number}", [b"%d" % number], known)
-    (tmp_path / "meta").mkdir()
-    store = SqliteStore(tmp_path / "meta")
-    store.restore(70, [MetaPut("nodes/node-2", encode_document(NodeDocument("node-2", "32" * 16, 5, "h:1", 1)))])
+def make_store(root, *later):
+    """A store that has seen start 5 of these nodes."""
+    (root / "meta").mkdir()
+    store, nodes = SqliteStore(root / "meta"), [NodeDocument(f"node-{n}", f"3{n}" * 16, 5, "h:1", 1) for n in later]
+    store.restore(70, [MetaPut(f"nodes/{node.name}", encode_document(node)) for node in nodes])
     asyncio.run(store.aclose())
-    stored = store.path.read_bytes()[: None if is_readable else 3000]
-    store.path.write_bytes(stored)
+    return store.path
+
+
+def make_both_nodes(root, *entries):
+    known = topology([shard(1, "node-1"), shard(2, "node-2")]).with_entries(REVISION + 1, entries)
+    for number in (1, 2):
+        make_node(root, f"node-{number}", [b"%d" % number], known)
+
+
+def test_the_replaced_store_shows_that_a_directory_is_an_old_copy(tmp_path):
+    make_both_nodes(tmp_path)
+    stored = make_store(tmp_path, 2).read_bytes()
     for _ in range(2):
-        assert rebuild(str(tmp_path)).missing == ({"node-2": [2]} if is_readable else {})
-    assert (tmp_path / "meta.before-1" / store.path.name).read_bytes() == stored
+        report = rebuild(str(tmp_path))
+        assert (report.missing, report.old_copies) == ({"node-2": [2]}, ["node-2"])
+    assert "with `--accept-data-loss node-2`" in report.as_text() and "cluster recover" not in report.as_text()
+    assert (tmp_path / "meta.before-1/meta.sqlite3").read_bytes() == stored
     assert not rebuild(str(tmp_path), ["node-2"]).missing
     assert not rebuild(str(tmp_path)).missing
     assert served(made(tmp_path), "node-2", [b"2"]) == {2}
+
+
+def test_the_last_start_of_an_absent_node_is_taken_from_the_replaced_store(tmp_path):
+    make_node(tmp_path, "node-1", [b"1"], topology([shard(1, "node-1"), shard(2, "node-2")]))
+    make_store(tmp_path, 2)
+    rebuild(str(tmp_path))
+    assert made(tmp_path).nodes["node-2"].incarnation == 5
+
+
+@pytest.mark.parametrize("damage", [(b"SQLite format", b"SQLite formal"), (b"CREATE TABLE", b"CREATE T\xc1BLE")])
+def test_a_damaged_store_is_replaced_and_the_report_says_so(tmp_path, damage):
+    make_both_nodes(tmp_path)
+    path = make_store(tmp_path, 2)
+    path.write_bytes(path.read_bytes().replace(*damage))
+    report = rebuild(str(tmp_path))
+    assert not report.missing and "It cannot be read" in report.as_text()
+
+
+def test_a_store_from_before_the_last_rebuild_is_no_witness(tmp_path):
+    make_both_nodes(tmp_path, (REBUILD_COUNTER, encode_document(CounterDocument(1000))))
+    make_store(tmp_path, 2)
+    assert not rebuild(str(tmp_path)).missing
+
+
+def test_an_accepted_old_copy_cannot_start_while_its_shard_is_in_doubt(tmp_path):
+    replicas = [Replica(f"node-{n}", since=0, in_sync=True, disk=f"3{n}" * 16) for n in (1, 2)]
+    known = topology([shard(number, "node-1", replicas=replicas) for number in (1, 2)])
+    for name in ("node-1", "node-2"):
+        make_node(tmp_path, name, [b"1", b"2"], known)
+    make_store(tmp_path, 1, 2)
+    report = rebuild(str(tmp_path), ["node-1"])
+    assert made(tmp_path).nodes["node-1"].incarnation == 5
+    assert "`--accept-data-loss node-1 --accept-data-loss node-2`" in report.as_text()
+    assert not rebuild(str(tmp_path), ["node-1", "node-2"]).missing

@@ -257,7 +257,7 @@ REMOVALS = {
     "own-starts/store": Removal(
         "rebuild_from_old_copies_of_all_directories",
         WRONG,
-        _returns(meta_rebuild._replaced_registrations, "Topology()"),
+        _returns(meta_rebuild._replaced_store, "Topology()"),
     ),
     "news-first/testimony": Removal("news_is_slower_than_the_report", WRONG, _returns(doubts.has_testified, True)),
     "news-counted": Removal("news_reaches_outdated_metadata", "news hides", (history.rebuilds, "return ", _WITH_NEWS)),
