@@ -128,7 +128,7 @@ def test_only_processes_in_this_very_folder_are_ours(world: World, tmp_path: Pat
     assert file is not None
     assert all(is_running(record, world.layout) for record in file.processes)
 
-    shutil.copytree(world.layout.directory, tmp_path / "copy")
+    shutil.copytree(world.layout.directory, tmp_path / "copy", ignore=shutil.ignore_patterns("node-*"))  # in use
     copy = Layout(tmp_path / "copy")
     assert stop_cluster(copy, grace_s=1) == []
     stranger = file.processes[0]
