@@ -1,16 +1,26 @@
-"""Times as people type and read them. Pure, except for the local time zone."""
+"""Times as people type, paste and read them. Pure, except for the time zones of this machine.
+
+Invariant: a text that could mean two times is refused. A restore to the wrong hour would look like a success.
+"""
 
 from __future__ import annotations
 
 import re
-from datetime import UTC, datetime, time, timedelta
+import time as system_time
+from contextlib import suppress
+from datetime import UTC, date, datetime, time, timedelta, tzinfo
+from decimal import Decimal
+from zoneinfo import ZoneInfo, available_timezones
 
 from shardkv.errors import InvalidArgument
 
 When = datetime | timedelta | str
 """A time, how long ago it was, or either as text. Without a zone, it is local time."""
 
-HINT = "Write how long ago it was, as in 10m or 1h30m, or a time, as in 14:01, 2027-01-31 14:01 or 2027-01-31T14:01Z."
+HINT = (
+    "Write how long ago it was, as in 10m or 1h30m, or a time, as in 14:01, 2027-01-31T14:01Z, "
+    "Jan 31 14:01 Europe/Berlin, @1801404060 or the output of `LC_ALL=C date`."
+)
 LENGTH_MAX = 100
 _UNITS_S = {
     **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1),
@@ -21,8 +31,34 @@ _UNITS_S = {
 }
 _AMOUNT = re.compile(r"(\d+(?:\.\d+)?) ?([a-z]+) ?", re.ASCII)
 _TIME_OF_DAY = re.compile(r"\d\d:\d\d.*")
-_MISREAD = re.compile(r"^\d{4}-?\d\d-?\d\d[+-]|(?:[T ]|^)\d\d(?::?\d\d)?[.,]")
-"""Python takes the zone after a date for its time, and 14.30 for 0.3 seconds after 14:00."""
+_MISREAD = re.compile(r"^\d{4}-?\d\d-?\d\d[+-]|(?:[T _]|^)\d\d(?::?\d\d)?[.,]|^\d{4}-?\d\d-?\d\d.\d\d-\d\d(?:\d\d)?$")
+"""Python takes the zone after a date for its time, 14.30 for 0.3 seconds after 14:00, and 14-01 for 14:00 -01:00."""
+_UNIX_TIME = re.compile(r"@(\d+(?:\.\d+)?)", re.ASCII)
+_CLOCK = re.compile(r"(?<![\d:+-])(\d\d?)(?::(\d\d)(:\d\d(?:[.,]\d+)?)?(?: ?([AP]M)\b)?| ?([AP]M)\b)", re.ASCII)
+_NUMERIC_DATE = re.compile(r"(\d{4})([-/])(\d\d?)\2(\d\d?)T?", re.ASCII)
+"""Only with the year first: 01/02/2027 is in January or in February."""
+_OFFSET = re.compile(r"[+-]\d\d(?::?\d\d)?", re.ASCII)
+_MONTHS = (
+    *("JANUARY", "FEBRUARY", "MARCH", "APRIL", "MAY", "JUNE"),
+    *("JULY", "AUGUST", "SEPTEMBER", "OCTOBER", "NOVEMBER", "DECEMBER"),
+)
+_WEEKDAYS = ("MONDAY", "TUESDAY", "WEDNESDAY", "THURSDAY", "FRIDAY", "SATURDAY", "SUNDAY")
+_DAYS_AGO = {"TODAY": 0, "YESTERDAY": 1}
+_ABBREVIATIONS = {
+    **dict.fromkeys(("WET", "WEST"), "Europe/Lisbon"),
+    **dict.fromkeys(("CET", "CEST"), "Europe/Berlin"),
+    **dict.fromkeys(("EET", "EEST"), "Europe/Athens"),
+    **dict.fromkeys(("EST", "EDT"), "America/New_York"),
+    **dict.fromkeys(("MST", "MDT"), "America/Denver"),
+    **dict.fromkeys(("AEST", "AEDT"), "Australia/Sydney"),
+    **dict.fromkeys(("NZST", "NZDT"), "Pacific/Auckland"),
+    "PDT": "America/Los_Angeles",
+    "MSK": "Europe/Moscow",
+    "HKT": "Asia/Hong_Kong",
+    "JST": "Asia/Tokyo",
+    "KST": "Asia/Seoul",
+}
+"""A zone for each abbreviation that has one meaning. CST, IST, PST and others have several, unless they are local."""
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND = timedelta(milliseconds=1)
 
@@ -36,7 +72,7 @@ def read_time(when: When, now_ms: int) -> tuple[int, str]:
             return at_ms, f"{format_time(at_ms)} ({abs(found)} ago)"
         if not isinstance(found, datetime):
             raise InvalidArgument(f"A time must be a datetime, a timedelta or a str, got {type(when).__name__}.")
-        zoned = found if found.utcoffset() is not None else _in_local_zone(found)
+        zoned = found if found.utcoffset() is not None else _in_zone(found, None)
         at_ms = (zoned - _EPOCH) // _MILLISECOND
         local = "" if zoned is found else f" ({zoned:%Y-%m-%d %H:%M:%S} in the local time zone, {zoned:%z})"
         return at_ms, format_time(at_ms) + local
@@ -69,7 +105,15 @@ def _parse(text: str, now_ms: int) -> datetime | timedelta:
         return timedelta(seconds=ago_s)
     if text.isdigit():
         raise ValueError("a number has no unit")
-    text = re.sub(r" ?(?:UTC|GMT)$", "Z", text.upper())
+    if unix_time := _UNIX_TIME.fullmatch(text):
+        return _EPOCH + int(Decimal(unix_time[1]) * 1000) * _MILLISECOND
+    with suppress(ValueError):
+        return _parse_iso(text.upper(), now_ms)
+    return _parse_words(text.upper(), now_ms)
+
+
+def _parse_iso(text: str, now_ms: int) -> datetime:
+    text = re.sub(r" ?(?:UTC|GMT)$", "Z", text)
     text = re.sub(r" (?=Z$|[+-]\d\d(?::?\d\d)?$)", "", text)
     text = re.sub(r"(?:^|(?<=\d[T ]))(?=\d:\d\d)", "0", text)
     if _MISREAD.search(text):
@@ -82,11 +126,96 @@ def _parse(text: str, now_ms: int) -> datetime | timedelta:
     return today if today <= now else today - timedelta(days=1)
 
 
-def _in_local_zone(naive: datetime) -> datetime:
-    first, second = (naive.replace(fold=fold).astimezone() for fold in (0, 1))
-    if first != second:
+def _parse_words(text: str, now_ms: int) -> datetime:
+    """Read a time of day, and around it a day and a zone in any order: `date` orders them by the locale."""
+    found = _CLOCK.search(text)
+    if found is None:
+        raise ValueError("no time of day")
+    clock = _read_clock(found)
+    words = f"{text[: found.start()]} {text[found.end() :]}".replace(",", " ").split()
+    zones = [word for word in words if _is_zone(word)]
+    if len(zones) > 1:
+        raise ValueError("several zones")
+    zone, abbreviation = _read_zone(zones[0]) if zones else (None, "")
+    now = datetime.fromtimestamp(now_ms / 1000, zone)
+    if day_words := [word for word in words if word not in zones]:
+        day = _read_day(day_words, now.date())
+    else:
+        day = now.date() - timedelta(days=clock > now.time())
+    naive = datetime.combine(day, clock)
+    return _in_zone(naive, zone, abbreviation) if zones else naive
+
+
+def _read_clock(found: re.Match[str]) -> time:
+    hour = int(found[1])
+    if half := found[4] or found[5]:
+        if not 1 <= hour <= 12:
+            raise ValueError("no hour of a half day")
+        hour = hour % 12 + (12 if half == "PM" else 0)
+    return time.fromisoformat(f"{hour:02}:{found[2] or '00'}{found[3] or ''}")
+
+
+def _index_of(word: str, names: tuple[str, ...]) -> int | None:
+    return next((index for index, name in enumerate(names) if word in (name, name[:3])), None)
+
+
+def _is_zone(word: str) -> bool:
+    is_day = word in _DAYS_AGO or _index_of(word, (*_MONTHS, *_WEEKDAYS)) is not None
+    return not is_day and not word[0].isdigit()
+
+
+def _read_day(words: list[str], today: date) -> date:
+    weekday = _index_of(words[0], _WEEKDAYS)
+    match words if weekday is None else words[1:]:
+        case [word] if word in _DAYS_AGO:
+            day = today - timedelta(days=_DAYS_AGO[word])
+        case [word] if numeric := _NUMERIC_DATE.fullmatch(word):
+            day = date(int(numeric[1]), int(numeric[3]), int(numeric[4]))
+        case [first, second, *years] if len(years) <= 1 and all(len(year) == 4 for year in years):
+            number, name = (first, second) if first.isdigit() else (second, first)
+            if (index := _index_of(name, _MONTHS)) is None:
+                raise ValueError("no month")
+            in_year = (index + 1, int(number))
+            last_year = today.year - (in_year > (today.month, today.day))  # the journal prints no year
+            day = date(int(years[0]) if years else last_year, *in_year)
+        case _:
+            raise ValueError("no day")
+    if weekday is not None and weekday != day.weekday():
+        raise InvalidArgument(f"{day} is not a {_WEEKDAYS[weekday].title()}.", hint="Check the day, and add its year.")
+    return day
+
+
+def _read_zone(word: str) -> tuple[tzinfo | None, str]:
+    """Return a zone, or None for the local one, and the abbreviation that it must have at the time, if any."""
+    if word in ("Z", "UTC", "GMT"):
+        return UTC, ""
+    if _OFFSET.fullmatch(word):
+        return time.fromisoformat(f"00:00{word}").tzinfo, ""
+    if word in system_time.tzname:
+        return None, word
+    key = _ABBREVIATIONS.get(word, word).upper()
+    for name in available_timezones() if "/" in key else ():
+        if name.upper() == key:
+            return ZoneInfo(name), word if word in _ABBREVIATIONS else ""
+    raise InvalidArgument(
+        f"Cannot read {word!r} as a time zone: it is unknown, or has several meanings.",
+        hint="Write a zone such as Europe/Berlin or UTC, or an offset such as +01:00.",
+    )
+
+
+def _in_zone(naive: datetime, zone: tzinfo | None, abbreviation: str = "") -> datetime:
+    """`zone` None: the local one. An abbreviation settles the hour that occurs twice."""
+    readings = [naive.replace(tzinfo=zone, fold=fold) for fold in (0, 1)]
+    readings = [each.astimezone() if zone is None else each for each in readings]
+    fitting = [each for each in readings if abbreviation in ("", each.tzname())]
+    if not fitting:
+        raise InvalidArgument(
+            f"At {naive:%Y-%m-%d %H:%M}, the clocks that use {abbreviation} were set to {readings[0].tzname()}.",
+            hint="Write the offset that you mean, such as +01:00.",
+        )
+    if len({each.utcoffset() for each in fitting}) > 1:
         raise InvalidArgument(
             f"The local time {naive:%Y-%m-%d %H:%M} is ambiguous, because the clocks were changed then.",
-            hint=f"Add its offset: {first:%z} or {second:%z}.",
+            hint=f"Add its offset: {fitting[0]:%z} or {fitting[1]:%z}.",
         )
-    return first
+    return fitting[0]

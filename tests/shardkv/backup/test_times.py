@@ -4,6 +4,7 @@ import random
 import time
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -34,6 +35,12 @@ def in_berlin():
         ("2027-01-30T22:00:00.000Z", ["23:00"]),
         ("2026-07-01T10:00:00.250Z", ["2026-07-01 12:00:00.25"]),
         ("2027-01-31T14:30:00.000Z", ["now", "0s"]),
+        ("2027-01-31T13:01:00.000Z", ["2:01 PM", "2:01pm", "today 14:01", "Jan 31 14:01:00", "@1801400460"]),
+        ("2027-01-31T13:01:00.000Z", ["8:01 EST", "22:01 asia/tokyo", "2027/01/31 14:01", "31 January 2027, 14:01"]),
+        ("2027-01-29T23:00:00.000Z", ["yesterday 12 AM", "Sat Jan 30 00:00 CET"]),
+        ("2026-12-31T11:00:00.000Z", ["Dec 31 12:00:00", "Dec 31 12 PM"]),
+        ("2026-10-25T00:30:00.000Z", ["Sun Oct 25 02:30:00 CEST 2026"]),
+        ("2026-10-25T01:30:00.000Z", ["Sun Oct 25 02:30:00 CET 2026"]),
     ],
 )
 def test_forms(expected, texts):
@@ -54,24 +61,60 @@ def test_what_is_unclear_is_refused(text):
         read_time(text, NOW_MS)
 
 
-@pytest.mark.parametrize("text", ["2027-01-31 14.30", "14:01.5", "2027-01-31 +02:00", "2027-01-31-05:00"])
+@pytest.mark.parametrize(
+    "text",
+    ["2027-01-31 14.30", "14:01.5", "2027-01-31 +02:00", "2027-01-31-05:00", "2027-01-31 14-01", "2027-01-31_14-01"],
+)
 def test_what_python_would_read_as_another_time_is_refused(text):
     with pytest.raises(InvalidArgument, match="as a time"):
         read_time(text, NOW_MS)
 
 
-@pytest.mark.parametrize("text", ["2026-10-25 02:30", "2026-03-29 02:30"])
+@pytest.mark.parametrize("text", ["2026-10-25 02:30", "2026-03-29 02:30", "2026-11-01 1:30 America/New_York"])
 def test_a_local_time_that_occurs_twice_or_never_needs_its_offset(text):
     with pytest.raises(InvalidArgument, match=r"ambiguous.*Add its offset"):
         read_time(text, NOW_MS)
 
 
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        ("14:01 CST", "several meanings"),
+        ("14:01 Europe/Nowhere", "unknown"),
+        ("2026-07-01 14:01 CET", "were set to CEST"),
+        ("Mon Jan 31 14:01 2027", "not a Monday"),
+        *((text, "as a time") for text in ("13:01 PM", "14:01 UTC+2", "01/02/2027 14:01", "Jan 31 27 14:01")),
+        *((text, "as a time") for text in ("Sunday 14:01", "14:01 15:01", "@1801400460000", "Jan 31")),
+    ],
+)
+def test_a_time_with_two_meanings_or_none_is_refused(text, reason):
+    with pytest.raises(InvalidArgument, match=reason):
+        read_time(text, NOW_MS)
+
+
+PRINTED = [
+    *("%a %b %e %T %Z %Y", "%a %b %e %I:%M:%S %p %Z %Y", "%a %d %b %Y %I:%M:%S %p %Z", "%a %e %b %T %Z %Y"),  # date
+    *("%a, %d %b %Y %T %z", "%Y-%m-%dT%T,%f000%z", "%Y-%m-%d %T%z"),  # date -R, -Ins, --rfc-3339
+    *("%b %d %T %Z", "%b %d %T.%f %Z", "%a %Y-%m-%d %T %Z"),  # journalctl
+]
+
+
+def test_what_date_and_the_journal_print_is_read_as_that_time():
+    rng = random.Random(0)
+    for _ in range(300):
+        at_s = NOW_MS // 1000 - rng.randrange(360 * 86_400)
+        zone = ZoneInfo(rng.choice(["Europe/Berlin", "UTC", "Asia/Dubai", "Asia/Kathmandu"]))
+        for text in (datetime.fromtimestamp(at_s, zone).strftime(rng.choice(PRINTED)), f"@{at_s}"):
+            assert read_time(text, NOW_MS)[0] == 1000 * at_s, text
+
+
 def test_any_text_is_read_or_refused():
     rng, read = random.Random(0), 0
     pieces = [*"0129-:+. TZmhd٣\0", "2027-01-31", "0001-01-01", "9999-12-31", "23:59", "ago", "UTC", "99999"]
+    pieces += ["@", ",", " Jan ", " Sun ", " PM", " CET", " today ", "9" * 30]
     for _ in range(3000):
         with suppress(InvalidArgument):
             at_ms, _ = read_time("".join(rng.choices(pieces, k=rng.randint(1, 4))), NOW_MS)
             assert read_time(format_time(at_ms), 0)[0] == at_ms
             read += 1
-    assert read > 50
+    assert read > 30
