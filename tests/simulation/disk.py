@@ -11,7 +11,9 @@ from contextlib import suppress
 from functools import partial
 
 from shardkv_node.engine.files.vfs import OsVfs, storage_error
+from shardkv_node.engine.log.syncer import ThreadSyncer
 from tests.simulation import scheduler, threads
+from tests.simulation.program_threads import Event, Queue
 from tests.simulation.scheduler import rng
 
 SECTOR_BYTES = 512
@@ -218,3 +220,11 @@ class _File:
 
     def close(self):
         self._file.close()
+
+
+class Syncer(ThreadSyncer):
+    """The real syncer on a simulated thread."""
+
+    def __init__(self, *arguments, **options):
+        super().__init__(*arguments, **options)
+        self._queue, self._wake, self._thread = Queue(), Event(), threads.Thread(self._run)

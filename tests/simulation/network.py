@@ -5,18 +5,21 @@ import errno
 import socket
 from collections import Counter, deque
 
-from tests.simulation import scheduler
+from tests.simulation import scheduler, threads
 from tests.simulation.scheduler import rng
+from tests.simulation.threads import OPERATOR
 
-OPERATOR = "operator"
+latency_s = 0.002
+"""Of nearly all messages, at most."""
 
 _listeners, _pipes, _sockets = {}, {}, {}
 _cuts = Counter()
 _stalled = {}
+_mended = threads.Waiters()
 
 
 def latency():
-    return 0.0001 + 0.002 * rng.random() if rng.random() > 0.002 else rng.uniform(0.01, 0.2)
+    return 0.0001 + latency_s * rng.random() if rng.random() > 0.002 else rng.uniform(0.01, 0.2)
 
 
 def is_cut(source, target):
@@ -31,6 +34,7 @@ def cut(pairs):
 def mend(pairs):
     global _cuts
     _cuts -= Counter(pairs)
+    _mended.wake()
     stalled = list(_stalled)
     _stalled.clear()
     for pipe in stalled:
@@ -159,23 +163,26 @@ class _Pipe(asyncio.Transport):
 
 
 class BlockingSocket(asyncio.Protocol):
-    """For `Admin` and `Client`. Waiting runs the scheduler."""
+    """For `Admin` and `Client`. Waiting blocks the calling thread; in the story, it runs the scheduler."""
 
     family = socket.AF_INET
 
     def __init__(self, address, deadline):
-        host = address[0]
-        if not scheduler.run(deadline - scheduler.peek(), lambda: not is_cut(OPERATOR, host)):
+        loop = scheduler.current() or scheduler.Loop(OPERATOR)
+        if not _mended.wait(deadline - scheduler.peek(), lambda: not is_cut(loop.name, address[0])):
             raise TimeoutError("timed out")
         self._data, self._ended, self._timeout_s, self._number = bytearray(), False, 1, next(scheduler.serial)
-        self._pipe = _connect(scheduler.Loop(OPERATOR), *address, self)
+        self.waiters = threads.Waiters()
+        self._pipe = _connect(loop, *address, self)
         _sockets[self._number] = self
 
     def data_received(self, data):
         self._data += data
+        self.waiters.wake()
 
     def connection_lost(self, error):
         self._ended = True
+        self.waiters.wake()
 
     def is_ready(self):
         return bool(self._data) or self._ended
@@ -196,11 +203,15 @@ class BlockingSocket(asyncio.Protocol):
         return len(data)
 
     def recv_into(self, room):
-        if not scheduler.run(self._timeout_s, self.is_ready):
+        if not self.waiters.wait(self._timeout_s, self.is_ready):
             raise TimeoutError
         count = min(len(room), len(self._data))
         room[:count], self._data[:count] = self._data[:count], b""
         return count
+
+    def shutdown(self, how):
+        if self._pipe is not None:
+            self._pipe.close()
 
     def close(self):
         if self._pipe is not None:
@@ -209,4 +220,5 @@ class BlockingSocket(asyncio.Protocol):
 
 
 def wait_ready(numbers, timeout_s, *, writing=False):
-    return writing or scheduler.run(timeout_s, lambda: any(_sockets[number].is_ready() for number in numbers))
+    [number] = numbers
+    return writing or _sockets[number].waiters.wait(timeout_s, _sockets[number].is_ready)

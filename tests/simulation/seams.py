@@ -9,7 +9,7 @@ import sys
 import time
 from contextlib import suppress
 
-from tests.simulation import network, scheduler
+from tests.simulation import network, scheduler, threads
 
 real_monotonic = time.monotonic
 on_failpoint = []
@@ -24,7 +24,7 @@ def install():
     time.time = scheduler.wall
     time.time_ns = lambda: int(scheduler.wall() * 1e6) * 1000
     time.gmtime = lambda seconds=None, real=time.gmtime: real(scheduler.wall() if seconds is None else seconds)
-    time.sleep = scheduler.run
+    time.sleep = threads.sleep
     os.urandom = random._urandom = scheduler.rng.randbytes
     os.fsync = os.fdatasync = fcntl.flock = lambda *arguments: None
     os.getpid = lambda: 1
@@ -32,6 +32,7 @@ def install():
     _replace_threads_and_sockets()
     for name in ("tests.simulation.scenarios", "shardkv.backup.follow", "shardkv.backup.restore"):
         importlib.import_module(name)
+    importlib.import_module("tests.simulation.program_threads").install()
     _hash_by_creation()
 
 
@@ -47,7 +48,7 @@ def _replace_threads_and_sockets():
     from shardkv.backup import transfer
     from shardkv.client import blocking_connection
     from shardkv.metadata import service
-    from tests.simulation import store, threads
+    from tests.simulation import store
 
     loop = scheduler.Loop
     loop.create_server, loop.create_connection = network.create_server, network.create_connection

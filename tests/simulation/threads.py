@@ -1,20 +1,23 @@
 """The threads of a process, as greenlets that the scheduler runs. A thread gives way only where it would block."""
 
-from collections import deque
+import math
 
 import greenlet
 
-from shardkv_node.engine.log.syncer import ThreadSyncer
 from tests.simulation import scheduler
 
+OPERATOR = "operator"
+"""The machine on which the story runs."""
+
+_story = greenlet.getcurrent()
 _all = []
 """Kept after a kill, so that none of their `finally` blocks runs."""
 
 
 class Thread(greenlet.greenlet):
     def __init__(self, run):
-        super().__init__(run)
-        self.loop = scheduler.current()
+        super().__init__(run, _story)
+        self.loop = scheduler.current() or scheduler.Loop(OPERATOR)
         self.loop.call_later(scheduler.rng.uniform(0.00005, 0.0005), self.switch)
         _all.append(self)
 
@@ -36,6 +39,45 @@ def current():
     """The running thread; None on an event loop."""
     running = greenlet.getcurrent()
     return running if isinstance(running, Thread) else None
+
+
+class Waiters:
+    """The threads that wait for something. The story may wait too, which runs the scheduler."""
+
+    def __init__(self):
+        self._threads = {}
+
+    def wait(self, seconds, until):
+        """Block until `until()` is true, which is checked at each `wake`. Returns whether it is. None: no limit."""
+        seconds = math.inf if seconds is None else seconds
+        if (thread := current()) is None:
+            return scheduler.run(seconds, until)
+        end = scheduler.peek() + seconds
+        while not until():
+            if scheduler.peek() >= end:
+                return False
+            self._threads[thread] = thread.loop.call_at(end, thread.switch) if end < math.inf else None
+            thread.parent.switch()
+            self._threads.pop(thread, None)
+        return True
+
+    def wake(self):
+        for thread in self._threads:
+            thread.loop.call_soon(self._resume, thread)
+
+    def _resume(self, thread):
+        if thread in self._threads:
+            if timer := self._threads[thread]:
+                timer.cancel()
+            thread.switch()
+
+
+def sleep(seconds):
+    """In place of `time.sleep`."""
+    if thread := current():
+        thread.sleep(seconds)
+    else:
+        scheduler.run(seconds)
 
 
 def run_in_executor(loop, executor, call, *arguments):
@@ -81,52 +123,3 @@ class Lock:
 
     def __exit__(self, *error):
         self._holder = None
-
-
-class _Event:
-    def __init__(self):
-        self._is_set, self._waiter, self._timer = False, None, None
-
-    def set(self):
-        self._is_set = True
-        if self._waiter is not None:
-            self._waiter.loop.call_soon(self._wake)
-
-    def clear(self):
-        self._is_set = False
-
-    def wait(self, seconds=None):
-        if not self._is_set:
-            self._waiter = current()
-            self._timer = None if seconds is None else self._waiter.loop.call_later(seconds, self._wake)
-            self._waiter.parent.switch()
-
-    def _wake(self):
-        waiter, self._waiter = self._waiter, None
-        if waiter is not None:
-            if self._timer is not None:
-                self._timer.cancel()
-            waiter.switch()
-
-
-class _Queue:
-    def __init__(self):
-        self._items, self._filled = deque(), _Event()
-
-    def put(self, item):
-        self._items.append(item)
-        self._filled.set()
-
-    def get(self):
-        while not self._items:
-            self._filled.clear()
-            self._filled.wait()
-        return self._items.popleft()
-
-
-class Syncer(ThreadSyncer):
-    """The real syncer on a simulated thread."""
-
-    def __init__(self, *arguments, **options):
-        super().__init__(*arguments, **options)
-        self._queue, self._wake, self._thread = _Queue(), _Event(), Thread(self._run)
