@@ -93,7 +93,11 @@ class Report:
         if self.kept:
             lines.append(f"The one that was there is in {self.kept}.")
         if self.kept_is_unreadable:
-            lines.append("It cannot be read, so it cannot show whether the directory of a node is an old copy.")
+            lines.append(
+                "Not checked: whether the directory of a node is an old copy. The previous store would show that. It "
+                "cannot be read. If each directory is the one that its node last used, start the cluster. Otherwise "
+                "put that one back and repeat this command, or the writes since the copy are lost."
+            )
         for node, damage in self.damaged.items():
             lines.append(f"The data of node {node} counts as missing. {damage} Its start names the remedy.")
         if self.old_copies and self.missing:
@@ -111,7 +115,9 @@ class Report:
                 f"lost, run `shardkv cluster recover --accept-data-loss {node}`."
             )
         for node, shards in self.given.items():
-            lines.append(f"Other nodes continue {counted(len(shards), 'shard')} of {node}, from older copies or empty.")
+            lines.append(f"The loss of {node} is accepted for {counted(len(shards), 'shard')}: now older, or empty.")
+        if self.given:
+            lines.append("If you have a backup, start the cluster and run `shardkv backup restore LOCATION --lost`.")
         return "\n".join(lines)
 
 

@@ -115,6 +115,14 @@ class ReplicaCalls:
             shards += step.shards
         return shards
 
+    def forget_loss(self, keyspace: str) -> None:
+        """Continue without the keys that a keyspace has lost.
+
+        The status no longer advises to put them back, and `restore_backup(lost=True)` no longer can.
+        """
+        while self._connection.change("forget_loss", {"keyspace": keyspace}, None, bool, field="more"):
+            pass
+
     def accept_clock(self, node: str, *, token: str | None = None) -> int:
         """Advance the expiry clocks of all nodes to that of `node`, and return its time in milliseconds.
 

@@ -25,6 +25,7 @@ from shardkv.cli.main import UNAVAILABLE
 from shardkv.cli.options import confirm, json_option, show, wants_json, yes_option
 from shardkv.cli.options import nodes as node_names
 from shardkv.cli.progress import ProgressBar, cancel_slow_message
+from shardkv.cli.replica_commands import RESTORE_HINT
 from shardkv.units import counted, parse_size, table
 
 if TYPE_CHECKING:
@@ -177,6 +178,8 @@ def remove_node(
     code = follow_job(admin, job, no_wait=no_wait, plan=plan)
     if not no_wait and not code and not wants_json():
         click.echo(_after_removal(admin, name))
+        if accept_data_loss is not None:
+            click.echo(RESTORE_HINT)
     return code
 
 

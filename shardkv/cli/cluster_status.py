@@ -64,6 +64,7 @@ def seen_by_router(address: str) -> dict[str, Any]:
 def _by_router_alone(router_status: dict[str, Any], problem: str) -> dict[str, Any]:
     """Convert a router's own status to the format of `Admin.status`."""
     from shardkv.admin import Node, Status, Step
+    from shardkv.control.advice import WITHOUT_METADATA
     from shardkv.topology.remedies import advice
 
     owners = [shard["node"] for keyspace in router_status["keyspaces"].values() for shard in keyspace["shards"]]
@@ -71,8 +72,7 @@ def _by_router_alone(router_status: dict[str, Any], problem: str) -> dict[str, A
     nodes = [Node(each, "serving", "-", shards=owners.count(each)) for each in router_status["nodes"]]  # type: ignore[arg-type]
     name = router_status["router"]["name"]
     remedy = advice(
-        f"No metadata process answers {name}: {problem} Keys and values are still served, but no node can start and no "
-        "shard can move. ",
+        f"No metadata process answers {name}: {problem} {WITHOUT_METADATA} ",
         Step("start"),
         " the metadata processes; those that run wait for their store: see that etcd serves.",
     )

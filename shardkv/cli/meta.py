@@ -49,7 +49,8 @@ def rebuild(directory: str, accepted: tuple[str, ...], store: str, config_file: 
     """Rebuild the metadata store of a stopped cluster from the directories of its nodes.
 
     DIR is the cluster's data directory. An existing metadata store is kept beside the new one. Exits with 1 if the
-    newest data of some shards is missing, so that they cannot be served.
+    newest data of some shards is missing, so that they cannot be served, or if the existing store cannot be read, so
+    that an old copy of a directory may go unnoticed.
 
     For a cluster on several machines, collect the directories of all nodes in DIR, without their tables:
     docs/store-tools.md shows how.
@@ -73,7 +74,7 @@ def rebuild(directory: str, accepted: tuple[str, ...], store: str, config_file: 
         rebuilding = import_module("shardkv_node.meta_rebuild")  # by name: this package must not import the node
         report = rebuilding.rebuild(directory, accepted, store=store, metadata=load_config(config_file).metadata)
     click.echo(report.as_json() if wants_json() else report.as_text())
-    return 1 if report.missing else 0
+    return 1 if report.missing or report.kept_is_unreadable else 0
 
 
 @meta.command()

@@ -1,4 +1,4 @@
-"""`shardkv keyspace set`, `shardkv cluster wait` and `shardkv cluster recover`."""
+"""`shardkv keyspace set`, and `wait`, `recover` and `forget-loss` of `shardkv cluster`."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from shardkv.admin import Admin, Recovered
 
 WAIT_MESSAGE_INTERVAL_S = 2.0
+RESTORE_HINT = "If you have a backup, put back the lost keys with `shardkv backup restore LOCATION --lost`."
 DATA = {"older": "a replica that was behind", "repaired": "the repaired store", "empty": "no data"}
 
 
@@ -127,7 +128,24 @@ def _accept_data_loss(admin: Admin, names: tuple[str, ...], *, dry_run: bool, ye
         )
         done = admin.recover(names)
         text = f"Recovered {counted(len(done), 'shard')}. Start the lost nodes, then run `shardkv cluster wait`."
-        show({"shards": plain(done)}, text)
+        show({"shards": plain(done)}, f"{text}\n{RESTORE_HINT}")
+
+
+@click.command("forget-loss", short_help="Continue without the keys that a keyspace has lost.")
+@click.argument("name", metavar="KEYSPACE", shell_complete=keyspaces)
+@yes_option
+@json_option()
+@with_admin
+def forget_loss(admin: Admin, name: str, *, yes: bool) -> None:
+    """Continue without the keys that a keyspace has lost, instead of putting them back with `backup restore --lost`.
+
+    \b
+    Example:
+      shardkv cluster forget-loss cache
+    """
+    confirm(f"`backup restore --lost` will no longer put back keys of {name} at {selected_address()}.", yes=yes)
+    admin.forget_loss(name)
+    show({"keyspace": name}, f"Keyspace {name} continues without its lost keys.")
 
 
 def _table(plan: list[Recovered], shown: int) -> str:

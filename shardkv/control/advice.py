@@ -20,6 +20,8 @@ from shardkv.units import counted
 if TYPE_CHECKING:
     from shardkv.control.status import Job, Node, Process
 
+WITHOUT_METADATA = "No node can start, no shard can move or fail over, and a shard that needs an absent node is down."
+
 
 def advise(
     cluster: ClusterState, nodes: list[Node], jobs: list[Job], processes: Sequence[Process], store_problem: str
@@ -67,14 +69,13 @@ def _outdated_advice(nodes: list[Node]) -> list[Advice]:
 def _store_advice(problem: str, processes: Sequence[Process]) -> list[Advice]:
     if not problem:
         return []
-    effect = "Keys and values are still served, but no node can start and no shard can move."
     members = [process for process in processes if process.role == "etcd"]
     if any(member.state == "serving" for member in members):
-        return [advice(f"{problem} {effect}")]
+        return [advice(f"{problem} {WITHOUT_METADATA}")]
     stopped = [member.name for member in members if member.state == "not answering"]
     return [
         advice(
-            f"The metadata store cannot be reached: {problem} {effect} ",
+            f"The metadata store cannot be reached: {problem} {WITHOUT_METADATA} ",
             Step("start", stopped) if stopped else "Start etcd",
             ": more than half of the members of etcd must run.",
         )
@@ -173,15 +174,23 @@ def _absent_advice(cluster: ClusterState, node: Node) -> Advice:
     if sole := sum(shard.isr == names for shard in held):
         has = f", and has the only copy of {counted(sole, 'shard')}"
         recover = Step("recover", names, destroys_only_copy=True)
-        lost = advice("If its data is lost, ", recover, ", and ", Step("restore"), " if you have a backup.")
+        restore = (", and ", Step("restore_lost"), " if you have a backup.")
+        lost = advice(_old_copy_hint(node), "If its data is lost, ", recover, restore)
     elif held:
         has = f", and has a replica of {counted(len(held), 'shard')}"
         wipe = Step("wipe_directory", names, destroys_only_copy=bool(only_copies(cluster, node.name)))
-        lost = advice("If its data is lost, ", wipe, ", or ", _removal(cluster, node.name), ".")
+        old_copy = _old_copy_hint(node) if wipe.destroys_only_copy else ""
+        lost = advice(old_copy, "If its data is lost, ", wipe, ", or ", _removal(cluster, node.name), ".")
     else:
         has, lost = "", advice("If it is gone permanently, ", _removal(cluster, node.name), ".")
     found = advice(f"Node {node.name} does not answer{has}. ", _restart_hint(node), lost)
     return Advice(found.text.rstrip(), found.steps)
+
+
+def _old_copy_hint(node: Node) -> Advice:
+    """`cluster recover` sees only the copies of running nodes, and a node does not start on an old copy."""
+    rebuild = Step("rebuild", [node.name], destroys_only_copy=True)
+    return advice("If only an older copy of its directory is left, put that in place, ", rebuild, ". ")
 
 
 def _doubted_advice(node: Node) -> Advice:

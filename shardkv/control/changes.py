@@ -229,13 +229,18 @@ def outcome(carrier_shards: list[ShardDocument], ready: Collection[str] = ()) ->
         replicas=replicas.inherited(carrier_shards, ready, epoch),
         min_isr=max(each.min_isr for each in carrier_shards),
         term_min=max(each.term_min for each in carrier_shards),
+        losses=[*dict.fromkeys(loss for each in carrier_shards for loss in each.losses)],
         parent_bounds={parent: bounds[parent] for parent in parents[:PARENT_BOUNDS_MAX] if parent in bounds},
     )
     if change.kind == "split":
         lower, upper = change.children
-        return [
+        halves = [
             msgspec.structs.replace(successor, id=lower, stop=change.at, parents=parents),
             msgspec.structs.replace(successor, id=upper, start=change.at, parents=parents),
+        ]
+        return [
+            msgspec.structs.replace(half, losses=[loss for loss in half.losses if loss.overlaps(half.start, half.stop)])
+            for half in halves
         ]
     return [msgspec.structs.replace(successor, id=change.children[0], stop=carrier_shards[-1].stop, parents=parents)]
 

@@ -12,7 +12,7 @@ from typing import Any, Literal, TypeVar, get_type_hints
 
 import msgspec
 
-from shardkv.control import jobs, keyspaces, recovery, replica_count, restore, users
+from shardkv.control import jobs, keyspaces, losses, recovery, replica_count, restore, users
 from shardkv.control.changes import TransactionBuilder
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.colocation import plan_colocation
@@ -299,6 +299,7 @@ ADMIN_COMMANDS: dict[str, AdminCommand] = {
     "set_replicas": _new_job(replica_count.submit_replicas),
     "recover": _change_of("lost", recovery.recover),
     "accept_clock": _change_of("node", recovery.accept_clock),
+    "forget_loss": _change_of("keyspace", losses.forget_loss),
     "restore_begin": _change_of("staging", restore.begin),
     "restore_place": _change_of("staging", restore.place),
     "restore_loaded": _change_of("staging", restore.loaded),

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from shardkv.control.node_report import TabletReport
 from shardkv.control.replicas import next_epoch, with_isr
-from shardkv.topology.documents import SALVAGED, Replica, ShardDocument
+from shardkv.topology.documents import SALVAGED, Loss, Replica, ShardDocument
 
 EPOCH_GAP = 1_000
 """Epochs to skip when a doubt ends, since an absent node may have seen later ones."""
@@ -171,6 +171,7 @@ def after_loss(shard: ShardDocument, survey: Survey, term: int) -> tuple[ShardDo
     intact = {node: copy for node, copy in copies.items() if not _is_repaired(shard, node, survey)}
     parents = _parent_copies(shard, survey)
     after = replace(next_epoch(_out_of_doubt(shard, survey), LOSS_ACCEPTED), term_min=max(term, shard.term_min))
+    after = replace(after, losses=[*shard.losses, Loss(shard.start, shard.stop, after.term_min)])
     if copies:
         node = latest(shard, intact or copies)
         entry, copy = shard.replica_on(node), copies[node]

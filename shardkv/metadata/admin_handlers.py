@@ -32,6 +32,7 @@ from shardkv.control.commands import (
     plan,
 )
 from shardkv.control.comparison import Compare, Comparison
+from shardkv.control.losses import loss_advice
 from shardkv.control.recovery import plan_recovery
 from shardkv.control.status import (
     Compaction,
@@ -298,6 +299,8 @@ class AdminHandlers:
         status = msgspec.structs.replace(
             status, certificates=certificates, certificate_problems=problems, refused_scripts=refused
         )
+        if last_backup(self._view) or last_followed(self._view):
+            status = with_advice(status, loss_advice(topology))
         status = msgspec.structs.replace(status, followed=last_followed(self._view))
         return {"status": msgspec.structs.replace(status, meta=[*metas.values()], last_backup=last_backup(self._view))}
 

@@ -35,7 +35,9 @@ _WORDS = {
     "resume_job": "run `shardkv job resume {job}`",
     "cancel_job": "run `shardkv job cancel {job}`",
     "restore": "run `shardkv backup restore`",
-    "rebuild": "stop the cluster and run `shardkv meta rebuild`",
+    "restore_lost": "run `shardkv backup restore LOCATION --lost`",
+    "forget_loss": "run `shardkv cluster forget-loss {keyspace}`",
+    "rebuild": "stop the cluster and run `shardkv meta rebuild{accepted}`",
 }
 ACTIONS = frozenset(_WORDS)
 _FORCED_REMOVAL = "run `shardkv cluster remove-node {words} --force --accept-data-loss {words}`"
@@ -45,7 +47,8 @@ if TYPE_CHECKING:
     Action = Literal[
         "wait", "retry", "start", "restart", "stop", "upgrade", "connect", "free_disk", "wipe_directory",
         "correct_clock", "accept_clock", "recover", "add_node", "remove_node", "forget", "rebalance", "move_shard",
-        "set_replicas", "drop_keyspace", "resume_job", "cancel_job", "restore", "rebuild",
+        "set_replicas", "drop_keyspace", "resume_job", "cancel_job", "restore", "rebuild", "restore_lost",
+        "forget_loss",
     ]  # fmt: skip
 else:
     Action = str  # a program must be able to read the actions of a later version
@@ -75,6 +78,7 @@ class Step(msgspec.Struct, frozen=True, omit_defaults=True):
         is_forced = self.action == "remove_node" and self.destroys_only_copy
         template = _FORCED_REMOVAL if is_forced else _WORDS.get(self.action, self.action)
         fields = msgspec.structs.asdict(self) | {"names": ", ".join(self.names), "words": " ".join(self.names)}
+        fields["accepted"] = "".join(f" --accept-data-loss {name}" for name in self.names)
         text = template.format_map(fields).rstrip() + (f" with {self.option}=True" if self.option else "")
         text += _WARNING if self.destroys_only_copy else ""
         return f"{text}, then {self.then}" if self.then else text

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from shardkv.cli.main import main
 from shardkv.control.node_steps import Create, Drop, Fence, Serve, required_steps
 from shardkv.errors import InvalidArgument, StoreLocked
 from shardkv.metadata.sqlite_store import SqliteStore
@@ -249,12 +250,13 @@ def test_the_last_start_of_an_absent_node_is_taken_from_the_replaced_store(tmp_p
 
 
 @pytest.mark.parametrize("damage", [(b"SQLite format", b"SQLite formal"), (b"CREATE TABLE", b"CREATE T\xc1BLE")])
-def test_a_damaged_store_is_replaced_and_the_report_says_so(tmp_path, damage):
+def test_a_damaged_store_is_replaced_and_the_report_says_so(tmp_path, damage, capsys):
     make_both_nodes(tmp_path)
     path = make_store(tmp_path, 2)
     path.write_bytes(path.read_bytes().replace(*damage))
-    report = rebuild(str(tmp_path))
-    assert not report.missing and "It cannot be read" in report.as_text()
+    assert main(["meta", "rebuild", str(tmp_path)]) == 1
+    assert "Not checked: whether the directory of a node is an old copy" in capsys.readouterr().out
+    assert served(made(tmp_path), "node-2", [b"2"]) == {2}
 
 
 def test_a_store_from_before_the_last_rebuild_is_no_witness(tmp_path):

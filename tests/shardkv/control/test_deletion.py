@@ -72,3 +72,13 @@ def test_ranges_of_ids_behave_like_sets():
         ranges, ids = united(ranges, [(start, stop)]), ids | {*range(start, stop)}
         assert {number for number in range(-1, 210) if contains(ranges, number)} == ids
         assert len(ranges) == sum(number - 1 not in ids for number in ids)
+
+
+def test_a_directory_that_went_back_to_before_a_split_keeps_the_parent():
+    world = ReplicaWorld("a", shards=1, replicas=1)
+    world.ask("split_shard", shard=1)
+    world.finish()
+    world.tick(4)
+    assert deletion.is_retired(world.book.topology, 1)
+    assert fate(world, "n1", b"1") == fate(world, "n1", b"1", b"2@2") == "kept"
+    assert fate(world, "n1", b"1", b"2@2", b"3@2") == ()

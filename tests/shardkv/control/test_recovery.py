@@ -4,12 +4,14 @@ import pytest
 from msgspec.structs import replace
 
 from shardkv.control.cluster_state import LastReport
+from shardkv.control.losses import all_losses, loss_advice
 from shardkv.control.node_report import LagReport, NodeReport, ReplicationReport
 from shardkv.control.recovery import plan_recovery
 from shardkv.control.replica_status import Behind
 from shardkv.control.status import describe_status
 from shardkv.errors import InvalidArgument
-from shardkv.topology.documents import ClusterDocument
+from shardkv.topology.documents import ClusterDocument, Loss, Replica
+from shardkv.topology.remedies import advice_of
 from tests.shardkv.control.replica_world import ReplicaWorld
 
 
@@ -147,3 +149,56 @@ def test_the_advised_removal_of_an_absent_node_is_accepted(hosts):
         step = step.then
     world.ask(step.action, name=step.names[0])
     world.finish()
+
+
+def test_one_refusal_names_all_silent_nodes():
+    """Naming n2 for the first shard makes the second one lost, which needs n4."""
+    world = ReplicaWorld("abcde", shards=2)
+    for shard, nodes in zip(world.shards, (["n1", "n2", "n5"], ["n2", "n4", "n5"]), strict=True):
+        replicas = [Replica(name, "", 1, in_sync=name == nodes[0]) for name in nodes]
+        world.book.put(**{f"shards/{shard.id}": replace(shard, node=nodes[0], replicas=replicas)})
+    world.down = {"n1", "n2", "n4"}
+    with pytest.raises(InvalidArgument, match="n2, n4 do not answer") as raised:
+        world.ask("recover", lost=["n1"])
+    step = advice_of(raised.value).steps[-1]
+    assert len(world.ask(step.action, lost=step.names)["shards"]) == 2
+
+
+def test_the_status_offers_an_old_copy_of_a_directory_before_an_empty_shard():
+    world = ReplicaWorld("abc", replicas=1)
+    world.fail("n1")
+    (found,) = [each for each in describe_status(world.state()).remedies if "n1 does not answer" in each.text]
+    assert [step.action for step in found.steps[-3:]] == ["rebuild", "recover", "restore_lost"]
+    assert "`shardkv meta rebuild --accept-data-loss n1`" in found.text
+
+
+def test_a_loss_keeps_its_range_through_splits_and_merges_until_it_is_forgotten():
+    world = ReplicaWorld("ab", shards=2, replicas=1)
+    lost = world.book.shard(2)
+    world.fail(lost.node)
+    term = world.ask("recover", lost=[lost.node])["term"]
+    world.down.clear()
+    world.ask("merge_shards", left=1, right=2)
+    world.finish()
+    world.ask("split_shard", shard=world.shards[0].id, at=lost.start // 2)
+    world.finish()
+    loss = Loss(lost.start, lost.stop, term)
+    assert [shard.losses for shard in world.shards] == [[], [loss]]
+    assert [step.action for step in loss_advice(world.book.topology)[0].steps] == ["restore_lost", "forget_loss"]
+    world.ask("forget_loss", keyspace="default", losses=[{"start": 0, "stop": lost.start, "term": term}])
+    assert all_losses(world.book.topology) == {"default": [loss]}
+    world.ask("forget_loss", keyspace="default")
+    assert not loss_advice(world.book.topology)
+
+
+def test_the_losses_of_many_shards_are_forgotten_in_steps():
+    world = without_isr(shards=150)
+    while world.ask("recover", lost=["n1", "n2"])["more"]:
+        pass
+    assert [world.ask("forget_loss", keyspace="default")["more"] for _ in range(2)] == [True, False]
+    assert not all_losses(world.book.topology)
+
+
+def test_the_advice_without_the_store_does_not_claim_that_keys_are_served():
+    (text, *_) = describe_status(without_isr().state(), store_problem="No leader.").advice
+    assert "a shard that needs an absent node is down" in text and "still served" not in text
