@@ -17,6 +17,13 @@ from tests.worlds.cluster import SMALL_ENGINE, until
 CALLERS, PAUSE_S, FAULT_S = 3, 0.05, 0.3
 NAMES = ["lost_node_replies", "late_node_requests", "paused_node", "restarted_node", "move"]
 WITH_RECEIPT = "redis.call('incr', ARGV[3]) " + TRANSFER
+SCANNED_TOTAL = """local cursor, sum = '0', 0
+    repeat
+        local page = redis.call('scan', cursor, 'match', 'account*', 'count', 2)
+        for _, key in ipairs(page[2]) do sum = sum + redis.call('get', key) end
+        cursor = page[1]
+    until cursor == '0'
+    return sum"""
 
 
 @pytest.mark.long
@@ -31,7 +38,8 @@ def test_a_script_is_applied_once_or_as_its_error_says(tmp_path):
                 pair, receipt = rng.sample(ACCOUNTS, 2), f"receipt:{caller}:{number}"
                 keys = [*pair, "transfers"] * (caller % 2)
                 replies[receipt] = peer("EVAL", WITH_RECEIPT, len(keys), *keys, *pair, receipt)
-                total = peer("EVAL", TOTAL, len(ACCOUNTS), *ACCOUNTS, *ACCOUNTS)
+                totals = [[TOTAL, len(ACCOUNTS), *ACCOUNTS, *ACCOUNTS], [TOTAL, 0, *ACCOUNTS], [SCANNED_TOTAL, 0]]
+                total = peer("EVAL", *rng.choice(totals))
                 assert total == 0 or str(total).startswith("-LOADING")
 
     def numbers():

@@ -117,6 +117,38 @@ def test_commands_about_scripts(redis, real):
     assert replies_of(redis, commands) == replies_of(real, commands)
 
 
+def test_scan_in_scripts(redis, real):
+    """Pages differ between servers, so each script sorts the keys of all of them."""
+    script = """if ARGV[1] ~= '' then redis.call('set', ARGV[1], 1) redis.call('del', ARGV[2]) end
+        local cursor, found, keys = '0', {}, {}
+        repeat
+            local page = redis.pcall('scan', cursor, unpack(ARGV, 3))
+            if page.err then return page end
+            for _, key in ipairs(page[2]) do found[key] = true end
+            cursor = page[1]
+        until cursor == '0'
+        for key in pairs(found) do keys[#keys + 1] = key .. redis.call('get', key) end
+        table.sort(keys)
+        return keys"""
+    rng = random.Random(0)
+
+    def key():
+        return "".join(rng.choices("abc", k=rng.randint(1, 3)))
+
+    def option():
+        pattern = "".join(rng.choices("abc**?", k=rng.randint(1, 3)))
+        usual = [["MATCH", pattern], ["COUNT", rng.randint(1, 20)]]
+        return rng.choice([*usual * 5, ["TYPE", "string"], ["TYPE", "list"], ["COUNT", 0], ["COUNT", "x"], ["MATCH"]])
+
+    commands = [["SET", key(), number] for number in range(30)]
+    for _ in range(40):
+        scan = ["EVAL", script, 0, rng.choice(["", key()]), key(), *option(), *option()]
+        commands += rng.choice([[scan], [["MULTI"], ["SET", key(), 2], ["DEL", key()], scan, ["EXEC"]]])
+    commands += [["EVAL", f"return redis.pcall('scan'{cursor})", 0] for cursor in ("", ", 'x'")]
+    for command, ours, theirs in zip(commands, redis.pipeline(*commands), real.pipeline(*commands), strict=True):
+        assert ours == theirs, command[3:]
+
+
 def test_random_patterns(redis, real):
     rng = random.Random(0)
     keys = ["".join(rng.choices("ab-]^\\*", k=rng.randint(1, 3))) for _ in range(100)]

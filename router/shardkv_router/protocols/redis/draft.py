@@ -6,12 +6,14 @@ draft finds out what to fetch.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Mapping
 from typing import NamedTuple
 
 from shardkv.errors import BatchTooLarge
 from shardkv.limits import Limits
 from shardkv.wire.checks import check_keys, check_values
+from shardkv.wire.transactions import Range
 
 
 class Row(NamedTuple):
@@ -78,6 +80,13 @@ class Draft:
         if existed:
             self.changes[key] = ABSENT
         return existed
+
+
+def with_changes(stored: list[bytes], span: Range, changes: Mapping[bytes, Row], in_order: list[bytes]) -> list[bytes]:
+    """Return the keys that a range has after some changes, in order. `in_order`: the sorted keys of `changes`."""
+    last = len(in_order) if span[1] is None else bisect_left(in_order, span[1])
+    keys = sorted({*stored, *in_order[bisect_left(in_order, span[0]) : last]})
+    return [key for key in keys if key not in changes or changes[key].value is not None]
 
 
 def too_much_read(limit: int) -> BatchTooLarge:

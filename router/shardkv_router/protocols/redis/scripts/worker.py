@@ -14,6 +14,7 @@ import signal
 import socket
 import sys
 from contextlib import suppress
+from time import process_time
 
 import msgspec
 
@@ -33,12 +34,15 @@ from shardkv_router.protocols.redis.scripts.sandbox import Sandbox
 PYTHON_BYTES = 512 * 1024 * 1024
 FRAME_COPIES = 16
 """Address space besides that of Lua: for Python itself, and for this many copies of the largest message."""
+FETCH_CPU_S = 0.0003
+"""CPU time that a script gains with each request for rows. One takes about 0.1 ms, which is not the script's doing."""
 
 
 def main(settings: Settings) -> None:
     router = socket.socket(fileno=0)
     router.settimeout(None)
     stream = router.makefile("rb")
+    cpu_deadline = 0.0
 
     def receive() -> Run | Rows | Abort:
         body = stream.read(int.from_bytes(stream.read(HEADER_BYTES)))
@@ -48,15 +52,22 @@ def main(settings: Settings) -> None:
         return request
 
     def fetch(need: Need) -> Rows | None:
+        nonlocal cpu_deadline
         router.sendall(framed(need))
         answer = receive()
-        return answer if isinstance(answer, Rows) else None
+        if not isinstance(answer, Rows):
+            return None
+        if answer.rows:  # only new keys earn time, and their number is limited
+            cpu_deadline += FETCH_CPU_S
+            signal.setitimer(signal.ITIMER_PROF, max(cpu_deadline - process_time(), 0.001))
+        return answer
 
     sandbox = Sandbox(settings)
     gc.freeze()
     _confine(settings)
     router.sendall(framed(Ready()))
     while isinstance(run := receive(), Run):
+        cpu_deadline = process_time() + settings.time_ms / 1000
         signal.setitimer(signal.ITIMER_PROF, settings.time_ms / 1000)
         done = sandbox.run(run, fetch)
         signal.setitimer(signal.ITIMER_PROF, 0)

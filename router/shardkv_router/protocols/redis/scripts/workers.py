@@ -1,7 +1,7 @@
 """The worker processes of a router. They are started on demand, and each runs one script at a time.
 
 Invariants: a job gets an answer or an error, whatever its worker does. A worker takes the next job only after it has
-finished the last one, also if that was abandoned.
+finished the last one, also if that was abandoned. A job that waits long for rows yields its worker to waiting jobs.
 """
 
 from __future__ import annotations
@@ -39,21 +39,27 @@ WORKER_MODULE = "shardkv_router.protocols.redis.scripts.worker"
 INTERPRETER_VARIABLES = ("PYTHON", "LD_", "DYLD_", "HOME")
 """Prefixes of the environment variables that Python may need to start. A worker gets no others."""
 START_TIMEOUT_S = 30.0
+PATIENCE_S = 0.1
+"""How long a job may wait for rows while others wait for its worker. Healthy nodes answer much sooner."""
 
 
 class ScriptJob:
     """One run of a script. Call `close` in any case."""
 
-    def __init__(self, workers: ScriptWorkers, run: Run) -> None:
+    def __init__(self, workers: ScriptWorkers, run: Run, patience_s: float) -> None:
         self.run = run
+        self.patience_s = patience_s
         self.worker: _Worker | None = None
         self._workers = workers
-        self._answer: asyncio.Future[Need | Done | ShardKVError] = workers.loop.create_future()
+        self._answer: asyncio.Future[Need | Done | ShardKVError | None] = workers.loop.create_future()
         self.timer: asyncio.TimerHandle | None = None
         """Limits its wait for a worker."""
 
-    async def answer(self) -> Need | Done:
-        """Return the next message of the worker. Raises ShardKVError."""
+    async def answer(self) -> Need | Done | None:
+        """Return the next message of the worker; None: the job has yielded it, and must restart.
+
+        Raises ShardKVError.
+        """
         answer = await self._answer
         if isinstance(answer, ShardKVError):
             raise answer
@@ -65,8 +71,8 @@ class ScriptJob:
             self._answer = self._workers.loop.create_future()
             self.worker.send(rows)
 
-    def deliver(self, answer: Need | Done | ShardKVError) -> None:
-        if self._answer.done():  # the worker ended while it waited for rows
+    def deliver(self, answer: Need | Done | ShardKVError | None) -> None:
+        if self._answer.done():  # the job lost its worker while it waited for rows
             self._answer = self._workers.loop.create_future()
         self._answer.set_result(answer)
 
@@ -88,16 +94,19 @@ class ScriptWorkers:
         self._workers: set[_Worker] = set()
         self._idle: list[_Worker] = []
         self._waiting: deque[ScriptJob] = deque()
+        self._reclaiming: asyncio.TimerHandle | None = None
         self._tasks = Tasks()
 
-    def start(self, run: Run) -> ScriptJob:
-        job = ScriptJob(self, run)
+    def start(self, run: Run, *, is_urgent: bool = False, restarts: int = 0) -> ScriptJob:
+        """Run or queue a job. `is_urgent`: others wait for its keys. `restarts`: how often it has yielded a worker."""
+        job = ScriptJob(self, run, PATIENCE_S * 2**restarts)  # doubling, so that a script on slow nodes still ends
         if self._idle:
             self._idle.pop().start(job)
         else:
             job.timer = self.loop.call_later(self.options.command_timeout_ms / 1000, self._refuse, job)
-            self._waiting.append(job)
+            self._waiting.insert(0 if is_urgent else len(self._waiting), job)
             self._grow()
+            self._reclaiming = self._reclaiming or self.loop.call_later(PATIENCE_S / 2, self._reclaim)
         return job
 
     def withdraw(self, job: ScriptJob) -> None:
@@ -130,6 +139,12 @@ class ScriptWorkers:
         self.withdraw(job)
         job.deliver(error or Overloaded("Other scripts occupy all workers.", hint="Retry, or raise lua_workers."))
 
+    def _reclaim(self) -> None:
+        """Take workers from jobs that wait too long for rows, as long as other jobs wait for a worker."""
+        for worker in [worker for worker in self._workers if worker.is_stalled][: len(self._waiting)]:
+            worker.displace()
+        self._reclaiming = self.loop.call_later(PATIENCE_S / 2, self._reclaim) if self._waiting else None
+
     def _grow(self) -> None:
         """Start another worker, if more jobs wait than workers are starting."""
         starting = sum(not worker.is_ready for worker in self._workers)
@@ -158,9 +173,10 @@ class _Worker(asyncio.Protocol):
         self._pool = pool
         self._process: subprocess.Popen[bytes] | None = None
         self._is_killed = False
+        self._silence_s = (pool.options.lua_time_ms + pool.options.command_timeout_ms) / 1000
         self._buffer = bytearray()
         self._job: ScriptJob | None = None
-        self._needs_rows = False
+        self._needs_rows_since: float | None = None
         self._watchdog: asyncio.TimerHandle | None = None
         self._lost = asyncio.Event()
 
@@ -187,22 +203,32 @@ class _Worker(asyncio.Protocol):
         self._end(await asyncio.to_thread(process.wait))
 
     def start(self, job: ScriptJob) -> None:
-        """Run a job. The kernel limits its CPU time; the timer is for a process that is stopped or starved."""
-        options = self._pool.options
         self._job, job.worker = job, self
-        self._watchdog = self._pool.loop.call_later(
-            (options.lua_time_ms + options.command_timeout_ms) / 1000, self.kill
-        )
         self.send(job.run)
 
     def send(self, message: Run | Rows | Abort) -> None:
-        self._needs_rows = False
+        """Let the process continue. The kernel limits its CPU time; the timer is for one that is stopped or starved."""
+        self._needs_rows_since = None
         if not self._transport.is_closing():
+            self._watchdog = self._pool.loop.call_later(self._silence_s, self.kill)
             self._transport.write(framed(message))
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether its job has waited too long for rows."""
+        if self._job is None or self._needs_rows_since is None:
+            return False
+        return self._pool.loop.time() - self._needs_rows_since > self._job.patience_s
+
+    def displace(self) -> None:
+        """End the job, which then starts again."""
+        assert self._job is not None
+        self._job.deliver(None)
+        self.abandon()
 
     def abandon(self) -> None:
         self._detach()
-        if self._needs_rows:
+        if self._needs_rows_since is not None:
             self.send(Abort())
 
     def kill(self) -> None:
@@ -219,12 +245,14 @@ class _Worker(asyncio.Protocol):
             return
         buffer, self._buffer = self._buffer, bytearray()
         message = decode_answer(memoryview(buffer)[HEADER_BYTES:])  # an error closes the connection
+        if self._watchdog is not None:
+            self._watchdog.cancel()
         if not isinstance(message, Need):
             self._finish(message if isinstance(message, Done) else None)
         elif self._job is None:
             self.send(Abort())
         else:
-            self._needs_rows = True
+            self._needs_rows_since = self._pool.loop.time()
             self._job.deliver(message)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -232,8 +260,6 @@ class _Worker(asyncio.Protocol):
         self._lost.set()
 
     def _finish(self, done: Done | None) -> None:
-        if self._watchdog is not None:
-            self._watchdog.cancel()
         if (job := self._detach()) is not None and done is not None:
             job.deliver(done)
         self.is_ready = True
@@ -254,7 +280,7 @@ class _Worker(asyncio.Protocol):
             message = f"The script used more than its limit of {time_ms} ms of CPU time. Nothing was written."
             error = ShardKVError(message, hint="Shorten it, or raise lua_time_ms in [router].")
         elif self._is_killed:
-            error = UnavailableError("The script did not finish in time. Nothing was written.")
+            error = UnavailableError("The process that ran the script was stopped or got no CPU. Nothing was written.")
         elif code in (-signal.SIGKILL, -signal.SIGTERM):  # not the script's fault, so the client may send it again
             error = UnavailableError("The process that ran the script was killed. Nothing was written.")
         else:
