@@ -4,6 +4,14 @@
 {app.kubernetes.io/name: shardkv, app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}, app.kubernetes.io/component: {{ last . }}}
 {{- end }}
 
+{{/* "true" if a setting is on, else nothing. Takes its name and value, which --set-string passes as a string. */}}
+{{- define "shardkv.isOn" -}}
+{{- $value := lower (toString (last .)) }}
+{{- if has $value (list "true" "yes" "on" "1") }}true
+{{- else if not (has $value (list "false" "no" "off" "0" "" "<nil>")) }}{{ fail (printf "%s must be true or false, not %q." (first .) $value) }}
+{{- end }}
+{{- end }}
+
 {{- define "shardkv.metaDomain" -}}
 {{ .Release.Name }}-meta.{{ .Release.Namespace }}.svc
 {{- end }}

@@ -31,7 +31,8 @@ spec:
                   trap 'kill $!; wait; exit 143' TERM INT
                   run() { shardkv backup "$@" & wait $!; }
                   run create "$LOCATION" || exit
-                  {{- if ne (toString .Values.backup.verify) "false" }}
+                  {{- /* With --reuse-values, a release from before this setting lacks it. */}}
+                  {{- if include "shardkv.isOn" (list "backup.verify" (dig "verify" true .Values.backup)) }}
                   run verify "$LOCATION" || failed=$?
                   {{- end }}
                   # Also after damage was found: prune waits by itself until the damaged backups are old enough to go.

@@ -1,4 +1,4 @@
-{{- if .Values.backup.follow }}
+{{- if include "shardkv.isOn" (list "backup.follow" .Values.backup.follow) }}
 {{- $labels := include "shardkv.labels" (list . "follow") }}
 apiVersion: apps/v1
 kind: Deployment

@@ -1,4 +1,4 @@
-{{- if .Values.web.enabled }}
+{{- if include "shardkv.isOn" (list "web.enabled" .Values.web.enabled) }}
 {{- $labels := include "shardkv.labels" (list . "web") }}
 apiVersion: apps/v1
 kind: Deployment

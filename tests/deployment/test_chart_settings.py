@@ -1,0 +1,39 @@
+"""The switches of the Helm chart, and the extras of its image."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from tests.router.protocols.peers import needs
+
+PROJECT = Path(__file__).parents[2]
+SWITCHES = {"backup.follow": "kv-follow", "backup.verify": "run verify", "web.enabled": "kv-web"}
+
+
+def render(*options):
+    command = ["helm", "template", "kv", PROJECT / "configs/helm/shardkv", "--set", "image=a,backup.location=s3://b"]
+    return subprocess.run([*command, *options], capture_output=True, text=True, check=False)
+
+
+@needs("helm")
+@pytest.mark.long
+@pytest.mark.parametrize(("name", "sign"), SWITCHES.items())
+def test_a_switch_means_the_same_as_a_string(name, sign):
+    for option in ("--set", "--set-string"):
+        for value in ("true", "false", "False"):
+            rendered = render(option, f"{name}={value}")
+            assert rendered.returncode == 0, rendered.stderr
+            assert (sign in rendered.stdout) == (value == "true")
+    assert f"{name} must be true or false" in render("--set", f"{name}=flase").stderr
+    assert (sign in render().stdout) == (name != "backup.follow")
+
+
+def test_the_image_has_every_extra():
+    extras = tomllib.loads((PROJECT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    installed = re.search(r"pip install .*'\.\[(.*)\]'", (PROJECT / "configs" / "Dockerfile").read_text())[1]
+    assert set(installed.split(",")) == extras.keys() - {"test", "bench"}
