@@ -120,6 +120,7 @@ def up(
     """
     from shardkv.config import load_config
     from shardkv.data_directory import PRIVATE_UMASK
+    from shardkv.launcher.last_start import lua_warning
 
     if wants_json() and not detach:
         raise click.UsageError(
@@ -131,6 +132,8 @@ def up(
     options = {f"cluster.{key}": value for key, value in cluster_options.items()}
     options |= {"engine.memtable_bytes_max": memtable_bytes, "engine.durability": durability, "router.lua": lua}
     config = load_config(config_file, options)
+    if warning := lua_warning(config):
+        click.echo(warning, err=True)
     if detach:
         from shardkv.launcher.detached import run_detached
 
