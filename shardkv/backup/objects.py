@@ -13,6 +13,7 @@ from typing import Protocol
 from shardkv.backup.format import BACKUPS, LOCK, MANIFEST, PART, RECORDS, TABLES, Missing, name_in
 from shardkv.data_directory import PRIVATE, check_directory, make_directory, open_private, sync_directory
 from shardkv.errors import DiskFull, StorageError, StoreLocked
+from shardkv.git_ignore import IGNORE_FILE, IGNORE_TEXT, holds_only
 from shardkv.limits import MIB
 from shardkv.system import sync_file, try_lock, user_id
 
@@ -192,9 +193,16 @@ class Directory:
                         f"Another {holder} is running in {self.location}.",
                         hint="Wait for it, or stop it; its lock ends with its process.",
                     )
+            self._ignore_in_git()
             yield check
         finally:
             os.close(descriptor)
+
+    def _ignore_in_git(self) -> None:
+        """Only a new location: an existing one may be under version control on purpose."""
+        with suppress(OSError, StorageError):
+            if holds_only(self._root, (LOCK, f"*.{LOCK}", f"{IGNORE_FILE}{PART}")):
+                self.write(IGNORE_FILE, [IGNORE_TEXT])
 
     def unlock(self) -> bool:
         if os.path.exists(self._root / LOCK):

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from shardkv.config import SECURE_FILES, Config, load_config
 from shardkv.errors import ConfigError, LaunchError
+from shardkv.git_ignore import ignore_in_git
 from shardkv.launcher.plan import ClusterPlan
 from shardkv.launcher.processes import is_running
 from shardkv.launcher.state import ClusterFile, Layout, ProcessRecord, read_state
@@ -85,6 +86,7 @@ def ensure_certificates(directory: Path, config: Config) -> None:
     ca_key_file, names = ca_file.with_suffix(".key"), _names(config)
     try:
         ca_file.parent.mkdir(exist_ok=True)
+        ignore_in_git(ca_file.parent, [path.name for path in (ca_file, ca_key_file, cert_file, key_file)])
         if not ca_file.exists():
             create_authority().write(ca_file, ca_key_file)
         current = KeyPair.read(cert_file, key_file).certificate if cert_file.exists() and key_file.exists() else ""

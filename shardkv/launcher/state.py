@@ -24,6 +24,7 @@ import msgspec
 
 from shardkv.data_directory import close_to_others, decode_state, make_directory, open_private, sync_directory
 from shardkv.errors import StorageError
+from shardkv.git_ignore import ignore_in_git
 from shardkv.system import sync_file
 
 FORMAT = 1
@@ -63,6 +64,10 @@ class Layout:
                 f"{self.directory} cannot be used as a data directory: {reason.lower()}.",
                 hint="Pass a writable directory with --data-dir.",
             )
+        # Each part also covers itself, since the data directory may hold other files.
+        ignore_in_git(self.directory, ("run", "logs", "tls", "meta", "meta.before-*", "node-[0-9]*"))
+        ignore_in_git(self.run, ("*.json", "*.new", "*.sock", "launcher.lock", "config.toml", "secret*"))
+        ignore_in_git(self.logs, ("*.log", "*.log.*"))
 
     def from_inside(self, path: Path) -> str:
         """Return `path` relative to the data directory, which is the working directory of all processes.

@@ -24,6 +24,7 @@ from shardkv.control.status import Process
 from shardkv.data_directory import DirectoryLock
 from shardkv.disk_room import Ballast
 from shardkv.errors import InvalidArgument, MetadataUnavailable
+from shardkv.git_ignore import META_NAMES, ignore_in_git
 from shardkv.metadata.digest import Digest
 from shardkv.topology.view import Topology
 from shardkv.transport.address import Address, parse_address
@@ -173,6 +174,7 @@ async def open_store(choice: StoreSpec, data_dir: Path | None) -> AsyncIterator[
     ballast.drop_if_full()
     with ExitStack() as stack:
         stack.callback(DirectoryLock(data_dir / LOCK_FILE).release)
+        ignore_in_git(data_dir, META_NAMES)
         async with aclosing(SqliteStore(data_dir)) as embedded:
             stack.callback(asyncio.ensure_future(ballast.keep()).cancel)
             yield embedded

@@ -275,6 +275,7 @@ class Maker:
         for path in [data / "logs", data / "node-2", *data.glob("node-*/incoming")]:
             shutil.rmtree(path, ignore_errors=True)
         for path in [
+            *data.rglob(".gitignore"),
             *data.rglob("ballast"),
             *data.rglob("LOCK"),
             *data.rglob("*.lock"),

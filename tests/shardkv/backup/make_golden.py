@@ -38,7 +38,8 @@ def main(location):
             expected = {name: as_json(contents(world, name)) for name in ("hashed", "ranged")}
             db.put("expired", "x", ttl=5)
         admin.create_backup(location)
-    (location / "lock").unlink()
+    for name in ("lock", ".gitignore"):
+        (location / name).unlink()
     location.with_suffix(".json").write_text(json.dumps(expected) + "\n")
 
 
@@ -77,8 +78,8 @@ def with_changes(location):
             store_moment()
             hashed.put("expired", "x", ttl=0.01), hashed.incr("counter"), time.sleep(0.1)
             store_moment()
-    for lock in ("lock", "follow.lock"):
-        (location / lock).unlink()
+    for name in ("lock", "follow.lock", ".gitignore"):
+        (location / name).unlink()
     location.with_suffix(".json").write_text(json.dumps(expected) + "\n")
 
 

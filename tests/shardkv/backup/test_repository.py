@@ -26,7 +26,7 @@ def flip(path):
 
 
 def files(location):
-    return {path for path in location.rglob("*") if path.is_file() and path.name != "lock"}
+    return {path for path in location.rglob("*") if path.is_file() and path.name not in ("lock", ".gitignore")}
 
 
 @pytest.mark.parametrize("kind", KINDS)
