@@ -201,6 +201,14 @@ def test_urls_keep_any_password_and_errors_never_show_it():
         Client("127.0.0.1:1", user="u")
 
 
+def test_a_range_may_span_grants_that_touch():
+    rights = Rights("u", [Grant("read", "default", prefix) for prefix in (b"t2", b"t1", b"t1x", b"t4")])
+    rights.check_transaction("default", [], [], [(b"t1", b"t3"), (b"t1y", b"t2a"), (b"t4", b"t5")])
+    for start, stop in [(b"t1", b"t3\0"), (b"t1", b"t5"), (b"t0", b"t2"), (b"t2", None)]:
+        with pytest.raises(AuthError):
+            rights.check_range("read", "default", start, stop)
+
+
 def test_an_allowed_range_has_only_keys_with_the_prefix():
     keys = [b"", b"a", b"a\0", b"a\xff", b"a\xff\xff", b"b", b"b\0", b"\xff", b"\xff\xff"]
     for prefix in keys:
