@@ -46,7 +46,7 @@ FLAGS = {"say_prefix": "--prefix {}", "say_all": "--all"}
 @click.option("--limit", type=click.IntRange(min=0), help="Maximum number of rows.")
 @click.option("--reverse", is_flag=True, help="List keys in descending order.")
 @click.option("--keys-only", is_flag=True, help="Print keys only.")
-@click.option("--cursor", help="Resume from a cursor printed by --show-cursor.")
+@click.option("--cursor", help="Resume from a cursor printed by --show-cursor, within START, STOP and --prefix.")
 @click.option("--show-cursor", is_flag=True, help="Print the cursor for the next page to stderr.")
 @click.option("--partial", is_flag=True, help="Skip unavailable shards, name them on stderr, and exit with 1.")
 @json_option("Print one JSON object per row.")

@@ -190,7 +190,7 @@ def plan_scan(
     keyspace: str,
     limits: Limits,
 ) -> ScanPlan:
-    """Plan a `scan` of [start, stop), limited to `prefix`, or of the unread range of `cursor`.
+    """Plan a `scan` of [start, stop), limited to `prefix` and to the unread range of `cursor`.
 
     Raises InvalidRange, InvalidArgument.
     """
@@ -198,16 +198,16 @@ def plan_scan(
     if with_ttl and keys_only:
         raise InvalidArgument("A scan cannot use both keys_only and with_ttl.", hint="Omit keys_only.")
     check_with_version(with_version=with_version, keys_only=keys_only, with_ttl=with_ttl)
+    low, high = to_bounds(start, stop, prefix, limits)
     if cursor is not None:
-        if start not in (b"", "") or stop is not None or prefix is not None or reverse:
-            raise InvalidArgument(
-                "The cursor already defines the range and direction.",
-                hint="Omit start, stop, prefix and reverse; limit and keys_only may change.",
-            )
         rest = decode_cursor(cursor, keyspace=keyspace)
-        low, high, reverse = rest.start, rest.stop, rest.reverse
-    else:
-        low, high = to_bounds(start, stop, prefix, limits)
+        if reverse and not rest.reverse:
+            raise InvalidArgument(
+                "The cursor already defines the direction: it belongs to an ascending scan.", hint="Omit reverse."
+            )
+        reverse = rest.reverse
+        low = max(low, rest.start)
+        high = min((bound for bound in (high, rest.stop) if bound is not None), default=None)
     request = ScanRequest(
         low, high, bool(reverse), bool(keys_only), PAGE_ROWS, PAGE_BYTES_INITIAL, None, partial, bool(with_ttl)
     )

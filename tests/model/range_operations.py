@@ -73,8 +73,9 @@ def scan(c):
         for key, value, version in found:
             c.check_versioned(key, (value, version))
     if c.takes("scan", "cursor") and not scanning.missing:
-        rest = c.drain(c.call("scan", cursor=scanning.cursor, keys_only=True)) if scanning.cursor else []
-        assert expected + rest == keys
+        bounds, within = _draw_range(c) if c.rng.random() < 0.5 else ({}, keys)
+        rest = c.drain(c.call("scan", cursor=scanning.cursor, keys_only=True, **bounds)) if scanning.cursor else []
+        assert rest == [key for key in keys[len(expected) :] if key in within]
 
 
 @operation

@@ -120,8 +120,6 @@ def test_a_cursor_that_is_not_one_is_refused():
     cursor = planned("a", "b").cursor
     assert cursor is not None
     with pytest.raises(InvalidArgument, match="already defines"):
-        planned("a", cursor=cursor)
-    with pytest.raises(InvalidArgument, match="already defines"):
         planned(reverse=True, cursor=cursor)
     for damaged in (cursor[:-1], cursor[1:], "", "?" + cursor, cursor.swapcase(), "AAAAAAAA", "å"):
         with pytest.raises(InvalidArgument, match="Invalid cursor"):
