@@ -3,6 +3,7 @@
     python -m tests.make_client
 
 A test fails while they do not agree. Lines that only the blocking client has are comments that begin with `Client:`.
+Lines that it lacks end with the comment `asyncio only`.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ from __future__ import annotations
 
 CHANGES = [
     (r"# Client: ", ""),
-    (r" *@opening\n", ""),
+    (r" *@(opening|awaited\(writes=\w+\))\n", ""),
+    (r"(?m)^[^\n]*  # asyncio only\n", ""),
     (r"\basync_(?=snapshot)|\bAsync(?=Snapshot)", ""),
     (r"\basyncio\.get_running_loop\(\)\.time\(\)", "time.monotonic()"),
     (r"\basyncio\.sleep\b", "time.sleep"),

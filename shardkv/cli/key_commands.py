@@ -41,6 +41,7 @@ existence_option = json_option("Print whether the key exists as a JSON object.")
 @click.argument("key", type=KEY)
 @click.argument("value", type=VALUE)
 @click.option("--ttl", type=float, metavar="SECONDS", help="Expire the key after this many seconds.  [default: never]")
+@click.option("--keep-ttl", is_flag=True, help="Let the key expire when it would have without this write.")
 @click.option("--if-absent", is_flag=True, help="Write only if the key does not exist.")
 @click.option(
     "--if-version", type=int, metavar="VERSION", help="Write only if the key has this version (0: does not exist)."

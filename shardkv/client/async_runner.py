@@ -16,8 +16,10 @@ from shardkv.client import requests
 from shardkv.client.async_transport import AsyncTransport
 from shardkv.client.calls import ClientCall, State, WriteCall, raise_failure
 from shardkv.client.connection_pool import closed_error
+from shardkv.client.inner_calls import check_inner_calls
 from shardkv.client.retries import Attempts, SessionPool
 from shardkv.client.scan import ScanPlan
+from shardkv.transactions.inner_writes import RUNNING
 from shardkv.units import DEFAULT_TIMEOUT_S, to_timeout_s
 from shardkv.wire.messages import Page
 
@@ -31,6 +33,8 @@ class AsyncRunner:
     def __init__(self, transport: AsyncTransport, *, keyspace: str, timeout: float, retry_writes: bool) -> None:
         self.keyspace = keyspace
         self._transport = transport
+        self._scope = (transport.addresses, keyspace)
+        """Equal for clients that are known to share their keys."""
         self._timeout_s = to_timeout_s(timeout, DEFAULT_TIMEOUT_S)
         self._sessions = SessionPool() if retry_writes else None
         self._closed = False
@@ -74,6 +78,8 @@ class AsyncRunner:
         """Like `_run`, for one call. Fast path: nearly every call completes with its first exchange."""
         if self._closed:
             raise closed_error()
+        if RUNNING.get():
+            check_inner_calls(self._scope, [call])
         timeout_s = self._timeout_s if timeout is None else to_timeout_s(timeout, self._timeout_s)
         deadline = asyncio.get_running_loop().time() + timeout_s
         sessions = self._sessions if isinstance(call, WriteCall) else None
@@ -94,6 +100,8 @@ class AsyncRunner:
         `first`: the exchange to use for the first window of calls. Default: the transport's.
         """
         self._check_open()
+        if RUNNING.get():
+            check_inner_calls(self._scope, calls)
         timeout_s = self._timeout_s if timeout is None else to_timeout_s(timeout, self._timeout_s)
         deadline = asyncio.get_running_loop().time() + timeout_s
         await self._drive(calls, timeout_s, deadline, first or self._transport.exchange)

@@ -22,6 +22,7 @@ class DeleteRangeCall(ClientCall):
 
     def __init__(self, start: bytes, stop: bytes | None, limit: int | None) -> None:
         super().__init__(Op.DELETE_RANGE, NOTHING, DeleteRangeReply.decode)
+        self.range = start, stop
         self._start = start
         self._stop = stop
         self._remaining = limit

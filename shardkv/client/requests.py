@@ -23,7 +23,7 @@ from shardkv.errors import (
     RemoteProtocolError,
 )
 from shardkv.limits import MIB, Limits
-from shardkv.transactions.arguments import changes_of, to_incr_ttl_ms
+from shardkv.transactions.arguments import changes_of, to_incr_ttl_ms, to_put_ttl_ms
 from shardkv.transactions.changes import Change
 from shardkv.units import Ttl, Ttls, format_number, ms_to_seconds, to_ttl_ms
 from shardkv.value_codec import CheckedCodec, Item
@@ -88,6 +88,16 @@ def put(
         return WriteCall(Write(0, 0, 0, None, None, 0, PUT, keys, values, None, WANT_VERSIONS))
     expected = _expected(if_version, if_absent=if_absent)
     return WriteCall(_write(PUT, keys, values, want=WANT_VERSIONS, ttl_ms=to_ttl_ms(ttl), expected=expected))
+
+
+def put_keeping_ttl(
+    key: Text, value: object, *, ttl: Ttl | None, if_version: int | None, if_absent: bool
+) -> tuple[dict[bytes, Change], dict[bytes, int]]:
+    """Return the change and condition of a put with `keep_ttl`, for `Retries.write`: only commits can keep a TTL."""
+    packed = pack_text(key, "key")
+    change = Change(PUT, pack_text(value, "value"), to_put_ttl_ms(ttl, keep_ttl=True))
+    (version,) = _expected(if_version, if_absent=if_absent) or [None]
+    return {packed: change}, {} if version is None else {packed: version}
 
 
 def delete(key: Text, limits: Limits, *, if_version: int | None = None) -> WriteCall:

@@ -33,6 +33,11 @@ class Change(NamedTuple):
     value: bytes
     ttl_ms: int
 
+    @property
+    def needs_row(self) -> bool:
+        """Whether the row that it leaves depends on the row before."""
+        return self.kind == INCR or self.ttl_ms <= KEEP_TTL
+
 
 ABSENT = StoredRow(None, 0, 0)
 DELETION = Change(DELETE, b"", 0)
@@ -42,23 +47,25 @@ def applied(key: bytes, row: StoredRow, change: Change) -> StoredRow:
     """Return the row after a change. Raises InvalidNumber."""
     if change.kind == DELETE:
         return StoredRow(None, UNCOMMITTED, 0)
-    if change.kind == PUT:
-        return StoredRow(change.value, UNCOMMITTED, change.ttl_ms)
     ttl_ms = change.ttl_ms
     if ttl_ms <= KEEP_TTL:
         ttl_ms = KEEP_TTL - ttl_ms if row.value is None else row.ttl_ms
+    if change.kind == PUT:
+        return StoredRow(change.value, UNCOMMITTED, ttl_ms)
     return StoredRow(sum_of(key, b"0" if row.value is None else row.value, change.value), UNCOMMITTED, ttl_ms)
 
 
 def combined(key: bytes, earlier: Change | None, later: Change) -> Change:
     """Return one change with the effect of two. Raises InvalidNumber."""
-    if earlier is None or later.kind != INCR:
+    if earlier is None or not later.needs_row:
         return later
-    if earlier.kind == INCR:
-        ttl_ms = earlier.ttl_ms if later.ttl_ms <= KEEP_TTL else later.ttl_ms
-        return Change(INCR, sum_of(key, earlier.value, later.value), ttl_ms)
-    value, _, ttl_ms = applied(key, applied(key, ABSENT, earlier), later)
-    return Change(PUT, value or b"", ttl_ms)
+    if earlier.kind == DELETE:
+        value, _, ttl_ms = applied(key, ABSENT, later)
+        return Change(PUT, value or b"", ttl_ms)
+    ttl_ms = earlier.ttl_ms if later.ttl_ms <= KEEP_TTL else later.ttl_ms
+    if later.kind == PUT:
+        return Change(PUT, later.value, ttl_ms)
+    return Change(earlier.kind, sum_of(key, earlier.value, later.value), ttl_ms)
 
 
 def sum_of(key: bytes, text: bytes, amount: bytes) -> bytes:

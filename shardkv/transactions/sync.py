@@ -13,7 +13,9 @@ from shardkv.transactions.arguments import Conversion
 from shardkv.transactions.attempt import Attempt, RangeRead
 from shardkv.transactions.backend import Result, Steps
 from shardkv.transactions.changes import DELETION, Change, StoredRow
+from shardkv.transactions.inner_writes import InnerWrites
 from shardkv.transactions.retries import Retries
+from shardkv.transactions.unfinished import refuse_lazy
 from shardkv.units import Ttl, format_number, ms_to_seconds, seconds_to_ms
 from shardkv.wire.checks import INCR, check_bounded, check_limit, to_amount, to_bounds
 from shardkv.wire.frames import Message
@@ -166,9 +168,9 @@ class Transaction(Generic[Out, Value, In]):
 
     # Writes that only buffer
 
-    def put(self, key: Text, value: In, *, ttl: Ttl | None = None) -> None:
-        """Store `value` under `key`. `ttl`: expire the key this many seconds after the commit."""
-        self._attempt.write(self._conversion.puts([(key, value)], ttl))
+    def put(self, key: Text, value: In, *, ttl: Ttl | None = None, keep_ttl: bool = False) -> None:
+        """Store `value` under `key`. `ttl`: expire it this many seconds after the commit. `keep_ttl`: keep its TTL."""
+        self._attempt.write(self._conversion.puts([(key, value)], ttl, keep_ttl=keep_ttl))
 
     def put_many(self, mapping: Mapping[Key, In], *, ttl: Ttl | None = None) -> None:
         """Store all pairs of `mapping`."""
@@ -259,7 +261,8 @@ class _Rows(Iterator[Any]):
 class TransactionLoop(Generic[Out, Value, In]):
     """The attempts of a transaction. Each is a context manager that returns the transaction."""
 
-    def __init__(self, retries: Retries, send: Send, conversion: Conversion) -> None:
+    def __init__(self, retries: Retries, send: Send, conversion: Conversion, scope: object) -> None:
+        self._inner_writes = InnerWrites(scope)
         self._state: Literal["new", "offered", "running", "conflict", "done"] = "new"
         self._retries, self._send, self._conversion = retries, send, conversion
 
@@ -279,12 +282,17 @@ class TransactionLoop(Generic[Out, Value, In]):
             raise arguments.misused_loop()
         self._state = "running"
         self._attempt = drive(self._retries.begin(), self._send)
-        return Transaction(self._attempt, self._send, self._conversion)
+        self._inner_writes.enter(self._attempt)
+        self._tx: Transaction[Out, Value, In] = Transaction(self._attempt, self._send, self._conversion)
+        return self._tx
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
         self._state = "done"
-        if drive(self._retries.end(error), self._send):
-            self._state = "conflict"
+        try:
+            if drive(self._retries.end(error), self._send):
+                self._state = "conflict"
+        finally:
+            self._inner_writes.leave()
         return self._state == "conflict"
 
     def __del__(self) -> None:
@@ -297,6 +305,7 @@ class TransactionLoop(Generic[Out, Value, In]):
         for attempt in self:
             with attempt as tx:
                 result = arguments.require_result(function(tx, *args))
+                refuse_lazy(result, tx)
                 if not self._attempt.has_ended:
                     tx.commit()
         return result

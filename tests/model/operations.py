@@ -51,6 +51,18 @@ def put__conditional(c):
 
 
 @operation
+def put__keeping_ttl(c):
+    key, value = c.key(), c.value()
+    version, holds = c.condition(key)
+    condition = c.maybe(if_version=version)
+    with refused_unless(holds or not condition):
+        before = c.rows.get(key)
+        c.wrote(key, value, version=c.call("put", key, value, keep_ttl=True, **condition))
+        if before is not None:
+            c.rows[key].expiry = before.expiry
+
+
+@operation
 def get(c):
     key, options = c.key(), c.maybe(default="none", with_version=True)
     found = c.call("get", key, **options)

@@ -19,17 +19,19 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import Any, Generic, Self, overload
+from typing import Any, Generic, Self, cast, overload
 
 from shardkv.data_directory import real_directory
 from shardkv.errors import ConfigError, InvalidArgument, ShardKVError, StoreClosed
 from shardkv.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.limits import Limits
 from shardkv.locks import Lock
-from shardkv.transactions.arguments import Conversion
+from shardkv.transactions.arguments import Conversion, to_put_ttl_ms
 from shardkv.transactions.backend import Arguments, Result
+from shardkv.transactions.changes import Change
+from shardkv.transactions.inner_writes import RUNNING, check_inner_writes
 from shardkv.transactions.retries import Retries
-from shardkv.transactions.sync import Transaction, TransactionLoop
+from shardkv.transactions.sync import Transaction, TransactionLoop, drive
 from shardkv.units import DEFAULT_TIMEOUT_S, Ttl, Ttls, from_ttl_ms, seconds_to_ms, to_timeout_s, to_ttl_ms
 from shardkv.value_codec import Codec, CodecName, Item, to_codec
 from shardkv.wire.checks import check_bounded, check_keys, check_limit, check_values, to_amount
@@ -47,7 +49,13 @@ from shardkv_node.engine.embedded.reader import (
     pack_path,
     pair_columns,
 )
-from shardkv_node.engine.embedded.transactions import EngineBackend, EngineParts, limits_of, send_nothing
+from shardkv_node.engine.embedded.transactions import (
+    EngineBackend,
+    EngineParts,
+    inner_writes_of,
+    limits_of,
+    send_nothing,
+)
 from shardkv_node.engine.files.vfs import OsVfs, Vfs, reported
 from shardkv_node.engine.manifest.recovery import RecoveryReport
 from shardkv_node.engine.options import Options
@@ -124,6 +132,8 @@ class Engine(EngineReader[Value], Generic[Value, In]):
         if vfs is None or isinstance(vfs, OsVfs):
             with reported("find", directory):  # the working directory and links may change later
                 directory = real_directory(directory)
+        self._scope = object()
+        """Tells its transactions and locks from those of other stores."""
         self._gate = StoreGate()
         self._mutex = self._gate.mutex
         self._progress = threading.Condition(self._mutex)
@@ -190,11 +200,13 @@ class Engine(EngineReader[Value], Generic[Value, In]):
         ttl_ms: int | None = None,
         if_absent: bool = False,
         if_version: int | None = None,
+        keep_ttl: bool = False,
     ) -> int:
         """Store `value` under `key` and return its new version (see `get_versioned`).
 
         `ttl`: expire the key after this many seconds; by default it never expires, even if it had a TTL before.
         `ttl_ms`: the same in milliseconds; `incr` and `put_many` accept it too.
+        `keep_ttl`: keep the expiry of the key, if it has one.
         `if_absent`: write only if the key does not exist. `if_version`: write only if it has this version.
 
         Raises `ConditionFailed` if the condition does not hold.
@@ -206,7 +218,7 @@ class Engine(EngineReader[Value], Generic[Value, In]):
             type(key) is type(data) is bytes
             and ttl is None
             and if_version is None
-            and not if_absent
+            and not (if_absent or keep_ttl or RUNNING.get())
             and 0 < len(key) <= self._key_bytes_max
             and len(data) <= self._value_bytes_max
             and SAME_PROCESS[0]
@@ -218,10 +230,14 @@ class Engine(EngineReader[Value], Generic[Value, In]):
         packed, values = self._pack(key), [pack_text(data, "value")]
         check_values(values, self._limits)
         write = WriteRequest(self._tablet, [packed], PUT, values)
-        if ttl is not None:
-            self._set_expiry(write, to_ttl_ms(ttl))
         if if_absent or if_version is not None:
             write.conditions = [pack_condition(packed, if_version, if_absent=if_absent)]
+        if keep_ttl:  # a commit can depend on the row that it replaces
+            change = Change(PUT, values[0], to_put_ttl_ms(ttl, keep_ttl=True))
+            retries = self._retries(EngineBackend(self._parts), None)
+            return cast(int, drive(retries.write({packed: change}, dict(write.conditions or ())), send_nothing))
+        if ttl is not None:
+            self._set_expiry(write, to_ttl_ms(ttl))
         self._submit(write)
         return write.version
 
@@ -437,14 +453,24 @@ class Engine(EngineReader[Value], Generic[Value, In]):
 
         From the third attempt on, the writes of other threads wait for it, for at most 2 seconds.
         """
-        return self.transaction(timeout=timeout).run(function, *args)
+        backend = EngineBackend(self._parts)
+        try:
+            return self._attempts(backend, timeout).run(function, *args)
+        except BaseException:
+            backend.release()  # an interrupt may have kept the attempt from doing it
+            raise
 
     def transaction(self, *, timeout: float | None = None) -> TransactionLoop[bytes, Value, In]:
         """Return the attempts of a transaction, for a loop; see `shardkv.Client.transaction`."""
+        return self._attempts(EngineBackend(self._parts), timeout)
+
+    def _attempts(self, backend: EngineBackend, timeout: float | None) -> TransactionLoop[bytes, Value, In]:
+        conversion = Conversion(bytes, self._decode, self._codec)
+        return TransactionLoop(self._retries(backend, timeout), send_nothing, conversion, self._scope)
+
+    def _retries(self, backend: EngineBackend, timeout: float | None) -> Retries:
         self._check_usable()
-        timeout_s = to_timeout_s(timeout, DEFAULT_TIMEOUT_S)
-        retries = Retries(EngineBackend(self._parts), self._transaction_limits, timeout_s, time.monotonic)
-        return TransactionLoop(retries, send_nothing, Conversion(bytes, self._decode, self._codec))
+        return Retries(backend, self._transaction_limits, to_timeout_s(timeout, DEFAULT_TIMEOUT_S), time.monotonic)
 
     # --- reading ---
 
@@ -528,6 +554,7 @@ class Engine(EngineReader[Value], Generic[Value, In]):
             with self._mutex, self._gate, self._commits.paused():
                 if self._closed:
                     return
+                self._parts.close_abandoned()
                 with suppress(ShardKVError):  # the store keeps the error and refuses writes
                     self._store.tick()
 
@@ -538,6 +565,8 @@ class Engine(EngineReader[Value], Generic[Value, In]):
 
     def _submit(self, write: WriteRequest) -> None:
         self._check_usable()
+        if RUNNING.get():
+            check_inner_writes(self._scope, inner_writes_of(write))
         self._commits.submit(write)
 
     def _flush(self) -> None:

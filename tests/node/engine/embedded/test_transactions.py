@@ -1,5 +1,9 @@
 """What is special about the transactions of an engine: groups of writes, and turns."""
 
+import gc
+import itertools
+import signal
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -87,18 +91,58 @@ def test_a_turn_runs_out(engine, threads, monkeypatch):
     assert seen == [1, 2, 3, 4]
 
 
-def test_no_attempt_leaves_a_snapshot_or_a_turn(engine):
+def test_no_attempt_leaves_a_snapshot_or_a_turn(engine, threads):
     runs = []
 
     def function(tx):
         runs.append(tx.incr("n"))
         if len(runs) == 3:
             raise KeyboardInterrupt
-        engine.incr("n")
+        threads.submit(engine.incr, "n").result()
 
     with pytest.raises(KeyboardInterrupt):
         engine.transact(function, timeout=600)
     assert not engine._store._snapshots and not engine._commits.turns.queue
+
+
+def is_interrupted(run, *, at_call):
+    """Run with a SIGINT at the start of its n-th Python call, where the interpreter handles signals."""
+    calls = itertools.count()
+
+    def on_call(frame, event, argument):
+        if next(calls) == at_call and frame.f_code.co_name != "__del__":
+            signal.raise_signal(signal.SIGINT)
+
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        sys.settrace(on_call)
+        run()
+    except KeyboardInterrupt:
+        return True
+    finally:
+        sys.settrace(None)
+        signal.signal(signal.SIGINT, before)
+    return False
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize("is_loop", [False, True])
+def test_ctrl_c_at_any_moment_leaves_no_snapshot(engine, is_loop):
+    def read():
+        if not is_loop:
+            engine.transact(lambda tx: tx.get("n"))
+            return
+        for attempt in engine.transaction():
+            with attempt as tx:
+                tx.get("n")
+
+    interrupts = 0
+    for at_call in range(400):
+        interrupts += is_interrupted(read, at_call=at_call)
+        if is_loop:  # nothing of shardkv surrounds the block, so the next transaction cleans up
+            gc.collect(1), read()
+        assert engine.stats()["snapshots"] == 0, at_call
+    assert 30 < interrupts < 390
 
 
 def test_a_closed_engine_refuses_the_commit(engine):

@@ -1,0 +1,111 @@
+"""Finds work that a transaction's function has left for after the commit, which would then apply only a part of it."""
+
+from __future__ import annotations
+
+import gc
+import inspect
+import sys
+import types
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator
+from functools import partial, wraps
+from typing import Any, TypeVar, cast
+
+from shardkv.errors import InvalidArgument
+from shardkv.transactions.attempt import Attempt
+
+OBJECTS_MAX = 10_000
+"""Objects that the search in an iterator visits. Its function comes long before the items of a large input."""
+_FOLLOWED = (Iterator, AsyncIterator, types.CellType, types.MethodType, partial, tuple, list, dict)
+
+Method = TypeVar("Method", bound=Callable[..., Coroutine[Any, Any, Any]])
+
+
+class Awaits:
+    """The calls of an `AsyncTransaction` that its function may not have awaited."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt = attempt
+        self._calls: list[tuple[Coroutine[Any, Any, Any], bool]] = []
+        """Each coroutine, and whether it writes."""
+
+    def add(self, call: Coroutine[Any, Any, Any], *, writes: bool) -> None:
+        while self._calls and inspect.getcoroutinestate(self._calls[-1][0]) == inspect.CORO_CLOSED:
+            self._calls.pop()
+        self._calls.append((call, writes))
+
+    async def require_all(self) -> None:
+        """Raise InvalidArgument for a call that has not started, or a write that has not finished."""
+        if not self._missing():
+            return
+        await _next_tick()  # a task that was just created or cancelled has not run yet
+        if missing := self._missing():
+            self._attempt.has_ended = True  # a function that catches the error must not commit the rest
+            for call in missing:
+                if inspect.getcoroutinestate(call) == inspect.CORO_CREATED:
+                    call.close()
+            raise InvalidArgument(
+                f"The call tx.{cast(Any, missing[0]).__name__}() was not awaited. Nothing was written.",
+                hint="Add the missing `await`. Only put, put_many, delete, add and abort need none.",
+            )
+
+    def _missing(self) -> list[Coroutine[Any, Any, Any]]:
+        states = ((call, writes, inspect.getcoroutinestate(call)) for call, writes in self._calls)
+        return [
+            call
+            for call, writes, state in states
+            if state == inspect.CORO_CREATED or (writes and state != inspect.CORO_CLOSED)
+        ]
+
+
+@types.coroutine
+def _next_tick() -> Generator[None, None, None]:
+    yield
+
+
+def awaited(*, writes: bool) -> Callable[[Method], Method]:
+    """Decorate a method of `AsyncTransaction`, so that its `Awaits` knows of each call."""
+
+    def decorate(method: Method) -> Method:
+        @wraps(method)
+        def call(tx: Any, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
+            coroutine = method(tx, *args, **kwargs)
+            tx._awaits.add(coroutine, writes=writes)
+            return coroutine
+
+        if sys.version_info >= (3, 12):  # for mocks with `autospec`
+            inspect.markcoroutinefunction(call)
+        return cast(Method, call)
+
+    return decorate
+
+
+def refuse_lazy(result: object, tx: object) -> None:
+    """Raise InvalidArgument if `result` is an iterator that would use the transaction `tx`.
+
+    Other iterators, such as a `zip` of lists, work after the commit. To run it would not tell, since it may be endless.
+    """
+    if not isinstance(result, Iterator | AsyncIterator):
+        return
+    seen = {id(result)}
+    queue = deque[object]([result])
+    while queue and len(seen) < OBJECTS_MAX:
+        for part in _parts_of(queue.popleft()):
+            if part is tx:
+                raise InvalidArgument(
+                    f"The function of this transaction returned a lazy {type(result).__name__} object that uses `tx`, "
+                    "which would run too late. Nothing was written.",
+                    hint="Pass it to `list`, or use a `for` loop.",
+                )
+            if gc.is_tracked(part) and id(part) not in seen:
+                seen.add(id(part))
+                queue.append(part)
+
+
+def _parts_of(thing: object) -> list[object]:
+    """Return what an iterator can reach through `thing`. It leaves out globals, which lead to the whole program."""
+    if isinstance(thing, types.FunctionType):
+        return [thing.__closure__, thing.__defaults__, thing.__kwdefaults__]
+    if isinstance(thing, types.MethodType):
+        return [thing.__func__, thing.__self__, *getattr(thing.__self__, "__dict__", {}).values()]
+    return gc.get_referents(thing) if isinstance(thing, _FOLLOWED) else []
