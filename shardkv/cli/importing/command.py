@@ -2,25 +2,24 @@
 
 from __future__ import annotations
 
-import math
 import os
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass, field
 from itertools import compress
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import Any, BinaryIO
 
 import click
 
 from shardkv.cli.importing.checkpoint import Checkpoint
 from shardkv.cli.importing.lines import BadRow
 from shardkv.cli.importing.reader import Reader, ReadOptions
-from shardkv.cli.importing.redis_source import RedisSource
+from shardkv.cli.importing.redis_import import import_redis
 from shardkv.cli.importing.redis_url import RedisUrl, is_url, parse_url
 from shardkv.cli.importing.repeated_keys import RepeatedKeys
 from shardkv.cli.importing.rows import Row
+from shardkv.cli.importing.storing import store_rows, with_progress
 from shardkv.cli.options import (
     ClientOptions,
     announce,
@@ -32,17 +31,11 @@ from shardkv.cli.options import (
 )
 from shardkv.cli.progress import RowProgress, cancel_slow_message, message_when_slow
 from shardkv.cli.terminal import echo
-from shardkv.errors import DeadlineExceeded, InvalidArgument, OutcomeUnknown, ShardKVError, from_wire
-from shardkv.units import TTL_MS_MAX, counted
-
-if TYPE_CHECKING:
-    from shardkv.client.sync import Client
+from shardkv.errors import InvalidArgument, ShardKVError
+from shardkv.units import counted
 
 BATCH_ROWS = 4_000
 BATCH_BYTES = 4 * 1024 * 1024
-RETRY_S = 30.0
-"""How long to retry a failed batch. A crashed node restarts well within this time."""
-RETRY_PAUSE_S = 0.2
 
 
 def _delimiter(text: str) -> str:
@@ -73,9 +66,12 @@ class _FileOrUrl(click.Path):
 @click.option("--skip-spaces", is_flag=True, help="Ignore spaces at the start of a cell, as in `a, b`.")
 @click.option("--keep-headers", is_flag=True, help="Import rows that equal the header; do not skip them.")
 @click.option("--resume", is_flag=True, help="Resume after the last acknowledged row.")
+@click.option("--allow-partial", is_flag=True, help="Succeed even if a Redis may have shown only a part of its keys.")
 @json_option("Print the number of rows as a JSON object.")
 @with_target
-def import_command(target: ClientOptions, /, file: str | RedisUrl, *, resume: bool, **given: Any) -> None:
+def import_command(
+    target: ClientOptions, /, file: str | RedisUrl, *, resume: bool, allow_partial: bool, **given: Any
+) -> None:
     """Import FILE, one key per row. Pass `-` to read standard input.
 
     FILE holds JSON lines, a JSON array, CSV or TSV, and may be compressed with gzip.
@@ -85,8 +81,9 @@ def import_command(target: ClientOptions, /, file: str | RedisUrl, *, resume: bo
 
     If a row cannot be stored exactly as it is, the import stops and names the row. Rows stored until then stay.
 
-    FILE may also be the URL of a running Redis, redis://HOST:PORT/DB or rediss:// for TLS. That copies its strings with
-    their TTLs, and counts the keys of other types. The password comes from the URL or from REDISCLI_AUTH.
+    FILE may also be the URL of a running Redis, as for redis-py: redis://HOST:PORT/DB, rediss:// or unix://. That
+    copies its strings with their TTLs, and counts the keys of other types. The password comes from the URL or from
+    REDISCLI_AUTH. The command fails if keys may be missing, as with a stale replica or one part of a Redis Cluster.
 
     \b
     Example:
@@ -100,10 +97,12 @@ def import_command(target: ClientOptions, /, file: str | RedisUrl, *, resume: bo
     if click.get_current_context().args:  # click's own message would repeat a URL, with its password
         raise click.UsageError("Got an unexpected extra argument. Import one file or URL at a time.")
     if isinstance(file, RedisUrl):
-        if unfit := [name for name, value in {**given, "resume": resume}.items() if value and name != "prefix"]:
+        if unfit := [name for name, value in given.items() if value and name != "prefix"]:
             raise click.UsageError(f"--{unfit[0].replace('_', '-')} applies only to files; omit it.")
-        _import_redis(target, file, os.fsencode(given["prefix"]))
+        import_redis(target, file, os.fsencode(given["prefix"]), resume=resume, allow_partial=allow_partial)
         return
+    if allow_partial:
+        raise click.UsageError("--allow-partial applies only to Redis; omit it.")
     name = "standard input" if file == "-" else file
     regular = file != "-" and os.path.isfile(file) and not file.startswith(("/dev/stdin", "/dev/fd/"))
     if resume and not regular:
@@ -161,7 +160,7 @@ def _load(
                 db.ping()
                 checkpoint.save(imported.rows, progress.print)
                 for batch in _batches(reader):
-                    stored = _store(db, batch.rows, progress)
+                    stored = store_rows(db, batch.rows, progress)
                     imported.expired += stored.count(False)
                     imported.rows += len(batch.rows)
                     keys.add([row.key for row in compress(batch.rows, stored)], list(compress(batch.lines, stored)))
@@ -172,7 +171,7 @@ def _load(
                         checkpoint.save(imported.rows, progress.print)
             checkpoint.delete()
         except ShardKVError as error:
-            raise _with_progress(error, checkpoint.stop_message(imported.rows)) from error
+            raise with_progress(error, checkpoint.stop_message(imported.rows)) from error
         except KeyboardInterrupt:
             raise KeyboardInterrupt(checkpoint.stop_message(imported.rows)) from None
         finally:
@@ -182,78 +181,6 @@ def _load(
             for line in (*reader.notes(), *warning):
                 echo(line, err=True)
     return imported
-
-
-def _import_redis(target: ClientOptions, url: RedisUrl, prefix: bytes) -> None:
-    """Copy the strings of a Redis. One that shardkv cannot store is an error, after all others were copied."""
-    announce(target, f"Importing {url} into")
-    imported = Imported()
-    with target.client() as db, RedisSource(url, prefix) as source:
-        db.ping()
-        size, notes = source.size(), source.notes()
-        try:
-            with RowProgress("Importing", size) as progress:
-                for rows in source.batches():
-                    imported.expired += _store(db, rows, progress).count(False)
-                    imported.rows += len(rows)
-                    progress.show(source.seen, imported.rows)
-        except ShardKVError as error:
-            raise _with_progress(error, f"{imported} Run the same command to start over.") from error
-        except KeyboardInterrupt:
-            raise KeyboardInterrupt(f"{imported} Run the same command to start over.") from None
-    imported.rows += source.vanished
-    imported.expired += source.vanished
-    if url.database and target.keyspace == "default":
-        notes.append("Redis clients find these keys in database 0, which is the keyspace default.")
-    skipped = dict(source.other_types.most_common())
-    if skipped:
-        types = ", ".join(f"{count:,} {kind}" for kind, count in skipped.items())
-        notes.append(f"Skipped {counted(source.other_types.total(), 'key')} that shardkv has no type for: {types}.")
-    for note in notes:
-        echo(note, err=True)
-    if wants_json():
-        counts = {
-            "imported": imported.rows - imported.expired,
-            "expired": imported.expired,
-            "past_limits": source.unfit,
-        }
-        click.echo(as_json(counts | {"skipped": skipped}))
-    else:
-        click.echo(imported, err=True)
-    if source.unfit:
-        message = f"Could not store {counted(source.unfit, 'string')}, such as {'; '.join(source.unfit_examples)}."
-        raise InvalidArgument(message, hint="All other strings were imported. Split or rename these in Redis.")
-
-
-def _store(db: Client[bytes], rows: list[Row], progress: RowProgress) -> list[bool]:
-    """Store one batch, and return for each row whether it was stored: expired rows are skipped.
-
-    Retries for up to RETRY_S, then raises the last error. Storing a row twice is harmless.
-    """
-    end = None
-    while True:
-        now_ms = int(time.time() * 1000)
-        is_live = [not row.expires_at_ms or row.expires_at_ms > now_ms for row in rows]
-        live = list(compress(rows, is_live))
-        ttls = None
-        if any(row.expires_at_ms for row in live):
-            ttls = [
-                min(row.expires_at_ms - now_ms, TTL_MS_MAX) / 1000 if row.expires_at_ms else math.inf for row in live
-            ]
-        try:
-            db.batch_put([row.key for row in live], [row.value for row in live], ttl=ttls)
-            return is_live
-        except ShardKVError as error:
-            if not (error.retriable or isinstance(error, OutcomeUnknown | DeadlineExceeded)):
-                raise
-            now = time.monotonic()
-            if end is None:
-                end = now + RETRY_S
-                if RETRY_S:
-                    progress.print(f"{error.message} Retrying for up to {RETRY_S:g} s.")
-            if now >= end:
-                raise
-        time.sleep(RETRY_PAUSE_S)
 
 
 @dataclass(slots=True)
@@ -280,12 +207,3 @@ def _batches(reader: Reader) -> Iterator[Batch]:
         batch.bad = error
     batch.last = True
     yield batch
-
-
-def _with_progress(error: ShardKVError, stop_message: str) -> ShardKVError:
-    """Return the error with `stop_message` added to its hint.
-
-    The hint of OutcomeUnknown is dropped: it is about a single write, and an import can simply be resumed.
-    """
-    hint = "" if isinstance(error, OutcomeUnknown) else f" {error.hint}"
-    return from_wire(error.code, error.message, error.detail, f"{hint} {stop_message}".strip())

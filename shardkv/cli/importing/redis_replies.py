@@ -14,8 +14,8 @@ from shardkv.units import parse_number
 
 LINE_BYTES_MAX = 64 * 1024
 SKIP_BYTES = 1024 * 1024
-NESTING_MAX = 2
-"""That of the reply to SCAN."""
+NESTING_MAX = 4
+"""That of the reply to HELLO, which lists the arguments of each module."""
 
 
 class ErrorReply(NamedTuple):

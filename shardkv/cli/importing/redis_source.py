@@ -10,12 +10,14 @@ import os
 import re
 import socket
 import time
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from typing import Any, Self
 
+from shardkv.cli.importing.redis_progress import RedisTally
 from shardkv.cli.importing.redis_replies import ErrorReply, Skipped, read_reply
+from shardkv.cli.importing.redis_server import RedisServer, parse_hello, parse_info
 from shardkv.cli.importing.redis_url import RedisUrl
 from shardkv.cli.importing.rows import Row, check_sizes
 from shardkv.errors import AuthError, InvalidArgument, ShardKVError, UnavailableError
@@ -25,6 +27,7 @@ SCAN_COUNT = 2_000
 BATCH_BYTES = 4 * 1024 * 1024
 TIMEOUT_S = 30.0
 UNFIT_NAMED_MAX = 5
+_COMMAND_DENIED = re.compile(r"[^']* to run the ")
 
 
 class RedisSource:
@@ -35,21 +38,14 @@ class RedisSource:
         self._prefix = prefix
         self._password = url.password or os.fsencode(os.environ.get(PASSWORD_VARIABLE, ""))
         self._resources = ExitStack()
-        self.seen = 0
-        """Number of keys that were listed so far."""
-        self.vanished = 0
-        """Number of those that expired, or were deleted or replaced by another type, before they were read."""
-        self.other_types = Counter[str]()
-        self.unfit = 0
-        """Number of strings past a limit of shardkv."""
-        self.unfit_examples: list[str] = []
+        self.tally = RedisTally()
 
     def __enter__(self) -> Self:
         with ExitStack() as resources:
             with self._errors():
                 self._socket = resources.enter_context(self._connect())
                 self._stream = resources.enter_context(self._socket.makefile("rb"))
-            if self._password:
+            if self._password or self._url.user:
                 self._log_in()
             if self._url.database:
                 self._call(str, b"SELECT", b"%d" % self._url.database)
@@ -59,30 +55,35 @@ class RedisSource:
     def __exit__(self, *error: object) -> None:
         self._resources.close()
 
-    def size(self) -> int:
-        """Return the number of keys of all types."""
-        return int(self._call(int, b"DBSIZE"))
+    def size(self) -> int | None:
+        """Return the number of keys of all types, if the server reports it."""
+        (reply,) = self._pipeline([[b"DBSIZE"]])
+        return reply if isinstance(reply, int) else None
 
-    def notes(self) -> list[str]:
-        """Describe the keys that this import cannot see, if the server reports them."""
-        (info,) = self._pipeline([[b"INFO"]])
-        text = info.decode(errors="replace") if isinstance(info, bytes) else ""
-        others = [number for number in re.findall(r"^db(\d+):keys", text, re.M) if number != str(self._url.database)]
-        notes = [f"Other databases have keys too: {', '.join(others)}. Import each one separately."] if others else []
-        if "cluster_enabled:1" in text:
-            notes.append("This server has only a part of the keys of a Redis Cluster. Import each primary separately.")
-        return notes
+    def server(self) -> RedisServer:
+        """Ask the server about itself. In a Redis Cluster, this also lets a replica answer reads."""
+        info, hello = self._pipeline([[b"INFO"], [b"HELLO", b"2"]])
+        if isinstance(info, ErrorReply) and info.text.startswith("NOAUTH"):
+            self._checked(bytes, b"INFO", info)
+        server = RedisServer(info=parse_info(info), hello=parse_hello(hello))
+        if not server.is_cluster:
+            return server
+        _, nodes = self._pipeline([[b"READONLY"], [b"CLUSTER", b"NODES"]])
+        return replace(server, cluster_nodes=nodes.decode(errors="replace") if isinstance(nodes, bytes) else "")
 
-    def batches(self) -> Iterator[list[Row]]:
-        """Yield the strings, and count the other keys. A batch may be empty."""
-        cursor = b"0"
+    def pages(self) -> Iterator[Iterator[list[Row]]]:
+        """Scan from the cursor in `tally`. Each page yields batches of strings, and counts the other keys there.
+
+        A batch may be empty. Once a page is exhausted, `tally` is a position to resume from.
+        """
         while True:
-            match self._call(list, b"SCAN", cursor, b"COUNT", b"%d" % SCAN_COUNT):
+            match self._call(list, b"SCAN", self.tally.cursor, b"COUNT", b"%d" % SCAN_COUNT):
                 case [bytes(cursor), list(keys)] if all(isinstance(key, bytes | Skipped) for key in keys):
-                    self.seen += len(keys)
+                    self.tally.seen += len(keys)
+                    self.tally.cursor = cursor
                 case _:
                     raise self._not_redis()
-            yield from map(self._read, self._groups(keys))
+            yield map(self._read, self._groups(keys))
             if cursor == b"0":
                 return
 
@@ -92,15 +93,18 @@ class RedisSource:
         for key in listed:
             if isinstance(key, Skipped):
                 self._fits(b"...", key.size, 0)
-        sizes = self._pipeline([[b"STRLEN", key] for key in keys])
-        others = [key for key, size in zip(keys, sizes, strict=True) if _is_wrong_type(size)]
+        replies = zip(keys, self._pipeline([[b"STRLEN", key] for key in keys]), strict=True)
+        sizes = {key: size for key, size in replies if not self._is_withheld(size)}
+        others = [key for key, size in sizes.items() if _is_wrong_type(size)]
         for reply in self._pipeline([[b"TYPE", key] for key in others]):
+            if self._is_withheld(reply):
+                continue
             if (kind := self._checked(str, b"TYPE", reply)) in ("none", "string"):
-                self.vanished += 1
+                self.tally.expired += 1
             else:
-                self.other_types[kind] += 1
+                self.tally.other_types[kind] = self.tally.other_types.get(kind, 0) + 1
         group, group_bytes = list[bytes](), 0
-        for key, size in zip(keys, sizes, strict=True):
+        for key, size in sizes.items():
             if not _is_wrong_type(size) and self._fits(key, len(key), self._checked(int, b"STRLEN", size)):
                 group.append(key)
                 if (group_bytes := group_bytes + len(key) + size) >= BATCH_BYTES:
@@ -112,8 +116,10 @@ class RedisSource:
         now_ms, rows = time.time_ns() // 1_000_000, []
         replies = self._pipeline([[command, key] for key in keys for command in (b"PTTL", b"GET")])
         for key, ttl_ms, value in zip(keys, replies[::2], replies[1::2], strict=True):
+            if self._is_withheld(ttl_ms) or self._is_withheld(value):
+                continue
             if self._checked(int, b"PTTL", ttl_ms) < -1 or value is None or _is_wrong_type(value):
-                self.vanished += 1
+                self.tally.expired += 1
             elif isinstance(value, Skipped):
                 self._fits(key, len(key), value.size)
             else:
@@ -121,14 +127,25 @@ class RedisSource:
                 rows.append(Row(self._prefix + key, self._checked(bytes, b"GET", value), expires_at_ms))
         return rows
 
+    def _is_withheld(self, reply: Any) -> bool:
+        """Return whether the server refuses just this key, and count it if so."""
+        code, _, reason = reply.text.partition(" ") if isinstance(reply, ErrorReply) else ("", "", "")
+        if code in ("MOVED", "ASK"):
+            self.tally.moved += 1
+        elif code == "NOPERM" and not _COMMAND_DENIED.match(reason):
+            self.tally.denied += 1
+        else:
+            return False
+        return True
+
     def _fits(self, key: bytes, key_bytes: int, value_bytes: int) -> bool:
         """Return whether shardkv can store a string, and count it if not."""
         try:
             check_sizes(len(self._prefix) + key_bytes, value_bytes)
         except ValueError as error:
-            self.unfit += 1
-            if len(self.unfit_examples) < UNFIT_NAMED_MAX:
-                self.unfit_examples.append(f"{repr(key[:60])[1:]}: {error}")
+            self.tally.unfit += 1
+            if len(self.tally.unfit_examples) < UNFIT_NAMED_MAX:
+                self.tally.unfit_examples.append(f"{repr(key[:60])[1:]}: {error}")
             return False
         return True
 
@@ -136,22 +153,27 @@ class RedisSource:
 
     def _connect(self) -> socket.socket:
         url = self._url
+        if url.socket_path:
+            with socket.socket(socket.AF_UNIX) as local:
+                local.settimeout(TIMEOUT_S)
+                local.connect(url.socket_path)
+                return local.dup()
         if url.tls is None:
             return socket.create_connection((url.host, url.port), TIMEOUT_S)
-        import ssl
+        from shardkv.cli.importing.redis_tls import tls_context
 
-        try:
-            context = ssl.create_default_context(cafile=url.tls.get("ssl_ca_certs"))
-            if "ssl_certfile" in url.tls:
-                context.load_cert_chain(url.tls["ssl_certfile"], url.tls.get("ssl_keyfile"))
-        except (OSError, ValueError) as error:
-            raise InvalidArgument(f"Cannot load the TLS files that the URL names: {error}.") from None
+        context = tls_context(url.tls)
         with socket.create_connection((url.host, url.port), TIMEOUT_S) as plain:
             return context.wrap_socket(plain, server_hostname=url.host)
 
     def _log_in(self) -> None:
-        (reply,) = self._pipeline([[b"AUTH", *filter(None, [self._url.user]), self._password]])
-        if isinstance(reply, ErrorReply):  # its text may repeat the password
+        url = self._url
+        logins = [[url.user]] if url.is_one_word else []
+        logins.append([url.user, self._password] if url.user else [self._password])
+        if url.user == b"default":  # before Redis 6, there are no users
+            logins.append([self._password])
+        # The text of a refusal may repeat the password.
+        if all(isinstance(self._pipeline([[b"AUTH", *login]])[0], ErrorReply) for login in logins):
             hint = f"Check the user, and the password in the URL or in {PASSWORD_VARIABLE}. In a URL, write % as %25."
             raise AuthError(f"{self._url} refused the login.", hint=hint)
 
@@ -176,7 +198,12 @@ class RedisSource:
         if reply.text.startswith("NOAUTH"):
             hint = f"Set {PASSWORD_VARIABLE}, or write redis://USER:PASSWORD@HOST:PORT/DB."
             raise AuthError(f"{self._url} needs a password.", hint=hint)
-        raise ShardKVError(f"{self._url} refused {command.decode()}: {reply.text[:300]!r}.")
+        hint = (
+            "The user needs the rights +scan +strlen +type +pttl +get +select."
+            if reply.text.startswith("NOPERM")
+            else ""
+        )
+        raise ShardKVError(f"{self._url} refused {command.decode()}: {reply.text[:300]!r}.", hint=hint)
 
     def _not_redis(self) -> ShardKVError:
         return InvalidArgument(f"{self._url} does not answer as a Redis server.", hint="Check the port.")
@@ -191,7 +218,7 @@ class RedisSource:
             if self._url.tls is not None:
                 hint = (
                     "Check that it runs there, with TLS. For a private CA, add ?ssl_ca_certs=FILE to the URL, and for "
-                    "a client certificate &ssl_certfile=FILE&ssl_keyfile=FILE."
+                    "a client certificate &ssl_certfile=FILE&ssl_keyfile=FILE. ?ssl_cert_reqs=none trusts any server."
                 )
             raise UnavailableError(f"Cannot read from {self._url}: {reason}.", hint=hint) from None
         except ValueError:

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardkv.cli.importing import command
+from shardkv.cli.importing import command, storing
 from shardkv.cli.importing.lines import ROW_BYTES_MAX
 from shardkv.cli.importing.reader import Reader, ReadOptions
 from shardkv.cli.options import as_line
@@ -248,7 +248,7 @@ def test_an_import_resumes_after_the_last_acknowledged_row(form, run, router, tm
     source.write_text(
         f"key{between}value\n" + "".join(f'k{number:03}{between}"two\nlines {number}"\n' for number in range(40))
     )
-    monkeypatch.setattr(command, "RETRY_S", 0)
+    monkeypatch.setattr(storing, "RETRY_S", 0)
     failing = Failing(router.store, after=25)
     router.store = failing
     done = run("import", str(source), "--timeout", "1")
@@ -326,7 +326,7 @@ def test_an_import_writes_a_batch_again_whose_outcome_is_unknown(run, router, tm
 
 @pytest.mark.long
 def test_an_import_that_gives_up_says_how_to_go_on_and_nothing_about_single_keys(run, router, tmp_path, monkeypatch):
-    monkeypatch.setattr(command, "RETRY_S", 0)
+    monkeypatch.setattr(storing, "RETRY_S", 0)
     monkeypatch.setattr(command, "BATCH_ROWS", 1)
     source = tmp_path / "in.jsonl"
     source.write_bytes(as_line(b"a", b"v") + as_line(b"b", b"v"))

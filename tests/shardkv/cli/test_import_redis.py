@@ -106,7 +106,7 @@ def test_memory_does_not_grow_with_the_values(source):
     tracemalloc.start()
     try:
         with redis_source.RedisSource(parse_url(url), b"") as opened:
-            assert sum(len(row.value) for rows in opened.batches() for row in rows) == 100 * MIB
+            assert sum(len(row.value) for page in opened.pages() for rows in page for row in rows) == 100 * MIB
         assert tracemalloc.get_traced_memory()[1] < 16 * MIB
     finally:
         tracemalloc.stop()
@@ -128,7 +128,7 @@ def test_errors_name_their_cause_and_never_the_password(source, target, tmp_path
             ([f"redis://:s3cret@127.0.0.1:{free_port()}"], "Connection refused"),
             ([url.replace("://", ":/")], "neither a file nor"),
             ([url, url], "one file or URL"),
-            ([url, "--resume"], "--resume applies only to files"),
+            ([url, "--skip-spaces"], "--skip-spaces applies only to files"),
         ]:
             code, output = import_(*words)
             assert code != 0
@@ -148,7 +148,13 @@ def test_tls_verifies_the_server_and_presents_a_certificate(target, tmp_path):
         url = f"rediss://127.0.0.1:{port}"
         assert "certificate verify failed" in import_(url)[1]
         assert "write rediss://" in import_(url.replace("rediss", "redis"))[1]
-        assert import_(f"{url}?ssl_ca_certs={cert}&ssl_certfile={cert}&ssl_keyfile={key}")[0] == 0
+        login, by_name = f"ssl_certfile={cert}&ssl_keyfile={key}", f"rediss://localhost:{port}"
+        assert import_(f"{url}?ssl_ca_certs={cert}&{login}")[0] == 0
+        assert import_(f"{url}?ssl_cert_reqs=none&ssl_min_version=771&{login}")[0] == 0
+        assert "mismatch" in import_(f"{by_name}?ssl_ca_certs={cert}&{login}")[1]
+        assert import_(f"{by_name}?ssl_ca_certs={cert}&ssl_check_hostname=False&{login}")[0] == 0
+        for option in ("ssl_cert_reqs=s3cr", "ssl_validate_ocsp=1", "ssl_ciphers=s3cr", "ssl_min_version=s3cr"):
+            assert option.partition("=")[0] in import_(f"{url}?{option}&{login}")[1]
     assert db.get("a") == b"1"
 
 

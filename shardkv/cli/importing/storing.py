@@ -1,0 +1,60 @@
+"""Stores the batches of an import, through short outages of the cluster."""
+
+from __future__ import annotations
+
+import math
+import time
+from itertools import compress
+from typing import TYPE_CHECKING
+
+from shardkv.cli.importing.rows import Row
+from shardkv.cli.progress import RowProgress
+from shardkv.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError, from_wire
+from shardkv.units import TTL_MS_MAX
+
+if TYPE_CHECKING:
+    from shardkv.client.sync import Client
+
+RETRY_S = 30.0
+"""How long to retry a failed batch. A crashed node restarts well within this time."""
+RETRY_PAUSE_S = 0.2
+
+
+def store_rows(db: Client[bytes], rows: list[Row], progress: RowProgress) -> list[bool]:
+    """Store one batch, and return for each row whether it was stored: expired rows are skipped.
+
+    Retries for up to RETRY_S, then raises the last error. Storing a row twice is harmless.
+    """
+    end = None
+    while True:
+        now_ms = int(time.time() * 1000)
+        is_live = [not row.expires_at_ms or row.expires_at_ms > now_ms for row in rows]
+        live = list(compress(rows, is_live))
+        ttls = None
+        if any(row.expires_at_ms for row in live):
+            ttls = [
+                min(row.expires_at_ms - now_ms, TTL_MS_MAX) / 1000 if row.expires_at_ms else math.inf for row in live
+            ]
+        try:
+            db.batch_put([row.key for row in live], [row.value for row in live], ttl=ttls)
+            return is_live
+        except ShardKVError as error:
+            if not (error.retriable or isinstance(error, OutcomeUnknown | DeadlineExceeded)):
+                raise
+            now = time.monotonic()
+            if end is None:
+                end = now + RETRY_S
+                if RETRY_S:
+                    progress.print(f"{error.message} Retrying for up to {RETRY_S:g} s.")
+            if now >= end:
+                raise
+        time.sleep(RETRY_PAUSE_S)
+
+
+def with_progress(error: ShardKVError, stop_message: str) -> ShardKVError:
+    """Return the error with `stop_message` added to its hint.
+
+    The hint of OutcomeUnknown is dropped: it is about a single write, and an import can simply be resumed.
+    """
+    hint = "" if isinstance(error, OutcomeUnknown) else f" {error.hint}"
+    return from_wire(error.code, error.message, error.detail, f"{hint} {stop_message}".strip())
