@@ -10,6 +10,7 @@ import pytest
 
 from shardkv import Admin
 from shardkv.git_ignore import ignore_in_git
+from shardkv_node.engine import Engine
 from tests.router.protocols.peers import needs
 from tests.worlds.commands import forked_command
 
@@ -47,6 +48,13 @@ def test_git_ignores_only_a_new_backup_location(shared_cluster, tmp_path):
         (location / ".gitignore").unlink()
         admin.create_backup(location)
     assert any(name.endswith("/manifest") for name in added(tmp_path))
+
+
+@needs("git")
+def test_git_ignores_an_embedded_store(tmp_path):
+    with Engine.open(tmp_path / "data", workers=0) as store:
+        store.put("a", "1")
+    assert added(tmp_path) == []
 
 
 def test_other_files_and_an_existing_gitignore_are_respected(tmp_path):

@@ -24,6 +24,7 @@ from typing import Any, Generic, Self, cast, overload
 from shardkv.data_directory import real_directory
 from shardkv.errors import ConfigError, InvalidArgument, ShardKVError, StoreClosed
 from shardkv.forks import SAME_PROCESS, call_on_fork, notice_fork
+from shardkv.git_ignore import STORE_NAMES, ignore_in_git
 from shardkv.limits import Limits
 from shardkv.locks import Lock
 from shardkv.transactions.arguments import Conversion, to_put_ttl_ms
@@ -148,6 +149,8 @@ class Engine(EngineReader[Value], Generic[Value, In]):
         with self._mutex, self._gate:
             self._store = Store.open(directory, options, post=self._post, vfs=vfs)
             self._store.maintenance.on_progress = self._progress.notify_all
+        if vfs is None:
+            ignore_in_git(directory, STORE_NAMES)
         self._reads = self._store
         self._tablet = self._find_tablet()
         with self._mutex, self._gate:
