@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from shardkv.backup.results import Backup, OnProgress, Restored, RestorePlan
     from shardkv.backup.times import When
     from shardkv.client.sync import Client
+    from shardkv.limits import Limits
     from shardkv.units import Ttl
 
 
@@ -29,8 +30,12 @@ class BackupCalls:
     create_keyspace: Callable[..., object]
     drop_keyspace: Callable[..., object]
 
-    def _client(self, keyspace: str) -> Client[bytes]:
+    def _client(self, keyspace: str, limits: Limits) -> Client[bytes]:
         raise NotImplementedError
+
+    def _backup_client(self, keyspace: str) -> Client[bytes]:
+        """Return a client that can move the largest keys and values of the cluster."""
+        return self._client(keyspace, self._for_backup(0, None).limits())
 
     def create_backup(
         self, location: Location, *, full: bool = False, rate_bytes_s: int = 0, on_progress: OnProgress | None = None
@@ -66,7 +71,7 @@ class BackupCalls:
         from shardkv.backup.follow import Following, follow
 
         how = Following.checked(every, keep, keyspaces)
-        follow(self._for_backup(rate_bytes_s, on_progress), location, how, self._client, stop)
+        follow(self._for_backup(rate_bytes_s, on_progress), location, how, self._backup_client, stop)
 
     def restore_backup(
         self,
@@ -104,7 +109,7 @@ class BackupCalls:
 
         packed = None if prefix is None else pack_text(prefix, "prefix")
         request = Request(id, keyspace, as_name, replace, replicas, users, settings, on_plan, at, packed, dry_run)
-        keyspaces = Keyspaces(self._client, self._create_like, self.drop_keyspace)
+        keyspaces = Keyspaces(self._backup_client, self._create_like, self.drop_keyspace)
         return restore(self._for_backup(rate_bytes_s, on_progress), location, request, keyspaces)
 
     def _for_backup(self, rate_bytes_s: int, on_progress: OnProgress | None) -> Cluster:

@@ -1,14 +1,19 @@
-"""The format of stored changes, number 1. `backup follow` adds these objects to a location; 0.2.0 ignores them.
+"""The format of stored changes, number 2. `backup follow` adds these objects to a location.
 
-    follow.lock                                     taken by `follow`
-    changes/<id>/<number>.<size>                    some changes; <size> is that of the object, in bytes
-    changes/<id>/<number>-<from>-<until>.<size>     some changes, and a mark
-    <either>.damaged                                empty; the object did not match its checksums
-    ends/<backup>                                   a line with the name of the last object whose mark has this backup
+    follow.lock                                                 taken by `follow`
+    changes/<series>/<number>.<size>                            some changes; <size> is that of the object, in bytes
+    changes/<series>/<number>-<from>-<until>[-<quiet>].<size>   some changes, and a mark
+    <either>.damaged                                            empty; the object did not match its checksums
+    ends/...                                                    see ends.py
 
-A *series* has all changes of some keyspaces since before backup <id> was taken, in objects that are numbered from 1. A
-*mark* is a moment that can be restored: the last version of each shard under one cut. <from> is its time, and it
-stands for the times up to the next mark if that comes by <until>; both are in milliseconds since 1970.
+A *series* has all changes of one keyspace since before a backup was taken, in objects that are numbered from 1. Its
+name is <id of that backup>.<id of the keyspace's first shard>. In format 1, a series has several keyspaces, its name is
+the id of the backup, and there is no <quiet>.
+
+A *mark* is a moment that can be restored: the last version of each shard under one cut. <from> is its time, and it
+stands for the times up to the next mark if that comes by <until>. A cut that finds the keyspace unchanged stores no
+object. It only moves that deadline: the time of the last such cut is in the record of the ends, and later it is the
+<quiet> of the next mark. All times are in milliseconds since 1970.
 
     object  = "shardkv-changes " format " " sha256 "\\n" header "\\n" frames
     header  = `Header` as JSON, with bytes in base64; sha256 is its hash, in hex
@@ -36,22 +41,25 @@ import msgspec
 import zstandard
 
 from shardkv.backup.format import ID, Damage, SavedKeyspace
-from shardkv.errors import UnsupportedFormat
-from shardkv.limits import MIB
-from shardkv.topology.documents import Partition, TopologyBound
+from shardkv.errors import StorageError, UnsupportedFormat
+from shardkv.limits import DEFAULT_LIMITS, MIB, Limits
+from shardkv.topology.documents import Loss, Partition, TopologyBound
+from shardkv.wire.frames import encode
 
-FORMAT = 1
+FORMAT = 2
 CHANGES, ENDS = "changes", "ends"
 FOLLOW_LOCK = "follow.lock"
 _NAME = re.compile(
-    rf"changes/{ID}/(?P<number>[0-9]{{1,18}})(?:-(?P<from>[0-9]{{1,14}})-(?P<until>[0-9]{{1,14}}))?"
-    r"\.(?P<size>[0-9]{1,12})"
+    rf"changes/(?P<series>{ID}(?:\.[0-9]{{1,20}})?)/(?P<number>[0-9]{{1,18}})"
+    r"(?:-(?P<from>[0-9]{1,14})-(?P<until>[0-9]{1,14})(?:-(?P<quiet>[0-9]{1,14}))?)?\.(?P<size>[0-9]{1,12})"
 )
 LENGTH_BYTES = 4
 HEADER_BYTES_MAX = 64 * MIB
-FRAME_BYTES_MAX = 1024 * MIB
-"""Packed or not. A frame has about a megabyte, or a single larger change."""
-OBJECT_BYTES_MAX = 2 * FRAME_BYTES_MAX
+FRAME_BYTES = MIB
+"""A frame ends with the change that takes it to this size, counting CHANGE_OVERHEAD_BYTES for each."""
+CHANGE_OVERHEAD_BYTES = 128
+FRAME_CHANGES_MAX = FRAME_BYTES // CHANGE_OVERHEAD_BYTES
+OBJECT_BYTES_MAX = 2048 * MIB
 _FIRST_LINE = re.compile(rb"shardkv-changes ([1-9][0-9]{0,5}) ([0-9a-f]{64})\n")
 _UNDECODABLE = (msgspec.MsgspecError, zstandard.ZstdError, ValueError, RecursionError)
 
@@ -59,7 +67,9 @@ _Natural = Annotated[int, msgspec.Meta(ge=0)]
 Change = tuple[_Natural, bytes, _Natural, bytes | None]
 Identity = tuple[int, int]
 """Of a keyspace: the id of its first shard, and the highest `term_min`, which rises with a restore or a loss."""
-_decode_frame = msgspec.msgpack.Decoder(tuple[str, list[Change]]).decode
+_decode_frame = msgspec.msgpack.Decoder(
+    tuple[str, Annotated[list[Change], msgspec.Meta(max_length=FRAME_CHANGES_MAX)]]
+).decode
 
 
 class Stored(NamedTuple):
@@ -71,12 +81,14 @@ class Stored(NamedTuple):
     """0: it has no mark."""
     until_ms: int = 0
     size: int = 0
+    quiet_ms: int = 0
+    """The keyspace was still as in the previous mark at this time."""
 
     @classmethod
     def parse(cls, name: str) -> Stored | None:
         if not (found := _NAME.fullmatch(name)):
             return None
-        stored = cls(found["id"], *(int(found[part] or 0) for part in ("number", "from", "until", "size")))
+        stored = cls(found["series"], *(int(found[part] or 0) for part in ("number", "from", "until", "size", "quiet")))
         return stored if stored.name == name else None
 
     @property
@@ -86,7 +98,12 @@ class Stored(NamedTuple):
     @property
     def stem(self) -> str:
         times = f"-{self.taken_ms}-{self.until_ms}" if self.taken_ms else ""
-        return f"{CHANGES}/{self.series}/{self.number:09d}{times}"
+        quiet = f"-{self.quiet_ms}" if self.taken_ms and self.quiet_ms else ""
+        return f"{CHANGES}/{self.series}/{self.number:09d}{times}{quiet}"
+
+
+def first_backup_of(series: str) -> str:
+    return series.partition(".")[0]
 
 
 class Versions(msgspec.Struct, frozen=True):
@@ -123,6 +140,10 @@ class Mark(msgspec.Struct, frozen=True):
     term: int
     """As in a manifest."""
     keyspaces: dict[str, Versions]
+    existing: list[str] | None = None
+    """All keyspaces that the cluster had, whether or not they were followed or available. None: format 1."""
+    losses: dict[str, list[Loss]] = {}
+    """By keyspace: the accepted losses that were not put back."""
 
 
 class Header(msgspec.Struct, frozen=True):
@@ -144,6 +165,21 @@ def encode_frame(data: bytes) -> bytes:
     """Compress a frame, of changes or of a dump, and put its length in front."""
     frame = zstandard.compress(data, 1)
     return len(frame).to_bytes(LENGTH_BYTES, "big") + frame
+
+
+def encode_changes(keyspace: str, changes: Iterable[Change]) -> Iterator[bytes]:
+    """Yield the frames that have these changes."""
+    framed: list[Change] = []
+    size = 0
+    for change in changes:
+        framed.append(change)
+        size += len(change[1]) + len(change[3] or b"") + CHANGE_OVERHEAD_BYTES
+        if size >= FRAME_BYTES:
+            yield encode_frame(encode((keyspace, framed)))
+            framed = []
+            size = 0
+    if framed:
+        yield encode_frame(encode((keyspace, framed)))
 
 
 def encode_object(header: Header, frames: list[bytes]) -> list[bytes]:
@@ -184,9 +220,12 @@ def decode_header(chunks: Iterator[bytes], name: str, location: str) -> tuple[He
 
 
 def decode_object(
-    chunks: Iterator[bytes], name: str, location: str
+    chunks: Iterator[bytes], name: str, location: str, limits: Limits = DEFAULT_LIMITS
 ) -> tuple[Header, Iterable[tuple[str, list[Change]]]]:
-    """Check a whole object, and return its header and its frames. Both raise Damage."""
+    """Check a whole object, and return its header and its frames. Both raise Damage.
+
+    The frames also raise StorageError, before they unpack one that a cluster with these limits could not have stored.
+    """
     header, start = decode_header(chunks, name, location)
     body = io.BytesIO()
     body.write(start)
@@ -196,15 +235,22 @@ def decode_object(
     if hashlib.sha256(body.getbuffer()).hexdigest() != header.sha256:
         raise Damage(f"{location}/{name} is damaged: it does not match its checksum.")
     body.seek(0)
-    return header, _frames(body, f"{location}/{name}")
+    return header, _frames(body, f"{location}/{name}", 2 * FRAME_BYTES + max(limits.frame_bytes_max, 32 * MIB))
 
 
-def _frames(body: io.BytesIO, where: str) -> Iterator[tuple[str, list[Change]]]:
+def _frames(body: io.BytesIO, where: str, bytes_max: int) -> Iterator[tuple[str, list[Change]]]:
     while length := body.read(LENGTH_BYTES):
         frame = body.read(int.from_bytes(length, "big"))
         try:
-            if not 0 <= zstandard.frame_content_size(frame) <= FRAME_BYTES_MAX:
-                raise ValueError("a frame claims more bytes than any has")
+            size = zstandard.frame_content_size(frame)
+            if size < 0:
+                raise ValueError("a frame does not state its size")
+            if size > bytes_max:
+                raise StorageError(
+                    f"{where} has a frame of {size:,} bytes, but the limits of this cluster allow {bytes_max:,}.",
+                    hint="If the original cluster had a higher `value_bytes_max` and `frame_bytes_max`, raise them in "
+                    "this one. Otherwise the file is invalid: restore an earlier time.",
+                )
             found = _decode_frame(zstandard.decompress(frame))
         except _UNDECODABLE as error:
             raise Damage(f"{where} is invalid: {error}.") from None

@@ -25,6 +25,7 @@ from shardkv.errors import (
     UnavailableError,
     UnknownOperation,
 )
+from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.topology.documents import CONTROLLER_SETTINGS, USERS
 from shardkv.topology.view import Topology
 from shardkv.wire.frames import Call, payload_of
@@ -42,7 +43,7 @@ T = TypeVar("T")
 class Connection(Protocol):
     """The connection of an `Admin`."""
 
-    def query(self, command: str, kind: type[T], /) -> T: ...
+    def query(self, command: str, kind: type[T], /, *, field: str = "") -> T: ...
 
     def change(self, command: str, args: dict[str, Any], token: str | None, kind: type[T]) -> T: ...
 
@@ -119,6 +120,18 @@ class Cluster:
 
     def topology(self) -> Topology:
         return self.view()[0]
+
+    def limits(self) -> Limits:
+        """Return the limits on the sizes of keys, values and frames: the cluster's, if they are above the defaults."""
+        try:
+            known = self.connection.query("backup_view", Limits, field="limits")
+        except KeyError:  # 0.3.0 does not report them
+            return DEFAULT_LIMITS
+        return Limits(
+            key_bytes_max=max(known.key_bytes_max, DEFAULT_LIMITS.key_bytes_max),
+            value_bytes_max=max(known.value_bytes_max, DEFAULT_LIMITS.value_bytes_max),
+            frame_bytes_max=max(known.frame_bytes_max, DEFAULT_LIMITS.frame_bytes_max),
+        )
 
     def change(self, command: str, **args: Any) -> dict[str, Any]:
         return self.connection.change(command, args, None, dict[str, Any])

@@ -1,57 +1,118 @@
 """Where the stored changes end. A gap shows that objects are lost, but only these records show it for the last ones.
 
-Invariant: a record is written after the object that it names, and `prune` keeps that object or a later one for as long
-as it keeps the record's backup.
+    ends/all        "shardkv-ends 2 " sha256 "\\n" body      body: an `End` for each series, as JSON; sha256: its hash
+    ends/<backup>   only in format 1: a line with the name of the last object whose mark has this backup
+
+`follow` rewrites the first at each moment. That is all it stores for a keyspace without writes.
+
+Invariant: a record is written after the objects that it names, and `prune` keeps each of them or a later one for as
+long as it keeps the backup of its mark.
 """
 
 from __future__ import annotations
 
+import hashlib
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 
-from shardkv.backup.changes import ENDS, Stored
-from shardkv.backup.format import ID, Missing
+import msgspec
+
+from shardkv.backup.changes import ENDS, FORMAT, HEADER_BYTES_MAX, Stored
+from shardkv.backup.format import ID, Damage, Missing
 from shardkv.backup.objects import Objects
-from shardkv.backup.repository import Repository
-from shardkv.backup.series import StoredChanges
+from shardkv.backup.repository import Repository, unless_outage
 from shardkv.backup.times import format_time
+from shardkv.errors import UnsupportedFormat
 
-_NAME = re.compile(rf"{ENDS}/{ID}(?:\.part)?")
-
-Ends = dict[str, Stored | None]
-"""By backup: the last object whose mark builds on it. None: the record is damaged."""
-
-
-def record_end(objects: Objects, backup: str, stored: Stored) -> None:
-    objects.write(f"{ENDS}/{backup}", [f"{stored.name}\n".encode()])
+ALL_ENDS = f"{ENDS}/all"
+_FIRST_LINE = re.compile(rb"shardkv-ends ([1-9][0-9]{0,5}) ([0-9a-f]{64})\n")
+_FORMAT_1_NAME = re.compile(rf"{ENDS}/{ID}(?:\.part)?")
 
 
-def read_ends(objects: Objects) -> Ends:
-    ends: Ends = {}
+class End(msgspec.Struct, frozen=True):
+    """The last mark of a series."""
+
+    name: str
+    """Of its object."""
+    backup: str
+    """As in the mark."""
+    quiet_ms: int = 0
+    """The keyspace was still unchanged at this time."""
+
+    def __post_init__(self) -> None:
+        if Stored.parse(self.name) is None:
+            raise ValueError(f"{self.name!r} is not the name of stored changes")
+
+    @property
+    def stored(self) -> Stored:
+        stored = Stored.parse(self.name)
+        assert stored is not None
+        return stored
+
+
+def write_ends(objects: Objects, ends: Iterable[End]) -> None:
+    body = msgspec.json.encode([*ends]) + b"\n"
+    objects.write(ALL_ENDS, [f"shardkv-ends {FORMAT} {hashlib.sha256(body).hexdigest()}\n".encode() + body])
+
+
+def read_ends(objects: Objects) -> list[End]:
+    """Raises StorageError."""
+    where = f"{objects.location}/{ALL_ENDS}"
+    try:
+        data = objects.read_whole(ALL_ENDS, HEADER_BYTES_MAX)
+    except Missing:
+        return []
+    first = _FIRST_LINE.match(data)
+    if first is not None and int(first[1]) > FORMAT:
+        raise UnsupportedFormat(
+            f"{where} has format {int(first[1])}, but this version reads only up to {FORMAT}.", hint="Upgrade shardkv."
+        )
+    if first is None or hashlib.sha256(data[first.end() :]).hexdigest().encode() != first[2]:
+        raise Damage(f"{where} is damaged: it does not match its checksum.")
+    try:
+        return msgspec.json.decode(data[first.end() :], type=list[End])
+    except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
+        raise Damage(f"{where} is invalid: {error}.") from None
+
+
+def read_format_1_ends(objects: Objects, problems: list[str]) -> list[End]:
+    """Adds to `problems` which records are damaged."""
+    ends = []
     for name in sorted(objects.sizes(ENDS)):
-        if (found := _NAME.fullmatch(name)) and name.endswith(found["id"]):
-            with suppress(Missing):  # `prune` is running
-                ends[found["id"]] = Stored.parse(next(objects.read(name), b"").decode("latin-1").strip())
+        if (found := _FORMAT_1_NAME.fullmatch(name)) and name.endswith(found["id"]):
+            try:
+                with suppress(Missing):  # `prune` is running
+                    ends.append(End(next(objects.read(name), b"").decode("latin-1").strip(), found["id"]))
+            except ValueError:
+                problems.append(f"{objects.location}/{name} is damaged.")
     return ends
 
 
-def lost_ends(ends: Ends, changes: StoredChanges, repository: Repository) -> dict[str, str]:
-    """Return a message for each series that lacks its last objects, or for each backup whose record is damaged.
+def lost_ends(ends: Iterable[End], series: Mapping[str, Sequence[Stored]], repository: Repository) -> dict[str, str]:
+    """Return a message for each series that lacks its last objects.
 
     Requires: the arguments were read in this order, so that neither `follow` nor `prune` looks like a loss.
     """
     lost = {}
-    for backup, end in ends.items():
-        if backup not in repository.finished:
-            continue
-        if end is None:
-            lost[f"{ENDS}/{backup}"] = f"{changes.location}/{ENDS}/{backup} is damaged."
-        elif not any(stored.number >= end.number for stored in changes.series.get(end.series, ())[-1:]):
-            name, until = f"{changes.location}/{end.name}", format_time(end.taken_ms)
-            lost[end.series] = f"The last changes, up to {until}, are missing: {name} and perhaps earlier ones."
+    for end in ends:
+        last = end.stored
+        is_there = any(stored.number >= last.number for stored in series.get(last.series, ())[-1:])
+        if end.backup in repository.finished and not is_there:
+            name = f"{repository.location}/{end.name}"
+            until = format_time(max(last.taken_ms, end.quiet_ms))
+            lost[last.series] = f"The last changes, up to {until}, are missing: {name} and perhaps earlier ones."
     return lost
 
 
 def obsolete_ends(objects: Objects, kept: Collection[str]) -> list[str]:
-    return sorted(name for name in objects.sizes(ENDS) if (found := _NAME.fullmatch(name)) and found["id"] not in kept)
+    """Return the records that say nothing about these backups."""
+    names = objects.sizes(ENDS)
+    obsolete = [name for name in names if (found := _FORMAT_1_NAME.fullmatch(name)) and found["id"] not in kept]
+    if ALL_ENDS in names:
+        with unless_outage():
+            try:
+                read_ends(objects)
+            except Damage:
+                obsolete.append(ALL_ENDS)
+    return sorted(obsolete)

@@ -32,7 +32,7 @@ from shardkv.backup.changes import (
 from shardkv.backup.cluster import RETRIED, Cluster
 from shardkv.backup.create import create
 from shardkv.backup.cut import Cut, saved_keyspaces, take_cut
-from shardkv.backup.ends import lost_ends, read_ends, record_end
+from shardkv.backup.ends import End, lost_ends, write_ends
 from shardkv.backup.format import PART, RECORDS
 from shardkv.backup.new_location import concerns_about
 from shardkv.backup.objects import Objects
@@ -232,13 +232,16 @@ class Follower:
         identities = self._identities(topology)
         if topology.cluster is None or not identities:
             raise ShardUnavailable("There is no keyspace to follow.")
-        ends, changes = read_ends(self._objects), StoredChanges(self._objects)
+        changes = StoredChanges(self._objects)
+        self._ends = changes.ends
         self._objects.delete([stored.name + PART for stored in changes.unfinished])
         self._check_at = time.monotonic() + CHECK_INTERVAL_S
         self._series = series = _Series(topology.cluster.cluster_id, identities)
         try:
-            last = changes.continuable(repository := Repository(self._objects), series.cluster_id)
-            if last is not None and (loss := lost_ends(ends, changes, repository).get(last.series)):
+            last = changes.continuable(repository := Repository(self._objects), next(reversed(changes.series), ""))
+            if last is not None and (
+                loss := lost_ends(changes.ends.values(), changes.series, repository).get(last.series)
+            ):
                 self._cluster.on_progress(Progress("following", warning=f"{loss} Starting over with a new backup."))
                 last = None
             if last is not None and last.series != self._ended and self._fits(changes.header(last), series):
@@ -252,7 +255,9 @@ class Follower:
         return series
 
     def _fits(self, header: Header, series: _Series) -> bool:
-        return header.identities == series.identities and header.keep_ms == round(1000 * self._how.keep_s)
+        return header.cluster_id == series.cluster_id and (
+            header.identities == series.identities and header.keep_ms == round(1000 * self._how.keep_s)
+        )
 
     def _resume(self, series: _Series, cursors: dict[str, str]) -> None:
         for name, cursor in cursors.items():
@@ -281,7 +286,7 @@ class Follower:
             mark = Mark(base, series.last.number + 1, cut.term, _versions(cut, series.identities))
         self._catch_up(series, mark)
         self._store(series, mark, cut.taken_ms)
-        record_end(self._objects, base, series.last)
+        write_ends(self._objects, {**self._ends, series.last.series: End(series.last.name, base)}.values())
         self._cluster.on_progress(Progress("following", stored_ms=cut.taken_ms))
         if time.monotonic() >= self._report_at:
             with suppress(*RETRIED, StorageError):  # the mark is stored; only its reported age stays too high
@@ -291,7 +296,7 @@ class Follower:
 
     def _check_stored(self, series: _Series) -> None:
         def is_intact() -> bool:
-            last = StoredChanges(self._objects).continuable(Repository(self._objects), series.cluster_id)
+            last = StoredChanges(self._objects).continuable(Repository(self._objects), series.last.series)
             return last is not None and (last.series, last.number) == (series.last.series, series.last.number)
 
         started = time.monotonic()

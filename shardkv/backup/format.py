@@ -144,6 +144,8 @@ class Manifest(msgspec.Struct, frozen=True):
     pause_ms: float
     by_follow: bool = False
     """Whether `follow` took it to start a series."""
+    omitted: list[str] = []
+    """The keyspaces that the cluster had, but that were not chosen or not available."""
 
     @property
     def files(self) -> dict[str, SavedFile]:

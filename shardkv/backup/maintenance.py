@@ -10,7 +10,7 @@ from itertools import pairwise
 from msgspec.structs import replace
 
 from shardkv.backup.changes import Stored
-from shardkv.backup.ends import Ends, lost_ends, read_ends
+from shardkv.backup.ends import End, lost_ends, read_format_1_ends
 from shardkv.backup.format import Damage, Missing, SavedFile
 from shardkv.backup.objects import Objects, Outage
 from shardkv.backup.repository import Location, Repository, describe, open_objects, unless_outage
@@ -20,6 +20,8 @@ from shardkv.backup.transfer import Transfer, ignore
 from shardkv.errors import StorageError
 
 READERS = 4
+CHANGE_READERS = 16
+"""Objects of changes are many and small."""
 
 
 def list_backups(location: Location, *, on_progress: OnProgress | None = None) -> list[Backup]:
@@ -39,7 +41,7 @@ def list_periods(location: Location, *, on_progress: OnProgress | None = None) -
     stretches = changes.stretches(Repository(objects), problems) if changes.series else []
     for problem in problems:
         on_progress(Progress("verifying", warning=problem))
-    return [changes.period(stretch) for stretch in stretches]
+    return changes.periods(stretches)
 
 
 def _check(repository: Repository, id: str, error_of: Callable[[SavedFile], StorageError | None]) -> Backup | None:
@@ -89,17 +91,20 @@ def verify_backups(
 
 def _check_changes(location: Objects, on_progress: OnProgress, *, quick: bool) -> list[StorageError]:
     errors: list[StorageError] = []
-    ends: Ends = {}
+    ends: list[End] = []
+    damaged_ends: list[str] = []
     try:
-        ends = read_ends(location)
+        ends = read_format_1_ends(location, damaged_ends)
     except Outage:
         raise
     except StorageError as error:
         errors.append(error)
     changes = StoredChanges(location)
+    ends += changes.ends.values()
+    errors += [*map(Damage, damaged_ends), *filter(None, [changes.ends_error])]
     if changes.series or ends:
         with unless_outage():  # a new listing: `prune` records the backups that it deletes before it deletes changes
-            errors += map(Damage, lost_ends(ends, changes, repository := Repository(location)).values())
+            errors += map(Damage, lost_ends(ends, changes.series, repository := Repository(location)).values())
             errors += map(Damage, changes.lost_starts(repository))
     transfer, objects = Transfer("verifying", on_progress), list(changes.sizes)
 
@@ -118,7 +123,7 @@ def _check_changes(location: Objects, on_progress: OnProgress, *, quick: bool) -
         errors += [Damage(f"{changes.location}/{each.name} is damaged.") for each in sorted(changes.damaged)]
     elif objects:
         transfer.expect(sum(changes.sizes.values()))
-        transfer.run([partial(read, objects[first::READERS]) for first in range(READERS)])
+        transfer.run([partial(read, objects[first::CHANGE_READERS]) for first in range(CHANGE_READERS)])
     for before, after in (pair for series in changes.series.values() for pair in pairwise(series)):
         if after.number > before.number + 1:
             errors.append(Damage(f"Changes are missing between {changes.location}/{before.name} and the next ones."))

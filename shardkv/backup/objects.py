@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from pathlib import Path
 from typing import Protocol
 
-from shardkv.backup.format import BACKUPS, LOCK, MANIFEST, PART, RECORDS, TABLES, Missing, name_in
+from shardkv.backup.format import BACKUPS, LOCK, MANIFEST, PART, RECORDS, TABLES, Damage, Missing, name_in
 from shardkv.data_directory import PRIVATE, check_directory, make_directory, open_private, sync_directory
 from shardkv.errors import DiskFull, StorageError, StoreLocked
 from shardkv.git_ignore import IGNORE_FILE, IGNORE_TEXT, holds_only
@@ -45,6 +45,9 @@ class Objects(Protocol):
 
     def read(self, name: str) -> Iterator[bytes]:
         """Raises Missing if there is no such object."""
+
+    def read_whole(self, name: str, bytes_max: int) -> bytes:
+        """Read a small object with one request, so that it may be replaced at any time. Raises Missing, Damage."""
 
     def write(self, name: str, chunks: Iterable[bytes]) -> None:
         """Create or replace an object, durably. If `chunks` raises an error, nothing changes."""
@@ -109,6 +112,14 @@ class Directory:
                         yield chunk
             except FileNotFoundError:
                 raise Missing(f"{path} is missing.") from None
+
+    def read_whole(self, name: str, bytes_max: int) -> bytes:
+        data = b""
+        for chunk in self.read(name):
+            data += chunk
+            if len(data) > bytes_max:
+                raise Damage(f"{self.location}/{name} is damaged: it has more than {bytes_max:,} bytes.")
+        return data
 
     def write(self, name: str, chunks: Iterable[bytes]) -> None:
         path, part = self._root / name, self._root / f"{name}{PART}"

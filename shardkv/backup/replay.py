@@ -10,25 +10,29 @@ import struct
 import tempfile
 import threading
 from bisect import bisect_right
-from collections.abc import Collection, Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import msgspec
 import zstandard
 from msgspec.structs import replace
 
-from shardkv.backup.changes import LENGTH_BYTES, Change, Versions, encode_frame
-from shardkv.backup.format import Damage, Manifest, SavedKeyspace, SavedShard
+from shardkv.backup.background import read_ahead
+from shardkv.backup.changes import LENGTH_BYTES, Change, Stored, Versions, encode_frame
+from shardkv.backup.format import Damage, Manifest, SavedKeyspace, SavedShard, number_of
 from shardkv.backup.results import OnProgress, Progress
 from shardkv.backup.series import Moment, StoredChanges
 from shardkv.errors import StorageError
-from shardkv.limits import KIB, MIB
+from shardkv.limits import DEFAULT_LIMITS, KIB, MIB, Limits
 from shardkv.topology.tokens import TOKEN_OF
 from shardkv.wire.frames import encode
 
 SLICE_BYTES = 256 * KIB
 BUFFERED_BYTES_MAX = 16 * MIB
+READ_AHEAD_BYTES = 32 * MIB
 ROW_OVERHEAD_BYTES = 128
 PUT, DELETE, PUT_EXPIRING = 1, 2, 4
 """The kinds of rows in a dump."""
@@ -112,20 +116,29 @@ class ReplayedShard(SavedShard, frozen=True):
 
 
 class Replay:
-    """`manifest` describes the moment. Its shards have their later rows once `load` has returned."""
+    """`manifest` describes the moments, which are of one cluster. Its shards have their later rows after `load`."""
 
-    def __init__(self, changes: StoredChanges, moment: Moment, spool: Spool) -> None:
+    def __init__(self, changes: StoredChanges, moments: Moment | Mapping[str, Moment], spool: Spool) -> None:
         self._changes = changes
-        self._moment = moment
+        self._moments = dict.fromkeys(moments.mark.keyspaces, moments) if isinstance(moments, Moment) else moments
         self._rows: dict[str, list[LaterRows]] = {}
-        backup, mark = moment.manifest, moment.mark
         keyspaces = [
-            self._replayed(each, mark.keyspaces[each.name], spool)
-            for each in backup.keyspaces
-            if each.name in mark.keyspaces
+            self._replayed(saved, moment.mark.keyspaces[name], spool)
+            for name, moment in sorted(self._moments.items())
+            for saved in moment.manifest.keyspaces
+            if saved.name == name
         ]
+        chosen = self._moments.values()
+        backups = {moment.manifest.id: moment.manifest for moment in chosen}
+        self.backups = sorted(backups, key=number_of)
+        """The ids of those that it builds on."""
+        changed_ms = max(moment.objects[-1].taken_ms for moment in chosen)
         self.manifest: Manifest = replace(
-            backup, taken_ms=moment.taken_ms, term=max(backup.term, mark.term), keyspaces=keyspaces
+            backups[self.backups[-1]],
+            taken_ms=min((each.taken_ms for each in chosen if each.taken_ms >= changed_ms), default=changed_ms),
+            term=max(max(moment.manifest.term, moment.mark.term) for moment in chosen),
+            keyspaces=keyspaces,
+            omitted=[],
         )
 
     def _replayed(self, saved: SavedKeyspace, marked: Versions, spool: Spool) -> SavedKeyspace:
@@ -137,28 +150,48 @@ class Replay:
         ]
         return replace(saved, shards=shards)
 
-    def load(self, keyspaces: Collection[str], prefix: bytes, on_progress: OnProgress) -> None:
-        """Read the changes of these keyspaces, as far as their keys have this prefix. Raises StorageError."""
+    def load(
+        self, keyspaces: Collection[str], prefix: bytes, on_progress: OnProgress, limits: Limits = DEFAULT_LIMITS
+    ) -> None:
+        """Read the changes of these keyspaces, as far as their keys have this prefix. Raises StorageError.
+
+        `limits`: of the cluster that gets the rows.
+        """
         saved = {each.name: each for each in self.manifest.keyspaces if each.name in keyspaces}
-        objects, sizes = self._moment.objects, self._changes.sizes
+        runs = defaultdict[tuple[Stored, ...], list[str]](list)  # in format 1, keyspaces share their objects
+        for name in saved:
+            runs[tuple(self._moments[name].objects)].append(name)
+        sizes = self._changes.sizes
         all_rows = [rows for name in saved for rows in self._rows[name]]
-        done, total, previous = 0, sum(map(sizes.__getitem__, objects)), None
-        for stored in objects:
+        done = 0
+        total = sum(sizes[stored] for objects in runs for stored in objects)
+        for objects, names in runs.items():
             on_progress(Progress("replaying", done, total))
-            header, frames = self._changes.read(stored)
+            for stored, frames in self._read(objects, limits):
+                for name, changes in frames:
+                    if name in names:
+                        self._add(saved[name], changes, prefix)
+                    if sum(rows.buffered_bytes for rows in all_rows) > BUFFERED_BYTES_MAX:
+                        _flush(all_rows)
+                done += sizes[stored]
+                on_progress(Progress("replaying", done, total))
+        _flush(all_rows)
+
+    def _read(
+        self, objects: Sequence[Stored], limits: Limits
+    ) -> Iterator[tuple[Stored, Iterable[tuple[str, list[Change]]]]]:
+        read = partial(self._changes.read, limits=limits)
+        contents = read_ahead(read, objects, lambda stored: self._changes.sizes[stored] / READ_AHEAD_BYTES)
+        previous = None
+        for stored, (header, frames) in zip(objects, contents, strict=True):
             if previous not in (None, header.previous):
                 raise Damage(f"{stored.name} does not continue {previous}, but {header.previous!r}.")
-            for name, changes in frames:
-                if name in saved:
-                    self._add(saved[name], changes, prefix)
-                if sum(rows.buffered_bytes for rows in all_rows) > BUFFERED_BYTES_MAX:
-                    _flush(all_rows)
-            done, previous = done + sizes[stored], stored.name
-        _flush(all_rows)
+            yield stored, frames
+            previous = stored.name
 
     def _add(self, saved: SavedKeyspace, changes: list[Change], prefix: bytes) -> None:
         marked, all_rows, token_of = (
-            self._moment.mark.keyspaces[saved.name],
+            self._moments[saved.name].mark.keyspaces[saved.name],
             self._rows[saved.name],
             TOKEN_OF[saved.partition],
         )

@@ -219,4 +219,5 @@ def describe(manifest: Manifest, problems: list[str]) -> Backup:
         manifest.copied_bytes,
         manifest.pause_ms,
         problems,
+        omitted=manifest.omitted,
     )

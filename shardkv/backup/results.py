@@ -29,6 +29,8 @@ class Backup(msgspec.Struct, frozen=True):
     problems: list[str] = []
     warnings: list[str] = []
     """From the run that created it; empty in a listing."""
+    omitted: list[str] = []
+    """The keyspaces that it lacks: they were not chosen, or were unavailable when `follow` took it."""
 
 
 class Period(msgspec.Struct, frozen=True):
@@ -40,6 +42,7 @@ class Period(msgspec.Struct, frozen=True):
     cluster_id: str
     keyspaces: list[str]
     moments: int
+    """The number of moments with an object of their own. One in which nothing has changed needs none."""
     bytes: int
     """Size of its changes."""
 
@@ -61,6 +64,8 @@ class Pruned(msgspec.Struct, frozen=True):
     """The backups in `kept` that remain only because a restore or verify is reading them."""
     changes_bytes: int = 0
     """The part of `freed_bytes` that was changes before the oldest backup."""
+    uncounted: list[str] = []
+    """The backups in `kept` that do not count towards `keep`: `follow` took them, or they lack keyspaces."""
 
 
 class Differences(msgspec.Struct, frozen=True):
@@ -127,7 +132,7 @@ class Progress(msgspec.Struct, frozen=True):
     warning: str = ""
     """Something that the operator should check. A report with a notice or warning has no counts."""
     stored_ms: int = 0
-    """While `following`: the moment that has just been stored."""
+    """While `following`: the moment that has just been stored, of all keyspaces."""
 
 
 OnProgress = Callable[[Progress], object]

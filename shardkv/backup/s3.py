@@ -14,7 +14,7 @@ import obstore
 from obstore.store import S3Store
 
 from shardkv.backup.changes import FOLLOW_LOCK
-from shardkv.backup.format import LOCK, READER_NAME, READERS
+from shardkv.backup.format import LOCK, READER_NAME, READERS, Damage
 from shardkv.backup.objects import CHUNK_BYTES, Outage, UploadCut
 from shardkv.backup.results import OnProgress, Progress
 from shardkv.backup.s3_lease import Lease, read_lease, server_time
@@ -61,6 +61,16 @@ class Bucket:
             data = memoryview(self._requests.retrying("read", name, get))
             for offset in range(0, len(data), CHUNK_BYTES):
                 yield bytes(data[offset : offset + CHUNK_BYTES])
+
+    def read_whole(self, name: str, bytes_max: int) -> bytes:
+        def get() -> bytes | None:
+            found = self._store.get(name)
+            return bytes(found.bytes()) if found.meta["size"] <= bytes_max else None
+
+        data = self._requests.retrying("read", name, get)
+        if data is None:
+            raise Damage(f"{self.location}/{name} is damaged: it has more than {bytes_max:,} bytes.")
+        return data
 
     def write(self, name: str, chunks: Iterable[bytes]) -> None:
         start, rest = bytearray(), iter(chunks)

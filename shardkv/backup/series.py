@@ -5,19 +5,36 @@ Invariant: versions decide which objects a backup needs, never clocks. Times onl
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import groupby
 
-from shardkv.backup.changes import CHANGES, Change, Header, Mark, Stored, Versions, decode_header, decode_object
+from shardkv.backup.background import read_ahead
+from shardkv.backup.changes import (
+    CHANGES,
+    Change,
+    Header,
+    Identity,
+    Mark,
+    Stored,
+    Versions,
+    decode_header,
+    decode_object,
+    first_backup_of,
+)
+from shardkv.backup.ends import End, read_ends
 from shardkv.backup.format import DAMAGED, PART, Damage, Manifest, Missing, number_of
 from shardkv.backup.objects import Objects, Outage
 from shardkv.backup.repository import Repository
 from shardkv.backup.results import Period
 from shardkv.errors import StorageError, UnsupportedFormat
+from shardkv.limits import DEFAULT_LIMITS, MIB, Limits
+
+SMALL_OBJECT_BYTES = 8 * MIB
+"""An object up to this size is read with one request."""
 
 
 @dataclass(frozen=True)
@@ -27,10 +44,8 @@ class Moment:
     manifest: Manifest
     objects: Sequence[Stored]
     mark: Mark
-
-    @property
-    def taken_ms(self) -> int:
-        return self.objects[-1].taken_ms
+    taken_ms: int
+    """The time of the mark, or a later one at which its keyspaces were still unchanged."""
 
 
 @dataclass(frozen=True)
@@ -40,9 +55,32 @@ class Stretch:
     header: Header
     marks: list[Stored]
     run: list[Stored]
+    to_ms: int
+    """The last time that can be restored."""
+
+    @property
+    def cluster_id(self) -> str:
+        return self.header.cluster_id
+
+    @property
+    def keyspaces(self) -> list[str]:
+        return sorted(self.header.cursors)
+
+    @property
+    def identities(self) -> dict[str, Identity]:
+        return self.header.identities
+
+    @property
+    def from_ms(self) -> int:
+        return self.marks[0].taken_ms
+
+    @property
+    def until_ms(self) -> int:
+        """A `follow` that is running stores the next moment by this time."""
+        return _deadline_ms(self.marks[-1], self.to_ms)
 
     def has(self, at_ms: int) -> bool:
-        return self.marks[0].taken_ms <= at_ms <= self.marks[-1].taken_ms
+        return self.from_ms <= at_ms <= self.to_ms
 
 
 class StoredChanges:
@@ -51,6 +89,15 @@ class StoredChanges:
     def __init__(self, objects: Objects) -> None:
         self._objects = objects
         self.location = objects.location
+        self.ends: dict[str, End] = {}
+        """By series. They are read first, so the listing has the objects that they name."""
+        self.ends_error: StorageError | None = None
+        try:
+            self.ends = {end.stored.series: end for end in read_ends(objects)}
+        except Outage:
+            raise
+        except StorageError as error:
+            self.ends_error = error
         self.sizes: dict[Stored, int] = {}
         self.damaged: set[Stored] = set()
         self.unfinished: set[Stored] = set()
@@ -76,10 +123,15 @@ class StoredChanges:
 
     # Reading
 
+    def _chunks(self, stored: Stored) -> Iterator[bytes]:
+        if self.sizes[stored] <= SMALL_OBJECT_BYTES:
+            return iter([self._objects.read_whole(stored.name, SMALL_OBJECT_BYTES)])
+        return self._objects.read(stored.name)
+
     def header(self, stored: Stored) -> Header:
         if stored not in self._headers:
             try:
-                self._headers[stored] = decode_header(self._objects.read(stored.name), stored.name, self.location)[0]
+                self._headers[stored] = decode_header(self._chunks(stored), stored.name, self.location)[0]
             except Damage as error:
                 self._unusable[stored] = error
                 raise
@@ -90,10 +142,12 @@ class StoredChanges:
         assert mark is not None
         return mark
 
-    def read(self, stored: Stored) -> tuple[Header, Iterable[tuple[str, list[Change]]]]:
+    def read(
+        self, stored: Stored, limits: Limits = DEFAULT_LIMITS
+    ) -> tuple[Header, Iterable[tuple[str, list[Change]]]]:
         """Check and return a whole object. Damage leaves a mark beside it, and a success removes that."""
         try:
-            found = decode_object(self._objects.read(stored.name), stored.name, self.location)
+            found = decode_object(self._chunks(stored), stored.name, self.location, limits)
         except Missing:
             raise
         except Damage:
@@ -124,6 +178,8 @@ class StoredChanges:
                     twins.sort(key=lambda twin: twin.name != self.header(runs[-1][-1]).previous)
                 runs[-1].append(twins[0])
             else:
+                if len(twins) > 1 and series in self.ends:
+                    twins.sort(key=lambda twin: twin != self.ends[series].stored)
                 runs.append([twins[0]])
         return [run[::-1] for run in reversed(runs)]
 
@@ -146,31 +202,34 @@ class StoredChanges:
         header = self.header(run[-1])
         return bases_of(repository, run[-1].series, header.cluster_id, header.cursors)
 
-    def continuable(self, repository: Repository, cluster_id: str) -> Stored | None:
-        """Return the last object of a cluster's newest series, if a mark after it could be restored."""
-        for series in reversed(self.series):
-            if (header := self.any_header(series)) is not None and header.cluster_id == cluster_id:
-                with suppress(Damage, UnsupportedFormat):
-                    for run in self.runs(series)[-1:]:
-                        self.read(run[-1])
-                        is_last = run[-1].number == self.series[series][-1].number
-                        if is_last and any(self._first_needed(each, run) for each in self._bases(repository, run)):
-                            return run[-1]
-                return None
+    def continuable(self, repository: Repository, series: str) -> Stored | None:
+        """Return the last object of a series, if a mark after it could be restored."""
+        with suppress(Damage, UnsupportedFormat):
+            for run in self.runs(series)[-1:] if series in self.series else ():
+                self.read(run[-1])
+                is_last = run[-1].number == self.series[series][-1].number
+                if is_last and any(self._first_needed(each, run) for each in self._bases(repository, run)):
+                    return run[-1]
         return None
 
     def stretches(self, repository: Repository, problems: list[str]) -> list[Stretch]:
-        """Return the times that can be restored. Adds to `problems` why others cannot."""
-        found: list[Stretch] = []
-        problems += [f"{self.location}/{stored.name} is damaged." for stored in sorted(self.damaged)]
-        for series in self.series:
+        """Return the times that can be restored, oldest series first. Adds to `problems` why others cannot."""
+
+        def of_series(series: str) -> list[Stretch]:
+            found: list[Stretch] = []
             try:
                 found += self._stretches_of(repository, series, problems)
             except Outage:
                 raise
             except StorageError as error:
                 problems.append(error.message)
-        return found
+            return found
+
+        problems += [self.ends_error.message] if self.ends_error is not None else []
+        problems += [f"{self.location}/{stored.name} is damaged." for stored in sorted(self.damaged)]
+        if self.series:
+            repository.readable_manifests()  # once, instead of in each thread
+        return [stretch for found in read_ahead(of_series, self.series) for stretch in found]
 
     def _stretches_of(self, repository: Repository, series: str, problems: list[str]) -> Iterator[Stretch]:
         """A header that turns out to be unusable splits its run, as if it were known to be damaged."""
@@ -179,7 +238,9 @@ class StoredChanges:
             run = runs.pop()
             try:
                 marks = self._restorable(repository, run)
-                yield from [Stretch(self.header(some[0]), some, run) for some in _without_gaps(marks)]
+                yield from [
+                    Stretch(self.header(some[0]), some, run, to_ms) for some, to_ms in self._without_gaps(marks)
+                ]
             except Damage as error:
                 at = next(at for at, stored in enumerate(run) if self._unusable.get(stored) is error)
                 if isinstance(error, Missing):  # `prune` is running, and has deleted the earlier ones too
@@ -187,6 +248,21 @@ class StoredChanges:
                 else:
                     problems.append(error.message)
                     runs += [run[at + 1 :], run[:at]]
+
+    def _without_gaps(self, marks: list[Stored]) -> Iterator[tuple[list[Stored], int]]:
+        """Split the last marks of a run where one came late. Also yield the last time of each part."""
+        start = 0
+        for index, stored in enumerate(marks, 1):
+            following = marks[index] if index < len(marks) else None
+            last_ms = max(stored.taken_ms, self.quiet_ms(stored) if following is None else following.quiet_ms)
+            if following is None or not last_ms <= following.taken_ms <= _deadline_ms(stored, last_ms):
+                yield marks[start:index], last_ms
+                start = index
+
+    def quiet_ms(self, last: Stored) -> int:
+        """Return until when nothing has changed since the last mark of a series; 0: unknown."""
+        end = self.ends.get(last.series)
+        return end.quiet_ms if end is not None and end.stored == last else 0
 
     def lost_starts(self, repository: Repository) -> Iterator[str]:
         """Yield a message for each series that lacks the first changes after the oldest backup that it builds on."""
@@ -211,26 +287,56 @@ class StoredChanges:
         number = number_of(manifest.id)
         return marks[bisect_left(marks, number, key=lambda stored: number_of(self._mark(stored).backup)) :]
 
-    def period(self, stretch: Stretch) -> Period:
-        first, last = stretch.marks[0], stretch.marks[-1]
-        start = self._mark(first).first
-        size = sum(self.sizes[stored] for stored in stretch.run if start <= stored.number <= last.number)
-        header = stretch.header
-        return Period(
-            first.taken_ms, last.taken_ms, header.cluster_id, sorted(header.cursors), len(stretch.marks), size
-        )
+    def mark_of(self, stretch: Stretch, index: int) -> tuple[Mark, int]:
+        """Return one of the `stretch.marks`, and the last time at which it was the state of its keyspaces."""
+        stored = stretch.marks[index]
+        is_last = stored == stretch.marks[-1]
+        quiet_ms = stretch.to_ms if is_last else stretch.marks[index + 1].quiet_ms
+        return self._mark(stored), max(stored.taken_ms, quiet_ms)
+
+    def periods(self, stretches: Iterable[Stretch]) -> list[Period]:
+        """Describe stretches, oldest first. The keyspaces that have the same times share a period."""
+        by_times = defaultdict[tuple[int, int, str], list[Stretch]](list)
+        for stretch in stretches:
+            by_times[stretch.from_ms, stretch.to_ms, stretch.cluster_id].append(stretch)
+        return [
+            Period(
+                *times,
+                keyspaces=sorted({name for stretch in same for name in stretch.keyspaces}),
+                moments=len({stored.taken_ms for stretch in same for stored in stretch.marks}),
+                bytes=sum(map(self._size, same)),
+            )
+            for times, same in sorted(by_times.items())
+        ]
+
+    def _size(self, stretch: Stretch) -> int:
+        start = self._mark(stretch.marks[0]).first
+        return sum(self.sizes[stored] for stored in stretch.run if start <= stored.number <= stretch.marks[-1].number)
 
     def moment(self, repository: Repository, stretch: Stretch, at_ms: int, id: str | None = None) -> Moment | None:
-        """Return the last mark up to a time, on top of backup `id` or the newest possible one. None: there is none."""
-        last = [stored for stored in stretch.marks if stored.taken_ms <= at_ms][-1]
-        mark, run = self._mark(last), [stored for stored in stretch.run if stored.number <= last.number]
+        """Return the last mark up to a time, on top of backup `id` or the newest possible one. None: there is none.
+
+        Requires: the stretch has started by then.
+        """
+        count = bisect_right(stretch.marks, at_ms, key=lambda stored: stored.taken_ms)
+        last = stretch.marks[:count][-1]
+        mark, last_ms = self.mark_of(stretch, count - 1)
+        run = stretch.run[: last.number - stretch.run[0].number + 1]
         for manifest in reversed([*self._bases(repository, run)]):
             is_earlier = manifest.id == mark.backup or (
                 number_of(manifest.id) < number_of(mark.backup) and _includes(mark, manifest)  # numbers can be reused
             )
             if is_earlier and id in (None, manifest.id) and (first := self._first_needed(manifest, run)) is not None:
-                return Moment(manifest, run[first - run[0].number :], mark)
+                return Moment(manifest, run[first - run[0].number :], mark, min(at_ms, last_ms))
         return None
+
+    def moments_at(
+        self, repository: Repository, stretches: Iterable[Stretch], at_ms: int, id: str | None = None
+    ) -> dict[str, Moment]:
+        """Return the moment of each keyspace that has this time. Requires: the stretches are of one cluster."""
+        fitting = [stretch for stretch in stretches if stretch.has(at_ms)]
+        moments = read_ahead(lambda stretch: self.moment(repository, stretch, at_ms, id), fitting)
+        return {name: moment for moment in moments if moment is not None for name in moment.mark.keyspaces}
 
     # What can be deleted
 
@@ -240,16 +346,19 @@ class StoredChanges:
         `removed_clusters`: those that lose a backup now.
         """
         headers = {series: header for series in self.series if (header := self.any_header(series)) is not None}
-        newest = {header.cluster_id: series for series, header in headers.items()}
+        newest = {(header.cluster_id, name): series for series, header in headers.items() for name in header.cursors}
         sizes: dict[str, int] = {}
         for series, header in headers.items():
             own = [manifest for manifest in kept if manifest.cluster_id == header.cluster_id]
+            oldest = next((manifest for manifest in own if _has_all(manifest, header.cursors)), None)
             first: float = 0
-            if not own:
-                first = float("inf") if header.cluster_id in removed_clusters else 0
-            elif number_of(own[0].id) > number_of(series):
+            if oldest is None:
+                is_superseded = any(number_of(manifest.id) > number_of(series) for manifest in own)
+                first = float("inf") if is_superseded or header.cluster_id in removed_clusters else 0
+            elif number_of(oldest.id) > number_of(series):
+                has_ended = any(newest[header.cluster_id, name] != series for name in header.cursors)
                 with suppress(Damage, UnsupportedFormat):
-                    first = self._first_kept(series, own[0], has_ended=newest[header.cluster_id] != series)
+                    first = self._first_kept(series, oldest, has_ended=has_ended)
             for stored in [each for each in self.series[series] if each.number < first]:
                 sizes |= {stored.name + DAMAGED: 0} if stored in self.damaged else {}
                 sizes[stored.name] = self.sizes[stored]
@@ -267,10 +376,15 @@ class StoredChanges:
 def bases_of(repository: Repository, series: str, cluster_id: str, keyspaces: Collection[str]) -> Iterator[Manifest]:
     """Yield the usable backups that were taken after the watches of a series had started, oldest first."""
     for id, manifest in repository.readable_manifests().items():
-        is_later = manifest.cluster_id == cluster_id and (id == series or number_of(id) > number_of(series))
-        has_all = {each.name for each in manifest.keyspaces} >= {*keyspaces}
-        if is_later and has_all and not any(map(repository.known_error, manifest.files.values())):
+        is_later = manifest.cluster_id == cluster_id and (
+            id == first_backup_of(series) or number_of(id) > number_of(series)
+        )
+        if is_later and _has_all(manifest, keyspaces) and not any(map(repository.known_error, manifest.files.values())):
             yield manifest
+
+
+def _has_all(manifest: Manifest, keyspaces: Iterable[str]) -> bool:
+    return {each.name for each in manifest.keyspaces}.issuperset(keyspaces)
 
 
 def _includes(mark: Mark, manifest: Manifest) -> bool:
@@ -278,9 +392,6 @@ def _includes(mark: Mark, manifest: Manifest) -> bool:
     return all(mark.keyspaces[keyspace.name].includes(Versions.of_backup(keyspace)) for keyspace in saved)
 
 
-def _without_gaps(marks: list[Stored]) -> Iterator[list[Stored]]:
-    start = 0
-    for index in range(1, len(marks) + 1):
-        if index == len(marks) or not marks[index - 1].taken_ms <= marks[index].taken_ms <= marks[index - 1].until_ms:
-            yield marks[start:index]
-            start = index
+def _deadline_ms(stored: Stored, last_ms: int) -> int:
+    """Return until when a mark stands, if its keyspaces were last seen unchanged at this time."""
+    return last_ms + stored.until_ms - stored.taken_ms

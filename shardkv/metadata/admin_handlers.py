@@ -235,7 +235,7 @@ class AdminHandlers:
 
     async def _backup_view(self, arguments: dict[str, Any]) -> dict[str, Any]:
         await self._service.catch_up()
-        return backup_view(self._view)
+        return backup_view(self._view) | {"limits": self._service.limits}
 
     async def _jobs(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """Return all jobs, oldest first, or only the job `id`. Raises InvalidArgument if it does not exist."""

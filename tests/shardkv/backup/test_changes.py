@@ -138,14 +138,14 @@ def test_any_object_is_decoded_or_refused(location):
         mutated[rng.randrange(len(body))] = rng.randrange(256)
         try:
             list(decode_object(iter(encode_object(header, [bytes(mutated)])), stored.name, "")[1])
-        except Damage:
+        except StorageError:
             refused += 1
         with suppress(StorageError):
             decode_object(iter([b"".join(encode_object(header, []))[: rng.randrange(500)]]), stored.name, "")
             pytest.fail("A shortened header was accepted.")
     assert refused > 50
-    with pytest.raises(UnsupportedFormat, match="format 2"):
-        decode_object(iter([b"shardkv-changes 2 " + b"0" * 64 + b"\n{}\n"]), stored.name, "")
+    with pytest.raises(UnsupportedFormat, match="format 3"):
+        decode_object(iter([b"shardkv-changes 3 " + b"0" * 64 + b"\n{}\n"]), stored.name, "")
     with pytest.raises(Damage, match="was written as"):
         decode_object(iter(encode_object(header, [])), stored._replace(number=9).name, "")
 

@@ -126,7 +126,7 @@ def _put_back_despite(s, harm, on_progress=None):
     s.admin.create_backup(FOLLOWED)
     s.db.put(keys[0], b"2")
 
-    def client(name, real=s.admin._client):
+    def client(name, real=s.admin._backup_client):
         if name.startswith("restore-") and not harmed:
             harmed.append(name)
             with real(name) as db:
@@ -137,7 +137,7 @@ def _put_back_despite(s, harm, on_progress=None):
     def restore():
         s.admin.restore_backup(FOLLOWED, prefix=s.a, on_progress=on_progress)
 
-    s.admin._client = client
+    s.admin._backup_client = client
     error = attempt(restore)
     assert harmed
     s.expect_values(dict.fromkeys(keys[1:], b"1"), "A live key has suffered")
