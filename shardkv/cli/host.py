@@ -43,7 +43,8 @@ def host() -> None:
     metavar="[OLD]",
     is_flag=False,
     flag_value=_OWN_ADDRESS,
-    help="Take the place of the lost machine OLD. Without OLD: of the one that had this address.",
+    help="Take the place of the lost machine OLD. Without OLD: of the one that had this address. If OLD is this "
+    "machine's former address, it keeps its data.",
 )
 @click.option("--shards", type=click.IntRange(1, SHARDS_MAX), help="Shards of a new cluster.  [default: 32]")
 @click.option("--dry-run", is_flag=True, help="Only check the machine, and list the changes.")

@@ -46,6 +46,14 @@ def bind_address(host: Host) -> str:
     return "0.0.0.0"
 
 
+def is_own_address(address: str) -> bool:
+    return any(_bind_error(ip, 0) is None for ip in _resolve(address))
+
+
+def move_command(old: str, new: str) -> str:
+    return f"shardkv host up {new} --join cluster.join --replace {old}"
+
+
 def etcd_version() -> tuple[int, ...]:
     """Return the major and minor version of the installed etcd; empty if it reports none."""
     found = re.search(r"etcd Version: (\d+)\.(\d+)", output_of("etcd", "--version"))
@@ -79,8 +87,9 @@ def _network_problems(host: Host) -> Iterator[str]:
     unknown = [address for address in dict.fromkeys((host.address, *host.founders)) if not _resolve(address)]
     for address in unknown:
         yield f"The name {address} cannot be resolved. Add it to DNS or to /etc/hosts."
-    if host.address not in unknown and all(_bind_error(ip, 0) for ip in _resolve(host.address)):
-        yield f"{host.address} is not an address of this machine. `ip address` lists them."
+    if host.address not in unknown and not is_own_address(host.address):
+        change = f" If it has changed, run `{move_command(host.address, 'NEW')}`." if os.path.exists(HOST_FILE) else ""
+        yield f"{host.address} is not an address of this machine. `ip address` lists them.{change}"
     bind = bind_address(host)
     for role in host.roles:
         for port in PORTS[role]:

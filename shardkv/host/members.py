@@ -1,4 +1,4 @@
-"""Lists and replaces the members of etcd.
+"""Lists, moves and replaces the members of etcd.
 
 The list comes from the peer port, where etcd's own members fetch it. Unlike the client port, that port also answers
 before a majority has started.
@@ -111,6 +111,21 @@ class Members:
             time.sleep(RETRY_S)
         raise UnavailableError(
             f"etcd did not accept the new member: {problem}.",
+            hint="Make sure that all other machines with etcd run, and repeat this command.",
+        )
+
+    def move(self, founders: Sequence[str], id: int, address: str) -> None:
+        """Give a member a new address. It keeps its data and its vote. Raises UnavailableError."""
+        change, problem = {"ID": str(id), "peerURLs": [url_of(address, ETCD_PEER_PORT)]}, "it does not answer"
+        for founder in founders:
+            try:
+                self._request(founder, ETCD_PORT, "/v3/cluster/member/update", change)
+            except _FAILURES as error:
+                problem = str(error)
+            else:
+                return
+        raise UnavailableError(
+            f"etcd did not accept the new address: {problem}.",
             hint="Make sure that all other machines with etcd run, and repeat this command.",
         )
 

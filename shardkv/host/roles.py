@@ -1,4 +1,4 @@
-"""Decides what a machine becomes: a founder, a further machine, or the replacement of a lost one. No I/O.
+"""Decides what a machine becomes: a founder, a further machine, a replacement, or itself at a new address. No I/O.
 
 Invariants: an etcd member that has lost its data never starts under its old id, since it could vote twice. A machine
 that still answers is never replaced.
@@ -25,6 +25,8 @@ class Role:
     host: Host
     adds_member: bool = False
     removed_member: int | None = None
+    moved_member: int | None = None
+    """The member of etcd that keeps its data, and gets the machine's new address."""
 
 
 def choose_role(
@@ -39,10 +41,7 @@ def choose_role(
         return Role(_repeated(host, survey, replaces))
     if not survey.members:
         if host.member is None or host.node or replaces:
-            raise UnavailableError(
-                f"etcd answers on none of {', '.join(host.founders)} (port {ETCD_PEER_PORT}).",
-                hint="Set up or start these machines first, and check the firewall.",
-            )
+            raise _no_etcd(host)
         return Role(replace(host, node=host.name_of("node")))
     own = next((member for member in survey.members if member.address == host.address), None)
     if replaces:
@@ -60,14 +59,42 @@ def choose_role(
     return Role(replace(host, node=node.name if node else ""))
 
 
+def moved_role(
+    host: Host, address: str, survey: Survey, nodes: Callable[[], list[Node]], directories: set[str], *, has_both: bool
+) -> Role:
+    """Return the role of a machine that keeps its data under a new address. Raises InvalidArgument, UnavailableError.
+
+    `host`: its record, with the old address. `has_both`: whether the old address still leads to this machine.
+    """
+    old = host.address
+    if not {host.node, *(["etcd"] if host.member else [])} <= directories:
+        raise InvalidArgument(
+            f"This machine was set up as {old}, but its data is missing in /var/lib/shardkv.",
+            hint="Mount its disk. If the data is lost, uninstall it as in docs/several-machines.md, and repeat this.",
+        )
+    if not survey.members:
+        raise _no_etcd(host)
+    known = [node for node in nodes() if node.wish != "removed"]
+    node = next((each for each in known if each.name == host.node), None)
+    member = next((each for each in survey.members if each.name == host.member), None)
+    places = {_address_of(node) if node else None, *([member.address if member else None] if host.member else [])}
+    if node is None or not places <= {old, address}:  # an interrupted run may have moved the member
+        raise _was_replaced(old)
+    if not has_both and (old in survey.clocks or (node.state == "serving" and _address_of(node) == old)):
+        raise _still_answers(old)  # this machine is a copy of it
+    founders = {at: name for at, name in _founders(host, survey).items() if name != host.member}
+    if address in founders or _node_at([each for each in known if each is not node], address):
+        raise InvalidArgument(f"{address} belongs to another machine of the cluster.", hint="Move that one first.")
+    if host.member:
+        founders[address] = host.member
+    return Role(replace(host, address=address, founders=_by_name(founders)), moved_member=member.id if member else None)
+
+
 def _repeated(host: Host, survey: Survey, replaces: str | None) -> Host:
     """Return the record of a machine that is set up, with today's founders."""
     current = replace(host, founders=_founders(host, survey))
     if current.member != host.member:
-        raise InvalidArgument(
-            f"{host.address} was replaced by another machine.",
-            hint="To add it again, first remove its units and files; see docs/several-machines.md.",
-        )
+        raise _was_replaced(host.address)
     if replaces != host.address and replaces in current.founders:
         raise InvalidArgument(
             f"This machine already runs {host.node}, so it cannot replace {replaces}.", hint="Use an empty machine."
@@ -78,7 +105,7 @@ def _repeated(host: Host, survey: Survey, replaces: str | None) -> Host:
 def _replacement(host: Host, survey: Survey, nodes: list[Node], old: str) -> Role:
     node = _node_at(nodes, old)
     if old in survey.clocks or (old != host.address and node is not None and node.state == "serving"):
-        raise InvalidArgument(f"{old} still answers.", hint="Run `systemctl stop 'shardkv-*'` there first.")
+        raise _still_answers(old)
     member = next((member for member in survey.members if member.address == old), None)
     founders = _founders(host, survey)
     name = host.member if host.node else founders.get(old)  # an interrupted run may have removed the member
@@ -113,6 +140,24 @@ def _node_at(nodes: list[Node], address: str) -> Node | None:
 
 def _address_of(node: Node) -> str:
     return parse_address(node.address)[0] if node.address else node.host
+
+
+def _no_etcd(host: Host) -> UnavailableError:
+    return UnavailableError(
+        f"etcd answers on none of {', '.join(host.founders)} (port {ETCD_PEER_PORT}).",
+        hint="Set up or start these machines first, and check the firewall.",
+    )
+
+
+def _was_replaced(address: str) -> InvalidArgument:
+    return InvalidArgument(
+        f"{address} was replaced by another machine.",
+        hint="To add it again, first remove its units and files; see docs/several-machines.md.",
+    )
+
+
+def _still_answers(address: str) -> InvalidArgument:
+    return InvalidArgument(f"{address} still answers.", hint="Run `systemctl stop 'shardkv-*'` there first.")
 
 
 def _lost_data(address: str) -> InvalidArgument:

@@ -20,13 +20,13 @@ from shardkv.admin import Admin, Node
 from shardkv.data_directory import decode_state
 from shardkv.errors import InvalidArgument, LaunchError
 from shardkv.host import files, layout
-from shardkv.host.checks import bind_address, etcd_version, find_problems
+from shardkv.host.checks import bind_address, etcd_version, find_problems, is_own_address, move_command
 from shardkv.host.credentials import PRIVATE, PUBLIC, credentials_for
 from shardkv.host.join_file import SHARDS, JoinFile, new_join_file, read_join_file
 from shardkv.host.layout import DATA, ETC, ETCD_DATA, HOST_FILE, USER, Host, unit_of, with_port
 from shardkv.host.machine import Machine, output_of, unit_property
 from shardkv.host.members import Members, Survey
-from shardkv.host.roles import Role, choose_role
+from shardkv.host.roles import Role, choose_role, moved_role
 
 PROGRESS_INTERVAL_S = 3.0
 
@@ -87,7 +87,11 @@ class _Setup:
         request = self._request
         self._survey = survey = self._members.survey([*self._host.founders, *(self._join.peers if self._join else ())])
         directories = set(os.listdir(DATA) if os.path.isdir(DATA) else ())
-        role = choose_role(self._host, survey, self._nodes, directories, request.replaces)
+        if self._host.address == request.address:
+            role = choose_role(self._host, survey, self._nodes, directories, request.replaces)
+        else:
+            has_both = is_own_address(self._host.address)
+            role = moved_role(self._host, request.address, survey, self._nodes, directories, has_both=has_both)
         host, problems = role.host, find_problems(role.host, survey)
         if request.dry_run or not problems:
             host = self._enroll(role)
@@ -99,7 +103,7 @@ class _Setup:
             changes=self._machine.changes,
             problems=problems,
             missing=[each for each in host.founders if each != host.address and each not in survey.clocks],
-            founders_changed=role.adds_member and request.replaces != host.address,
+            founders_changed=(role.adds_member or role.moved_member is not None) and request.replaces != host.address,
         )
         if request.timeout_s and not (request.dry_run or problems or result.missing):
             self._wait(host)
@@ -121,6 +125,8 @@ class _Setup:
         The directory of etcd says that its member may start. So a replacement creates it after the member was added.
         """
         machine, host = self._machine, role.host
+        if host.address != self._host.address:
+            self._leave_address(role)
         self._save_join_file(host)
         if not host.node and machine.will("add a node to the cluster"):
             with self._admin() as admin:
@@ -138,6 +144,17 @@ class _Setup:
                 self._members.replace(list(self._survey.clocks), role.removed_member, host.address)
             machine.make_directory(ETCD_DATA, 0o700, USER)
         return host
+
+    def _leave_address(self, role: Role) -> None:
+        """Tell etcd first, while this member may still be a part of its majority.
+
+        The services stop before any file changes, so that a repeated command starts them all again.
+        """
+        host = role.host
+        if role.moved_member is not None and self._machine.will(f"give {host.member} the address {host.address}"):
+            self._members.move(list(self._survey.clocks), role.moved_member, host.address)
+        if installed := [unit_of(each) for each in host.roles if os.path.exists(layout.unit_file(each))]:
+            self._machine.run("systemctl", "stop", *installed)
 
     def _save_join_file(self, host: Host) -> None:
         """Create the join file, or update its founders."""
@@ -240,8 +257,11 @@ def _check_same(host: Host, join: JoinFile | None, request: Request) -> None:
     """Raise InvalidArgument if the request contradicts what exists."""
     if join is not None and join.cluster != host.cluster:
         problem = f"This machine belongs to another cluster than {request.join_file}."
-    elif host.address != request.address:
-        problem = f"This machine was set up as {host.address}."
+    elif host.address != request.address and (request.replaces != host.address or join is None):
+        raise InvalidArgument(  # the new address needs new certificates, which only the join file can sign
+            f"This machine was set up as {host.address}.",
+            hint=f"To change its address and keep its data, run `{move_command(host.address, request.address)}`.",
+        )
     elif request.peers and {*request.peers} != {*host.founders}:
         problem = f"The peers of this cluster are {', '.join(host.founders)}."
     elif request.shards not in (None, host.shards):

@@ -19,7 +19,7 @@ from shardkv.host.credentials import credentials_for
 from shardkv.host.join_file import new_join_file, parse_peers, read_join_file
 from shardkv.host.layout import Host, parse_host
 from shardkv.host.members import Member, Survey
-from shardkv.host.roles import Role, choose_role
+from shardkv.host.roles import Role, choose_role, moved_role
 
 FOUNDERS = {"a": "etcd-1", "b": "etcd-2", "c": "etcd-3"}
 A, B, C = (Member(n, [f"https://{at}:7380"], f"etcd-{n}", ["url"]) for n, at in enumerate("abc", 1))
@@ -77,6 +77,40 @@ def test_a_replacement_resumes_after_each_step():
 def test_refusals(host, options, message):
     with pytest.raises((InvalidArgument, UnavailableError), match=message):
         role_of(host, **options)
+
+
+def moved(address="x", members=(A, B, C), *, old="b", node="node-2", directories=None, has_both=False):
+    host, survey = replace(new(old), node=node), Survey(list(members), {"a": 0, "c": 0})
+    return moved_role(host, address, survey, lambda: NODES, directories or {node, "etcd"}, has_both=has_both)
+
+
+def test_a_machine_keeps_its_node_and_member_under_a_new_address():
+    founders = {"a": "etcd-1", "x": "etcd-2", "c": "etcd-3"}
+    role = Role(replace(new("x"), node="node-2", founders=founders), moved_member=2)
+    members = [A, replace(B, peer_urls=["https://x:7380"]), C]
+    assert moved() == moved(members=members) == role
+    assert role_of(role.host, members, directories=["etcd"], replaces="b") == Role(role.host)
+    assert moved(old="d", node="node-4") == Role(replace(new("x"), node="node-4"))
+    assert moved(old="a", node="node-1", has_both=True).moved_member == 1
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"directories": {"etcd"}}, "data is missing"),
+        ({"directories": {"node-2"}}, "data is missing"),
+        ({"members": []}, "etcd answers on none"),
+        ({"members": [A, replace(B, peer_urls=["https://y:7380"]), C]}, "was replaced"),
+        ({"old": "y", "node": "node-4"}, "was replaced"),
+        ({"old": "a", "node": "node-1"}, "still answers"),
+        ({"old": "f", "node": "node-6"}, "still answers"),
+        ({"address": "c"}, "belongs to another machine"),
+        ({"address": "d"}, "belongs to another machine"),
+    ],
+)
+def test_refusals_of_a_new_address(options, message):
+    with pytest.raises((InvalidArgument, UnavailableError), match=message):
+        moved(**options)
 
 
 def test_a_taken_port_and_a_wrong_clock_are_named(monkeypatch):

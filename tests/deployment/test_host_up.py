@@ -19,6 +19,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 GUIDE = (PROJECT / "docs" / "several-machines.md").read_text()
 PIDS = "systemctl show -p MainPID shardkv-etcd shardkv-meta shardkv-node shardkv-router"
+CHANGE = ". /etc/shardkv/admin.env && shardkv cluster settings jobs_kept=50"
 
 
 def provide(world, host):
@@ -95,6 +96,30 @@ def test_no_write_is_lost_while_machines_are_replaced_and_added(tmp_path):
             provide(world, "box-4")
             assert "with node-4" in up(world, "box-4", f"{d} --join cluster.join --replace")
             assert "node-4" in owner(world, "box-4", "shard list")
+
+
+def test_machines_keep_their_data_under_new_addresses(tmp_path):
+    with machines_world(tmp_path, ["box-1", "box-2", "box-3"]) as world:
+        a, b, c, _ = world.net.addresses.values()
+        with found(world, a, b, c) as db, checked_load(db) as progress:
+            owner(world, "box-1", "keyspace create single --replicas 1 --shards 3")
+            owner(world, "box-1", "--keyspace single put key kept")
+
+            new_b = world.net.renumber("box-2")
+            assert f"--replace {b}`" in up(world, "box-2", b, code=2)
+            advised = re.search("`shardkv host up (.*)`", up(world, "box-2", new_b, code=2))[1]
+            assert "on each other machine" in up(world, "box-2", advised)
+            assert "was already set up" in up(world, "box-2", advised)
+            up(world, "box-1", a)
+            up(world, "box-3", c)
+            progress()
+
+            new_a = world.net.renumber("box-1", keep_old=True)  # with the join file from before the first change
+            assert "is ready" in up(world, "box-1", f"{new_a} --join cluster.join --replace {a}")
+            progress()
+        assert "kept" in owner(world, "box-1", "--keyspace single get key")
+        world.power_off("box-3")  # etcd's majority now consists of the moved members
+        until(lambda: not world.run("box-1", f"{CHANGE} --router {new_a}:7400", None).returncode, timeout_s=90)
 
 
 def test_ipv6_host_names_wiped_founders_and_a_lost_etcd(tmp_path):

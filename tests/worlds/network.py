@@ -112,6 +112,14 @@ class Network:
         _ip("-n", there, "address", "add", f"{self.addresses[host]}/24", "dev", "eth0")
         _ip("-n", there, "route", "replace", "default", "via", f"10.{self._subnet}.{self._number(host)}.1")
 
+    def renumber(self, host: str, *, keep_old: bool = False) -> str:
+        """Give the host another address, and return it."""
+        self.addresses[host] = f"10.{self._subnet}.{self._number(host)}.3"
+        if not keep_old:
+            self.take_address(host)
+        self.give_address(host)
+        return self.addresses[host]
+
     def give_ipv6(self, host: str) -> str:
         """Give the host an IPv6 address too, and return it. Its links cannot be cut."""
         hub, there, number = self._prefix + HUB, self._prefix + host, self._number(host)
