@@ -5,6 +5,10 @@ Every request of every protocol passes through `start` and `finish`, which repor
 A request is open (passed to the service), late (answered with a timeout, while the service still works on it) or
 answered. The service's answer to a late request is ignored; after that its id may be reused.
 A watch is *waiting* instead of open: it can be answered, but has no deadline and counts against no limit here.
+
+Open requests may wait too: for a transaction whose commit is behind them on the same connection, or for a frozen node
+that later requests do not need. So if a connection is at its limit and hardly anything is answered, its open requests
+are *set aside*: they keep their deadline and their share of memory, but leave their slots to the next ones.
 """
 
 from __future__ import annotations
@@ -15,13 +19,22 @@ from typing import Any
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError
 from shardkv.limits import Limits
 from shardkv.transport.meter import Meter
-from shardkv.wire.frames import Request, Write
+from shardkv.wire.frames import Call, Request, Write
+from shardkv.wire.messages import Op
 
 CLIENT_SHARE = 4
 """Factor by which the limit on bytes of expected replies is lower for a client than for a router. Otherwise the replies
 to one client would delay those to others of the same node for too long."""
 OPEN_INITIAL = 64
 """Maximum number of open requests until the first replies show how large the replies of a connection are."""
+STALL_S = 0.02
+STALL_DIVISOR = 16
+"""A connection at its limit is stalled if less than this fraction (1/16) of its slots became free within STALL_S. A
+flood of requests that are being served is faster, so it stays limited."""
+ASIDE_FACTOR = 15
+"""Maximum number of requests that are set aside, as a multiple of the limit on open ones."""
+
+_SMALL_CALLS = frozenset((int(Op.CLAIM), int(Op.RELEASE)))
 
 
 class OpenRequests:
@@ -32,32 +45,43 @@ class OpenRequests:
         self._meter = meter
         self._limits = limits
         self.by_id: dict[int, tuple[int, float | None, bool, Request, float, float]] = {}
-        """The size in bytes, the deadline, whether it is a write, the request, when it was read, and how late."""
+        """The size in bytes, the deadline, whether its reply is small, the request, when it was read, and how late."""
         self.late: set[int] = set()
         self.waiting: set[int] = set()
         self.bytes = 0
-        self._writes = 0
-        """Number of open writes, whose replies are small."""
+        self._small = 0
+        """Number of open requests with small replies: writes, claims and releases."""
+        self._aside: set[int] = set()
+        self._large_aside = 0
+        """Number of requests that are set aside and may have large replies."""
+        self._finished = 0
+        self._finished_at_check = 0
+        self.checks_for_stall = False
+        """Whether the connection has scheduled `set_aside_if_stalled`."""
+        self._reply_bytes_seen = 0
+        """Average size of recent replies."""
         self._reply_bytes_usual = limits.bytes_in_flight_max // OPEN_INITIAL
-        """Expected size of a reply: the average of recent ones."""
+        """Expected size of a reply: the same average, but starting from a cautious guess."""
         self._count_max = limits.requests_in_flight_max
+        self._aside_max = ASIDE_FACTOR * self._count_max
         self._reply_bytes_max = limits.bytes_in_flight_max
 
     def set_limits(self, *, client: bool, ordered: bool) -> None:
         """Lower the limits to those of a client, or to one request at a time."""
         if client:
             self._count_max = min(self._count_max, self._limits.client_requests_in_flight_max)
+            self._aside_max = ASIDE_FACTOR * self._count_max
             self._reply_bytes_max //= CLIENT_SHARE
         if ordered:
-            self._count_max = 1
+            self._count_max, self._aside_max = 1, 0
 
     def start(self, request: Request, size: int, deadline: float | None, late_s: float = 0.0) -> None:
         """Open a request of `size` bytes, which took `late_s` longer than usual to get here."""
-        writes = type(request) is Write
-        self.by_id[request.id] = (size, deadline, writes, request, monotonic(), late_s)
+        is_small = type(request) is Write or (type(request) is Call and request.op in _SMALL_CALLS)
+        self.by_id[request.id] = (size, deadline, is_small, request, monotonic(), late_s)
         self.bytes += size
-        if writes:
-            self._writes += 1
+        if is_small:
+            self._small += 1
 
     def finish(self, reply: Any, size: int) -> bool:
         """Close the request that a reply of `size` bytes answers. Returns whether it was open."""
@@ -69,7 +93,13 @@ class OpenRequests:
             return was_waiting
         self.bytes -= request[0]
         if request[2]:
-            self._writes -= 1
+            self._small -= 1
+        if reply.id in self._aside:
+            self._aside.remove(reply.id)
+            self._large_aside -= not request[2]
+        else:
+            self._finished += 1
+        self._reply_bytes_seen += (size - self._reply_bytes_seen) >> 3
         self._reply_bytes_usual += (size - self._reply_bytes_usual) >> 3
         self._meter.record(request[3], reply, request[4], request[5])
         return True
@@ -79,32 +109,53 @@ class OpenRequests:
         if (request := self.by_id.pop(request_id, None)) is not None:
             self.bytes -= request[0]
             self.waiting.add(request_id)
+            if request_id in self._aside:
+                self._aside.remove(request_id)
+                self._large_aside -= 1
+
+    def start_stall_check(self) -> None:
+        """Start to count the answers. Call `set_aside_if_stalled` after STALL_S."""
+        self.checks_for_stall, self._finished_at_check = True, self._finished
+
+    def set_aside_if_stalled(self) -> None:
+        """Set the open requests aside, oldest first, if too few were answered since `start_stall_check`."""
+        self.checks_for_stall = False
+        in_slots = len(self.by_id) - len(self._aside)
+        room = min(in_slots, self._aside_max - len(self._aside))
+        if room > 0 and (self._finished - self._finished_at_check) * STALL_DIVISOR < in_slots:
+            for request_id in [each for each in self.by_id if each not in self._aside][:room]:
+                self._aside.add(request_id)
+                self._large_aside += not self.by_id[request_id][2]
 
     def count_partial_reply(self, size: int) -> None:
         """Record the size of a reply that leaves its request open."""
+        self._reply_bytes_seen += (size - self._reply_bytes_seen) >> 3
         self._reply_bytes_usual += (size - self._reply_bytes_usual) >> 3
 
     def at_limit(self, scale: int) -> bool:
         """Return whether a limit is reached. With `scale` 2: half of a limit."""
-        count = len(self.by_id)
+        count, large_aside = len(self.by_id), self._large_aside
+        large_in_slots = count - self._small - large_aside
+        reply_bytes = large_in_slots * self._reply_bytes_usual + large_aside * self._reply_bytes_seen
         return (
-            count * scale >= self._count_max
+            (count - len(self._aside)) * scale >= self._count_max
             or self.bytes * scale >= self._limits.bytes_in_flight_max
-            or (count - self._writes) * self._reply_bytes_usual * scale >= self._reply_bytes_max
+            or reply_bytes * scale >= self._reply_bytes_max
         )
 
     def expired(self, now: float) -> list[tuple[int, ShardKVError]]:
         """Return the ids of the requests past their deadline, each with the error to answer."""
         return [
-            (request_id, _timeout_error(writes=writes))
-            for request_id, (_, deadline, writes, *_) in self.by_id.items()
+            (request_id, _timeout_error(writes=type(request) is Write))
+            for request_id, (_, deadline, _, request, *_) in self.by_id.items()
             if deadline is not None and deadline < now
         ]
 
     def clear(self) -> None:
         """Forget all open requests and release their memory."""
         self.by_id.clear()
-        self.bytes = self._writes = 0
+        self._aside.clear()
+        self.bytes = self._small = self._large_aside = 0
 
 
 def _timeout_error(*, writes: bool) -> ShardKVError:

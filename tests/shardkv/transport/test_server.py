@@ -266,7 +266,8 @@ async def test_the_rules_hold_after_the_hello_too() -> None:
             assert replies[-1].id == 0
 
 
-async def test_a_connection_over_its_limit_is_not_read_until_half_is_answered() -> None:
+async def test_a_connection_over_its_limit_is_not_read_until_half_is_answered(monkeypatch) -> None:
+    monkeypatch.setattr("shardkv.transport.frame_connection.STALL_S", 60)
     async with world() as w, w.peer() as peer:
         await peer.wait_connected(5)
         answers: list[object] = []

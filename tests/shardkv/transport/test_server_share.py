@@ -50,7 +50,8 @@ async def test_a_flood_is_worked_in_turns_with_the_others() -> None:
 
 
 @pytest.mark.parametrize(("role", "begun"), [("client", 10), ("router", 50)])
-async def test_a_client_has_fewer_at_work_at_once_than_a_router(role: str, begun: int) -> None:
+async def test_a_client_has_fewer_at_work_at_once_than_a_router(role: str, begun: int, monkeypatch) -> None:
+    monkeypatch.setattr("shardkv.transport.frame_connection.STALL_S", 60)
     server, service, first = await serve(Limits(client_requests_in_flight_max=10))
     peer = Raw(first.port)
     await peer.connect(call(Op.HELLO, Identity(role, "r").hello(), request_id=0))

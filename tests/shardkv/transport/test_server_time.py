@@ -98,7 +98,8 @@ async def test_a_write_that_ran_out_of_time_is_unknown_and_a_read_is_not() -> No
     await server.drain(grace_s=0)
 
 
-async def test_a_request_that_waited_past_its_deadline_is_not_begun() -> None:
+async def test_a_request_that_waited_past_its_deadline_is_not_begun(monkeypatch) -> None:
+    monkeypatch.setattr("shardkv.transport.frame_connection.STALL_S", 60)
     server, service, client = await serve(Limits(requests_in_flight_max=1))
     client.send(call(Op.META_READ, request_id=1), call(Op.META_READ, request_id=2, ms=50))
     await until(lambda: service.held)
