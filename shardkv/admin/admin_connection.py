@@ -6,7 +6,6 @@ there is no answer in time, the token is in the `OutcomeUnknown` error.
 
 from __future__ import annotations
 
-import itertools
 import random
 import secrets
 import threading
@@ -16,8 +15,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from shardkv.client.blocking_connection import BlockingConnection, reason_of
-from shardkv.client.connection_pool import REFUSED_S, nothing_runs, nothing_runs_error
+from shardkv.client.blocking_connection import BlockingConnection
+from shardkv.client.dialer import Dialer
 from shardkv.client.outcome import ConnectionLost
 from shardkv.client.retries import pause_s
 from shardkv.errors import (
@@ -32,15 +31,15 @@ from shardkv.errors import (
 )
 from shardkv.forks import call_on_fork, notice_fork
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.transport.address import Address, format_address, parse_address
+from shardkv.transport.address import Address, parse_address
 from shardkv.wire.frames import Call, payload_of
-from shardkv.wire.hello import Identity, TlsError
+from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op
 
 KEYSPACE = "default"
 """Every connection needs a keyspace; admin requests ignore it."""
 ATTEMPT_TIMEOUT_S = 10.0
-"""Timeout of one router, before the next one is tried."""
+"""Timeout of one attempt. A router that does not even answer a ping is left sooner, if there is another one."""
 REPLY_TIME_MIN_S = 0.05
 RETRIED_ERRORS = (UnavailableError, OutcomeUnknown, DeadlineExceeded)
 
@@ -54,15 +53,9 @@ class AdminConnection:
         self._me = me
         self._timeout_s = timeout_s
         """Time for a request, including all attempts."""
-        self._addresses = addresses
-        self._next_addresses = itertools.cycle(random.sample(addresses, len(addresses)))
-        """Each new connection uses the next one."""
+        self._dialer = Dialer(addresses, me=me, keyspace=KEYSPACE, limits=DEFAULT_LIMITS)
         self._connection: BlockingConnection | None = None
-        self._unverified: set[Address] = set()
-        """Addresses whose TLS handshake failed since the last connection."""
         self._closed = False
-        self._ever_connected = False
-        """Whether any connection has ever succeeded."""
         self._lock = threading.Lock()
         call_on_fork(self)
 
@@ -94,22 +87,24 @@ class AdminConnection:
             payload = msgspec.Raw(msgspec.msgpack.encode(request))
         except (TypeError, ValueError, OverflowError) as error:
             raise InvalidArgument(f"The arguments cannot be sent: {error}.") from None
-        deadline = time.monotonic() + (timeout_s or self._timeout_s)
+        timeout_s = timeout_s or self._timeout_s
+        deadline = time.monotonic() + timeout_s
         attempt, maybe_applied = 0, False
         problem: ShardKVError | None = None
-        refused_until = time.monotonic() + REFUSED_S
         while True:
             try:
                 with self._lock:
-                    return self._send_once(payload, min(deadline, time.monotonic() + ATTEMPT_TIMEOUT_S))
+                    connection = self._connected(timeout_s, deadline)
+                    return self._send_once(connection, payload, min(deadline, time.monotonic() + ATTEMPT_TIMEOUT_S))
             except RETRIED_ERRORS as error:
+                if not self._dialer.has_connected:
+                    raise  # the dialer has retried for as long as that makes sense
                 maybe_applied = maybe_applied or not isinstance(error, UnavailableError)
                 unanswered = isinstance(error, DeadlineExceeded | OutcomeUnknown) or time.monotonic() >= deadline
+                if isinstance(error, RouterUnavailable):
+                    unanswered = error.__cause__ is None
                 if problem is None or not unanswered:
                     problem = error  # keep it if the last attempt, which has hardly any time, gets no answer
-            refused = all(nothing_runs(each, problem.__cause__) for each in self._addresses)
-            if refused and not self._ever_connected and time.monotonic() >= refused_until:
-                raise nothing_runs_error(self._addresses)
             left_s = deadline - time.monotonic()
             pause = pause_s(attempt, random.random(), left_s=left_s, needed_s=REPLY_TIME_MIN_S)
             if pause is None:
@@ -137,40 +132,26 @@ class AdminConnection:
             self._closed = True
             self._drop()
 
-    def _send_once(self, payload: msgspec.Raw, deadline: float) -> msgspec.Raw:
-        outcome = self._connected(deadline).request(Call(0, 0, 0, None, Op.META_ADMIN, payload), deadline)
+    def _send_once(self, connection: BlockingConnection, payload: msgspec.Raw, deadline: float) -> msgspec.Raw:
+        outcome = connection.request(Call(0, 0, 0, None, Op.META_ADMIN, payload), deadline)
         if not isinstance(outcome, ConnectionLost):
             try:
                 return payload_of(outcome).copy()  # the next reply overwrites this buffer
             except RETRIED_ERRORS:
                 self._drop()
                 raise
+        if connection.silent:
+            self._dialer.avoid(connection.address)
         self._drop()
         raise (OutcomeUnknown if outcome.sent else UnavailableError)(outcome.reason)
 
-    def _connected(self, deadline: float) -> BlockingConnection:
+    def _connected(self, timeout_s: float, deadline: float) -> BlockingConnection:
         """Return a usable connection. Raises RouterUnavailable."""
         if self._closed:
             raise ClientClosed("This Admin was closed.")
         if self._connection is None or not self._connection.quiet():
             self._drop()
-            address = next(self._next_addresses)
-            try:
-                self._connection = BlockingConnection.open(
-                    address, me=self._me, keyspace=KEYSPACE, limits=DEFAULT_LIMITS, deadline=deadline
-                )
-            except OSError as error:
-                raise RouterUnavailable(
-                    f"The router at {format_address(*address)} was not reached: {reason_of(error)}.",
-                    hint="Check that the cluster is running, and pass the HOST:PORT of a router.",
-                ) from error
-            except TlsError as error:
-                self._unverified.add(address)
-                if self._unverified.issuperset(self._addresses):
-                    raise
-                raise RouterUnavailable(error.message, hint=error.hint) from error
-            self._unverified.clear()
-            self._ever_connected = True
+            self._connection = self._dialer.connect(timeout_s, deadline)
         return self._connection
 
     def _drop(self) -> None:

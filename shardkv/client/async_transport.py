@@ -25,7 +25,7 @@ import msgspec
 
 from shardkv.client.blocking_connection import CTX
 from shardkv.client.calls import ClientCall, State, complete
-from shardkv.client.connection_pool import REFUSED_S, closed_error, no_router_error, nothing_runs, nothing_runs_error
+from shardkv.client.dialer import REFUSED_S, closed_error, no_router_error, nothing_runs, nothing_runs_error
 from shardkv.client.direct import (
     CALLS_BEFORE_DIRECT,
     COOLDOWN_MAX_S,
@@ -44,12 +44,14 @@ from shardkv.transport.address import Address, format_address
 from shardkv.transport.channel import Channel
 from shardkv.transport.loop import Tasks
 from shardkv.wire import frames
-from shardkv.wire.frames import Refused, Reply, Rows
+from shardkv.wire.frames import Refused, Reply, Request, Rows
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Context, Op, RoutesReply, raw
 
 SILENCE_MS = 700
 """Silence timeout for a peer with unanswered requests, if another process could answer them instead."""
+WATCH_SILENCE_MS = 2000
+"""The same for watches. They always have unanswered requests, so the router is pinged after half of it."""
 
 log = logging.getLogger(__name__)
 
@@ -79,6 +81,8 @@ class AsyncTransport:
         self._failover_limits = replace(limits, silence_timeout_ms=SILENCE_MS) if retry_writes else limits
         """Limits for connections whose requests another process could answer instead."""
         self._direct = direct
+        self.expects_router = False
+        """Whether its owner has reached a router in another way. A refused connection is then always retried."""
         self._closed = False
         self._reset()
         call_on_fork(self)
@@ -159,6 +163,14 @@ class AsyncTransport:
         for call, outcome in zip(calls, outcomes, strict=True):
             complete(call, await outcome)
 
+    async def send_to_router(self, requests: Sequence[Request], timeout_s: float, deadline: float) -> list[Outcome]:
+        """Send requests once, and return their outcomes. Raises the errors of `_connect`: then none was sent."""
+        peer = self._peer
+        if peer is None or not peer.connected:
+            peer = await self._connect(timeout_s, deadline)
+        outcomes = [self._outgoing.send(peer, request, deadline) for request in requests]
+        return [await outcome for outcome in outcomes]
+
     def ahead(self) -> AsyncPrefetch:
         """Create a prefetcher, for a call that is sent before its answer is needed."""
         return AsyncPrefetch(self)
@@ -178,7 +190,7 @@ class AsyncTransport:
             raise closed_error()  # closing fails calls in flight: their retries must not connect again
         peer = (start or self._started_peer)()
         try:
-            if peer.remote is None:
+            if peer.remote is None and not self.expects_router:
                 await self._wait_first_connection(peer, deadline)
             await peer.wait_connected(deadline - _running().time())
         except UnavailableError as error:
@@ -186,15 +198,17 @@ class AsyncTransport:
                 raise closed_error() from None
             if isinstance(error, RouterUnavailable):
                 raise
-            where = ", ".join(self._addresses)
-            raise no_router_error({where: error.message.rstrip(".")}, timeout_s) from None
+            reasons = dict.fromkeys(self._addresses, "no answer")
+            reasons |= {format_address(*each): why.message.rstrip(".") for each, why in peer.problems.items()}
+            raise no_router_error(reasons, timeout_s) from None
         return peer
 
     async def _wait_first_connection(self, peer: Channel, deadline: float) -> None:
         """Wait briefly for the client's first connection. Raises RouterUnavailable if no router is running."""
         with suppress(UnavailableError):
             await peer.wait_connected(min(REFUSED_S, deadline - _running().time()))
-        if not peer.connected and all(nothing_runs(each, peer.last_problem.__cause__) for each in peer.addresses):
+        refused = {address for address, problem in peer.problems.items() if nothing_runs(address, problem.__cause__)}
+        if not peer.connected and refused.issuperset(peer.addresses):
             raise nothing_runs_error(peer.addresses)
 
     def _use_running_loop(self) -> None:
@@ -211,10 +225,16 @@ class AsyncTransport:
         self._use_running_loop()
         if self._watch_peer is None:
             self._watch_peer = peer = Channel(
-                self._addresses, me=lambda: self._me, limits=self._limits, on_up=lambda: self._send_context(peer)
+                self._addresses, me=lambda: self._me, limits=self._limits, on_up=lambda: self._on_watch_peer_up(peer)
             )
             peer.start()
         return self._watch_peer
+
+    def _on_watch_peer_up(self, peer: Channel) -> None:
+        if len(peer.addresses) > 1 or (peer.remote is not None and peer.remote.shares_port):
+            silence_ms = min(self._limits.silence_timeout_ms, WATCH_SILENCE_MS)
+            peer.limits = replace(self._limits, silence_timeout_ms=silence_ms)
+        self._send_context(peer)
 
     def _started_peer(self) -> Channel:
         self._use_running_loop()

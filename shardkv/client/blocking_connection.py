@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, cast
@@ -126,16 +126,18 @@ class BlockingConnection:
         limits: Limits,
         deadline: float,
         expected: Identity | None = None,
+        on_hello: Callable[[], None] = lambda: None,
     ) -> BlockingConnection:
         """Connect and complete the handshake before `deadline` (monotonic). Raises OSError, ShardKVError.
 
         `expected`: the node that must answer; default: any router. If a process of the same user on this machine
-        announces a Unix socket, the connection uses that.
+        announces a Unix socket, the connection uses that. `on_hello` runs when the process has first answered.
         """
         who = f"{expected.role} {expected.name}" if expected is not None else "router"
         label = f"{who} at {format_address(*address)}"
         connection, hello = cls._greet(address, label, limits, me, expected, deadline)
         try:
+            on_hello()
             if hello.socket is not None:
                 # Without rights over TCP, a slow answer on the socket must be retried, not reported as a denial.
                 with suppress(OSError, OSError if hello.needs else ShardKVError):
@@ -286,10 +288,14 @@ class BlockingConnection:
             raise self._failure or ConnectionResetError("it was closed")
         return self._first_id
 
+    def wait_for_data(self, wait_s: float) -> bool:
+        """Wait until `collect` has something to read. Another thread may `post` in the meantime."""
+        return bool(self._tls and self._tls.unread) or system.wait_ready([self._sock.fileno()], wait_s)
+
     def collect(self, wait_s: float) -> list[Reply]:
         """Return the answers to `post` that arrive first. They are valid until the next call. Raises like `post`."""
         replies: dict[int, Reply] = {}
-        if (self._tls and self._tls.unread) or system.wait_ready([self._sock.fileno()], wait_s):
+        if self.wait_for_data(wait_s):
             self._receive(PING_ID + 1, replies, time.monotonic() + self._limits.silence_timeout_ms / 1000)
         return list(replies.values())
 

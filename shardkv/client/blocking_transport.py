@@ -1,6 +1,7 @@
 """The transport of `Client`: sends calls to routers and nodes over pooled connections.
 
-Each connection serves one thread at a time. A transport can be shared by threads, and still works after a fork.
+Each pooled connection serves one thread at a time. Calls that find none free share a `SharedConnection`. A transport
+can be shared by threads, and still works after a fork.
 
 Calls to nodes use only the routes and connections that exist already. A background thread fetches routes and opens
 connections that are missing; until then, calls go through a router.
@@ -26,6 +27,7 @@ import msgspec
 from shardkv.client.blocking_connection import BlockingConnection
 from shardkv.client.calls import ClientCall, RowsCall, State, complete
 from shardkv.client.connection_pool import QUIET_S, Pool
+from shardkv.client.dialer import Dialer
 from shardkv.client.direct import (
     CALLS_BEFORE_DIRECT,
     Cooldown,
@@ -37,6 +39,7 @@ from shardkv.client.direct import (
     scatter_direct,
 )
 from shardkv.client.outcome import Outcome
+from shardkv.client.shared_connection import SharedConnection
 from shardkv.errors import Draining, InvalidArgument, ShardKVError
 from shardkv.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.limits import Limits
@@ -64,15 +67,10 @@ class BlockingTransport:
             raise InvalidArgument(f"connections_max must be an integer > 0, got {connections_max!r}.")
         self.addresses = ",".join(format_address(*address) for address in addresses)
         """Addresses of the routers, separated by commas."""
-        self._routers = Pool(
-            addresses,
-            size=connections_max,
-            me=me,
-            keyspace=keyspace,
-            limits=limits,
-            patient=not retry_writes,
-        )
-        self._nodes = NodePools(self._routers) if direct else None
+        dialer = Dialer(addresses, me=me, keyspace=keyspace, limits=limits, patient=not retry_writes)
+        self._routers = Pool(dialer, size=max(1, connections_max - 1))  # the shared connection is the last one
+        self._shared = SharedConnection(dialer)
+        self._nodes = NodePools(self._routers, size=connections_max) if direct else None
         self.watches: weakref.WeakSet[Any] = weakref.WeakSet()
         """The open watches. Each has a connection of its own."""
 
@@ -84,6 +82,7 @@ class BlockingTransport:
         """Close all connections."""
         notice_fork()
         self._routers.close()
+        self._shared.close()
         with suppress(KeyError):
             while True:  # other threads may add some
                 self.watches.pop().close()
@@ -100,6 +99,9 @@ class BlockingTransport:
                 return
         try:
             connection = self._routers.acquire(timeout_s, deadline)
+            if connection is None:
+                self._shared.exchange(calls, timeout_s, deadline)
+                return
         except ShardKVError as error:
             for call in calls:
                 call.abort(error)
@@ -235,8 +237,9 @@ Pools = dict[str, NodePool]
 class NodePools(NodeDirectory[NodePool]):
     """Sends calls to nodes, over pooled connections."""
 
-    def __init__(self, routers: Pool) -> None:
+    def __init__(self, routers: Pool, *, size: int) -> None:
         super().__init__(routers.keyspace)
+        self._size = size
         self._routers = routers
         self._connections: weakref.WeakSet[BlockingConnection] = weakref.WeakSet()
         """All existing connections. Weak references, because an interrupted call may drop one without closing it."""
@@ -382,7 +385,7 @@ class NodePools(NodeDirectory[NodePool]):
 
     def _has_room(self, pools: Pools) -> bool:
         """Return whether another connection may be opened, after closing an idle one if necessary."""
-        if sum(not one.closed for one in self._connections) < self._routers.size:
+        if sum(not one.closed for one in self._connections) < self._size:
             return True
         since = time.monotonic() - IDLE_S
         return any(pool.close_least_recent(since) for pool in pools.values())

@@ -40,7 +40,6 @@ from shardkv.transport.address import (
     Address,
     end_of,
     format_address,
-    is_loopback,
     is_socket,
     is_tcp,
     link_to,
@@ -50,6 +49,7 @@ from shardkv.transport.address import (
 from shardkv.transport.dial import dial
 from shardkv.transport.loop import PAUSE_MAX_S, Backoff
 from shardkv.transport.outbox import set_socket_options, write_frame
+from shardkv.transport.overlap import ATTEMPT_TIMEOUT_S, overlap_after_s
 from shardkv.transport.refusal_log import TEXT_LENGTH_MAX
 from shardkv.wire.frames import (
     HEADER_BYTES,
@@ -80,12 +80,6 @@ STABLE_AFTER_S = 1.0
 """After a connection that lasted longer than this, the first pause is short again."""
 SOCKET_RETRY_MAX_S = 0.1
 """Maximum pause before reconnecting to a Unix socket. It is shorter, because such an attempt costs almost nothing."""
-CONNECT_TIMEOUT_S = 5.0
-CONNECT_TIMEOUT_INITIAL_S = 0.5
-"""Initial connect timeout if there are several addresses, or several routers share one. It grows with each attempt, up
-to CONNECT_TIMEOUT_S."""
-LOCAL_CONNECT_TIMEOUT_S = 1.0
-"""The same for the only address of any router on this machine, which others may share."""
 SOCKET_TIMEOUT_S = 1.0
 """Time allowed for the handshake on a Unix socket, after the one over TCP succeeded."""
 PINGS_PER_IDLE_TIMEOUT = 3
@@ -96,6 +90,8 @@ CHECKS_PER_SILENCE_TIMEOUT = 4
 OnReply = Callable[[Reply | ShardKVError], object]
 """Handles the reply to a request, or the error if there will be none. Returns True if it expects more replies, which
 only rows `apart` have."""
+
+_Greeted = tuple[Address, "_ChannelProtocol", Hello]
 
 
 class Channel:
@@ -124,6 +120,8 @@ class Channel:
         self.writable = False
         """Whether it is connected and the peer reads its requests. If not, new requests would only be buffered here."""
         self.last_problem: ShardKVError = UnavailableError(f"{self.label} has not answered yet.")
+        self.problems: dict[Address, ShardKVError] = {}
+        """The last failure of each address since the last connection."""
         self.peer_frame_bytes_max: float = inf
         """Maximum size of a frame that the peer accepts, if it has refused a longer one."""
         self._retry_max_s = retry_max_s
@@ -224,10 +222,9 @@ class Channel:
     async def _stay_connected(self) -> None:
         loop = asyncio.get_running_loop()
         backoff = Backoff()
-        timeout_s = self._connect_timeout_initial_s
-        for address in itertools.cycle(random.sample(self.addresses, len(self.addresses))):
-            wire = await self._connect(address, timeout_s)
-            timeout_s = min(1.6 * timeout_s, CONNECT_TIMEOUT_S) if wire is None else self._connect_timeout_initial_s
+        addresses = itertools.cycle(random.sample(self.addresses, len(self.addresses)))
+        while True:
+            wire = await self._log_in(*await self._first_to_answer(addresses, backoff))
             if wire is not None:
                 since = loop.time()
                 self._on_connected(wire)
@@ -238,16 +235,48 @@ class Channel:
                     raise
                 if loop.time() - since > STABLE_AFTER_S:
                     backoff.reset()
-            await backoff.pause(self._retry_max_s or (SOCKET_RETRY_MAX_S if is_socket(address[0]) else PAUSE_MAX_S))
+            await backoff.pause(self._pause_max_s)
 
     @property
-    def _connect_timeout_initial_s(self) -> float:
-        """The timeout of the next attempt to connect. It is short if the attempt after it may reach another process."""
-        [(host, _), *others] = self.addresses
-        if others or (self.remote is not None and self.remote.shares_port):
-            return CONNECT_TIMEOUT_INITIAL_S
-        may_share_port = self.expected is None and is_loopback(host) and not is_socket(host)
-        return LOCAL_CONNECT_TIMEOUT_S if may_share_port else CONNECT_TIMEOUT_S
+    def _pause_max_s(self) -> float:
+        return self._retry_max_s or (SOCKET_RETRY_MAX_S if is_socket(self.addresses[0][0]) else PAUSE_MAX_S)
+
+    @property
+    def _has_alternatives(self) -> bool:
+        """Whether another attempt may reach another process. Routers may share a port, or a load balancer."""
+        return len(self.addresses) > 1 or (self.expected is None and not is_socket(self.addresses[0][0]))
+
+    async def _first_to_answer(self, addresses: Iterator[Address], backoff: Backoff) -> _Greeted:
+        """Send hellos until one is answered. Attempts overlap if they may reach different processes."""
+        loop = asyncio.get_running_loop()
+        started, attempts = loop.time(), list[asyncio.Task[None]]()
+        first: asyncio.Future[_Greeted] = loop.create_future()
+
+        async def attempt(address: Address) -> None:
+            with self._noting_failure(address):
+                wire, hello = await self._greet(address, ATTEMPT_TIMEOUT_S)
+                if first.done():
+                    wire.abort()
+                else:
+                    first.set_result((address, wire, hello))
+
+        try:
+            while not first.done():
+                newest = loop.create_task(attempt(next(addresses)))
+                attempts = [*(each for each in attempts if not each.done()), newest]
+                alone_s = overlap_after_s(loop.time() - started) if self._has_alternatives else None
+                either: list[asyncio.Future[Any]] = [first, newest]
+                await asyncio.wait(either, timeout=alone_s, return_when=asyncio.FIRST_COMPLETED)
+                if newest.done() and not first.done():
+                    await asyncio.wait([first], timeout=backoff.next_pause_s(self._pause_max_s))
+            return first.result()
+        except asyncio.CancelledError:
+            if not first.cancel():
+                first.result()[1].abort()
+            raise
+        finally:
+            for each in attempts:
+                each.cancel()
 
     async def _keep_alive(self, wire: _ChannelProtocol) -> None:
         """Wait until the connection is lost, and close it if the peer is silent.
@@ -268,29 +297,36 @@ class Channel:
                     with contextlib.suppress(UnavailableError):  # it is closing
                         wire.send(next(self.ids), Call(0, 0, 0, None, Op.PING, NOTHING), _do_nothing)
 
-    async def _connect(self, address: Address, timeout_s: float) -> _ChannelProtocol | None:
-        """Open a connection. If the process announces a Unix socket that we can use, return a connection to that."""
-        me, where = self.me(), format_address(*address)
+    async def _log_in(self, address: Address, wire: _ChannelProtocol, hello: Hello) -> _ChannelProtocol | None:
+        """Finish the handshake. If the process announces a Unix socket that we can use, return a connection to that."""
+        with self._noting_failure(address), contextlib.ExitStack() as on_failure:
+            on_failure.callback(lambda: wire.abort())
+            if hello.socket is not None:
+                wire, hello = await self._switch(wire, hello, SOCKET_TIMEOUT_S)
+            async with asyncio.timeout(ATTEMPT_TIMEOUT_S):
+                self.remote = await wire.run(authenticate(self.me(), hello, wire.link), self.ids)
+            on_failure.pop_all()
+            self._unverified.clear()
+            self.problems.clear()
+            return wire
+        return None
+
+    @contextlib.contextmanager
+    def _noting_failure(self, address: Address) -> Iterator[None]:
+        """Record and suppress the error of a step of connecting."""
+        where = format_address(*address)
         try:
-            with contextlib.ExitStack() as on_failure:
-                wire, hello = await self._greet(address, timeout_s)
-                on_failure.callback(lambda: wire.abort())
-                if hello.socket is not None:
-                    wire, hello = await self._switch(wire, hello, min(timeout_s, SOCKET_TIMEOUT_S))
-                async with asyncio.timeout(timeout_s):
-                    self.remote = await wire.run(authenticate(me, hello, wire.link), self.ids)
-                on_failure.pop_all()
+            yield
         except TimeoutError:
-            self.last_problem = UnavailableError(f"{where} did not answer within {timeout_s:g} s.")
+            self.last_problem = UnavailableError(f"{where} did not answer within {ATTEMPT_TIMEOUT_S:g} s.")
         except (OSError, UnicodeError) as error:
             self.last_problem = UnavailableError(f"Cannot connect to {where}: {problem_of(error)}.")
             self.last_problem.__cause__ = error
         except ShardKVError as error:
             self._on_refused(address, error)
         else:
-            self._unverified.clear()
-            return wire
-        return None
+            return
+        self.problems[address] = self.last_problem
 
     async def _greet(self, address: Address, timeout_s: float) -> tuple[_ChannelProtocol, Hello]:
         wire, me = _ChannelProtocol(self), self.me()

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from shardkv import AsyncClient, Client, WriteBatch
-from shardkv.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError, UnavailableError
+from shardkv.errors import DeadlineExceeded, OutcomeUnknown, RouterUnavailable, ShardKVError, UnavailableError
 from shardkv.limits import Limits
 from tests.cases import long_only
 from tests.worlds.cluster import until
@@ -493,8 +493,8 @@ def test_threads_that_time_out_never_get_what_was_meant_for_another(world: Wired
 # Pools
 
 
-def test_a_pool_waits_within_the_deadline_and_no_longer(world: WiredCluster) -> None:
-    with world.client(timeout=20, connections_max=2) as db:
+def test_a_call_beyond_the_pool_waits_within_its_deadline_and_no_longer(world: WiredCluster) -> None:
+    with world.client(timeout=20, connections_max=3) as db:
         db.get(KEYS[0])
         for name in world.routers:
             world.wires.do(partial(world.proxies[name].hold, Way.BACK))
@@ -504,7 +504,7 @@ def test_a_pool_waits_within_the_deadline_and_no_longer(world: WiredCluster) -> 
             holder.start()
         until(lambda: db._transport._routers._lent == 2)
         began = time.monotonic()
-        with pytest.raises(DeadlineExceeded, match="all 2 are in use"):
+        with pytest.raises(RouterUnavailable, match="No router could be reached"):
             db.get(KEYS[0], timeout=TIMEOUT_S)
         assert TIMEOUT_S <= time.monotonic() - began < 10, "the others hold their connections for 20 s"
         waiting = threading.Thread(target=lambda: results.append(db.get(b"nothing")), daemon=True)

@@ -150,8 +150,15 @@ def _get_ident():
     return scheduler.stable_hash(greenlet.getcurrent())
 
 
+def _start_loop():
+    """The loop of a `SharedConnection`, which is a part of the calling process."""
+    loop = scheduler.current() or scheduler.Loop(threads.OPERATOR)
+    return SimpleNamespace(call_soon_threadsafe=loop.call_soon, stop=lambda: None)
+
+
 def install():
     """Requires: the client library is imported."""
+    sys.modules["shardkv.client.threads"].start_loop = _start_loop
     common = {"RLock": RLock, "get_ident": _get_ident, "TIMEOUT_MAX": threading.TIMEOUT_MAX}
     stand_ins = {
         "threading": SimpleNamespace(

@@ -159,7 +159,7 @@ def test_a_router_that_dies_is_left_for_another(world: ClusterWorld) -> None:
 
 def test_nobody_there_and_closed_are_told_apart() -> None:
     with Admin(f"127.0.0.1:{free_port()}", timeout=0.3) as admin:
-        with pytest.raises(RouterUnavailable, match="was not reached"):
+        with pytest.raises(RouterUnavailable, match="connection refused"):
             admin.jobs()
         with pytest.raises(RouterUnavailable):
             admin.rebalance()

@@ -246,7 +246,7 @@ def test_without_a_cluster_the_commands_say_so(run: Run) -> None:
     for command in (("job", "list"), ("cluster", "rebalance"), ("keyspace", "list")):
         done = run(*command, "--router", "127.0.0.1:1", "--timeout", "0.2")
         assert done.code == 3
-        assert "was not reached" in done.err
+        assert "connection refused" in done.err
 
 
 def test_a_node_of_another_host_joins_with_the_command_that_is_printed(

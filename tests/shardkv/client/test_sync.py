@@ -42,7 +42,7 @@ def test_a_cluster_with_shorter_frames_gets_more_of_them():
             db.put("large", bytes(200_000))
 
 
-def test_threads_wait_for_a_connection_instead_of_failing(router):
+def test_more_threads_than_connections_stay_within_the_limit(router):
     router.delay_s = lambda op: 0.02
     with Client(router.address, connections_max=2) as db, ThreadPoolExecutor(10) as threads:
         list(threads.map(lambda number: db.put(str(number), "v"), range(20)))
@@ -62,20 +62,6 @@ def test_of_many_threads_on_few_connections_none_is_left_behind(router):
 
         list(threads.map(use, range(8)))
         assert min(done) > 20, done
-
-
-def test_waiting_for_a_connection_ends_at_the_deadline(router):
-    router.delay_s = lambda op: 0.5
-    with Client(router.address, connections_max=1) as db:
-        busy = threading.Thread(target=db.get, args=("k",))
-        busy.start()
-        while not router.requests:
-            time.sleep(0.001)
-        with pytest.raises(DeadlineExceeded, match="No connection became free"):
-            db.get("k", timeout=0.1)
-        busy.join()
-        router.delay_s = lambda op: 0.0
-        assert db.get("k") is None
 
 
 def test_one_thread_uses_one_connection(router):
@@ -167,28 +153,6 @@ def test_a_stale_connection_is_noticed_before_a_write_is_risked(router):
             router.stop()
             router.listen()
         assert router.requests == [Write] * 5
-
-
-def test_closing_wakes_those_who_wait_for_a_connection(router):
-    router.delay_s = lambda op: 0.3
-    db = Client(router.address, connections_max=1, timeout=5)
-    errors = []
-
-    def use() -> None:
-        try:
-            db.get("k")
-        except ClientClosed as error:
-            errors.append(error)
-
-    threads = [threading.Thread(target=use) for _ in range(3)]
-    for thread in threads:
-        thread.start()
-    while not router.requests:
-        time.sleep(0.001)
-    db.close()
-    for thread in threads:
-        thread.join()
-    assert len(errors) == 2
 
 
 def test_a_closed_client_keeps_no_connection(router):

@@ -1,0 +1,106 @@
+"""The connection that the threads of a `Client` share while its pool is in use."""
+
+import gc
+import os
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import pytest
+
+from shardkv import Client, ClientClosed, DeadlineExceeded
+from shardkv.wire.frames import Read, Write
+from tests.worlds.cluster import until
+
+
+@contextmanager
+def pool_in_use(db):
+    """Hold the only pooled connection of a client with `connections_max=2`, as a call that waits does."""
+    transport = db._transport
+    held = transport.routers.acquire(30, time.monotonic() + 30)
+    assert transport.routers.acquire(30, time.monotonic() + 30) is None
+    try:
+        yield
+    finally:
+        transport.routers.release(held)
+
+
+@pytest.fixture
+def db(router):
+    with Client(router.address, connections_max=2, direct=False, timeout=30) as db, pool_in_use(db):
+        yield db
+
+
+def test_many_threads_get_their_own_answers_over_one_connection(db, router):
+    def use(number):
+        db.put(str(number), str(number))
+        return db.get(str(number)), db.count() > 0
+
+    with ThreadPoolExecutor(50) as threads:
+        assert [*threads.map(use, range(100))] == [(b"%d" % number, True) for number in range(100)]
+    assert len(router.used_connections) == 1
+
+
+def test_a_call_that_waits_delays_no_other_and_ends_at_its_deadline(db, router):
+    router.delay_s = lambda asked: 60.0 if asked is Read else 0.0
+    db.ping()
+    with ThreadPoolExecutor(1) as threads:
+        waiting = threads.submit(db.get, "k", timeout=0.3)
+        until(lambda: Read in router.requests)
+        db.put("k", "v")
+        with pytest.raises(DeadlineExceeded):
+            waiting.result()
+
+
+def test_a_write_whose_answer_is_lost_is_applied_once(db, router):
+    router.cut_after = Write
+    assert db.incr("n") == 1
+    assert router.requests.count(Write) == 2
+
+
+def test_calls_outlast_a_restart_of_the_router_although_the_connection_is_new(db, router, monkeypatch):
+    monkeypatch.setattr("shardkv.client.async_transport.REFUSED_S", 0.01)
+    router.stop()
+    with ThreadPoolExecutor(1) as threads:
+        put = threads.submit(db.put, "k", "v")
+        with pytest.raises(TimeoutError):
+            put.result(0.1)
+        router.listen()
+        put.result()
+
+
+def test_closing_lets_calls_finish_and_then_ends_connection_and_thread(db, router):
+    router.delay_s = lambda asked: 0.1
+    with ThreadPoolExecutor(1) as threads:
+        put = threads.submit(db.put, "k", "v")
+        until(lambda: router.requests)
+        db.close()
+        put.result()
+    with pytest.raises(ClientClosed):
+        db.get("k")
+    until(db._transport._shared._background._loop.is_closed)
+    until(lambda: router.connections == 1)
+
+
+def test_a_client_that_is_never_closed_leaves_no_thread(router):
+    db = Client(router.address, connections_max=2, direct=False, timeout=30)
+    with pool_in_use(db):
+        db.ping()
+    loop = db._transport._shared._background._loop
+    del db
+    gc.collect()
+    until(loop.is_closed)
+
+
+def test_a_forked_child_opens_its_own(db, router):
+    db.put("parent", "1")
+    if (child := os.fork()) == 0:
+        try:
+            with pool_in_use(db):
+                db.put("child", "2")
+            db.close()
+        finally:
+            os._exit(0)
+    os.waitpid(child, 0)
+    assert db.get("child") == b"2"
+    assert len(router.used_connections) == 2
