@@ -28,6 +28,7 @@ from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.checks import check_range
 from shardkv.wire.frames import Call, shard_of
 from shardkv.wire.messages import Compact, CompactReply, Count, CountReply, DeleteRange, DeleteRangeReply
+from shardkv_node.claims.doubt import PartialWait
 from shardkv_node.claims.table import LockWait
 from shardkv_node.committer import Committer
 from shardkv_node.engine.rows.columns import DELETE
@@ -145,11 +146,13 @@ class RangeSteps:
         self, connection: ServerConnection, request: Call, request_args: Count, deadline: float | None
     ) -> Stepped:
         total, frontier = 0, request_args.start
+        skipping = PartialWait(self._committer.claims, deadline) if request_args.partial else None
         for step in range(1, COUNT_STEPS + 1):
-            page = yield from self._page(request.route, frontier, request_args.stop, STEP_ROWS)
+            page = yield from self._page(request.route, frontier, request_args.stop, STEP_ROWS, deadline, skipping)
             total += len(page.keys)
             if page.frontier is None or step == COUNT_STEPS:
-                self._reveal(connection, request, deadline, CountReply(total, page.frontier))
+                problems = [] if skipping is None else skipping.problems
+                self._reveal(connection, request, deadline, CountReply(total, page.frontier, problems))
                 return
             frontier = page.frontier
             yield None
@@ -170,7 +173,7 @@ class RangeSteps:
     ) -> Stepped:
         """Delete the keys of one step, in an atomic write."""
         limit = STEP_ROWS if request_args.limit is None else min(request_args.limit, STEP_ROWS)
-        page = yield from self._page(request.route, request_args.start, request_args.stop, limit)
+        page = yield from self._page(request.route, request_args.start, request_args.stop, limit, deadline)
         if not page.keys and not (request_args.session and request_args.again):
             self._reveal(connection, request, deadline, DeleteRangeReply(0, page.frontier))
             return
@@ -186,7 +189,13 @@ class RangeSteps:
             raise to_reported_error(error) from None
 
     def _page(
-        self, route: int | None, start: bytes, stop: bytes | None, limit: int
+        self,
+        route: int | None,
+        start: bytes,
+        stop: bytes | None,
+        limit: int,
+        deadline: float | None,
+        skipping: PartialWait | None = None,
     ) -> Generator[asyncio.Future[None] | None, None, ScanPage]:
         """Return the next keys, after as many steps as that takes. Raises the error if the shard is not served."""
         claims = self._committer.claims
@@ -198,13 +207,15 @@ class RangeSteps:
                 page = self._store.scan_page(
                     [tablet], start, stop, limit=limit, bytes_max=STEP_BYTES, keys_only=True, shards=shards
                 )
-                if tablet in claims.queues:
-                    wait = wait or claims.new_wait()
+                if self._gate.is_too_early([tablet]):
+                    lock = self._gate.later()
+                elif tablet in claims.queues and skipping is not None:
+                    lock = skipping.skip_or_wait(page, {tablet: shard_of(route or 0)}, start, page.frontier or stop)
+                elif tablet in claims.queues:
+                    wait = wait or claims.new_wait(deadline)
                     lock = wait.for_range([tablet], start, page.frontier or stop)
                 if lock is None:
-                    if not self._gate.is_too_early([tablet]):
-                        return page
-                    lock = self._gate.later()
+                    return page
             yield lock
 
 

@@ -17,7 +17,7 @@ import msgspec
 
 from shardkv.errors import OutcomeUnknown, ShardFenced, ShardKVError, ShardUnavailable, StorePoisoned
 from shardkv.transport.server_connection import DEADLINE_MS_MAX, ServerConnection
-from shardkv.wire.frames import KEEP_TTL, WANT_EXISTED, WANT_SOON, WANT_VERSIONS, Written, problem
+from shardkv.wire.frames import KEEP_TTL, WANT_EXISTED, WANT_SOON, WANT_VERSIONS, Rows, Written, problem
 from shardkv.wire.frames import Write as WriteFrame
 from shardkv.wire.messages import Kind
 from shardkv.wire.rows import Gathered, join
@@ -56,6 +56,8 @@ class Writing:
         for submitted in writes:
             connection, frame, deadline = submitted
             routes, kinds = frame.routes or (), frame.kinds
+            if frame.apart and is_shared(connection, frame):
+                frame.want |= WANT_SOON
             if (
                 frame.expected is None
                 and not frame.want & WANT_EXISTED
@@ -185,6 +187,15 @@ class Writing:
             else:
                 write.kinds, write.expiries = _to_columns(write.kinds, ttls, len(rows), now_ms)
         return write
+
+
+def is_shared(connection: ServerConnection, frame: Rows) -> bool:
+    """Return whether a frame has the rows of several callers, so that they must not wait long for each other's claims.
+
+    A router says so. It cannot be inferred from `apart`, which the pipeline of a single caller has too.
+    """
+    is_of_client = connection.peer is not None and connection.peer.role == "client"
+    return bool(frame.want & WANT_SOON) or (is_of_client and frame.apart and len(frame.keys) > 1)
 
 
 def _set_derived(write: WriteRequest, ttl_ms: int, now_ms: int) -> None:

@@ -46,7 +46,7 @@ class Ranges:
     async def count(
         self, view: Callable[[], KeyspaceView], request: Count, deadline: float | None, is_cancelled: Callable[[], bool]
     ) -> CountReply:
-        """Count the keys of a range. A partial count skips unavailable shards.
+        """Count the keys of a range. A partial count skips unavailable shards, and keys whose commit is in doubt.
 
         `view` returns the newest view of the keyspace. `is_cancelled` returns whether the client has disconnected; the
         count then ends early, with an error.
@@ -75,9 +75,10 @@ class Ranges:
             total, frontier = 0, start
             try:
                 while not is_cancelled():
-                    step, may_park = Count(frontier, request.stop), not request.partial
+                    step, may_park = Count(frontier, request.stop, request.partial), not request.partial
                     reply = await self._calls.call(Op.COUNT, step, shard.id, deadline, CountReply, may_park=may_park)
                     total += reply.count
+                    problems.extend(reply.problems)
                     if reply.frontier is None:
                         return total
                     _check_progress(frontier, reply.frontier, shard.id)

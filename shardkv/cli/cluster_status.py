@@ -250,6 +250,8 @@ def _nodes(cluster: dict[str, Any]) -> str:
 
 def _node(node: dict[str, Any]) -> tuple[str, ...]:
     problems = [f"{len(node[name])} {name}" for name in ("fenced", "missing", "kept") if node[name]]
+    if node.get("locks_in_doubt"):
+        problems.append(f"{counted(node['locks_in_doubt'], 'lock')} in doubt")
     if node["slow"]:
         problems.insert(0, "slow")
     if node.get("disk_problem"):
@@ -330,5 +332,12 @@ def _advice(cluster: dict[str, Any]) -> list[str]:
         for node in cluster["nodes"]
         if node["slow"]
     ]
-    lines = "\n".join(f"  {line}" for line in [*cluster["advice"], *slow])
+    in_doubt = [
+        f"Node {node['name']} has held {counted(node['locks_in_doubt'], 'lock')} of transactions for up to "
+        f"{time_text(node['in_doubt_s'])}. The locked keys are unavailable until each commit is decided, which needs "
+        "its other shards: start missing nodes, and check the network and disks of the others."
+        for node in cluster["nodes"]
+        if node.get("locks_in_doubt")
+    ]
+    lines = "\n".join(f"  {line}" for line in [*cluster["advice"], *in_doubt, *slow])
     return [f"What to do next:\n{lines}"] if lines else []

@@ -26,7 +26,8 @@ class Missing:
     stop: bytes | None
     tokens: tuple[int, int] | None
     """In a hash keyspace, the half-open token range of the shard: only keys whose token
-    (`shardkv.topology.tokens.hash_token`) is in this range are missing. None in a range keyspace."""
+    (`shardkv.topology.tokens.hash_token`) is in this range are missing. None in a range keyspace, and for keys that
+    a transaction has locked."""
     error: ShardKVError
     """Why they could not be read."""
 

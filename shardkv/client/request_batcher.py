@@ -2,7 +2,8 @@
 
 Requests of one row that the tasks of a program send in one tick of the event loop are joined to one frame where
 possible. What goes to the nodes is then split again, by node. So routes, encoding and deadlines cost Python code once
-per frame, and each request gets the answer to its own row.
+per frame, and each request gets the answer to its own row. A node soon refuses a row of such a frame that waits for a
+transaction. That row is sent again alone, so that the others do not wait with it.
 """
 
 from __future__ import annotations
@@ -17,10 +18,18 @@ import msgspec
 from shardkv.client.blocking_connection import CTX, deadline_to_send_ms
 from shardkv.client.direct import DirectRows
 from shardkv.client.outcome import ConnectionLost, Outcome
-from shardkv.errors import AuthError, BatchTooLarge, KeyTooLarge, ShardKVError, UnavailableError, ValueTooLarge
+from shardkv.errors import (
+    AuthError,
+    BatchTooLarge,
+    KeyTooLarge,
+    ShardFenced,
+    ShardKVError,
+    UnavailableError,
+    ValueTooLarge,
+)
 from shardkv.topology.scatter import NodeRows
 from shardkv.transport.channel import Channel
-from shardkv.wire.frames import Read, Refused, Reply, Request, Rows, Values, Write, Written, encode
+from shardkv.wire.frames import Problem, Read, Refused, Reply, Request, Rows, Values, Write, Written, encode
 from shardkv.wire.rows import answer_to, answers_to, join, join_key, mask_of, split
 
 if TYPE_CHECKING:
@@ -109,7 +118,7 @@ class SentFrame(msgspec.Struct, eq=False):
             else:
                 open_places = self.open_places = self.open_places or set(range(len(members)))
                 for place, answer in enumerate(answers_to(reply, [1] * len(members))):
-                    if answer.problems and answer.problems[0].code in RETRIED_APART:
+                    if answer.problems and _is_retried_alone(answer.problems[0]):
                         self._send_row(place)
                     elif answer.places or answer.problems:
                         members[place].deliver(answer)
@@ -146,7 +155,12 @@ class SentFrame(msgspec.Struct, eq=False):
         """Send the row of one member in a frame of its own."""
         rows = cast(Rows, self.request)
         row = split(rows, mask_of([place], len(rows.keys)))
+        row.deadline_ms = deadline_to_send_ms(self.deadline - asyncio.get_running_loop().time())
         SentFrame(self.channel, row, [self.members[place]], self.deadline, self.deadlines).send()
+
+
+def _is_retried_alone(problem: Problem) -> bool:
+    return problem.code in RETRIED_APART or (problem.code == ShardFenced.code and "transaction" in problem.detail)
 
 
 class Deadlines(msgspec.Struct, eq=False):

@@ -195,6 +195,10 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     """Watches that wait for changes in its shards."""
     history_bytes: int = 0
     """Size of the changes that it keeps for watches, in the shards that it serves."""
+    locks_in_doubt: int = 0
+    """Locks of transactions that it has held for over a second. Their keys wait for the outcome of the commit."""
+    in_doubt_s: float = 0.0
+    """Age of the oldest of these locks."""
 
 
 class Compaction(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -440,6 +444,8 @@ def _describe_node(cluster: ClusterState, name: str, held: list[ShardDocument]) 
         disk_problem=disk_problem(report) if report else "",
         watches=report.watches if report else 0,
         history_bytes=report.history_bytes if report else 0,
+        locks_in_doubt=report.locks_in_doubt if report else 0,
+        in_doubt_s=report.in_doubt_s if report else 0.0,
     )
 
 

@@ -25,6 +25,7 @@ from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call, route_of
 from shardkv.wire.messages import ReportRequest
 from shardkv_node.changes.reconciler import Reconciler
+from shardkv_node.claims.doubt import ages_in_doubt
 from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.runtime.node_context import NodeContext
 
@@ -128,7 +129,7 @@ class ShardReporter:
         if only is None and self._stats.keys() != self._ownership.shards.keys():
             self.measure()
         served = self._stats if only is None else [each for each in only if self._ownership.epoch_of(each) is not None]
-        me = self._context.me()
+        me, ages = self._context.me(), ages_in_doubt(self._context.committer.claims)
         return NodeReport(
             name=me.name,
             incarnation=me.incarnation if me.cluster_id else 0,  # an empty directory must not pass for the first start
@@ -148,6 +149,8 @@ class ShardReporter:
             outdated=self._context.views.outdated,
             version=__version__,
             disk_full=self._refusal(),
+            locks_in_doubt=len(ages),
+            in_doubt_s=max(ages, default=0.0),
             **self.watches(),
         )
 
