@@ -38,16 +38,25 @@ class BackupCalls:
         return self._client(keyspace, self._for_backup(0, None).limits())
 
     def create_backup(
-        self, location: Location, *, full: bool = False, rate_bytes_s: int = 0, on_progress: OnProgress | None = None
+        self,
+        location: Location,
+        *,
+        keyspaces: Iterable[str] | None = None,
+        full: bool = False,
+        rate_bytes_s: int = 0,
+        on_progress: OnProgress | None = None,
     ) -> Backup:
         """Save all keyspaces as of one moment, with users and settings, while the cluster serves.
 
-        `full`: also copy the files that the location already has. `rate_bytes_s`: for all nodes together; 0: no limit.
+        `keyspaces`: save only these; the others may then be unavailable. `full`: also copy the files that the location
+        already has. `rate_bytes_s`: for all nodes together; 0: no limit.
         Raises StorageError if the location cannot be written, StoreLocked if another backup or prune is using it.
         """
-        from shardkv.backup.create import create
+        from shardkv.backup.create import checked_keyspaces, create
 
-        return create(self._for_backup(rate_bytes_s, on_progress), location, full=full)
+        return create(
+            self._for_backup(rate_bytes_s, on_progress), location, full=full, keyspaces=checked_keyspaces(keyspaces)
+        )
 
     def follow_backup(
         self,
@@ -66,7 +75,8 @@ class BackupCalls:
         `keep`: for how many seconds it may be down and still continue. `keyspaces`: by default all. `stop`: a
         `threading.Event`; once that is set, it stores a last moment and returns. `rate_bytes_s`: for its backups.
 
-        It reports failures to `on_progress` and retries. Raises StoreLocked if another one is using the location.
+        It reports failures to `on_progress` and retries; in the meantime, it keeps storing the keyspaces that are
+        available. Raises StoreLocked if another one is using the location.
         """
         from shardkv.backup.follow import Following, follow
 

@@ -43,7 +43,7 @@ import zstandard
 from shardkv.backup.format import ID, Damage, SavedKeyspace
 from shardkv.errors import StorageError, UnsupportedFormat
 from shardkv.limits import DEFAULT_LIMITS, MIB, Limits
-from shardkv.topology.documents import Loss, Partition, TopologyBound
+from shardkv.topology.documents import Partition, TopologyBound
 from shardkv.wire.frames import encode
 
 FORMAT = 2
@@ -134,7 +134,7 @@ class Versions(msgspec.Struct, frozen=True):
 
 class Mark(msgspec.Struct, frozen=True):
     backup: Annotated[str, msgspec.Meta(pattern=rf"\A{ID}\Z")]
-    """The newest backup that was complete before the cut."""
+    """The newest backup of its keyspaces that was complete before the cut."""
     first: int
     """The number of the first object that was written after the cut. Earlier ones have no change beyond this mark."""
     term: int
@@ -142,8 +142,6 @@ class Mark(msgspec.Struct, frozen=True):
     keyspaces: dict[str, Versions]
     existing: list[str] | None = None
     """All keyspaces that the cluster had, whether or not they were followed or available. None: format 1."""
-    losses: dict[str, list[Loss]] = {}
-    """By keyspace: the accepted losses that were not put back."""
 
 
 class Header(msgspec.Struct, frozen=True):

@@ -9,7 +9,7 @@ import hashlib
 import itertools
 import time
 from collections import ChainMap
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
@@ -19,14 +19,16 @@ import msgspec
 
 from shardkv.backup import format, records
 from shardkv.backup.cluster import PAUSE_MAX_S, RETRIED, Cluster, NodeLink
-from shardkv.backup.cut import Cut, PinnedNode, prepare, saved_keyspaces, take_cut
+from shardkv.backup.cut import Cut, CutBudget, PinnedNode, cut_patiently, existing_keyspaces, prepare
 from shardkv.backup.format import Manifest, SavedFile, SavedKeyspace, SavedShard
 from shardkv.backup.new_location import concerns_about
 from shardkv.backup.objects import Outage, UploadCut
 from shardkv.backup.repository import Location, Repository, describe, open_objects, unless_outage
 from shardkv.backup.results import Backup, Progress
 from shardkv.backup.transfer import Transfer
-from shardkv.errors import ShardKVError, StorageError, StoreLocked
+from shardkv.control.losses import losses_of
+from shardkv.errors import InvalidArgument, ShardKVError, StorageError, StoreLocked
+from shardkv.names import check_name
 from shardkv.wire.backup import DUMP, BackupPiece, BackupRead, BackupShard, PinnedShard
 from shardkv.wire.messages import Op
 
@@ -45,7 +47,25 @@ class _DamagedSource(StorageError):
         self.node, self.shard = node, shard
 
 
-def create(cluster: Cluster, location: Location, *, full: bool, by_follow: bool = False) -> Backup:
+def checked_keyspaces(keyspaces: Iterable[str] | None) -> frozenset[str] | None:
+    """Check the argument that chooses keyspaces. None: all."""
+    if keyspaces is None:
+        return None
+    names = [keyspaces] if isinstance(keyspaces, str) else list(keyspaces)
+    if not names:
+        raise InvalidArgument("The list of keyspaces is empty.", hint="Pass None for all keyspaces.")
+    return frozenset(check_name(name, "keyspace") for name in names)
+
+
+def create(
+    cluster: Cluster,
+    location: Location,
+    *,
+    full: bool,
+    keyspaces: Collection[str] | None = None,
+    by_follow: bool = False,
+) -> Backup:
+    """`keyspaces`: None for all."""
     warnings: list[str] = []
     on_progress = cluster.on_progress
 
@@ -55,7 +75,9 @@ def create(cluster: Cluster, location: Location, *, full: bool, by_follow: bool 
 
     cluster = replace(cluster, on_progress=report)
     objects = open_objects(location, report)
-    cluster.view()  # leave no trace if there is no cluster, or no permission
+    topology = cluster.topology()  # leave no trace if there is no cluster, or no permission
+    for name in keyspaces or ():
+        topology.keyspace(name)
     concerns = concerns_about(location)  # before the lock creates the directory
     with objects.locked() as check_lock:
         repository = Repository(objects)
@@ -63,9 +85,10 @@ def create(cluster: Cluster, location: Location, *, full: bool, by_follow: bool 
             report(Progress("preparing", notice=f"Starting a new backup location in {objects.location}."))
             for concern in concerns:
                 report(Progress("preparing", warning=concern))
-        manifest = _Run(cluster, repository, check_lock, full=full).run(by_follow=by_follow)
-    with suppress(*RETRIED, StorageError):  # the backup is complete; only its reported age stays too high
-        cluster.change("backup_done", id=manifest.id, taken_ms=manifest.taken_ms)
+        manifest = _Run(cluster, repository, check_lock, full=full).run(keyspaces, by_follow=by_follow)
+    if not manifest.omitted:  # else it would hide how old the backups of the others are
+        with suppress(*RETRIED, StorageError):  # the backup is complete; only its reported age stays too high
+            cluster.change("backup_done", id=manifest.id, taken_ms=manifest.taken_ms)
     return msgspec.structs.replace(describe(manifest, []), warnings=warnings)
 
 
@@ -87,11 +110,11 @@ class _Run:
         """The files that this run has written, or has compared with the node's."""
         self._written: dict[str, int] = {}
 
-    def run(self, *, by_follow: bool) -> Manifest:
+    def run(self, keyspaces: Collection[str] | None, *, by_follow: bool) -> Manifest:
         objects, opened = self._objects, format.record_of(self._id, format.OPEN)
         records.open_backup(self._repository, self._id, self._cluster.on_progress)
         try:
-            manifest = msgspec.structs.replace(self._copy(), by_follow=by_follow)
+            manifest = msgspec.structs.replace(self._copy(keyspaces), by_follow=by_follow)
             data = format.encode_manifest(manifest)
             if len(data) > format.MANIFEST_BYTES_MAX:
                 raise StorageError(f"The manifest of {len(manifest.files):,} files is too large to be restored.")
@@ -122,16 +145,17 @@ class _Run:
             self._objects.delete([format.name_in(self._id, format.STARTED)])
             self._objects.delete([format.record_of(self._id, format.OPEN)])
 
-    def _copy(self) -> Manifest:
+    def _copy(self, keyspaces: Collection[str] | None) -> Manifest:
         cluster, cuts = self._cluster, 0
         damaged: set[tuple[str, int]] = set()
         with suppress(*RETRIED):
-            prepare(cluster)
+            prepare(cluster, keyspaces)
         cluster.on_progress(Progress("pinning"))
+        take_cut = partial(cut_patiently, cluster, keyspaces, CutBudget(), cluster.timeout_s, on_failure=self._report)
         while True:
             cuts += 1
             try:
-                with closing(cluster.retrying(partial(take_cut, cluster), self._report)) as cut:
+                with closing(take_cut()) as cut:
                     try:
                         manifest = self._copy_cut(cut)
                         if (error := self._lost_file(manifest)) is None:
@@ -185,10 +209,20 @@ class _Run:
         saved: dict[int, SavedShard] = {}
         transfer.run([partial(self._copy_node, node, transfer, saved) for node in cut.nodes])
         keyspaces = []
-        for name in saved_keyspaces(topology):
+        for name in cut.keyspaces:
             view = topology.keyspaces[name]
             document, shards = topology.keyspace_documents[name], [saved[shard.id] for shard in view.shards]
-            keyspaces.append(SavedKeyspace(name, view.partition, document.shards, document.replicas, shards))
+            keyspaces.append(
+                SavedKeyspace(
+                    name,
+                    view.partition,
+                    document.shards,
+                    document.replicas,
+                    shards,
+                    first_id=document.first_id,
+                    losses=losses_of(topology, name),
+                )
+            )
         return Manifest(
             id=self._id,
             cluster_id=topology.cluster.cluster_id if topology.cluster is not None else "",
@@ -198,6 +232,7 @@ class _Run:
             documents=cut.documents,
             copied_bytes=sum(self._written.values()),
             pause_ms=cut.pause_ms,
+            omitted=[name for name in existing_keyspaces(topology) if name not in cut.keyspaces],
         )
 
     def _copy_node(self, node: PinnedNode, transfer: Transfer, saved: dict[int, SavedShard]) -> None:

@@ -50,6 +50,10 @@ class End(msgspec.Struct, frozen=True):
         assert stored is not None
         return stored
 
+    @property
+    def last_ms(self) -> int:
+        return max(self.stored.taken_ms, self.quiet_ms)
+
 
 def write_ends(objects: Objects, ends: Iterable[End]) -> None:
     body = msgspec.json.encode([*ends]) + b"\n"
@@ -100,7 +104,7 @@ def lost_ends(ends: Iterable[End], series: Mapping[str, Sequence[Stored]], repos
         is_there = any(stored.number >= last.number for stored in series.get(last.series, ())[-1:])
         if end.backup in repository.finished and not is_there:
             name = f"{repository.location}/{end.name}"
-            until = format_time(max(last.taken_ms, end.quiet_ms))
+            until = format_time(end.last_ms)
             lost[last.series] = f"The last changes, up to {until}, are missing: {name} and perhaps earlier ones."
     return lost
 

@@ -1,44 +1,38 @@
-"""Stores the changes of a cluster continuously. changes.py has the format.
+"""Stores the changes of a cluster continuously, as a series for each keyspace. changes.py has the format.
 
-F1  A series starts its watches, and then takes a backup, so no change falls between them. A new one starts when a watch
-    expires, the keyspaces change, or one continues after a loss: a backup may have the lost writes.
+F1  A series starts its watch, and then takes a backup, so no change falls between them. A new one starts when the watch
+    expires, the keyspace is replaced, or it continues after a loss: a backup may have the lost writes.
 F2  A mark is a cut that pins nothing, so it has whole transactions. It is stored only after confirmed primaries have
-    since shown every watch at its head, so the objects up to it have all its changes.
+    since shown the watch at its head, so the objects up to it have all its changes.
+F5  A cut that finds the versions of the last mark stores no object, but records that the keyspace is unchanged.
+F6  Healthy keyspaces share a cut. If that fails, each takes its own, until one succeeds. All that can take long runs in
+    jobs: a keyspace's own cuts and changes, backups, and checks. So none of it delays another keyspace.
+F7  Cuts hold the writes of a keyspace for a bounded share of the time (`CutBudget`).
 
-Invariant: the stored cursors are exactly behind the stored changes. After any failure of the location, `follow`
-continues from what it finds there. It also checks now and then that its next mark could be restored.
+Only the thread that calls `follow` changes the state of `Follower`, and reports progress.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterable
-from contextlib import ExitStack, closing, suppress
-from dataclasses import dataclass, field
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
-from shardkv.backup.changes import (
-    FOLLOW_LOCK,
-    Change,
-    Header,
-    Identity,
-    Mark,
-    Stored,
-    Versions,
-    encode_frame,
-    encode_object,
-    sized,
-)
+from shardkv.backup.background import Job
+from shardkv.backup.changes import FOLLOW_LOCK
 from shardkv.backup.cluster import RETRIED, Cluster
-from shardkv.backup.create import create
-from shardkv.backup.cut import Cut, saved_keyspaces, take_cut
-from shardkv.backup.ends import End, lost_ends, write_ends
-from shardkv.backup.format import PART, RECORDS
+from shardkv.backup.create import checked_keyspaces
+from shardkv.backup.cut import Cut, CutBudget, cut_patiently, saved_keyspaces, take_cut
+from shardkv.backup.ends import End, write_ends
 from shardkv.backup.new_location import concerns_about
-from shardkv.backup.objects import Objects
-from shardkv.backup.repository import Location, Repository, open_objects
+from shardkv.backup.repository import Location, open_objects
 from shardkv.backup.results import Progress
-from shardkv.backup.series import StoredChanges, bases_of
+from shardkv.backup.series_upkeep import BackupIndex, Checked, Started, check_series, resume_series, start_series
+from shardkv.backup.series_writer import LATE_S, SeriesEnded, SeriesWriter, WriterContext
 from shardkv.errors import (
     CursorExpired,
     InvalidArgument,
@@ -48,30 +42,24 @@ from shardkv.errors import (
     StoreLocked,
     UnknownKeyspace,
 )
-from shardkv.limits import MIB
-from shardkv.names import check_name
-from shardkv.topology.tokens import TOKEN_OF
 from shardkv.topology.view import Topology
 from shardkv.units import Ttl, to_seconds
-from shardkv.wire import watch as wire
-from shardkv.wire.frames import encode
 
 if TYPE_CHECKING:
-    from shardkv.client.blocking_watch import Watch
     from shardkv.client.sync import Client
 
 EVERY_S_MIN, EVERY_S_MAX = 0.1, 86_400
 KEEP_S_MIN, KEEP_S_MAX = 10, 7 * 86_400
-LATE_S = 5.0
-"""A mark stands for the time until the next one is this late, or two intervals if that is more."""
-FRAME_BYTES = MIB
-OBJECT_BYTES = 16 * MIB
-CHANGE_OVERHEAD_BYTES = 128
 POLL_S = 0.1
+RECORD_DELAY_S = 1.0
+"""How long a stored moment waits for those of other keyspaces, so that one write records them all."""
 REPORT_INTERVAL_S = 60.0
 """Each report is a write to the metadata, which all processes receive."""
 CHECK_INTERVAL_S, CHECK_REST = 60.0, 50
 """A check lists the whole location, so the next one also waits this many times as long as it took."""
+CANCEL_WAIT_S = 10.0
+"""Time for a backup that is cancelled to free its lock."""
+NAMES_SHOWN = 5
 
 
 class Stop(Protocol):
@@ -94,12 +82,7 @@ class Following:
         keep_s = _seconds("keep", keep, KEEP_S_MIN, KEEP_S_MAX)
         if keep_s < 2 * every_s:
             raise InvalidArgument(f"keep ({keep_s:g} s) must be at least twice every ({every_s:g} s).")
-        if keyspaces is None:
-            return cls(every_s, keep_s, None)
-        names = [keyspaces] if isinstance(keyspaces, str) else list(keyspaces)
-        if not names:
-            raise InvalidArgument("The list of keyspaces is empty.", hint="Pass None to follow all keyspaces.")
-        return cls(every_s, keep_s, frozenset(check_name(name, "keyspace") for name in names))
+        return cls(every_s, keep_s, checked_keyspaces(keyspaces))
 
 
 def _seconds(name: str, given: Ttl, least: float, most: float) -> float:
@@ -118,277 +101,334 @@ def follow(
         topology.keyspace(name)
     for concern in concerns_about(location):  # before the lock creates the directory
         cluster.on_progress(Progress("preparing", warning=concern))
-    with (
-        objects.locked(FOLLOW_LOCK) as check_lock,
-        closing(Follower(cluster, location, objects, how, client, check_lock)) as follower,
-    ):
-        is_last = False
-        while not is_last:
-            is_last, due = stop is not None and stop.is_set(), time.monotonic() + how.every_s
-            if is_last and not follower.is_following:
-                return
-            follower.step()
-            while (left_s := due - time.monotonic()) > 0 and not (stop is not None and stop.is_set()):
-                time.sleep(left_s if stop is None else min(left_s, POLL_S))
+    with objects.locked(FOLLOW_LOCK) as check_lock:
+        context = WriterContext(objects, client, check_lock, how.every_s, how.keep_s, cluster.timeout_s)
+        with closing(Follower(cluster, location, context, how.keyspaces)) as follower:
+            while stop is None or not stop.is_set():
+                due = time.monotonic() + how.every_s
+                follower.step()
+                while (left_s := due - time.monotonic()) > 0 and not (stop is not None and stop.is_set()):
+                    if follower.poll(min(left_s, POLL_S)):
+                        break
+            follower.finish()
+
+
+class _Cancelled(BaseException):
+    """Ends a backup in another thread, as a signal would."""
 
 
 @dataclass
-class _Series:
-    """The watches of a series, and the changes that are not stored yet."""
+class _Keyspace:
+    """A keyspace that is to be followed."""
 
-    cluster_id: str
-    identities: dict[str, Identity]
-    last: Stored = field(default=Stored("", 0))
-    watches: dict[str, Watch[bytes, bytes]] = field(default_factory=dict)
-    frames: list[bytes] = field(default_factory=list)
-    resources: ExitStack = field(default_factory=ExitStack)
-    records: Collection[str] = ()
-    base: str = ""
-    """The newest backup that it can build on, as of that listing of the records."""
-
-
-class _SeriesEnded(Exception):
-    """Its argument says why."""
+    writer: SeriesWriter | None = None
+    job: Job[End] | None = None
+    budget: CutBudget = field(default_factory=CutBudget)
+    problem: str = ""
+    """Why its last moment was not stored."""
+    stored_ms: int = 0
+    """Its last moment in the record of the ends."""
+    is_broken: bool = False
 
 
 class Follower:
-    """Requires: the lock of `follow`, which `check_lock` checks."""
+    """Call `step` for each moment, and `poll` in between. Requires: the lock of `follow`.
+
+    Both raise only the errors that do not pass: a lost lock, a missing right, and a location that has never worked.
+    """
 
     def __init__(
-        self,
-        cluster: Cluster,
-        location: Location,
-        objects: Objects,
-        how: Following,
-        client: Callable[[str], Client[bytes]],
-        check_lock: Callable[[], None],
+        self, cluster: Cluster, location: Location, context: WriterContext, chosen: frozenset[str] | None
     ) -> None:
         self._cluster = cluster
         self._location = location
-        self._objects = objects
-        self._how = how
-        self._client = client
-        self._check_lock = check_lock
-        self._series: _Series | None = None
-        self._ended = ""
-        """A series that cannot be continued."""
-        self._has_stored = False
-        self._report_at = self._check_at = 0.0
-
-    @property
-    def is_following(self) -> bool:
-        return self._series is not None
+        self._context = context
+        self._chosen = chosen
+        self._keyspaces: dict[str, _Keyspace] = {}
+        self._backups: BackupIndex | None = None
+        self._ends: dict[str, End] = {}
+        self._unrecorded: dict[str, int] = {}
+        """The times of the moments that are stored, but not yet in the record of the ends."""
+        self._starting: Job[Started] | None = None
+        self._checking: Job[Checked] | None = None
+        self._progress: deque[Progress] = deque()
+        """From the backup of `_starting`."""
+        self._has_stored = self._is_closed = False
+        self._record_at = self._report_at = self._check_at = 0.0
+        self._reported_behind: list[str] = []
 
     def close(self) -> None:
-        series, self._series = self._series, None
-        if series is not None:
-            series.resources.close()
+        self._is_closed = True
+        for keyspace in self._keyspaces.values():
+            if keyspace.writer is not None:
+                keyspace.writer.close()
+        if self._starting is not None:
+            self._starting.wait(CANCEL_WAIT_S)
+            with suppress(Exception, _Cancelled):
+                for writer in self._starting.result().writers if self._starting.is_done else ():
+                    writer.close()
 
-    def step(self) -> Stored | None:
-        """Store a mark, after starting or resuming a series if there is none. None: that failed, and was reported.
+    def step(self, *, is_last: bool = False) -> None:
+        """Start a moment of each keyspace that is not busy, and the upkeep that is due."""
+        with self._reporting_failures():
+            self._context.check_lock()
+            self._update(self._cluster.topology())
+            if not is_last:
+                self._start_upkeep()
+            self._start_moments()
 
-        Raises the errors that do not pass: a lost lock, a missing right, and a location that has never worked.
-        """
+    def poll(self, wait_s: float) -> bool:
+        """Wait for the jobs, and handle their results. Return whether a series has started, and needs a first mark."""
+        job = next(iter(self._healthy_jobs()), self._starting)
+        if job is None:
+            time.sleep(wait_s)
+        else:
+            job.wait(wait_s)
+        with self._reporting_failures():
+            self._take_moments()
+        with self._reporting_failures():
+            self._take_check()
+        with self._reporting_failures():
+            return self._take_start()
+        return False
+
+    def finish(self) -> None:
+        """Store a last moment."""
+        while self._starting is not None or self._healthy_jobs():
+            self.poll(POLL_S)
+        if any(keyspace.writer is not None for keyspace in self._keyspaces.values()):
+            self.step(is_last=True)
+        while any(keyspace.job is not None for keyspace in self._keyspaces.values()):
+            self.poll(POLL_S)
+
+    @contextmanager
+    def _reporting_failures(self) -> Iterator[None]:
         try:
-            self._check_lock()
-            try:
-                return self._mark(self._series or self._open())
-            except (_SeriesEnded, CursorExpired, UnknownKeyspace) as error:
-                self._end(error.message if isinstance(error, ShardKVError) else str(error))
-                return self._mark(self._open())
-        except (_SeriesEnded, CursorExpired, UnknownKeyspace) as error:
-            self._end(error.message if isinstance(error, ShardKVError) else str(error))
-        except RETRIED as error:
-            self._cluster.on_progress(Progress("following", problem=error.message))
-        except StorageError as error:
-            self.close()
-            if isinstance(error, StoreLocked):
-                self._check_lock()  # else a backup or prune is running
-            elif not self._has_stored:
-                raise
-            self._cluster.on_progress(Progress("following", problem=str(error)))
-        return None
+            yield
+        except (*RETRIED, UnknownKeyspace, StorageError) as error:
+            self._cluster.on_progress(Progress("following", problem=self._passing(error)))
 
-    def _end(self, reason: str) -> None:
-        if self._series is not None and self._series.last.series:
-            self._ended = self._series.last.series
-            warning = f"{reason} Starting over with a new backup; the times until it is complete cannot be restored."
-            self._cluster.on_progress(Progress("following", warning=warning))
-        self.close()
+    def _passing(self, error: ShardKVError) -> str:
+        """Describe an error that may pass. Raise it if it will not."""
+        if isinstance(error, StoreLocked):
+            self._context.check_lock()  # else a backup or prune is running
+        elif isinstance(error, StorageError) and not self._has_stored:
+            raise error
+        return str(error) if isinstance(error, StorageError) else error.message
 
-    def _identities(self, topology: Topology) -> dict[str, Identity]:
-        views = [
-            topology.keyspaces[name] for name in saved_keyspaces(topology) if name in (self._how.keyspaces or [name])
-        ]
-        return {
-            view.name: (topology.keyspace_documents[view.name].first_id, max(shard.term_min for shard in view.shards))
-            for view in views
-        }
+    # Series
 
-    # Starting
-
-    def _open(self) -> _Series:
-        topology = self._cluster.topology()
-        identities = self._identities(topology)
-        if topology.cluster is None or not identities:
+    def _update(self, topology: Topology) -> None:
+        """Notice the keyspaces that were created, dropped or replaced."""
+        names = [name for name in saved_keyspaces(topology) if self._chosen is None or name in self._chosen]
+        stored_ms = min((keyspace.stored_ms for keyspace in self._keyspaces.values()), default=0)
+        for name in names:
+            self._keyspaces.setdefault(name, _Keyspace(stored_ms=stored_ms))  # before that, it did not exist
+        if self._backups is None:
+            self._resume(topology, names)
+        for name, keyspace in [*self._keyspaces.items()]:
+            if keyspace.job is None and keyspace.writer is not None:
+                try:
+                    keyspace.writer.check_identity(topology)
+                    if keyspace.is_broken:
+                        raise SeriesEnded(f"Its changes or their backup in {self._where} are lost or damaged.")
+                except SeriesEnded as error:
+                    self._end(name, str(error), starts_over=name in names)
+            if keyspace.writer is None and name not in names:
+                del self._keyspaces[name]
+        if not names:
             raise ShardUnavailable("There is no keyspace to follow.")
-        changes = StoredChanges(self._objects)
-        self._ends = changes.ends
-        self._objects.delete([stored.name + PART for stored in changes.unfinished])
+
+    @property
+    def _where(self) -> str:
+        return self._context.objects.location
+
+    def _resume(self, topology: Topology, names: list[str]) -> None:
+        resumed = resume_series(self._context, topology, names, self._cluster.on_progress)
+        self._backups = resumed.backups
+        self._ends = resumed.ends
         self._check_at = time.monotonic() + CHECK_INTERVAL_S
-        self._series = series = _Series(topology.cluster.cluster_id, identities)
+        for writer in resumed.writers:
+            end = resumed.ends.get(writer.last.series)
+            self._keyspaces[writer.keyspace] = _Keyspace(writer, stored_ms=0 if end is None else end.last_ms)
+        if resumed.writers:
+            notice = f"Continuing the changes of {_named(each.keyspace for each in resumed.writers)} in {self._where}."
+            self._cluster.on_progress(Progress("following", notice=notice))
+
+    def _end(self, name: str, reason: str, *, starts_over: bool = True) -> None:
+        keyspace = self._keyspaces[name]
+        assert keyspace.writer is not None
+        keyspace.writer.close()
+        keyspace.writer = None
+        keyspace.is_broken = False
+        text = f"The stored changes of {_named([name])} end here. {reason}"
+        if starts_over:
+            warning = f"{text} Starting over with a new backup; its times until then cannot be restored."
+            self._cluster.on_progress(Progress("following", warning=warning))
+        else:
+            self._cluster.on_progress(Progress("following", notice=text))
+
+    # Upkeep
+
+    def _start_upkeep(self) -> None:
+        keyspaces = self._keyspaces
+        new = {name: each.budget for name, each in keyspaces.items() if not each.writer and not each.budget.wait_s()}
+        if new and self._starting is None:
+            failing = {name for name, each in keyspaces.items() if each.problem and each.budget.wait_s()}
+            cluster = replace(self._cluster, on_progress=self._queue_progress)
+            self._starting = Job(partial(start_series, cluster, self._location, self._context, new, failing))
+        writers = [each.writer for each in keyspaces.values() if each.writer is not None]
+        if writers and self._checking is None and time.monotonic() >= self._check_at:
+            self._check_at = time.monotonic()
+            self._checking = Job(partial(check_series, self._context.objects, writers))
+
+    def _queue_progress(self, progress: Progress) -> None:
+        if self._is_closed:
+            raise _Cancelled
+        self._progress.append(progress)
+
+    def _take_start(self) -> bool:
+        job = self._starting
+        is_done = job is not None and job.is_done  # first, so that its last reports are not left behind
+        while self._progress:
+            self._cluster.on_progress(self._progress.popleft())
+        if job is None or not is_done:
+            return False
+        self._starting = None
+        started = job.result()
+        for writer in started.writers:
+            keyspace = self._keyspaces.setdefault(writer.keyspace, _Keyspace())
+            keyspace.writer = writer
+            keyspace.problem = ""
+            self._has_stored = True
+        self._note_problems(started.problems)
+        if started.writers:
+            names = _named(writer.keyspace for writer in started.writers)
+            notice = (
+                f"Created backup {started.backup}. Storing the changes of {names} every {self._context.every_s:g} s."
+            )
+            self._cluster.on_progress(Progress("following", notice=notice))
+        return bool(started.writers)
+
+    def _take_check(self) -> None:
+        job = self._checking
+        if job is None or not job.is_done:
+            return
+        self._checking = None
+        self._check_at = time.monotonic() + max(CHECK_INTERVAL_S, CHECK_REST * (time.monotonic() - self._check_at))
         try:
-            last = changes.continuable(repository := Repository(self._objects), next(reversed(changes.series), ""))
-            if last is not None and (
-                loss := lost_ends(changes.ends.values(), changes.series, repository).get(last.series)
-            ):
-                self._cluster.on_progress(Progress("following", warning=f"{loss} Starting over with a new backup."))
-                last = None
-            if last is not None and last.series != self._ended and self._fits(changes.header(last), series):
-                series.last = last
-                self._resume(series, changes.header(last).cursors)
-            else:
-                self._start(series)
-        except RETRIED:
-            self.close()
-            raise
-        return series
+            checked = job.result()
+        except StorageError as error:
+            self._cluster.on_progress(Progress("following", warning=f"The stored changes were not checked. {error}"))
+            return
+        for keyspace in self._keyspaces.values():
+            keyspace.is_broken |= keyspace.writer in checked.broken
+        assert self._backups is not None
+        known = {*checked.series, *(each.writer.last.series for each in self._keyspaces.values() if each.writer)}
+        complete = self._backups.complete
+        self._ends = {series: end for series, end in self._ends.items() if series in known or end.backup in complete}
 
-    def _fits(self, header: Header, series: _Series) -> bool:
-        return header.cluster_id == series.cluster_id and (
-            header.identities == series.identities and header.keep_ms == round(1000 * self._how.keep_s)
-        )
+    # Moments
 
-    def _resume(self, series: _Series, cursors: dict[str, str]) -> None:
-        for name, cursor in cursors.items():
-            db = series.resources.enter_context(self._client(name))
-            series.watches[name] = series.resources.enter_context(db.watch(cursor=cursor))
-        notice = f"Continuing the changes after backup {series.last.series} in {self._objects.location}."
-        self._cluster.on_progress(Progress("following", notice=notice))
+    def _start_moments(self) -> None:
+        assert self._backups is not None
+        self._backups.refresh()  # before the cut: see `Mark.backup`
+        due: dict[str, tuple[SeriesWriter, str]] = {}
+        for name, keyspace in self._keyspaces.items():
+            if keyspace.writer is not None and keyspace.job is None and not keyspace.budget.wait_s():
+                if backup := self._backups.newest_for(keyspace.writer):
+                    due[name] = keyspace.writer, backup
+                else:
+                    self._end(name, "No usable backup is left to build on.")
+        healthy = [name for name in due if not self._keyspaces[name].problem]
+        shared = None
+        if healthy:
+            with suppress(*RETRIED, UnknownKeyspace):  # their own cuts show whose fault it is
+                shared = take_cut(
+                    self._cluster, healthy, [self._keyspaces[name].budget for name in healthy], is_mark=True
+                )
+                shared.close()
+        for name, (writer, backup) in due.items():
+            keyspace = self._keyspaces[name]
+            cut = shared if name in healthy else None
+            keyspace.job = Job(partial(self._store_moment, writer, backup, cut, keyspace.budget))
 
-    def _start(self, series: _Series) -> None:
-        for name in series.identities:
-            db = series.resources.enter_context(self._client(name))
-            series.watches[name] = series.resources.enter_context(db.watch(keep=self._how.keep_s))
-        backup = create(self._cluster, self._location, full=False, by_follow=True)
-        series.last = Stored(backup.id, 0)
-        self._store(series, None)
-        notice = f"Created backup {backup.id}. Storing the changes every {self._how.every_s:g} s."
-        self._cluster.on_progress(Progress("following", notice=notice))
-
-    # Marks
-
-    def _mark(self, series: _Series) -> Stored:
-        if time.monotonic() >= self._check_at:
-            self._check_stored(series)
-        base = self._newest_base(series)
-        with closing(self._cluster.retrying(lambda: self._cut(series), lambda error: None)) as cut:
-            mark = Mark(base, series.last.number + 1, cut.term, _versions(cut, series.identities))
-        self._catch_up(series, mark)
-        self._store(series, mark, cut.taken_ms)
-        write_ends(self._objects, {**self._ends, series.last.series: End(series.last.name, base)}.values())
-        self._cluster.on_progress(Progress("following", stored_ms=cut.taken_ms))
-        if time.monotonic() >= self._report_at:
-            with suppress(*RETRIED, StorageError):  # the mark is stored; only its reported age stays too high
-                self._cluster.change("follow_done", taken_ms=cut.taken_ms, every_ms=round(1000 * self._how.every_s))
-                self._report_at = time.monotonic() + REPORT_INTERVAL_S
-        return series.last
-
-    def _check_stored(self, series: _Series) -> None:
-        def is_intact() -> bool:
-            last = StoredChanges(self._objects).continuable(Repository(self._objects), series.last.series)
-            return last is not None and (last.series, last.number) == (series.last.series, series.last.number)
-
-        started = time.monotonic()
-        if not is_intact():
-            with suppress(StoreLocked), self._objects.locked():  # else it may have been `prune`
-                if not is_intact():
-                    raise _SeriesEnded(f"Changes or their backup in {self._objects.location} are lost or damaged.")
-        self._check_at = time.monotonic() + max(CHECK_INTERVAL_S, CHECK_REST * (time.monotonic() - started))
-
-    def _newest_base(self, series: _Series) -> str:
-        records = self._objects.sizes(RECORDS).keys()
-        if records != series.records or not series.base:
-            bases = [*bases_of(Repository(self._objects), series.last.series, series.cluster_id, series.identities)]
-            if not bases:
-                raise _SeriesEnded("No usable backup is left to build on.")
-            series.records, series.base = records, bases[-1].id
-        return series.base
-
-    def _cut(self, series: _Series) -> Cut:
-        cut = take_cut(self._cluster, marks_of=series.identities)
-        if (identities := self._identities(cut.topology)) != series.identities:
+    def _store_moment(self, writer: SeriesWriter, backup: str, cut: Cut | None, budget: CutBudget) -> End:
+        """Runs in a job."""
+        if cut is None:
+            patience_s = min(max(LATE_S, self._context.every_s), self._context.timeout_s)
+            cut = cut_patiently(self._cluster, [writer.keyspace], budget, patience_s, is_mark=True)
             cut.close()
-            raise _SeriesEnded(_describe_changes(series.identities, identities))
-        return cut
+        return writer.store_moment(cut, backup)
 
-    def _catch_up(self, series: _Series, mark: Mark) -> None:
-        """Read all changes up to now. Raises ShardUnavailable if there is no progress for the timeout.
+    def _healthy_jobs(self) -> list[Job[End]]:
+        return [each.job for each in self._keyspaces.values() if each.job is not None and not each.problem]
 
-        Changes beyond the mark are no progress: other shards keep delivering them while one is unavailable.
-        """
-        for name, watch in series.watches.items():
-            watch.catch_up()
-            end, marked = time.monotonic() + self._cluster.timeout_s, mark.keyspaces[name]
-            while not watch.is_caught_up:
-                events = [change for page in watch.pages(POLL_S) for change in page.changes]
-                self._add(series, name, events)
-                if any(version <= marked.at(TOKEN_OF[marked.partition](key)) for version, key, *_ in events):
-                    end = time.monotonic() + self._cluster.timeout_s
-                elif time.monotonic() > end:
-                    raise ShardUnavailable(f"Some shards of keyspace {name!r} do not deliver their changes.")
-                if sum(map(len, series.frames)) >= OBJECT_BYTES:
-                    self._store(series, None)
+    def _take_moments(self) -> None:
+        problems = {}
+        for name, keyspace in self._keyspaces.items():
+            job = keyspace.job
+            if job is None or not job.is_done:
+                continue
+            keyspace.job = None
+            try:
+                end = job.result()
+            except SeriesEnded as error:
+                self._end(name, str(error))
+            except CursorExpired as error:
+                self._end(name, error.message)
+            except (*RETRIED, UnknownKeyspace, StorageError) as error:
+                problems[name] = self._passing(error)
+            else:
+                keyspace.problem = ""
+                if not self._unrecorded:
+                    self._record_at = time.monotonic() + RECORD_DELAY_S
+                self._ends[end.stored.series] = end
+                self._unrecorded[name] = end.last_ms
+        self._note_problems(problems)
+        if self._unrecorded and (not self._healthy_jobs() or time.monotonic() >= self._record_at):
+            self._record()
 
-    def _add(self, series: _Series, keyspace: str, events: list[wire.Change]) -> None:
-        """Add frames with these events. An expiry follows from its put."""
-        changes: list[Change] = []
-        size = 0
-        for version, key, kind, expiry_ms, value in events:
-            if kind != wire.EXPIRE:
-                changes.append((version, key, expiry_ms, value) if kind == wire.PUT else (version, key, 0, None))
-                size += len(key) + len(value or b"") + CHANGE_OVERHEAD_BYTES
-            if size >= FRAME_BYTES:
-                series.frames.append(encode_frame(encode((keyspace, changes))))
-                changes, size = [], 0
-        if changes:
-            series.frames.append(encode_frame(encode((keyspace, changes))))
+    def _note_problems(self, problems: dict[str, str]) -> None:
+        by_problem = defaultdict[str, list[str]](list)
+        for name in sorted(problems.keys() & self._keyspaces.keys()):
+            self._keyspaces[name].problem = problems[name]
+            by_problem[problems[name]].append(name)
+        for problem, names in by_problem.items():
+            self._cluster.on_progress(Progress("following", problem=f"{_named(names)}: {problem}"))
+        if by_problem:
+            self._report()
 
-    def _store(self, series: _Series, mark: Mark | None, taken_ms: int = 0) -> None:
-        every_s, last = self._how.every_s, series.last
-        until_ms = taken_ms and taken_ms + round(1000 * (every_s + max(2 * every_s, LATE_S)))
-        stored = Stored(last.series, last.number + 1, taken_ms, until_ms)
-        cursors = {name: watch.cursor for name, watch in series.watches.items()}
-        previous, keep_ms = last.name if last.number else "", round(1000 * self._how.keep_s)
-        header = Header(stored.stem, previous, series.cluster_id, keep_ms, series.identities, cursors, mark)
-        stored = sized(stored, chunks := encode_object(header, series.frames))
-        self._check_lock()
-        self._objects.write(stored.name, chunks)
-        series.last, series.frames, self._has_stored = stored, [], True
+    def _record(self) -> None:
+        times, self._unrecorded = self._unrecorded, {}
+        self._context.check_lock()
+        write_ends(self._context.objects, self._ends.values())
+        self._has_stored = True
+        for name in times.keys() & self._keyspaces.keys():
+            self._keyspaces[name].stored_ms = times[name]
+        stored_ms = max(times.values())
+        if all(each.writer is not None and each.stored_ms == stored_ms for each in self._keyspaces.values()):
+            self._cluster.on_progress(Progress("following", stored_ms=stored_ms))
+        self._report()
+
+    def _report(self) -> None:
+        """Tell the cluster how far the keyspace is that is furthest behind."""
+        behind = sorted(name for name, keyspace in self._keyspaces.items() if keyspace.problem)
+        taken_ms = min((each.stored_ms for each in self._keyspaces.values() if each.stored_ms), default=0)
+        if taken_ms and (time.monotonic() >= self._report_at or behind != self._reported_behind):
+            with suppress(*RETRIED, StorageError):  # the moments are stored; only their reported age stays too high
+                self._cluster.change(
+                    "follow_done",
+                    taken_ms=taken_ms,
+                    every_ms=round(1000 * self._context.every_s),
+                    keep_ms=self._context.keep_ms,
+                    behind=behind[:NAMES_SHOWN],
+                )
+                self._report_at = time.monotonic() + REPORT_INTERVAL_S
+                self._reported_behind = behind
 
 
-def _describe_changes(before: dict[str, Identity], now: dict[str, Identity]) -> str:
-    """Say what has happened to each keyspace that differs."""
-
-    def change(name: str) -> str:
-        if name not in before or name not in now:
-            return "was created" if name in now else "was dropped"
-        return "may have lost data" if before[name][0] == now[name][0] else "was replaced"
-
-    changed = sorted(name for name in before | now if before.get(name) != now.get(name))
-    return " ".join(f"Keyspace {name!r} {change(name)}." for name in changed)
-
-
-def _versions(cut: Cut, keyspaces: Iterable[str]) -> dict[str, Versions]:
-    last = {
-        shard.id: version
-        for node in cut.nodes
-        for shard, version in zip(node.shards, node.pinned.versions, strict=True)
-    }
-    views = [cut.topology.keyspaces[name] for name in keyspaces]
-    return {
-        view.name: Versions(
-            view.partition, [each.start for each in view.shards], [last[each.id] for each in view.shards]
-        )
-        for view in views
-    }
+def _named(keyspaces: Iterable[str]) -> str:
+    names = sorted(keyspaces)
+    more = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else ""
+    return f"keyspace{'s' * (len(names) > 1)} {', '.join(map(repr, names[:NAMES_SHOWN]))}{more}"

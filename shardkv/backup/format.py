@@ -40,7 +40,7 @@ import msgspec
 from msgspec.structs import replace
 
 from shardkv.errors import StorageError, UnsupportedFormat
-from shardkv.topology.documents import Partition, TopologyBound
+from shardkv.topology.documents import Loss, Partition, TopologyBound
 
 FORMAT = 1
 LOCK = "lock"
@@ -124,6 +124,10 @@ class SavedKeyspace(msgspec.Struct, frozen=True):
     replicas: int
     shards: list[SavedShard]
     """In token order."""
+    first_id: int = 0
+    """Tells it from other keyspaces that had this name. 0: unknown."""
+    losses: list[Loss] = []
+    """The accepted losses that were not put back."""
 
     def __post_init__(self) -> None:
         starts = [0 if self.partition == "hash" else b"", *(shard.stop for shard in self.shards)]

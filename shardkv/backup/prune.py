@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from contextlib import nullcontext, suppress
 
 from shardkv.backup.ends import obsolete_ends
-from shardkv.backup.format import COMPLETE, DELETING, MANIFEST, STARTED, Damage, name_in, record_of
+from shardkv.backup.format import COMPLETE, DELETING, MANIFEST, STARTED, Damage, Manifest, name_in, record_of
 from shardkv.backup.objects import Outage
 from shardkv.backup.records import doubts
 from shardkv.backup.repository import Location, Repository, open_objects
@@ -34,7 +34,8 @@ def prune_backups(
 ) -> Pruned:
     """Delete incomplete backups, those in `ids`, and all but the newest `keep` of each cluster; then unused files.
     The stored changes before the oldest remaining backup go too. The backups that `follow` took do not count, and
-    remain unless they are older than all of those `keep`.
+    remain unless they are older than all of those `keep`. A backup of some keyspaces counts only among their backups,
+    and never displaces a whole one.
 
     A backup that a restore or verify is reading is spared. `force`: continue although the location does not look as it
     was left, which destroys any backup that is out of sight.
@@ -75,19 +76,43 @@ def prune_backups(
             _delete(repository, [*obsolete_ends(objects, kept), *changes], removed, unused, sorted(spared), check_lock)
         changes_bytes = sum(changes.values())
         freed_bytes = changes_bytes + sum(repository.sizes[name] for name in unused)
-        return Pruned(removed, kept, freed_bytes, sorted(spared), changes_bytes)
+        uncounted = [id for id in kept if keep is not None and id in retained and not _counts(repository.manifest(id))]
+        return Pruned(removed, kept, freed_bytes, sorted(spared), changes_bytes, uncounted)
+
+
+def _counts(manifest: Manifest) -> bool:
+    """Whether a backup counts towards `keep` for all keyspaces. A few new keyspaces must not use that up."""
+    return not manifest.by_follow and not manifest.omitted
+
+
+class _Retention:
+    """Counts backups, the newest first."""
+
+    def __init__(self, keep: int | None) -> None:
+        self._keep = keep
+        self._whole = Counter[str]()
+        self._partial = Counter[tuple[str, str]]()
+
+    def admits(self, manifest: Manifest) -> bool:
+        keyspaces = [(manifest.cluster_id, each.name) for each in manifest.keyspaces]
+        newer = self._whole[manifest.cluster_id]
+        if _counts(manifest):
+            self._whole[manifest.cluster_id] += 1
+        else:
+            newer += min((self._partial[keyspace] for keyspace in keyspaces), default=0)
+            self._partial.update([] if manifest.by_follow else keyspaces)
+        return self._keep is None or newer < self._keep
 
 
 def _retained(repository: Repository, keep: int | None, unwanted: set[str]) -> set[str]:
     """Return the backups that the retention keeps. Raises StorageError if one of them may be unusable."""
     retained: set[str] = set()
-    by_cluster = Counter[str]()
+    retention = _Retention(keep)
     for id in [id for id in reversed(repository.finished) if id not in unwanted]:
         try:
             manifest = repository.manifest(id)
-            if by_cluster[manifest.cluster_id] == keep:
+            if not retention.admits(manifest):
                 continue
-            by_cluster[manifest.cluster_id] += not manifest.by_follow  # a few new keyspaces would use up `keep`
             for file in manifest.files.values():
                 if isinstance(known := repository.known_error(file), Damage):
                     raise known

@@ -202,13 +202,16 @@ class StoredChanges:
         header = self.header(run[-1])
         return bases_of(repository, run[-1].series, header.cluster_id, header.cursors)
 
-    def continuable(self, repository: Repository, series: str) -> Stored | None:
-        """Return the last object of a series, if a mark after it could be restored."""
+    def continuable(self, repository: Repository, series: str, *, up_to: Stored | None = None) -> Stored | None:
+        """Return the last object of a series, if a mark after it could be restored. `up_to`: ignore later objects."""
+        if series not in self.series:
+            return None
+        number = (up_to or self.series[series][-1]).number
         with suppress(Damage, UnsupportedFormat):
-            for run in self.runs(series)[-1:] if series in self.series else ():
+            for run in [run for run in self.runs(series) if run[0].number <= number <= run[-1].number]:
+                del run[number - run[0].number + 1 :]
                 self.read(run[-1])
-                is_last = run[-1].number == self.series[series][-1].number
-                if is_last and any(self._first_needed(each, run) for each in self._bases(repository, run)):
+                if any(self._first_needed(each, run) for each in self._bases(repository, run)):
                     return run[-1]
         return None
 

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 FIRST_LINE_S, LINE_INTERVAL_S = 2.0, 10.0
 PROBLEMS_SHOWN = 20
+NAMES_SHOWN = 3
 
 location_argument = click.argument("location", type=click.Path(readable=False))
 rate_option = click.option(
@@ -74,7 +75,7 @@ class BackupProgress(ProgressBar):
         if progress.problem:
             if not self._is_behind or time.monotonic() >= self._line_at:
                 self._line_at = time.monotonic() + LINE_INTERVAL_S
-                self.print(f"Warning: no changes are being stored. Retrying: {progress.problem}")
+                self.print(f"Warning: changes are not being stored. Retrying: {progress.problem}")
             self._is_behind = True
             return
         text = f"Stored the changes up to {format_time(progress.stored_ms)}."
@@ -139,12 +140,13 @@ def backup() -> None:
 
 @backup.command(short_help="Save all keyspaces as of one moment.")
 @location_argument
+@click.option("--keyspace", "keyspaces", metavar="NAME", multiple=True, help="Only this keyspace. Can be repeated.")
 @click.option("--full", is_flag=True, help="Also copy the files that LOCATION already has.")
 @rate_option
 @quiet_option
 @json_option()
 @with_admin
-def create(admin: Admin, /, location: str, quiet: bool, **options: Any) -> None:
+def create(admin: Admin, /, location: str, keyspaces: tuple[str, ...], quiet: bool, **options: Any) -> None:
     """Save all keyspaces as of one moment, while the cluster serves. Only new files are copied.
 
     \b
@@ -152,9 +154,10 @@ def create(admin: Admin, /, location: str, quiet: bool, **options: Any) -> None:
       shardkv backup create /mnt/backups --rate 50
     """
     with _running(quiet=quiet) as progress:
-        made = admin.create_backup(location, on_progress=progress, **options)
+        made = admin.create_backup(location, keyspaces=keyspaces or None, on_progress=progress, **options)
     sizes = f"{size_text(made.bytes)}, {size_text(made.copied_bytes)} of it new"
-    text = f"Created backup {made.id}: {counted(len(made.keyspaces), 'keyspace')}, {sizes}."
+    saved = _keyspaces_of(made, counted(len(made.keyspaces) + len(made.omitted), "keyspace"))
+    text = f"Created backup {made.id}: {saved}, {sizes}."
     show(plain(made), None if quiet else text)
 
 
@@ -258,7 +261,7 @@ def verify(location: str, quiet: bool, **options: Any) -> int:
     "--keep",
     type=int,
     metavar="N",
-    help="Keep the newest N backups of each cluster, not counting those of `follow`. Default: all.",
+    help="Keep the newest N backups of each cluster, not counting partial ones or those of `follow`. Default: all.",
 )
 @click.option("--id", "ids", multiple=True, help="Delete the backup with this id or number. Can be repeated.")
 @click.option("--dry-run", is_flag=True, help="Only show what would be deleted.")
@@ -283,6 +286,11 @@ def prune(location: str, quiet: bool, **options: Any) -> None:
     lines = [f"{verb} backup {id}." for id in result.removed]
     lines += [f"{verb} {size_text(result.changes_bytes)} of earlier changes."] if result.changes_bytes else []
     lines += [f"Spared backup {id}, which is being read." for id in result.spared]
+    if result.uncounted:
+        lines.append(
+            f"Kept {counted(len(result.uncounted), 'backup')} that --keep does not count: taken by `follow`, or of "
+            "some keyspaces only. Run `shardkv backup create` first, or delete one with --id."
+        )
     show(plain(result), None if quiet else "\n".join([*lines, summary]))
 
 
@@ -424,7 +432,7 @@ def _periods(periods: list[Period]) -> str:
         (
             *map(format_time, (each.from_ms, each.to_ms)),
             each.cluster_id[:8],
-            str(len(each.keyspaces)),
+            ", ".join(each.keyspaces[:NAMES_SHOWN]) + ", ..." * (len(each.keyspaces) > NAMES_SHOWN),
             size_text(each.bytes),
         )
         for each in periods
@@ -433,6 +441,11 @@ def _periods(periods: list[Period]) -> str:
     return f"\nThese times can be restored with --at:\n{table(header, rows)}" if periods else ""
 
 
+def _keyspaces_of(backup: Backup, total: str) -> str:
+    return f"{len(backup.keyspaces)} of {total}" if backup.omitted else total
+
+
 def _row(each: Backup) -> tuple[str, ...]:
-    known = (each.cluster_id[:8], str(len(each.keyspaces)), size_text(each.bytes), size_text(each.copied_bytes))
+    keyspaces = _keyspaces_of(each, str(len(each.keyspaces) + len(each.omitted)))
+    known = (each.cluster_id[:8], keyspaces, size_text(each.bytes), size_text(each.copied_bytes))
     return (each.id, each.state, *(known if each.taken_ms else "----"))

@@ -1,10 +1,13 @@
-"""The rules of cuts (T17, T18) and of `backup follow` (F1 to F4): (scenario, finding, edits), as in removals.py."""
+"""The rules of cuts (T17, T18) and of `backup follow` (F1 to F7): (scenario, finding, edits), as in removals.py."""
 
+from shardkv.backup.cut import CutBudget
 from shardkv.backup.follow import Follower
 from shardkv.backup.put_back import put_back
 from shardkv.backup.replay import Replay
 from shardkv.backup.scratch import Scratch
 from shardkv.backup.series import StoredChanges
+from shardkv.backup.series_upkeep import start_series
+from shardkv.backup.series_writer import SeriesWriter
 from shardkv_node.claims.queue import ClaimQueue
 from shardkv_node.snapshots.cuts import HeldCut, HoldBudget
 from shardkv_router.snapshots import Snapshots
@@ -41,23 +44,18 @@ CUT_REMOVALS = {
 
 LACKS, BETWEEN = "lacks a write", "transaction_comes_between_a_mark_and_its_changes"
 SUFFERED = "has suffered"
-_BACKUP = "backup = create(self._cluster, self._location, full=False, by_follow=True)"
+IDLE, LOST_CACHE = "idle_times_are_restored", "keyspace_is_unavailable_and_another_is_created"
 
 FOLLOW_REMOVALS = {
-    "F1/order": (
-        "writes_come_during_the_first_backup",
-        LACKS,
-        (Follower._start, _BACKUP, "pass"),
-        (Follower._start, "for name in", f"{_BACKUP}\n    for name in"),
-    ),
+    "F1/order": ("writes_come_during_the_first_backup", LACKS, (start_series, "writers[name].watch()", "pass")),
     "F1/again": (
         "keyspace_is_replaced_while_follow_is_down",
         "was replaced",
-        (Follower._fits, "header.identities == series.identities and ", ""),
-        (Follower._resume, "cursor=cursor", "keep=self._how.keep_s"),
+        (SeriesWriter.can_continue, "header.identities == {self.keyspace: self.identity} and ", ""),
+        (SeriesWriter.resume, "header.cursors[self.keyspace]", "None"),
     ),
     "F2/cut": ("mark_comes_between_commit_and_finish", HALF, (ClaimQueue._rivals, _RIVALS, "self._writes")),
-    "F2/caught-up": (BETWEEN, LACKS, (Follower._catch_up, "not watch.is_caught_up", "False")),
+    "F2/caught-up": (BETWEEN, LACKS, (SeriesWriter._catch_up, "while not watch.is_caught_up", "while False")),
     "F3/mark": (BETWEEN, HALF, (Replay._add, " <= marked.at(token)", "")),
     "F3/backup": (
         "backup_is_taken_while_follow_is_down",
@@ -77,4 +75,14 @@ FOLLOW_REMOVALS = {
         SUFFERED,
         (Scratch._doubt, "before.get(name) != after.get(name)", "False"),
     ),
+    "F5/idle": (IDLE, "stores objects", (SeriesWriter.store_moment, "self._end is not None and", "False and")),
+    "F5/versions": (
+        IDLE,
+        LACKS,
+        (SeriesWriter.store_moment, " and before.keyspaces == mark.keyspaces", ""),
+        (SeriesWriter.store_moment, "first=before.first", "first=before.first, keyspaces=before.keyspaces"),
+    ),
+    "F6/own-cut": (LOST_CACHE, "has a gap", (Follower._store_moment, "[writer.keyspace]", "None")),
+    "F6/backup": (LOST_CACHE, "is not followed", (start_series, "keyspaces=keyspaces", "keyspaces=None")),
+    "F7": ("cuts_of_follow_time_out", "have held up", (CutBudget.wait_s, "self._paid_at - time.monotonic()", "0")),
 }

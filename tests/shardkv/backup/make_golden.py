@@ -44,18 +44,19 @@ def main(location):
 
 
 def with_changes(location):
-    """Two backups, four moments, and a split between them."""
+    """Two backups, and a split between them. Each run of `follow` ends with a moment in which nothing has changed."""
     expected = {}
 
     def store_moment():
         stored = []
         with suppress(Interrupted):
-            admin.follow_backup(location, every=5, on_progress=partial(stop_at_moment, stored))
-        expected[format_time(stored[0])] = {name: as_json(contents(world, name)) for name in ("hashed", "ranged")}
+            admin.follow_backup(location, every=0.5, on_progress=partial(stop_at_moment, stored))
+        expected[format_time(stored[-1])] = {name: as_json(contents(world, name)) for name in ("hashed", "ranged")}
 
     def stop_at_moment(stored, progress):
         if progress.stored_ms:
             stored.append(progress.stored_ms)
+        if len(stored) == 2:
             raise Interrupted
 
     with tempfile.TemporaryDirectory() as directory, cluster(Path(directory), 1) as world:

@@ -10,22 +10,23 @@ import subprocess
 import sys
 import threading
 import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
-from shardkv.backup import Differences, list_periods, prune_backups, unlock_backups, verify_backups
-from shardkv.backup.follow import _describe_changes
+from shardkv.backup import Differences, list_backups, list_periods, prune_backups, unlock_backups, verify_backups
+from shardkv.backup.objects import Directory
 from shardkv.backup.repository import open_objects
 from shardkv.backup.series import StoredChanges
 from shardkv.backup.times import format_time
 from shardkv.cli.main import main
 from shardkv.errors import InvalidArgument, StorageError, StoreLocked, UnknownKeyspace
-from shardkv.limits import MIB
+from shardkv.limits import MIB, Limits
 from tests.shardkv.backup.make_golden import YEAR_2100, as_json
-from tests.shardkv.backup.world import GOLDEN_CHANGES, contents, fill, states, wait_only
+from tests.shardkv.backup.world import GOLDEN_CHANGES, cluster, contents, fill, states, wait_only
 from tests.shardkv.client.test_snapshots import ACCOUNTS, transfers
 from tests.worlds.cluster import shardkv, until
 from tests.worlds.releases import release
@@ -58,8 +59,10 @@ def following(world, location, **options):
             running.result()
 
 
-def marks(location):
-    return [format_time(each.taken_ms) for each in sorted(StoredChanges(open_objects(location)).sizes) if each.taken_ms]
+def marks(location, keyspace="default"):
+    changes = StoredChanges(open_objects(location))
+    marked = [each for each in sorted(changes.sizes) if each.taken_ms]
+    return [format_time(each.taken_ms) for each in marked if keyspace in changes.header(each).cursors]
 
 
 def restored(world, location, at, keyspace="default"):
@@ -68,9 +71,11 @@ def restored(world, location, at, keyspace="default"):
     return contents(world, "copy")
 
 
-def test_the_golden_changes_are_restored_exactly(world):
-    for at, keyspaces in json.loads(GOLDEN_CHANGES.with_suffix(".json").read_text()).items():
-        world.admin.restore_backup(GOLDEN_CHANGES, at=at, replace=True, replicas=1)
+@pytest.mark.parametrize("name", ["changes-1", "changes-2"])
+def test_the_golden_changes_are_restored_exactly(world, name):
+    location = GOLDEN_CHANGES.with_name(name)
+    for at, keyspaces in json.loads(location.with_suffix(".json").read_text()).items():
+        world.admin.restore_backup(location, at=at, replace=True, replicas=1)
         assert {name: as_json(contents(world, name)) for name in keyspaces} == keyspaces
     with world.client(keyspace="hashed") as db:
         assert time.time() + db.ttl("until-2100") == pytest.approx(YEAR_2100, abs=30)
@@ -163,7 +168,7 @@ def test_every_moment_has_the_same_total(world, tmp_path, partition, replicas):
         admin.create_backup(tmp_path)
         admin.wait_job(admin.split_shard(last.id).id)
         moment()
-    states_seen = [restored(world, tmp_path, at, "bank") for at in marks(tmp_path)]
+    states_seen = [restored(world, tmp_path, at, "bank") for at in marks(tmp_path, "bank")]
     assert {(len(rows), sum(int(value) for value, _ in rows.values())) for rows in states_seen} == {(len(ACCOUNTS), 0)}
     assert states_seen[0] != states_seen[-1]
     assert not [each.warning for each in moment.reports if "Starting over" in each.warning]
@@ -171,7 +176,7 @@ def test_every_moment_has_the_same_total(world, tmp_path, partition, replicas):
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_it_continues_after_a_stop_and_starts_over_for_a_new_keyspace(world, tmp_path):
+def test_it_continues_after_a_stop_and_beside_a_new_keyspace(world, tmp_path):
     expected = {}
     fill(world, "default")
     with world.client(timeout=60) as db:
@@ -188,7 +193,7 @@ def test_it_continues_after_a_stop_and_starts_over_for_a_new_keyspace(world, tmp
             highest = db.put("last", "x")
             expected[moment()] = contents(world, "default")
             assert states(tmp_path) == ["complete"] * 2
-            assert any(each.warning.startswith("Keyspace 'new' was created. Starting over") for each in moment.reports)
+            assert not [each.warning for each in moment.reports if "Starting over" in each.warning]
         assert verify_backups(tmp_path).ok
         for at, rows in expected.items():
             assert restored(world, tmp_path, at) == rows
@@ -196,15 +201,89 @@ def test_it_continues_after_a_stop_and_starts_over_for_a_new_keyspace(world, tmp
         assert db.put("last", "x") > highest
     assert not prune_backups(tmp_path, keep=1).removed
     assert prune_backups(tmp_path, ids="1").changes_bytes > 40 * MIB
-    assert [each.keyspaces for each in list_periods(tmp_path)] == [["default", "new"]]
+    assert {name for each in list_periods(tmp_path) for name in each.keyspaces} == {"default", "new"}
 
 
-def test_a_new_keyspace_does_not_hide_what_has_happened_to_others():
-    before = {"b": (1, 0), "c": (2, 0), "d": (3, 0), "same": (4, 0)}
-    assert _describe_changes(before, {"a": (8, 0), "b": (1, 7), "c": (9, 7), "same": (4, 0)}) == (
-        "Keyspace 'a' was created. Keyspace 'b' may have lost data. "
-        "Keyspace 'c' was replaced. Keyspace 'd' was dropped."
-    )
+@pytest.mark.long
+def test_a_dropped_or_replaced_keyspace_ends_only_its_own_times(world, tmp_path):
+    for name in ("dropped", "replaced"):
+        world.admin.create_keyspace(name, shards=1)
+    with following(world, tmp_path) as moment:
+        world.admin.drop_keyspace("dropped")
+        world.admin.restore_backup(tmp_path, "1", keyspace="replaced", replace=True)
+        moment()
+    said = [each.warning or each.notice for each in moment.reports]
+    assert "The stored changes of keyspace 'dropped' end here. It was dropped." in said
+    counts = Counter(name for period in list_periods(tmp_path) for name in period.keyspaces)
+    assert counts == {"default": 1, "dropped": 1, "replaced": 2}
+    world.admin.create_backup(tmp_path)
+    prune_backups(tmp_path, keep=1)
+    assert len([*tmp_path.glob("changes/*")]) == 2
+    assert verify_backups(tmp_path).ok
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_an_idle_cluster_adds_no_objects(world, tmp_path, replicas):
+    world.admin.create_keyspace("idle", shards=3, replicas=replicas)
+    with following(world, tmp_path) as moment:
+        before, at = [*tmp_path.glob("changes/*/*")], [moment() for _ in range(8)]
+        assert len([*tmp_path.glob("changes/*/*")]) <= len(before) + 2
+    assert restored(world, tmp_path, at[4], "idle") == {}
+
+
+@pytest.mark.long
+def test_it_stores_moments_during_a_check(world, tmp_path, monkeypatch):
+    def sizes(self, prefix, real=Directory.sizes):
+        if prefix == "changes" and not released.is_set():
+            listing.set()
+            released.wait(60)
+        return real(self, prefix)
+
+    listing, released = threading.Event(), threading.Event()
+    monkeypatch.setattr("shardkv.backup.follow.CHECK_INTERVAL_S", 0)
+    monkeypatch.setattr("shardkv.backup.follow.CHECK_REST", 0)
+    with world.client(timeout=60) as db, following(world, tmp_path) as moment:
+        monkeypatch.setattr(Directory, "sizes", sizes)
+        assert listing.wait(60)
+        db.put("key", "x")
+        at = moment()
+        released.set()
+    assert [*restored(world, tmp_path, at)] == [b"key"]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_it_and_a_restore_of_a_prefix_use_the_limits_of_the_cluster(tmp_path):
+    config = f"[limits]\nvalue_bytes_max = {40 * MIB}\nframe_bytes_max = {48 * MIB}\n"
+    limits, value = Limits(value_bytes_max=40 * MIB, frame_bytes_max=48 * MIB), b"x" * (38 * MIB)
+    with cluster(tmp_path / "cluster", 1, config) as world, world.client(timeout=60, limits=limits) as db:
+        with following(world, tmp_path / "backups") as moment:
+            db.put("large", value)
+            at = moment()
+        db.delete("large")
+        world.admin.restore_backup(tmp_path / "backups", at=at, prefix="large")
+        assert db.get("large") == value
+
+
+def test_a_backup_of_some_keyspaces_never_displaces_a_whole_one(world, tmp_path, capsys):
+    def create(*keyspaces):
+        chosen = [word for name in keyspaces for word in ("--keyspace", name)]
+        return main(["backup", "create", str(tmp_path), "--router", world.addresses[0], *chosen])
+
+    world.admin.create_keyspace("shop", shards=1)
+    assert create("typo") != 0
+    assert not [*tmp_path.iterdir()]
+    assert not any(create(*keyspaces) for keyspaces in (["shop"], [], ["default"], ["shop"], ["shop"]))
+    assert "1 of 2 keyspaces" in capsys.readouterr().out
+    assert world.admin.status().last_backup.id.startswith("000002")
+    assert main(["backup", "prune", str(tmp_path), "--keep", "1"]) == 0
+    assert "Kept 2 backups that --keep does not count" in capsys.readouterr().out
+    assert [(int(each.id[:6]), each.omitted) for each in list_backups(tmp_path)] == [
+        (2, []),
+        (3, ["shop"]),
+        (5, ["default"]),
+    ]
 
 
 @pytest.mark.long
@@ -216,21 +295,26 @@ def test_the_backups_for_new_keyspaces_do_not_use_up_the_retention(world, tmp_pa
         for name in ("one", "two"):
             world.admin.create_keyspace(name, shards=1)
             moment()
-    assert [id[:6] for id in prune_backups(tmp_path, keep=1).removed] == ["000001"]
+    pruned = prune_backups(tmp_path, keep=1)
+    assert ([id[:6] for id in pruned.removed], [id[:6] for id in pruned.uncounted]) == (
+        ["000001"],
+        ["000003", "000004"],
+    )
     assert restored(world, tmp_path, at) == rows
     newest = world.admin.create_backup(tmp_path)
     assert prune_backups(tmp_path, keep=1).kept == [newest.id]
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("lost", ["changes/*/000000002-*", "changes/*/*[0-9]", "tables/*/*"])
+@pytest.mark.parametrize("lost", ["changes/*/000000003-*", "changes/*/*[0-9]", "tables/*/*"])
 def test_it_starts_over_when_it_misses_what_it_has_stored(world, tmp_path, monkeypatch, lost):
     monkeypatch.setattr("shardkv.backup.follow.CHECK_INTERVAL_S", 0)
     monkeypatch.setattr("shardkv.backup.follow.CHECK_REST", 0)
     fill(world, "default")
     with world.client(timeout=60) as db, following(world, tmp_path) as moment:
-        db.put("key", "x")
-        moment()
+        for value in "xy":
+            db.put("key", value)
+            moment()
         assert states(tmp_path) == ["complete"]
         for path in [*tmp_path.glob(lost)]:
             path.unlink()

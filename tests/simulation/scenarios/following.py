@@ -1,10 +1,13 @@
-"""`backup follow` and its restores meet what F1 to F4 protect them from."""
+"""`backup follow` and its restores meet what F1 to F7 protect them from."""
+
+from types import SimpleNamespace
 
 from shardkv import Client
-from shardkv.backup import list_backups
+from shardkv.backup import list_backups, list_periods
+from shardkv.backup.background import Job
 from shardkv.backup.put_back import wait_usable
 from shardkv.backup.times import format_time
-from tests.simulation import scheduler
+from tests.simulation import scheduler, seams
 from tests.simulation.cluster import ROUTERS, Shape
 from tests.simulation.following import CHECKED, FOLLOWED, PREFIXES
 from tests.simulation.operations import attempt
@@ -13,8 +16,8 @@ from tests.simulation.stage import Sender, Stage, put
 from tests.simulation.story import Story, expect
 
 
-def _restored(s, ms, *keys):
-    s.admin.restore_backup(FOLLOWED, at=format_time(ms), as_name=CHECKED, replicas=1)
+def _restored(s, ms, *keys, keyspace="default"):
+    s.admin.restore_backup(FOLLOWED, at=format_time(ms), keyspace=keyspace, as_name=CHECKED, replicas=1)
     with Client(ROUTERS, keyspace=CHECKED) as db:
         wait_usable(db, 5)
         values = [*db.get_many(keys).values()]
@@ -88,6 +91,84 @@ def keyspace_is_replaced_while_follow_is_down():
     s.db.put(s.a + b"later", b"1")
     following.run(1)
     expect(_restored(s, max(following.moments), s.a) == [None], "A moment has a write that was replaced.")
+    return s.end()
+
+
+def idle_times_are_restored():
+    s = Stage()
+    following = s.story.operations.following
+    scheduler.after(8, s.db.write, s.a, b"1")
+    following.run(16)
+    expect(len([*FOLLOWED.glob("changes/*/*")]) <= 6, "An idle `follow` stores objects.")
+    first, last = min(following.moments), max(following.moments)
+    expect(_restored(s, first + 7000, s.a) == [None], "A moment has a later write.")
+    expect(_restored(s, last - 100, s.a) == [b"1"], "A moment lacks a write.")
+    run(10)
+    following.run(0.1)
+    expect(len(list_periods(FOLLOWED)) == 1, "An outage without writes has left a gap.")
+    return s.end()
+
+
+def _follow_in_a_thread(s, seconds):
+    """Follow all keyspaces, while the story continues. Return the reports, and a function that waits for the end."""
+    reports, end = [], scheduler.peek() + seconds
+    stop = SimpleNamespace(is_set=lambda: scheduler.peek() >= end)
+    job = Job(lambda: s.admin.follow_backup(FOLLOWED, every=0.4, stop=stop, on_progress=reports.append))
+    expect(run(5, lambda: any(each.stored_ms for each in reports)), "It stores nothing.")
+    return reports, job.result
+
+
+def _keyspace_on(s, name, node):
+    s.admin.create_keyspace(name, shards=1, replicas=1)
+    [shard] = s.admin.shards(name)
+    if shard.node != node:
+        s.admin.wait_job(s.admin.move_shard(shard.id, node).id)
+
+
+def keyspace_is_unavailable_and_another_is_created():
+    s = Stage()
+    _keyspace_on(s, "shop", s.node_of(s.a))
+    reports, wait = _follow_in_a_thread(s, 25)
+    s.faults.kill(s.node_of(s.b), 30)
+    run(2)
+    for number in range(4):  # some are placed on the node that is down
+        attempt(lambda number=number: s.admin.create_keyspace(f"new-{number}", shards=1, replicas=1))
+    new = next(f"new-{n}" for n in range(4) if s.admin.shards(f"new-{n}")[0].node != s.node_of(s.b))
+    with Client(ROUTERS, keyspace="shop") as db:
+        db.put(b"order", b"1")
+    wait()
+    periods = list_periods(FOLLOWED)
+    shop = [each for each in periods if "shop" in each.keyspaces]
+    expect(len(shop) == 1 and shop[0].to_ms - shop[0].from_ms > 22_000, "An available keyspace has a gap.")
+    expect(any(new in each.keyspaces for each in periods), "A new keyspace is not followed.")
+    expect("default" in list_backups(FOLLOWED)[-1].omitted, "A backup does not say what it lacks.")
+    expect(any("'default'" in each.problem for each in reports), "It does not say which keyspace is behind.")
+    expect("default" in s.admin.status().followed.behind, "The status does not say which keyspace is behind.")
+    run(15)
+    expect(_restored(s, shop[0].to_ms, b"order", keyspace="shop") == [b"1"], "A moment lacks a write.")
+    return s.end()
+
+
+def cuts_of_follow_time_out():
+    """One node pins too late, again and again. The other one holds its writes each time."""
+    s = Stage()
+    reports, wait = _follow_in_a_thread(s, 20)
+    slow = s.node_of(s.b)
+
+    def delay(step):
+        if step == "backup.pinned" and scheduler.current().name == slow:
+            scheduler.block(0.6)
+
+    seams.on_failpoint.append(delay)
+    held_s, end = 0, scheduler.peek() + 18
+    while (started := scheduler.peek()) < end:
+        s.db.put(s.a, b"1")
+        held_s += scheduler.peek() - started > 0.2 and scheduler.peek() - started
+        run(0.05)
+    seams.on_failpoint.remove(delay)
+    wait()
+    expect(held_s < 2.5, f"Cuts have held up writes for {held_s:.1f} of 18 s.")
+    expect(any("the next one waits" in each.problem for each in reports), "It does not say that it backs off.")
     return s.end()
 
 
