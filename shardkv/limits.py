@@ -35,7 +35,8 @@ class Limits:
     operations_max: Count = 10_000
     """Maximum number of keys or operations in a request."""
     requests_in_flight_max: Count = 4_096
-    """Maximum number of unanswered requests on the connection of a router or node. The server then stops reading it."""
+    """Maximum number of unanswered requests on the connection of a router or node. The server then stops reading it.
+    While they make no progress, it reads up to 16 times as many, because they may be waiting for a later one."""
     client_requests_in_flight_max: Count = 1_024
     """The same for the connection of a client. It is lower, because the requests of all clients share the router's
     connections to the nodes, where those of one client delay those of others."""
