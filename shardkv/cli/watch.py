@@ -1,15 +1,20 @@
 """`shardkv watch`: prints the changes of keys, one line for each.
 
-Invariant: the cursor file never gets ahead of the output. After a crash, some lines may be printed again.
+Invariant: the cursor file never gets ahead of the output, or of the last successful run of --exec. After a crash, some
+lines may be delivered again.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 import re
+import subprocess
 import sys
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -33,6 +38,7 @@ from shardkv.errors import CursorExpired, InvalidArgument
 
 if TYPE_CHECKING:
     from shardkv.client.blocking_watch import Watch
+    from shardkv.client.partial import Missing
     from shardkv.client.sync import Client
     from shardkv.client.watch import Event
 
@@ -68,32 +74,63 @@ def _seconds(text: str) -> float:
     metavar="TIME",
     help="How far the watch may fall behind, from 10s to 7d.  [default: 1m; with --cursor-file 1h]",
 )
+@click.option(
+    "--exec",
+    "command",
+    metavar="COMMAND",
+    help="Run this shell command for each event, with the line as its input. Needs --cursor-file.",
+)
+@click.option(
+    "--batch", type=click.IntRange(min=1), help="Give each run of --exec up to this many lines.  [default: 1]"
+)
 @json_option("Print one JSON object per event.")
 @with_target
 def watch(
-    target: ClientOptions, /, *, limit: int | None, cursor_file: Path | None, keep: float | None, **keys: Any
+    target: ClientOptions,
+    /,
+    *,
+    limit: int | None,
+    cursor_file: Path | None,
+    keep: float | None,
+    command: str | None,
+    batch: int | None,
+    **keys: Any,
 ) -> None:
     """Print the changes of KEY, of a prefix or range, or of all keys, until Ctrl-C.
 
     Each line is `put`, `delete` or `expire`, a tab and the key; for a put also a tab and the value. Unprintable bytes
     are escaped. --json preserves them, and adds "version" and, for a key that expires, "ttl".
 
-    With --cursor-file, the same command continues where it stopped, and misses nothing. It exits with 2 if the cursor
+    With --cursor-file, the same command continues after the last line that it printed. It exits with 2 if the cursor
     has expired.
+
+    A pipe loses the lines that its reader has not handled when it fails. Use --exec instead: the cursor moves only
+    after COMMAND has exited with 0. If COMMAND fails, this exits with 1, and the next run starts with the same event.
+
+    While shards are out of reach or the watch is refused, it says so on standard error, and keeps trying.
 
     \b
     Example:
       shardkv watch config
       shardkv watch --prefix service: --initial --json
-      shardkv watch --prefix order: --cursor-file orders.cursor --keep 1d
+      shardkv watch --prefix order: --cursor-file orders.cursor --keep 1d --exec ./ship.sh
     """
+    if command is None and batch is not None:
+        raise click.UsageError("--batch needs --exec.")
+    if command is not None and not command.strip():
+        raise click.UsageError("The command of --exec is empty.")
+    if command is not None and cursor_file is None:
+        raise click.UsageError("--exec needs --cursor-file, to continue with the same event after a failure.")
+    deliver = _print if command is None else partial(_run, command)
+    lines_max = math.inf if command is None else batch or 1
+    logging.getLogger("shardkv.client.watch").addHandler(logging.NullHandler())  # `_report` says the same
     if keep is None:
         keep = KEEP_S_WITHOUT_FILE if cursor_file is None else KEEP_S_WITH_FILE
     file = _CursorFile(cursor_file)
     try:
         with unwinding_on_signals(), target.client() as db, _start(db, file, keep, **keys) as events:
             cancel_slow_message()
-            _follow(events, file, math.inf if limit is None else limit)
+            _follow(events, file, deliver, left=math.inf if limit is None else limit, lines_max=lines_max)
     except CursorExpired as error:
         first = "Run it" if cursor_file is None else f"Delete {cursor_file}, and run the command"
         raise CursorExpired(error.message, hint=f"{first} again with --initial to get the current rows.") from None
@@ -102,7 +139,7 @@ def watch(
 def _start(
     db: Client[bytes], file: _CursorFile, keep: float, *, keys_only: bool, initial: bool, **keys: Any
 ) -> Watch[bytes, bytes]:
-    from shardkv.client.watch import plan_watch
+    from shardkv.client.watch_cursor import plan_watch
     from shardkv.limits import DEFAULT_LIMITS
 
     has_range = bool(keys["start"]) or keys["stop"] is not None or keys["prefix"] is not None
@@ -125,23 +162,51 @@ def _start(
     return db.watch(cursor=cursor, keys_only=keys_only)
 
 
-def _follow(events: Watch[bytes, bytes], file: _CursorFile, left: float) -> None:
-    out, missing = sys.stdout.buffer, set[int]()
-    line, needs_escapes = _json_line if wants_json() else _line, wants_json() and out.isatty()
+def _follow(
+    events: Watch[bytes, bytes], file: _CursorFile, deliver: Callable[[bytes], None], *, left: float, lines_max: float
+) -> None:
+    line = _json_line if wants_json() else _line
+    missing: list[Missing] = []
     sys.stdout.flush()
     file.write(events.cursor)
     while left > 0:
-        batch = events.poll(POLL_S, limit=None if left == math.inf else int(left))
-        left -= len(batch)
-        text = "".join(map(line, batch)).encode()
-        out.write(escaped_bytes(text, json=True) if needs_escapes else text)
-        out.flush()
+        limit = min(left, lines_max)
+        if batch := events.poll(POLL_S, limit=None if limit == math.inf else int(limit)):
+            left -= len(batch)
+            deliver("".join(map(line, batch)).encode())
         if file.path is not None:
             file.write(events.cursor)
-        for shard in events.missing:
-            if shard.shard not in missing:
-                echo(f"Waiting for shard {shard.shard}: {shard.error.message}", err=True)
-        missing = {shard.shard for shard in events.missing}
+        before, missing = missing, events.missing
+        _report(before=before, missing=missing)
+
+
+def _print(lines: bytes) -> None:
+    out = sys.stdout.buffer
+    out.write(escaped_bytes(lines, json=True) if wants_json() and out.isatty() else lines)
+    out.flush()
+
+
+def _run(command: str, lines: bytes) -> None:
+    """Pass lines to the command of --exec. Exit with 1 unless it succeeds."""
+    code = subprocess.run(command, shell=True, input=lines, check=False).returncode
+    if code:
+        how = f"exited with {code}" if code > 0 else f"was ended by signal {-code}"
+        echo(f"Error: The command of --exec {how}. Run this again to continue with the same event.", err=True)
+        raise click.exceptions.Exit(1)
+
+
+def _report(*, before: list[Missing], missing: list[Missing]) -> None:
+    """Say which shards are newly missing, in one line for each reason, and when all are back."""
+    known = {each.shard for each in before}
+    by_reason: dict[str, set[int]] = {}
+    for each in missing:
+        if each.shard not in known:
+            by_reason.setdefault(each.error.message, set()).add(each.shard)
+    for reason, shards in by_reason.items():
+        which = f"shard {min(shards)}" if len(shards) == 1 else f"{len(shards)} shards"
+        echo(f"Waiting for {which}: {reason}", err=True)
+    if before and not missing:
+        echo("All shards are back.", err=True)
 
 
 def _line(event: Event[bytes, bytes]) -> str:

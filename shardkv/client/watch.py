@@ -5,38 +5,34 @@ again only when the program has taken all events, or to read ahead by one answer
 watch, not its memory.
 
 Invariant: the cursor is right after the last event that was taken, whatever has arrived since (W8).
-
-    cursor = as for scans, with the body [2, cluster id, keyspace, start, stop, keep_ms, `ready` is due, parts]
 """
 
 from __future__ import annotations
 
-import random
+import logging
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from math import inf
-from operator import attrgetter
 from typing import Any, Generic, Literal, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
 from shardkv.client.partial import Missing, missing_of
-from shardkv.client.scan import encode_cursor, unpack_cursor
+from shardkv.client.scan import encode_cursor
+from shardkv.client.watch_cursor import WatchCursor as WatchCursor
+from shardkv.client.watch_cursor import plan_watch as plan_watch
+from shardkv.client.watch_groups import LOW, Group, without
 from shardkv.errors import (
-    ClientClosed,
     DeadlineExceeded,
     InvalidArgument,
     OutcomeUnknown,
-    RemoteProtocolError,
+    RouterUnavailable,
     ShardKVError,
     UnknownKeyspace,
 )
-from shardkv.limits import Limits
-from shardkv.units import Ttl, to_seconds
-from shardkv.wire.checks import check_keys, to_bounds
 from shardkv.wire.frames import Reply, payload_of
-from shardkv.wire.spans import outside
 from shardkv.wire.watch import (
     EXPIRE,
     PUT,
@@ -46,16 +42,22 @@ from shardkv.wire.watch import (
     WatchAnswer,
     WatchPage,
     WatchRequest,
-    check_watch,
     cursor_expired,
+    problem_of,
 )
-from shardkv.write_batch import Text, pack_text
+
+log = logging.getLogger(__name__)
 
 DEFAULT_KEEP_S = 3600
 WAIT_MS_MIN = 1000
 """A call waits for as long as the watch has existed, but at least this long. The servers then keep the calls of a
 watch that was closed for no longer than it was open."""
-PAUSE_INITIAL_S, PAUSE_MAX_S = 0.02, 1.0
+MISSING_WAIT_MS = 200
+"""The wait of a call for a missing shard. Only an answer shows that the shard is back."""
+CONFIRM_WAIT_MS = 3000
+"""The wait of a call that confirms. It is longer than a node waits for a lock, so that the answer names the lock."""
+WARN_AFTER_S = 2.0
+"""Shards that are missing for this long are logged. Most moves and restarts of a router take less."""
 ANSWER_BYTES = 256 * 1024
 """One step of a node. The program takes these events while the node reads the next ones."""
 BUSY_CHANGES, BUSY_INTERVAL_S = 32, 0.01
@@ -64,7 +66,6 @@ so fewer, larger answers leave more CPU for the writers."""
 
 Key = TypeVar("Key", covariant=True)
 Value = TypeVar("Value", covariant=True)
-_LOW = attrgetter("low")
 
 
 class Event(msgspec.Struct, Generic[Key, Value], frozen=True):
@@ -80,35 +81,6 @@ class Event(msgspec.Struct, Generic[Key, Value], frozen=True):
     """Of a put: the seconds until the key expires, `math.inf` if it never does."""
 
 
-class WatchCursor(msgspec.Struct, array_like=True, frozen=True, tag=2):
-    cluster_id: str | None
-    keyspace: str
-    start: bytes
-    stop: bytes | None
-    keep_ms: int
-    is_ready_due: bool
-    parts: list[Part]
-
-
-_decode_cursor = msgspec.msgpack.Decoder(WatchCursor).decode
-
-
-class Group:
-    """The parts on one node, after all pages that have arrived."""
-
-    __slots__ = ("due_at", "is_called", "is_confirming", "missing", "parts", "pause_s")
-
-    def __init__(self, parts: list[Part]) -> None:
-        self.parts = parts
-        self.is_called = self.is_confirming = False
-        self.due_at = self.pause_s = 0.0
-        self.missing: list[Missing] = []
-
-    @property
-    def has_started(self) -> bool:
-        return all(part.position is not None for part in self.parts)
-
-
 class _Arrived(msgspec.Struct):
     """A page whose events are not all taken. Without a page, it stands for `ready`."""
 
@@ -116,6 +88,8 @@ class _Arrived(msgspec.Struct):
     rows: list[Change] = []
     clock_s: float = 0.0
     """The node's clock minus ours."""
+    round: int = 0
+    """The round of catching up that is complete once this is taken."""
 
 
 class WatchPlan:
@@ -137,10 +111,16 @@ class WatchPlan:
         """Number of events taken from the first page."""
         self._is_ready_due = self._is_listing = cursor.is_ready_due
         self._opened_at: float | None = None
+        self._wanted_round = self._round = self.taken_round = 0
+        """Each `catch_up` asks for a round: the last one asked for, the last one started, and the last one taken."""
         self._unconfirmed: list[Part] = []
+        """What the round in progress still lacks."""
+        self._missing_since, self._has_warned = inf, False
         self._has_positions = self._groups[0].has_started
         self.has_started = False
         """Whether a router has accepted the watch, and all shards record its keys."""
+        self.is_opening = True
+        """Whether the program does not have the watch yet. Until then, one answer of each node is enough."""
         self.error: ShardKVError | None = None
         """Why the watch cannot continue. It is raised after the events that have arrived."""
         self._last_problem: ShardKVError | None = None
@@ -160,47 +140,93 @@ class WatchPlan:
         return min((group.due_at for group in self._waiting_groups()), default=inf)
 
     def _waiting_groups(self) -> list[Group]:
+        """Return the groups and probes that need a call."""
         if self.error is not None:
             return []
-        return [each for each in self._groups if not each.is_called and (self._has_positions or not each.has_started)]
+        if not self._unconfirmed and self._round < self._wanted_round:
+            self._round, self._unconfirmed = self._wanted_round, self._parts()
+        waiting = []
+        for group in self._groups:
+            if not group.is_called:
+                waiting.append(group)
+            elif not group.round and self._is_unconfirmed(group) and not group.is_listing:
+                group.probe = group.probe or Group(group.parts)
+                if not group.probe.is_called:
+                    waiting.append(group.probe)
+        if not self._has_positions:
+            return [group for group in waiting if not group.has_started]
+        return [group for group in waiting if group.clock_s is None] if self.is_opening else waiting
+
+    def _is_unconfirmed(self, group: Group) -> bool:
+        return bool(self._unconfirmed) and without(self._unconfirmed, group.parts) != self._unconfirmed
 
     def _request(self, group: Group, now: float) -> WatchRequest:
         cursor = self._cursor
-        self._opened_at = now if self._opened_at is None else self._opened_at
-        wait_ms = min(max(WAIT_MS_MIN, int(1000 * (now - self._opened_at))), WAIT_MS_MAX, cursor.keep_ms // 2)
-        group.is_called = True
-        group.is_confirming = bool(self._unconfirmed) and _without(self._unconfirmed, group.parts) != self._unconfirmed
+        group.is_called, group.called_at = True, now
+        group.round = self._round if self._is_unconfirmed(group) else 0
         return WatchRequest(
             cursor.start,
             cursor.stop,
             group.parts,
             self._decode_value is None,
             cursor.keep_ms,
-            wait_ms if self.has_started or not self._has_positions else 0,
+            self._wait_ms(group, now),
             ANSWER_BYTES,
             cursor.cluster_id,
-            confirm=group.is_confirming,
+            confirm=bool(group.round),
         )
+
+    def _wait_ms(self, group: Group, now: float) -> int:
+        self._opened_at = now if self._opened_at is None else self._opened_at
+        if group.round:
+            return CONFIRM_WAIT_MS
+        if group.has_started and group.clock_s is None:
+            return 0
+        if group.has_started and group.missing:
+            return MISSING_WAIT_MS
+        return min(max(WAIT_MS_MIN, int(1000 * (now - self._opened_at))), WAIT_MS_MAX, self._cursor.keep_ms // 2)
 
     def take(self, group: Group, outcome: Reply | ShardKVError, now: float) -> None:
         """Handle the outcome of a call. That of a call which was dropped is ignored."""
-        if group not in self._groups:
-            return
-        group.is_called = False
+        if group in self._groups:
+            self._take_answer(group, outcome, now)
+        elif any(each.probe is group for each in self._groups):
+            self._take_probe(group, outcome, now)
+        self._log_missing(now)
+
+    def _take_answer(self, group: Group, outcome: Reply | ShardKVError, now: float) -> None:
+        group.is_called, group.probe = False, None
         try:
             answer = WatchAnswer.decode(payload_of(outcome))
+            if answer.groups:
+                self._regroup(group, answer)
+            else:
+                self._take_pages(group, answer, now)
         except ShardKVError as error:
             self.on_error(error, now, [group])
             return
-        if answer.groups:
-            self._regroup(group, answer)
-        else:
-            self._take_pages(group, answer, now)
         self._has_positions = self._has_positions or all(each.has_started for each in self._groups)
         self.has_started = self._has_positions
-        if self._is_listing and self.has_started and all(part.frontier is None for part in self._parts()):
+        if self._is_listing and self.has_started and not any(each.is_listing for each in self._groups):
             self._is_listing = False
             self._arrived.append(_Arrived(None))
+        self._take_confirmations(group, answer.pages)
+
+    def _take_probe(self, probe: Group, outcome: Reply | ShardKVError, now: float) -> None:
+        """Handle the outcome of a probe. Events, new groups and the end of the watch come by the call that waits."""
+        probe.is_called = False
+        try:
+            answer = WatchAnswer.decode(payload_of(outcome))
+            if any(page.changes for page in answer.pages) or len(answer.groups) > 1:
+                probe.pause(now)
+                return
+            probe.move_past(answer.pages)
+        except ShardKVError as error:
+            self._on_failure(probe, error, now)
+            return
+        probe.parts = answer.groups[0] if answer.groups else probe.parts
+        self._take_problems(probe, answer, now)
+        self._take_confirmations(probe, answer.pages)
 
     def on_error(self, error: ShardKVError, now: float, groups: Iterable[Group] | None = None) -> None:
         """Handle the failure of calls; by default of all, because their connection is lost."""
@@ -210,12 +236,16 @@ class WatchPlan:
             self.error = self.error or error
         self._last_problem = None if isinstance(error, OutcomeUnknown) else error
         for group in self._groups if groups is None else groups:
-            group.is_called = False
-            self._pause(group, now, error.detail.get("retry_after_ms", 0) / 1000)
+            self._on_failure(group, error, now)
+        self._log_missing(now)
 
-    def _pause(self, group: Group, now: float, at_least_s: float = 0.0) -> None:
-        group.pause_s = min(max(PAUSE_INITIAL_S, 2 * group.pause_s), PAUSE_MAX_S)
-        group.due_at = now + max(group.pause_s, at_least_s) * random.uniform(0.5, 1.0)
+    def _on_failure(self, group: Group, error: ShardKVError, now: float) -> None:
+        """Report all shards of a failed call as missing (W21), and pause before the next one."""
+        group.is_called, group.probe, group.clock_s = False, None, None
+        reason = RouterUnavailable(error.message) if isinstance(error, OutcomeUnknown) else error
+        problems = [problem_of(part.position[0], part, reason) for part in group.parts if part.position is not None]
+        group.missing = [missing_of(problem, self._cursor.start, self._cursor.stop) for problem in problems]
+        group.pause(now, error.detail.get("retry_after_ms", 0) / 1000)
 
     def _regroup(self, group: Group, answer: WatchAnswer) -> None:
         self._cursor = replace(self._cursor, cluster_id=answer.cluster_id)
@@ -225,29 +255,46 @@ class WatchPlan:
             self._groups = [Group(self._parts())]
 
     def _parts(self) -> list[Part]:
-        return sorted([part for group in self._groups for part in group.parts], key=_LOW)
+        return sorted([part for group in self._groups for part in group.parts], key=LOW)
 
     def _take_pages(self, group: Group, answer: WatchAnswer, now: float) -> None:
-        parts = {part.low: part for part in group.parts}
+        clock_s = 0.0
+        if answer.time_ms:
+            clock_s = group.compare_clocks(answer.time_ms / 1000, now)
+        else:  # a router has answered, so the next call may reach another node
+            group.clock_s = None
+        group.move_past(answer.pages)
         for page in answer.pages:
-            if parts.pop(page.part.low, None) is None:
-                self.error = RemoteProtocolError("A page of a watch belongs to none of its parts.")
-                return
-            parts.update({part.low: part for part in page.following})
             if page.changes or page.listed:
-                self._arrived.append(_Arrived(page, page.changes + page.listed, answer.time_ms / 1000 - now))
-            if group.is_confirming and page.at_head and not page.changes:
-                self._unconfirmed = _without(self._unconfirmed, [page.part])
-        group.parts = sorted(parts.values(), key=_LOW)
+                self._arrived.append(_Arrived(page, page.changes + page.listed, clock_s))
+        self._take_problems(group, answer, now)
+        if not group.round and _is_busy(answer.pages):
+            group.due_at = max(group.due_at, now + BUSY_INTERVAL_S)
+
+    def _take_problems(self, group: Group, answer: WatchAnswer, now: float) -> None:
         group.missing = [missing_of(problem, self._cursor.start, self._cursor.stop) for problem in answer.problems]
         if group.missing:
             self._last_problem = group.missing[0].error
-        if len(group.missing) >= (1 if group.is_confirming else len(group.parts)):
-            self._pause(group, now)
+        if len(group.missing) >= (1 if group.round else len(group.parts)):
+            group.pause(now)
         else:
             group.pause_s = 0.0
-            if not group.is_confirming and _is_busy(answer.pages):
-                group.due_at = now + BUSY_INTERVAL_S
+
+    def _take_confirmations(self, group: Group, pages: list[WatchPage]) -> None:
+        """Strike off the parts that a call of this round has found at the head, with nothing left to list (W19)."""
+        if not self._unconfirmed or group.round != self._round:
+            return
+        confirmed = [page.part for page in pages if page.at_head and not page.changes and page.part.frontier is None]
+        self._unconfirmed = without(self._unconfirmed, confirmed)
+        if not self._unconfirmed and self._arrived:
+            self._arrived[-1].round = self._round
+        elif not self._unconfirmed:
+            self.taken_round = self._round
+
+    @property
+    def has_first_answers(self) -> bool:
+        """Whether each node has answered or is known to be unavailable, or there is an error to raise."""
+        return self.error is not None or all(each.clock_s is not None or each.missing for each in self._groups)
 
     def start_error(self, timeout_s: float) -> ShardKVError:
         """Return the error for a start that has run out of time."""
@@ -256,28 +303,45 @@ class WatchPlan:
         hint = "Try again, or use a longer timeout: the first watch of a range reads all of its keys."
         return problem or DeadlineExceeded(f"The watch did not start within {timeout_s:g} s.", hint=hint)
 
-    @property
-    def missing(self) -> list[Missing]:
-        return [each for group in self._groups for each in group.missing]
+    # Catching up, and falling behind. Any thread may call these.
 
-    def catch_up(self) -> None:
-        """Drop the calls in flight, and let the next ones confirm that their parts are at the head."""
-        self._unconfirmed = self._parts()
-        self._groups = [Group(group.parts) for group in self._groups]
+    def catch_up(self) -> int:
+        """Ask for a round whose calls are all sent from now on, and return its number."""
+        self._wanted_round = number = self._round + 1
+        return number
 
     @property
     def is_caught_up(self) -> bool:
-        return not self._unconfirmed and not self.has_events
+        if self._is_ready_due or self.missing:
+            return False
+        return self.taken_round == self._wanted_round if self._wanted_round else not self.has_events
+
+    @property
+    def missing(self) -> list[Missing]:
+        found: list[Missing] = []
+        for group in self._groups:
+            probe = group.probe if self._unconfirmed else None
+            found += group.missing or (probe.missing if probe else ())
+        return found
+
+    def _log_missing(self, now: float) -> None:
+        missing, keyspace = self.missing, self._cursor.keyspace
+        if not missing:
+            if self._has_warned:
+                log.info("watch_served_again keyspace=%s keys=%.200r", keyspace, str(self))
+            self._missing_since, self._has_warned = inf, False
+        elif now < self._missing_since:
+            self._missing_since = now
+        elif now >= self._missing_since + WARN_AFTER_S and not self._has_warned and self.has_started:
+            self._has_warned, reason = True, missing[0].error.message
+            line = "watch_not_served keyspace=%s keys=%.200r shards=%d reason=%r"
+            log.warning(line, keyspace, str(self), len(missing), reason)
 
     # Events
 
     @property
     def has_events(self) -> bool:
-        arrived = self._arrived
-        if arrived and arrived[0].page is not None and self._taken == len(arrived[0].rows):
-            arrived.popleft()
-            self._taken = 0
-        return bool(arrived)
+        return bool(self._arrived)
 
     @property
     def is_behind(self) -> bool:
@@ -287,35 +351,50 @@ class WatchPlan:
 
     def next_event(self, now: float) -> Event[Any, Any]:
         """Take an event, even if it cannot be decoded, which raises an error. Requires: `has_events`."""
-        arrived = self._arrived[0]
-        if arrived.page is None:
-            self._arrived.popleft()
-            self._is_ready_due = False
-            return Event("ready")
-        version, key, kind, expiry_ms, value = arrived.rows[self._taken]
-        self._taken += 1
-        if kind != PUT:
-            return Event("expire" if kind == EXPIRE else "delete", self._decode(key), None, version)
-        ttl = max(0.0, expiry_ms / 1000 - arrived.clock_s - now) if expiry_ms else inf
-        return Event("put", self._decode(key), self._decode_value and self._decode_value(value), version, ttl)
+        try:
+            return self._first_event(now)
+        finally:
+            self._drop_event()
 
     def events(self, now: float, limit: int | None) -> list[Event[Any, Any]]:
         """Take the events that have arrived. One that cannot be decoded raises its error when it is the first."""
-        events: list[Event[Any, Any]] = []
-        try:
-            while self.has_events and len(events) != limit:
-                events.append(self.next_event(now))
-        except Exception:
-            if not events:
-                raise
-            self._taken -= 1
+        events = [self.next_event(now)] if self._arrived and limit != 0 else []
+        with suppress(Exception):
+            while self._arrived and len(events) != limit:
+                events.append(self._first_event(now))
+                self._drop_event()
         return events
+
+    def _first_event(self, now: float) -> Event[Any, Any]:
+        arrived = self._arrived[0]
+        if arrived.page is None:
+            return Event("ready")
+        version, key, kind, expiry_ms, value = arrived.rows[self._taken]
+        try:
+            if kind != PUT:
+                return Event("expire" if kind == EXPIRE else "delete", self._decode(key), None, version)
+            ttl = max(0.0, expiry_ms / 1000 - arrived.clock_s - now) if expiry_ms else inf
+            return Event("put", self._decode(key), self._decode_value and self._decode_value(value), version, ttl)
+        except InvalidArgument as error:  # of a decoder
+            error.message += f" The watch has skipped this event of the key {key[:200]!r}."
+            error.args, error.detail["key"] = (error.message,), key
+            raise
+
+    def _drop_event(self) -> None:
+        self._taken += 1
+        if self._taken >= len(self._arrived[0].rows):
+            self._drop_page()
+
+    def _drop_page(self) -> None:
+        arrived, self._taken = self._arrived.popleft(), 0
+        self._is_ready_due = self._is_ready_due and arrived.page is not None
+        self.taken_round = arrived.round or self.taken_round
 
     def pages(self) -> list[WatchPage]:
         """Take the pages that have arrived, instead of their events."""
         pages = [each.page for each in self._arrived if each.page is not None]
-        self._arrived.clear()
-        self._is_ready_due = self._is_listing
+        while self._arrived:
+            self._drop_page()
         return pages
 
     @property
@@ -323,9 +402,9 @@ class WatchPlan:
         parts = self._parts()
         for at, arrived in reversed(list(enumerate(self._arrived))):
             page, taken = arrived.page, 0 if at else self._taken
-            if page is not None and taken < len(arrived.rows):
-                parts = [*_without(parts, [page.part]), _inside(page, taken)]
-        return encode_cursor(replace(self._cursor, is_ready_due=self._is_ready_due, parts=sorted(parts, key=_LOW)))
+            if page is not None:
+                parts = [*without(parts, [page.part]), _inside(page, taken)]
+        return encode_cursor(replace(self._cursor, is_ready_due=self._is_ready_due, parts=sorted(parts, key=LOW)))
 
 
 def _has_more(page: WatchPage) -> bool:
@@ -343,98 +422,3 @@ def _inside(page: WatchPage, taken: int) -> Part:
     if taken > len(page.changes):
         return replace(page.following[0], frontier=page.listed[taken - len(page.changes) - 1][1] + b"\0")
     return replace(page.part, after=page.changes[taken - 1][:2]) if taken else page.part
-
-
-def _without(parts: list[Part], holes: Iterable[Part]) -> list[Part]:
-    """Return parts without the tokens of others."""
-    for hole in holes:
-        tokens = hole.low, hole.high
-        parts = [
-            replace(part, low=low, high=high) for part in parts for low, high in outside((part.low, part.high), tokens)
-        ]
-    return parts
-
-
-def plan_watch(
-    key: Text | None,
-    start: Text,
-    stop: Text | None,
-    prefix: Text | None,
-    *,
-    initial: bool,
-    cursor: str | None,
-    keep: Ttl,
-    keyspace: str,
-    limits: Limits,
-) -> WatchCursor:
-    """Return where a watch starts. Raises InvalidArgument, InvalidRange and the errors of a key."""
-    has_range = start not in (b"", "") or stop is not None or prefix is not None
-    if cursor is not None:
-        if has_range or key is not None or initial:
-            raise InvalidArgument(
-                "The cursor already defines what is watched.", hint="Omit key, start, stop, prefix and initial."
-            )
-        found: WatchCursor = unpack_cursor(cursor, _decode_cursor, keyspace=keyspace, of="watch")
-    else:
-        if key is not None and has_range:
-            raise InvalidArgument("A watch takes a key or a range, not both.", hint="Omit start, stop and prefix.")
-        if key is None:
-            low, high = to_bounds(start, stop, prefix, limits)
-        else:
-            check_keys([low := pack_text(key, "key")], limits)
-            high = low + b"\0"
-        first = Part(None, None, frontier=low if initial else None)
-        found = WatchCursor(None, keyspace, low, high, _to_keep_ms(keep), bool(initial), [first])
-    check_watch(WatchRequest(found.start, found.stop, found.parts, False, found.keep_ms, 0, 0), limits)  # noqa: FBT003
-    return found
-
-
-def _to_keep_ms(keep: Ttl) -> int:
-    seconds = to_seconds(keep)
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 <= seconds < 1e12:
-        raise InvalidArgument(f"`keep` must be from 10 seconds to 7 days, got {keep!r}.")
-    return round(seconds * 1000)
-
-
-def to_wait_s(wait: Ttl | None) -> float:
-    """Check how long a poll waits. Raises InvalidArgument."""
-    seconds = inf if wait is None else to_seconds(wait)
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not seconds >= 0:
-        raise InvalidArgument(f"`wait` must be a number of seconds >= 0, got {wait!r}.")
-    return seconds
-
-
-class WatchState:
-    """The common part of `Watch` and `AsyncWatch`."""
-
-    _plan: WatchPlan
-    _closed = False
-
-    @property
-    def cursor(self) -> str:
-        """The position after the last event that was taken, as a string. It also moves while there are no events.
-
-        Pass it to `watch(cursor=...)` of any client to get exactly the events after that one.
-        """
-        return self._plan.cursor
-
-    @property
-    def missing(self) -> list[Missing]:
-        """The shards that were unavailable at the last attempt. Their events follow when they are back."""
-        return self._plan.missing
-
-    def catch_up(self) -> None:
-        """Ask all shards for what was written so far: see `is_caught_up`."""
-        self._plan.catch_up()
-
-    @property
-    def is_caught_up(self) -> bool:
-        """Whether every write that a shard had applied before the last `catch_up` was taken from the watch."""
-        return self._plan.is_caught_up
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._plan}{': closed' if self._closed else ''}>"
-
-
-def closed_watch_error() -> ClientClosed:
-    return ClientClosed("This watch was closed.", hint="Start a new one from its cursor.")

@@ -53,7 +53,7 @@ class WatchRequest(Message):
     shards: Annotated[list[tuple[Natural, Natural]], Bounded] | None = None
     """To a node: shard and epoch of each part."""
     confirm: bool = False
-    """Answer without waiting for changes, with a page for each part, and only as the confirmed primary."""
+    """Wait for locks but not for changes. Answer with a page for each part, and only as the confirmed primary."""
 
 
 class WatchPage(Message):

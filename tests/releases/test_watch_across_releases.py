@@ -1,4 +1,4 @@
-"""Watches and locks while a cluster of version 0.2.0 is upgraded one process at a time."""
+"""Watches and locks while a cluster of an earlier version is upgraded one process at a time."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -9,9 +9,25 @@ import pytest
 from shardkv import InvalidArgument, UnknownOperation
 from tests.releases.test_moves_across_releases import MixedCluster
 from tests.worlds.cluster import until
-from tests.worlds.releases import THIRD
+from tests.worlds.releases import THIRD, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+
+WITH_WATCHES = "5da0e0c8"
+"""Version 0.3.0."""
+OLD_CLIENT = """
+import sys
+from shardkv import Client
+
+with Client(sys.argv[1], timeout=90) as db, db.watch(cursor=sys.argv[2]) as watch:
+    db.put("old", "v")
+    watch.catch_up()
+    keys = []
+    while not watch.is_caught_up:
+        keys += [event.key for event in watch.poll()]
+    assert keys == [b"old"], keys
+    print(watch.cursor)
+"""
 
 
 def test_watches_are_refused_and_locks_work_until_the_last_restart(tmp_path):
@@ -52,3 +68,24 @@ def test_watches_are_refused_and_locks_work_until_the_last_restart(tmp_path):
             finally:
                 done.set()
             assert sum(counter.result() for counter in counters) == int(db.get("count"))
+
+
+def test_old_and_new_clients_catch_up_and_share_a_cursor_during_an_upgrade(tmp_path):
+    with closing(MixedCluster(tmp_path, partition="hash", nodes=2, routers=1, config="")) as world:
+        world.commit = WITH_WATCHES
+        world.start()
+        with world.client(timeout=90) as db:
+            with db.watch() as watch:
+                cursor = watch.cursor
+            for names in ((), ("meta", "node-1"), ("router-1",), ("node-2",)):
+                world.upgrade(*names)
+                cursor = release(WITH_WATCHES).run(OLD_CLIENT, world.addresses[0], cursor).strip()
+                with db.watch(cursor=cursor) as watch:
+                    for written in ([], [b"new-%d" % number for number in range(9)], []):
+                        seen = [event.key for event in watch.poll(0)]
+                        db.put_many(dict.fromkeys(written, "v"))
+                        watch.catch_up()
+                        while not watch.is_caught_up:
+                            seen += [event.key for event in watch.poll()]
+                        assert sorted(seen) == written
+                    cursor = watch.cursor

@@ -6,6 +6,8 @@ That versions are never reused (W4) is the rule P2 of replication, whose tests r
 
 from shardkv.client import watch as client
 from shardkv.client.blocking_watch import Watch
+from shardkv.client.watch import WatchPlan
+from shardkv.client.watch_groups import Group
 from shardkv.control.features import FeatureGate
 from shardkv.transport.server_connection import ServerConnection
 from shardkv_node.engine.writes import history, history_rows
@@ -23,6 +25,7 @@ RESTARTS, HASH = "watch_continues_after_restarts", "watch_through_splits_and_mer
 UPPER, LOST_WRITE = "only_the_upper_shard_of_a_merge_is_watched", "cursor_has_passed_a_lost_write"
 LISTED, EXPIRY = "rows_change_while_they_are_listed", "keys_expire_unless_they_are_deleted_or_extended"
 DEPOSED, LOCKED = "deposed_primary_is_asked_to_continue_a_watch", "key_is_locked_while_it_is_listed_and_expires"
+AGAIN, CUT_OFF = "watch_catches_up_again_and_again", "watch_loses_and_regains_all_routers"
 
 _Update = history._Update
 _LATE = "changes, self.late = getattr(self, 'late', {}), changes\n    upkeeps:"
@@ -89,7 +92,7 @@ WATCH_REMOVALS = {
     "W7/confirm-head": (
         DEPOSED,
         "has confirmed",
-        (WatchCall._read, "confirm:\n        self._confirm(period)", "confirm:"),
+        (WatchCall._read, "self._confirm(period)\n        self._pages", "self._pages"),
     ),
     "W7/confirm-expired": (DEPOSED, EXPIRED, (WatchCall._visit, "self._confirm(period)", "pass")),
     "W8/after": (RESTARTS, GAP, _returns(client._inside, "page.following[0]")),
@@ -126,6 +129,46 @@ WATCH_REMOVALS = {
     ),
     "W15": ("history_outgrows_its_limit", EXPIRED, _returns(Keeper._release_waiters, None)),
     "W16": ("watch_takes_no_connection_of_its_client", "has taken", (Watch._connect, "uncounted(", "acquire(")),
-    "W17/listings": (LOCKED, "was listed", (WatchCall._read, "if keys is not None and", "if False and")),
+    "W17/listings": (LOCKED, "was listed", (WatchCall._read, "keeper.reader.unlisted(request, part)", "None")),
     "W17/reviews": (LOCKED, "has expired", (_Update._review, "is_locked(history.tablet.number, key)", "False")),
+    "W18/wait": (
+        "watch_catches_up_right_after_commits",
+        "lacks an acknowledged write",
+        (WatchCall._read, "keeper.reader.keys_of(request, part)", "None"),
+    ),
+    "W18/hold": (
+        "watch_catches_up_while_locks_follow_each_other",
+        "does not catch up",
+        (WatchCall._run, "self._request.confirm and", "False and"),
+    ),
+    "W19": (
+        "watch_catches_up_while_it_lists",
+        "lacks initial rows",
+        (WatchPlan._take_confirmations, " and page.part.frontier is None", ""),
+        (WatchPlan.is_caught_up.fget, "self._is_ready_due or ", ""),
+    ),
+    "W20/probe": (
+        AGAIN,
+        "holds many calls",
+        (WatchPlan.catch_up, "return number", "self._groups = [Group(self._parts())]\n    return number"),
+    ),
+    "W20/wake": (AGAIN, "has not noticed", (Watch._start_round, "self._send(connection)", "pass")),
+    "W21/report": (CUT_OFF, "hides", (WatchPlan._on_failure, "for problem in problems", "for problem in ()")),
+    "W21/log": ("watches_past_the_limit_say_so", "log hides", _returns(WatchPlan._log_missing, None)),
+    "W21/return": (
+        CUT_OFF,
+        "stay missing",
+        (WatchPlan._wait_ms, "group.clock_s is None", "False"),
+        (WatchPlan._wait_ms, "group.missing", "False"),
+    ),
+    "W22": (
+        "answer_waits_in_the_socket_or_on_the_node",
+        "wrong TTL",
+        (Group.compare_clocks, "max(self.clock_s, lowest_s)", "lowest_s"),
+    ),
+    "W23": (
+        "new_watches_of_a_saved_cursor_poll_without_waiting",
+        "has no event",
+        (Watch.start, "plan.has_first_answers", "True"),
+    ),
 }

@@ -18,7 +18,7 @@ from shardkv.transport.server import internal_error
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import route_of
 from shardkv.wire.messages import ShardProblem
-from shardkv.wire.spans import contains
+from shardkv.wire.spans import Span, contains
 from shardkv.wire.watch import (
     PAGE_BYTES_MAX,
     WAIT_MS_MAX,
@@ -141,7 +141,7 @@ class WatchCall:
 
     def _run(self) -> Iterator[None]:
         replies, bytes_max = self._around.replies, min(max(1, self._request.page_bytes), PAGE_BYTES_MAX)
-        self._draft.size = 0
+        self._draft.size = self._draft.size if self._pages else 0
         try:
             while self._pages or replies.has_room(self._connection):
                 found, pending, step_ends = _Round(), deque(self._places), self._draft.size + STEP_BYTES
@@ -150,7 +150,9 @@ class WatchCall:
                     if not self._visit(pending, found, min(bytes_max, step_ends) - self._draft.size):
                         break
                 if self._draft.size >= bytes_max or not pending:
-                    if self._pages or pending or self._is_due:
+                    # A new call would wait for newer locks too, so one that confirms keeps its place (W18).
+                    is_held = self._request.confirm and bool(found.awaited)
+                    if (self._pages and not is_held) or pending or self._is_due:
                         self._answer(found)
                     else:
                         self._wait(found)
@@ -231,16 +233,17 @@ class WatchCall:
         if part.position != head or part.after is not None:
             page, size = keeper.reader.follow(request, part, head, bytes_max)
         elif part.frontier is not None:
-            keys = keeper.reader.unlisted(request, part)
-            if keys is not None and (lock := self._lock_wait.for_range([period.tablet], *keys)) is not None:
-                found.awaited.append(lock)
-                return []
             page, size = keeper.reader.list_rows(request, part)
+            # After the read, since a row under a claim may reach its expiry between a check and a read.
+            if self._awaits_lock(period, keeper.reader.unlisted(request, part), found):
+                return []
             if around.context.committer.read_limits.get(period.tablet, inf) <= around.context.store.time_ms():  # P14
                 found.awaited.append(self._end_of_group())
                 return []
             self._confirm(period)
         elif request.confirm:
+            if self._awaits_lock(period, keeper.reader.keys_of(request, part), found):
+                return []
             self._confirm(period)
             self._pages.append(WatchPage(part, [part], at_head=True))
             self._places.remove(place)
@@ -250,6 +253,13 @@ class WatchCall:
             return []
         self._draft.size += size
         return self._take(place, page)
+
+    def _awaits_lock(self, period: Period, keys: Span | None, found: _Round) -> bool:
+        """Return whether these keys are locked: an acknowledged commit may have yet to apply its part (T5)."""
+        lock = None if keys is None else self._lock_wait.for_range([period.tablet], *keys)
+        if lock is not None:
+            found.awaited.append(lock)
+        return lock is not None
 
     def _end_of_group(self) -> asyncio.Future[None]:
         ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()

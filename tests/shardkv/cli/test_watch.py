@@ -3,11 +3,13 @@
 import json
 import signal
 import subprocess
+from contextlib import closing
 
 import pytest
 
 from shardkv.cli.main import main
 from tests.worlds.cluster import shardkv
+from tests.worlds.wired_cluster import WiredCluster
 
 
 @pytest.fixture
@@ -55,11 +57,24 @@ def test_a_cursor_file_may_be_saved_again_by_an_editor_and_an_empty_one_is_repor
     assert run("--cursor-file", file, "--limit", 1) == "put\tk\tv\n"
 
 
+def test_exec_gets_an_event_again_until_it_succeeds(db, run, tmp_path):
+    arguments, handled = ("--cursor-file", tmp_path / "cursor"), tmp_path / "handled"
+    run(*arguments, "--limit", 0)
+    db.put_many(dict.fromkeys("abcde", "$(v)"))
+    assert "exited with 1" in run(*arguments, "--exec", f"grep -v c >> '{handled}'", code=1)
+    assert "signal 9" in run(*arguments, "--exec", "kill -9 $$", code=1)
+    assert handled.read_text() == "put\ta\t$(v)\nput\tb\t$(v)\n"
+    assert run(*arguments, "--exec", "cut -f2 | xargs", "--batch", 2, "--limit", 3) == "c d\ne\n"
+
+
 def test_bad_input_is_refused_and_changes_no_file(run, tmp_path):
     (notes := tmp_path / "notes").write_text("my notes")
     assert f"Cannot continue from {notes}" in run("--cursor-file", notes, code=2) and notes.read_text() == "my notes"
     assert "Cannot write" in run("--cursor-file", tmp_path / "absent/cursor", code=2)
     assert "not both" in run("k", "--prefix", "k", code=2)
+    assert "needs --cursor-file" in run("--exec", "cat", code=2)
+    assert "needs --exec" in run("--batch", 2, code=2)
+    assert "is empty" in run("--exec", " ", "--cursor-file", notes, code=2)
     assert "not a time" in run("--keep", "soon", code=2)
     assert "10 seconds to 7 days" in run("--keep", "8d", code=2)
 
@@ -85,3 +100,19 @@ def test_lines_are_flushed_and_a_signal_ends_it_quietly(db, command, number):
         process.send_signal(number)
         assert b"Traceback" not in process.stderr.read()
     assert process.returncode in (128 + number, -number)
+
+
+@pytest.mark.long
+def test_it_says_when_the_cluster_is_out_of_reach_and_when_it_is_back(tmp_path):
+    with closing(WiredCluster(tmp_path, partition="hash", nodes=1, routers=1, config="")) as world:
+        world.start()
+        command = shardkv("watch", "--initial", "--router", world.addresses[0], "--timeout", "60")
+        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+            try:
+                assert process.stdout.readline() == "ready\n"
+                world.kill("router-1")
+                assert process.stdout.readline().startswith("Waiting for ")
+                world.restart("router-1")
+                assert process.stdout.readline() == "All shards are back.\n"
+            finally:
+                process.kill()

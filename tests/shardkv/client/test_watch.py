@@ -16,6 +16,7 @@ from shardkv import (
     ClientClosed,
     ConditionFailed,
     CursorExpired,
+    DeadlineExceeded,
     Event,
     InvalidArgument,
     InvalidKey,
@@ -125,11 +126,74 @@ def test_codecs_apply_and_a_bad_value_raises_its_error_once(shared_cluster, db):
         watch = typed.watch(prefix="k", keep=timedelta(days=7), timeout=60)
         db.put_many({"k1": "[1]", "k2": "not json", "k3": "null"})
         assert [(event.key, event.value) for event in watch.poll()] == [("k1", [1])]
-        with pytest.raises(InvalidArgument, match="JSON"):
+        with pytest.raises(InvalidArgument, match=r"JSON.*b'k2'") as raised:
             watch.poll()
+        assert raised.value.detail["key"] == b"k2"
         assert take(watch, 1) == [("put", "k3", None)]
     with pytest.raises(ClientClosed):
         next(watch)
+
+
+def test_a_range_beside_a_cursor_must_be_that_of_the_cursor(db):
+    with db.watch(prefix="ann:") as watch, db.watch("bob") as other:
+        db.put_many({"ann:1": "v", "bob": "v"})
+    for keys in ({"prefix": "ann:"}, {"start": "ann:", "stop": "ann;"}):
+        with db.watch(**keys, cursor=watch.cursor) as again:
+            assert [event.key for event in again.poll()] == [b"ann:1"]
+    db.watch("bob", cursor=other.cursor).close()
+    for keys in ({"prefix": "bob"}, {"prefix": "a"}, {"prefix": ""}, {"key": "ann:1"}):
+        with pytest.raises(InvalidArgument, match="other keys"):
+            db.watch(**keys, cursor=watch.cursor)
+
+
+def test_threads_wait_until_a_loop_has_handled_their_writes(any_db):
+    def follow():
+        for event in watch:
+            rows[event.key] = event.value
+
+    def write_and_read(thread):
+        for number in range(10):
+            wanted = {b"%c%d" % (letter, thread): b"%d" % number for letter in b"0cnz"}
+            db.transact(lambda tx: tx.put_many(wanted))  # noqa: B023
+            watch.wait_caught_up(60)
+            assert {key: rows.get(key) for key in wanted} == wanted
+
+    db, rows = any_db, {}
+    with ThreadPoolExecutor(4) as pool, db.watch() as watch:
+        with pytest.raises(DeadlineExceeded, match="must read the watch"):
+            watch.wait_caught_up(0.01)
+        following = pool.submit(follow)
+        list(pool.map(write_and_read, range(3)))
+        watch.catch_up()
+        until(lambda: watch.is_caught_up)
+    assert following.result() is None
+    with pytest.raises(ClientClosed):
+        watch.wait_caught_up(60)
+
+
+async def test_tasks_wait_until_a_loop_has_handled_their_writes(shared_cluster, any_db):
+    async def follow():
+        async for event in watch:
+            await asyncio.sleep(0.001)
+            rows[event.key] = event.value
+
+    async def write_and_read(task):
+        for number in range(10):
+            wanted = {b"%c%d" % (letter, task): b"%d" % number for letter in b"0cnz"}
+            await adb.put_many(wanted)
+            await watch.wait_caught_up(60)
+            assert {key: rows.get(key) for key in wanted} == wanted
+
+    async with AsyncClient(shared_cluster.address, keyspace=any_db.keyspace, timeout=60) as adb:
+        rows, watch = {}, await adb.watch()
+        following = asyncio.create_task(follow())
+        await asyncio.gather(*map(write_and_read, range(3)))
+        await asyncio.to_thread(lambda: (watch.catch_up(), until(lambda: watch.is_caught_up)))
+        following.cancel()
+        waiting = asyncio.create_task(watch.wait_caught_up(600))
+        await asyncio.sleep(0), await watch.close()
+        with pytest.raises(ClientClosed):
+            await waiting
 
 
 def test_another_thread_can_close_a_watch(db):

@@ -8,18 +8,19 @@ from itertools import repeat
 from shardkv import AsyncClient, Client, WriteBatch, errors
 from shardkv.config import NodeSection
 from shardkv.limits import Limits
+from shardkv.transport import open_requests
 from shardkv.wire.features import WATCH
 from shardkv_node import process
 from shardkv_node.claims.queue import Claim, Purpose
 from shardkv_node.engine.writes import history_rows
 from shardkv_node.replication.core import primary
 from shardkv_node.watch import keepers
-from tests.simulation import cluster, scheduler
+from tests.simulation import cluster, scheduler, threads
 from tests.simulation.cluster import ROUTERS, Shape
 from tests.simulation.operations import attempt
 from tests.simulation.scheduler import rng, run
 from tests.simulation.story import FOREVER_S, Story, expect
-from tests.simulation.watchers import Watched
+from tests.simulation.watchers import STAMPED_KEYS, Watched
 
 KEYS = [b"%c-key" % letter for letter in b"0258cfhkmprtwz"]
 ONE_NODE = {"nodes": 1, "replicas": 1, "shards": 1}
@@ -453,6 +454,100 @@ def key_is_locked_while_it_is_listed_and_expires():
     return story
 
 
+def watch_catches_up_right_after_commits():
+    story, db = _story(nodes=3, replicas=1, shards=6)
+    watched = Watched(story)
+    for stamp in (b"%d" % number for number in range(10)):
+        db.transact(lambda tx: tx.put_many(dict.fromkeys(STAMPED_KEYS, stamp)))  # noqa: B023
+        expect(watched.catch_up(stamp), "The watch does not catch up.")
+    return story
+
+
+def watch_catches_up_while_locks_follow_each_other():
+    story, _ = _story(nodes=1, replicas=1, shards=2, partition="range")
+    watched, machine = Watched(story), story.cluster.machines["node-1"]
+    claims, period = machine.process._committer.claims, machine.process._ownership.period_of(1)
+
+    def lock(number, seconds):
+        claim = Claim(Purpose.LOCK, period.tablet, exclusive={b"0-%d" % number})
+        claims.add(period, claim)
+        machine.loop.call_later(seconds, claims.release, claim)
+
+    for number in range(20):
+        machine.loop.call_later(number / 10, lock, number, 0.15)
+    run(0.01)
+    expect(watched.catch_up(seconds=1), "The watch does not catch up.")
+    run(3), machine.loop.call_soon(lock, 20, 4), run(0.01)
+    expect(not watched.catch_up(seconds=2), "The watch has caught up beside a lock.")
+    expect("lock" in str(watched.watch.missing), "The watch does not name the lock.")
+    expect(watched.catch_up() and not watched.watch.missing, "The watch does not catch up.")
+    return story
+
+
+def watch_catches_up_while_it_lists():
+    story, db = _story(**ONE_NODE)
+    _write_all(db, bytes(100_000))
+    watched = Watched(story, initial=True)
+    expect(not watched.watch.is_caught_up, "A caught-up watch lacks initial rows.")
+    watched.read(limit=1), db.put_many(dict.fromkeys(STAMPED_KEYS, "new"))
+    expect(watched.catch_up(b"new"), "The watch does not catch up.")
+    return story
+
+
+def watch_catches_up_again_and_again():
+    story, db = _story(**ONE_NODE)
+    Watched(story, b"z").suspend()
+    watched, watches = Watched(story, *_one_key(b"a")), story.cluster.machines["node-1"].process._watches
+    run(60)
+    for _ in range(20):
+        watched.read(0.05), db.put("z", bytes(300_000))  # more than a probe passes in one call
+        expect(watched.catch_up(), "The watch does not catch up.")
+    expect(watches.status()["watches"] <= 2, "One watch holds many calls.")
+    started_at = scheduler.peek()
+    threads.Thread(lambda: (threads.sleep(0.5), watched.watch.catch_up()))
+    expect(not watched.watch.poll(10) and scheduler.peek() < started_at + 1, "The reader has not noticed catch_up.")
+    return story
+
+
+def watch_loses_and_regains_all_routers():
+    story, _ = _story(nodes=2, replicas=1, shards=2)
+    watched = Watched(story)
+    for fault in (story.faults.kill, story.faults.pause):
+        run(60), watched.read()
+        fault("router-1", 25), fault("router-2", 25), watched.read(15)
+        reasons = [type(each.error) for each in watched.watch.missing]
+        expect(reasons == [errors.RouterUnavailable] * 2, f"The watch hides that it is cut off: {reasons}")
+        expect(not watched.watch.is_caught_up, "The watch hides that it is cut off.")
+        watched.read(15)
+        expect(watched.watch.is_caught_up, "The shards stay missing.")
+    return story
+
+
+def answer_waits_in_the_socket_or_on_the_node():
+    story, db = _story(**ONE_NODE)
+    watched = Watched(story)
+    for on_node_s, in_socket_s in ((0, 8), (8, 0), (8, 8)):
+        run(30), watched.read(0.1)
+        run(on_node_s), db.put("a", "v", ttl=600), run(in_socket_s), watched.read(limit=1)
+        expect(abs(watched.seen[-1].ttl - db.ttl("a")) < 0.1, "An event has the wrong TTL.")
+    watched.suspend(), db.put("a", "v", ttl=600), run(8), watched.read(0)
+    expect(len(watched.seen) == 4, "The first poll of a saved cursor has no event.")
+    expect(abs(watched.seen[-1].ttl - db.ttl("a")) < 0.1, "An event has the wrong TTL.")
+    return story
+
+
+def new_watches_of_a_saved_cursor_poll_without_waiting():
+    story, db = _story(nodes=3, replicas=1, shards=3)
+    watched = Watched(story)
+    watched.suspend(), _write_all(db, b"v")
+    expect(len(watched.read(0)) == len(KEYS), "The first poll of a saved cursor has no event.")
+    watched.suspend(), story.faults.pause("node-1", 20), run(0.1)
+    started_at = scheduler.peek()
+    watched.read(0)
+    expect(scheduler.peek() < started_at + 2.1, "A frozen node keeps a cursor from continuing.")
+    return story
+
+
 def node_of_an_earlier_release_is_registered():
     document = process.NodeDocument
 
@@ -522,6 +617,7 @@ def lock_is_extended_until_the_cluster_is_out_of_reach():
 
 
 def idle_watchers_outnumber_the_limits_on_requests():
+    open_requests.ASIDE_FACTOR = 0  # as if the room for stalled requests were used up (T31)
     cluster.DEFAULT_LIMITS = Limits(requests_in_flight_max=8, watches_max=30)
     story, db = _story(**ONE_NODE)
 
@@ -537,6 +633,30 @@ def idle_watchers_outnumber_the_limits_on_requests():
                 expect(not attempt(other.get, "k"), "Idle watchers stop other requests.")
         db.put(f"k{number}", "v")
     expect(run(1, watching.done), "Idle watchers stop other requests.")
+    return story
+
+
+def watches_past_the_limit_say_so():
+    cluster.DEFAULT_LIMITS = Limits(watches_max=2)
+    story, db = _story(**ONE_NODE)
+    watches, readers, lines = [], [], []
+    scheduler.note.listeners.append(lines.append)
+
+    async def watch_many(other):
+        watches.extend([await other.watch("k") for _ in range(3)])
+        await asyncio.sleep(60)  # so that their calls wait for long
+        readers.extend(asyncio.ensure_future(anext(watch)) for watch in watches)
+        await asyncio.wait(readers)
+
+    watching = _in_background(watch_many)
+    run(65)
+    reasons = [type(each.error) for watch in watches for each in watch.missing]
+    expect(reasons == [errors.Overloaded], f"A watch hides that it is refused: {reasons}")
+    warnings = [line for line in lines if "watch_not_served" in line and "watches_max" in line]
+    expect(len(warnings) == 1, f"The log hides that a watch is refused, or repeats it: {warnings}")
+    expect(isinstance(attempt(partial(db.watch, timeout=1)), errors.Overloaded), "A start past the limit succeeds.")
+    db.put("k", "v")
+    expect(run(2, watching.done) and not any(watch.missing for watch in watches), "The shards stay missing.")
     return story
 
 

@@ -1,0 +1,79 @@
+"""`Group`: the parts of a watch on one node, and the state of the call that reads them."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable
+from operator import attrgetter
+
+from msgspec.structs import replace
+
+from shardkv.client.partial import Missing
+from shardkv.errors import RemoteProtocolError
+from shardkv.wire.spans import outside
+from shardkv.wire.watch import Part, WatchPage
+
+PAUSE_INITIAL_S, PAUSE_MAX_S = 0.02, 1.0
+LOW = attrgetter("low")
+
+
+class Group:
+    """The parts on one node, after all pages that have arrived. It has at most one call in flight."""
+
+    __slots__ = ("called_at", "clock_s", "due_at", "is_called", "missing", "parts", "pause_s", "probe", "round")
+
+    def __init__(self, parts: list[Part]) -> None:
+        self.parts = parts
+        self.is_called = False
+        self.called_at = self.due_at = self.pause_s = 0.0
+        self.round = 0
+        """The round of catching up that its last call confirms. 0: none."""
+        self.probe: Group | None = None
+        """A copy that asks for a confirmation while the call of this group waits (W20)."""
+        self.missing: list[Missing] = []
+        self.clock_s: float | None = None
+        """The node's clock minus ours. None: unknown."""
+
+    @property
+    def has_started(self) -> bool:
+        return all(part.position is not None for part in self.parts)
+
+    @property
+    def is_listing(self) -> bool:
+        return any(part.frontier is not None for part in self.parts)
+
+    def pause(self, now: float, at_least_s: float = 0.0) -> None:
+        self.pause_s = min(max(PAUSE_INITIAL_S, 2 * self.pause_s), PAUSE_MAX_S)
+        self.due_at = now + max(self.pause_s, at_least_s) * random.uniform(0.5, 1.0)
+
+    def move_past(self, pages: list[WatchPage]) -> None:
+        """Replace the parts with those that follow these pages. Raises RemoteProtocolError."""
+        parts = {part.low: part for part in self.parts}
+        for page in pages:
+            if parts.pop(page.part.low, None) is None:
+                raise RemoteProtocolError("A page of a watch belongs to none of its parts.")
+            parts.update({part.low: part for part in page.following})
+        self.parts = sorted(parts.values(), key=LOW)
+
+    def compare_clocks(self, node_s: float, now: float) -> float:
+        """Return the node's clock minus ours, given its time in the answer to the last call (W22).
+
+        The node answered at some time between the call and now. The call may have waited there, and the answer in our
+        socket, so an earlier estimate is kept if it fits. The first one is exact: a start is read at once, and any
+        other first call does not wait.
+        """
+        lowest_s, highest_s = node_s - now, node_s - self.called_at
+        if self.clock_s is None:
+            self.clock_s = highest_s if self.has_started else lowest_s
+        self.clock_s = min(max(self.clock_s, lowest_s), highest_s)
+        return self.clock_s
+
+
+def without(parts: list[Part], holes: Iterable[Part]) -> list[Part]:
+    """Return parts without the tokens of others."""
+    for hole in holes:
+        tokens = hole.low, hole.high
+        parts = [
+            replace(part, low=low, high=high) for part in parts for low, high in outside((part.low, part.high), tokens)
+        ]
+    return parts
