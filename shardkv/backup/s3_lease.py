@@ -21,7 +21,7 @@ import msgspec
 
 from shardkv.backup.format import READERS, Missing
 from shardkv.backup.results import Progress
-from shardkv.backup.s3_requests import Conflict, Requests
+from shardkv.backup.s3_requests import Conflict, Requests, Unimplemented
 from shardkv.errors import StorageError, StoreLocked
 
 LEASE_S = 180.0
@@ -172,7 +172,7 @@ class Lease:
         self._me = msgspec.structs.replace(self._me, renewals=self._me.renewals + 1)
         name, data, store, started = self._name, msgspec.json.encode(self._me), self._requests.store, time.monotonic()
         self._may_exist = True
-        with suppress(Conflict, Missing):
+        with suppress(Conflict, Missing), _needing_conditional_puts():
             if old is None:
                 self._requests.retrying("write", name, lambda: store.put(name, data, mode="create"))
             else:
@@ -224,6 +224,15 @@ class Lease:
             f"The lock of {location} was taken by {_who(found)}.",
             hint=f"Wait for it. If it no longer runs, its lock expires; or use `shardkv backup unlock {location}`.",
         )
+
+
+@contextmanager
+def _needing_conditional_puts() -> Iterator[None]:
+    try:
+        yield
+    except Unimplemented as error:
+        error.hint = "The lock needs conditional puts (If-None-Match and If-Match). Use a server that supports them."
+        raise
 
 
 def _who(found: StoredLease | None) -> str:

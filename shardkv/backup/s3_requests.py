@@ -20,7 +20,7 @@ from shardkv.backup.format import Missing
 from shardkv.backup.objects import Outage
 from shardkv.backup.results import OnProgress, Progress
 from shardkv.backup.s3_settings import SET_KEYS, read_settings
-from shardkv.errors import InvalidArgument, StorageError
+from shardkv.errors import DiskFull, InvalidArgument, StorageError
 
 OUTAGE_S = 90.0
 """How long a request is retried after its first failure."""
@@ -46,6 +46,10 @@ T = TypeVar("T")
 
 class Conflict(StorageError):
     """A conditional put was refused."""
+
+
+class Unimplemented(StorageError):
+    """The server lacks a feature of S3."""
 
 
 class Transient(Outage):
@@ -141,7 +145,12 @@ class Requests:
             or "<Code>RequestTimeout<" in text
         ):
             return Transient(message, hint=NETWORK_HINT)
-        return StorageError(message, hint=next((hint for sign, hint in HINTS.items() if sign in text), HINT))
+        if status == 501 or "<Code>NotImplemented<" in text:
+            return Unimplemented(message, hint="The server lacks a feature of S3 that backups need.")
+        if status == 507 or re.search(r"<Code>\w*(QuotaExceeded|StorageFull)<", text):
+            return DiskFull(message, hint="Free some space on the server, for example with `shardkv backup prune`.")
+        other = HINT if status in (0, 400, 401, 403, 404) else "The server refused the request. See its log."
+        return StorageError(message, hint=next((hint for sign, hint in HINTS.items() if sign in text), other))
 
 
 def _is_from_obstore(error: BaseException) -> bool:

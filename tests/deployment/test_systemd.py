@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from tests.deployment.test_host_up import found, owner
+from tests.worlds.cluster import until
 from tests.worlds.machines import PROJECT, machines_world
 
 pytestmark = pytest.mark.long
@@ -34,3 +36,24 @@ def test_systemctl_start_reports_how_a_process_fares(tmp_path):
         run("shardkv --router box:7401 cluster wait --timeout 60")
         assert "box:7403" in run("shardkv --router box:7400 cluster status --json")
         assert "Waiting" not in run("systemctl show -p StatusText shardkv-meta@meta-1 shardkv-node@node-1")
+
+
+FOLLOW = """
+mkdir -p /opt/shardkv/bin && ln -s "$(command -v shardkv)" /opt/shardkv/bin &&
+install -d -o shardkv /var/backups/kv && echo LOCATION=/var/backups/kv >/etc/shardkv/follow.env &&
+cp {project}/configs/systemd/shardkv-follow.service /etc/systemd/system && systemctl enable --now shardkv-follow
+"""
+
+
+@pytest.mark.timeout(600)
+def test_the_unit_of_follow_works_on_a_cluster_of_host_up(tmp_path):
+    hosts = ["box-1", "box-2", "box-3"]
+    with machines_world(tmp_path, hosts) as world:
+        found(world, *(world.net.addresses[host] for host in hosts)).close()
+        owner(world, "box-1", "put key before")
+        world.run("box-1", FOLLOW.format(project=PROJECT))
+        until(lambda: "can be restored" in owner(world, "box-1", "backup list /var/backups/kv"), timeout_s=120)
+        owner(world, "box-1", "put key after")
+        owner(world, "box-1", "backup restore /var/backups/kv --at now --as copy")
+        assert owner(world, "box-1", "get key --keyspace copy").strip() == "after"
+        assert "NRestarts=0" in world.run("box-1", "systemctl show -p NRestarts shardkv-follow").stdout

@@ -7,12 +7,14 @@ import os
 import re
 import threading
 import time
+from bisect import bisect_right
 from datetime import UTC, datetime
 from unittest import mock
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 LOCATION = "s3://bucket/kv"
 HANG_UP = -1
+PAGE_NAMES = 1000
 
 
 class _Handler(http.server.BaseHTTPRequestHandler):
@@ -48,11 +50,18 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         tag = data is not None and f'"{hashlib.sha256(data).hexdigest()}"'
         if method == "LIST":
             row = "<Contents><Key>{}</Key><Size>{}</Size><LastModified>{:%FT%TZ}</LastModified></Contents>"
+            after, prefix = query.get("continuation-token", ""), query.get("prefix", "")
+            if not after:
+                server.listed[prefix] = sorted(name for name in objects if name.startswith(prefix))
+            first = bisect_right(server.listed[prefix], after)
+            page = server.listed[prefix][first : first + PAGE_NAMES]
             rows = [
-                row.format(name, len(data), datetime.fromtimestamp(written, UTC))
-                for name, (data, written) in sorted(objects.items())
-                if name.startswith(query.get("prefix", ""))
+                row.format(name, len(objects[name][0]), datetime.fromtimestamp(objects[name][1], UTC))
+                for name in page
+                if name in objects
             ]
+            if first + PAGE_NAMES < len(server.listed[prefix]):
+                rows.append(f"<IsTruncated>true</IsTruncated><NextContinuationToken>{page[-1]}</NextContinuationToken>")
             return 200, f"<ListBucketResult>{''.join(rows)}</ListBucketResult>".encode(), {}
         if method == "DELETE":
             names = re.findall("<Key>(.*?)</Key>", body.decode())
@@ -87,9 +96,13 @@ class _Handler(http.server.BaseHTTPRequestHandler):
 class MockS3(http.server.ThreadingHTTPServer):
     """`fault(method, key)` may wait, and may return a status, which is sent with `code`, or HANG_UP."""
 
+    request_queue_size = 128
+
     def __init__(self):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.objects, self.parts, self.lock = {}, {}, threading.Lock()
+        self.listed = {}
+        """By prefix: the names of the last listing, for its later pages."""
         self.fault, self.code, self.ahead_s = lambda method, key: None, "Refused", 0
 
     def put(self, key, data):

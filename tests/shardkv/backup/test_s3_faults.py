@@ -47,6 +47,15 @@ def test_each_request_outlasts_a_failure(s3, status):
     assert "kv/lock" not in s3.objects
 
 
+@pytest.mark.parametrize(("status", "cause"), [(501, "conditional puts"), (507, "Free some space"), (405, "its log")])
+def test_a_refusal_that_is_not_about_the_keys_does_not_blame_them(s3, status, cause):
+    s3.load(GOLDEN)
+    s3.fault = lambda method, key: status if method == "PUT" else None
+    with pytest.raises(StorageError, match=cause) as refusal:
+        prune_backups(LOCATION, keep=1)
+    assert "KEY" not in str(refusal.value)
+
+
 def test_a_lasting_outage_or_a_refusal_is_not_damage(s3, monkeypatch):
     s3.load(GOLDEN)
     monkeypatch.setattr(s3_requests, "OUTAGE_S", 0.01)
