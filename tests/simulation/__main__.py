@@ -21,7 +21,7 @@ from tests.simulation import scheduler, seams
 CPU_S_MAX, REAL_S_MAX = 90, 400
 """For one story."""
 COMMAND = "python -m tests.simulation"
-_REPEATED = ("scenario", "without", "faults", "operations", "steps", "size")
+_REPEATED = ("scenario", "without", "faults", "operations", "steps", "size", "kind", "crowds", "length")
 
 
 def parse():
@@ -37,6 +37,9 @@ def parse():
     parser.add_argument("--operations", help="only these operations")
     parser.add_argument("--steps", help="strike at these failpoints")
     parser.add_argument("--size", help="nodes and replicas, such as 4,3")
+    parser.add_argument("--kind", choices=["calm", "busy", "storm"], help="only schedules of this kind")
+    parser.add_argument("--crowds", help="only these crowds")
+    parser.add_argument("--length", type=float, default=0, help="the simulated seconds of a schedule, until faults end")
     parser.add_argument("--transactions", action="store_true", help="only schedules with transactions")
     parser.add_argument("--watchers", action="store_true", help="only schedules with watchers")
     return parser, parser.parse_args()
@@ -68,7 +71,7 @@ def main():
 
 def _stories(parser, options):
     """Return the stories to run for each seed, by name."""
-    from tests.simulation import faults, operations, removals, scenarios, schedule
+    from tests.simulation import crowds, faults, operations, removals, scenarios, schedule
 
     def names(option, valid):
         chosen = tuple(filter(None, (getattr(options, option) or "").split(",")))
@@ -86,6 +89,9 @@ def _stories(parser, options):
         tuple(map(int, names("size", list("1234567")))),
         options.transactions,
         options.watchers,
+        options.kind or "",
+        names("crowds", crowds.CROWDS),
+        options.length,
     )
     return {"": partial(schedule.run_schedule, mix)}
 
@@ -129,7 +135,7 @@ def _tell(story, name, seed, options):
         with ExitStack() as patches:
             if options.without:
                 removals.REMOVALS[options.without].apply(patches)
-            told = story()
+            told = story() if name else story(seed)
             told.finish()
             calls = told.cluster.history.calls
     except BaseException:  # noqa: BLE001

@@ -1,6 +1,7 @@
 """The programs that use the cluster. They record every call in the history."""
 
 import asyncio
+import traceback
 from contextlib import suppress
 from itertools import count
 
@@ -22,6 +23,8 @@ OTHER = "other"
 """The keyspace that is created, dropped and restored beside `default`."""
 REFUSALS = (errors.UnavailableError, errors.DeadlineExceeded, errors.ConditionFailed, errors.UnknownKeyspace)
 """The errors that a program has to expect, besides OutcomeUnknown. Nothing was written."""
+FAILURES = (*REFUSALS, errors.OutcomeUnknown, errors.DiskFull)
+TRANSACTION_FAILURES = (*FAILURES, errors.TransactionConflict, errors.SnapshotLost)
 VALUE_BYTES = 12
 """The part of a value that identifies it."""
 
@@ -31,6 +34,8 @@ class Clients:
 
     def __init__(self, cluster, *, calls_s=3.0, timeout_s=4.0):
         self.quiet, self.busy = False, 0
+        self.scan_rarity = 1
+        """Raise it if there are many keys: a scan reads all."""
         self.failures = []
         """When a call failed, and why."""
         self._cluster, self._history = cluster, cluster.history
@@ -50,17 +55,18 @@ class Clients:
                 sleeper.set_result(None)
 
     def stop(self):
-        """Let the calls in flight end, and start no more."""
+        """Let the calls in flight end, and start no more. Returns whether they did."""
         self.quiet = True
-        scheduler.run(30, lambda: not self.busy)
+        return scheduler.run(30, lambda: not self.busy)
+
+    def slow_down(self):
+        self._calls_s = min(self._calls_s, 2.0)
 
     async def _run(self, loop, *, direct):
         clients = {
             name: AsyncClient(ROUTERS, keyspace=name, timeout=self._timeout_s, direct=direct)
             for name in ("default", OTHER)
         }
-        calls = [self._get, self._get, self._put, self._swap, self._delete, self._incr, self._incr, self._lock]
-        calls += [self._mark, self._mark, self._scan]
         while True:
             if self._hurried_calls > 0 and not self.quiet:
                 self._hurried_calls -= 1
@@ -70,14 +76,36 @@ class Clients:
             if self.quiet:
                 continue
             keyspace = OTHER if OTHER in self._cluster.topology.keyspace_documents and rng.random() < 0.4 else "default"
-            self.busy += 1
-            try:
-                await rng.choice(calls)(clients[keyspace], keyspace)
-            except (*REFUSALS, errors.OutcomeUnknown, errors.DiskFull) as error:
-                if not isinstance(error, errors.ConditionFailed):
-                    self.failures.append((scheduler.peek(), error))
-            except Exception as error:  # noqa: BLE001
-                scheduler.found(f"An unexpected error reached a client: {error!r}")
+            call = self.call_once(clients[keyspace], keyspace)
+            await self.attempt(call, what="a plain call", keyspace=keyspace, expected=FAILURES)
+
+    async def call_once(self, db, keyspace):
+        calls = [self._get, self._get, self._put, self._swap, self._delete, self._incr, self._incr, self._lock]
+        calls = [*calls, self._mark, self._mark] * self.scan_rarity
+        await rng.choice([*calls, self._scan])(db, keyspace)
+
+    async def attempt(
+        self, call, *, what="a call", keyspace="default", expected=TRANSACTION_FAILURES, since=None, is_alone=False
+    ):
+        """Await a call, and note its failure. On a calm cluster, that is a finding.
+
+        `since`: from when the cluster must have been calm, if that is before the call. `is_alone`: see `Progress`.
+        """
+        started_at, progress = since or scheduler.peek(), self._cluster.progress
+        self.busy += 1
+        try:
+            await call
+        except expected as error:
+            if not isinstance(error, errors.ConditionFailed):
+                self.failures.append((scheduler.peek(), error))
+            if keyspace == "default" and type(error) is not errors.ConditionFailed:
+                progress.on_failure(what, started_at, error)
+        except Exception as error:  # noqa: BLE001
+            scheduler.found(f"An unexpected error reached a client: {''.join(traceback.format_exception(error))}")
+        else:
+            if keyspace == "default":
+                progress.on_success(what, started_at, is_alone=is_alone)
+        finally:
             self.busy -= 1
 
     async def _write(self, key, action, call):

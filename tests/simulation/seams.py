@@ -30,7 +30,12 @@ def install():
     os.getpid = lambda: 1
     importlib.import_module("shardkv_node.runtime.failpoints").failpoint = _failpoint
     _replace_threads_and_sockets()
-    for name in ("tests.simulation.scenarios", "shardkv.backup.follow", "shardkv.backup.restore"):
+    for name in (
+        "tests.simulation.scenarios",
+        "tests.simulation.schedule",
+        "shardkv.backup.follow",
+        "shardkv.backup.restore",
+    ):
         importlib.import_module(name)
     importlib.import_module("tests.simulation.program_threads").install()
     _hash_by_creation()

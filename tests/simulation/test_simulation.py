@@ -44,9 +44,9 @@ def test_faults_can_strike_at_every_failpoint():
 
 
 def test_a_seed_replays_exactly_also_after_another_one_and_with_its_trace():
-    traces = assert_no_finding(2, "--seed", 1, "--seeds", 2)
+    traces = assert_no_finding(2, "--seed", 0, "--seeds", 2, "--kind", "busy", "--length", 1)
     assert traces[0] != traces[1]
-    assert assert_no_finding(1, "--seed", 2, "--seeds", 1, "--trace") == traces[1:]
+    assert assert_no_finding(1, "--seed", 1, "--seeds", 1, "--kind", "busy", "--length", 1, "--trace") == traces[1:]
 
 
 @pytest.mark.parametrize(

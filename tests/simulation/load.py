@@ -1,0 +1,60 @@
+"""`Load`: ledgers and crowds, which keep a cluster busy until the faults end, and then read all they have written."""
+
+import asyncio
+
+from tests.simulation import scheduler
+from tests.simulation.crowds import Crowds
+from tests.simulation.ledger import TIMEOUT_S, Ledger
+from tests.simulation.programs import Program
+from tests.simulation.redis_ledger import RedisLedger
+from tests.simulation.scheduler import rng
+
+SPLIT_KEYS = [b"e0/3", b"e0/61", b"m", b"q0/4", b"v0/5"]
+"""Bounds of range shards, most of them inside the keys of a ledger."""
+
+
+class Load:
+    """`ledgers`: the kind of each: "async", "blocking" or "redis". `crowds`: the names to draw from.
+
+    `pause_s`: the mean pause of a ledger. `has_ttls`: whether the clocks are right, so that expiry can be checked.
+    """
+
+    def __init__(self, story, *, ledgers, crowds, pause_s, has_ttls):
+        self._story, self._readers, self._is_over = story, [], False
+        self._loop = scheduler.Loop("load")
+        for letter, kind in zip([b"e", b"q", b"v"], ledgers, strict=False):
+            self._loop.create_task(self._keep_ledger(letter, kind, pause_s, has_ttls=has_ttls))
+        if crowds:
+            self._loop.create_task(self._gather_crowds(crowds, 6 * pause_s))
+
+    def stop(self):
+        self._is_over = True
+
+    def read_everything(self):
+        """Requires: the calls have ended, and the cluster is ready."""
+        tasks = [self._loop.create_task(read()) for read in self._readers]
+        if not scheduler.run(60, lambda: all(task.done() for task in tasks)):
+            scheduler.found("The last reads never end.")
+
+    async def _keep_ledger(self, letter, kind, pause_s, *, has_ttls):
+        options = {"size": rng.choice([30, 100, 300]), "has_ttls": has_ttls}
+        if kind == "redis":
+            ledger = RedisLedger(self._story, letter, **options)
+            start, pause_s = asyncio.ensure_future, 4 * pause_s
+        else:
+            program = Program(is_blocking=kind == "blocking", timeout=TIMEOUT_S)
+            ledger, start = Ledger(self._story, letter, program, **options), program.start
+
+        async def read_everything():
+            await start(ledger.attempt(ledger.read_everything))
+
+        self._readers.append(read_everything)
+        await start(ledger.run(pause_s, lambda: self._is_over))
+
+    async def _gather_crowds(self, names, pause_s):
+        crowds = Crowds(self._story)
+        self._readers.append(crowds.read_everything)
+
+        while not self._is_over:
+            await crowds.run(rng.choice(names))
+            await asyncio.sleep(rng.expovariate(1 / pause_s))
