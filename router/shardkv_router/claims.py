@@ -1,7 +1,7 @@
 """`Claims`: takes the checks and reservations of transactions on the nodes, for clients: CLAIM and RELEASE.
 
-The router keeps nothing between two calls. What it fails to release ends with its lease. The rules are T16, T19 and T20
-of node/shardkv_node/transactions/TRANSACTIONS.md.
+The router keeps nothing between two calls. What it fails to release ends with its lease. The rules are T16, T19, T20
+and T23 of node/shardkv_node/transactions/TRANSACTIONS.md.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from itertools import chain, groupby
 from msgspec.structs import replace
 
 from shardkv.errors import FINAL_REFUSALS, ShardKVError, TransactionConflict
+from shardkv.limits import Limits
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.parts import Placed, by_node, by_shard
 from shardkv.topology.scatter import as_read
@@ -20,9 +21,20 @@ from shardkv.topology.view import KeyspaceView
 from shardkv.transport.loop import Tasks
 from shardkv.wire.frames import shard_of
 from shardkv.wire.messages import Op, decode_any
-from shardkv.wire.transactions import LEASE_MS_MAX, Claimed, ClaimKind, ClaimRequest, Release
+from shardkv.wire.transactions import (
+    LEASE_MS_MAX,
+    Claimed,
+    ClaimedRows,
+    ClaimKind,
+    ClaimRequest,
+    Part,
+    Release,
+    check_key_count,
+    fit_into_frame,
+)
 from shardkv_router.node_calls import NodeCalls
 from shardkv_router.retry import Retry, Wait, draining_error, latest_answer_time, when_to_retry
+from shardkv_router.scanner import gather_all
 
 CHECK_LEASE_MS = 500
 KEYS_PER_LEASE_MS = 5
@@ -35,10 +47,13 @@ _Tickets = list[tuple[int, bytes]]
 class Claims:
     """The claims that one router takes."""
 
-    def __init__(self, calls: NodeCalls) -> None:
+    def __init__(self, calls: NodeCalls, limits: Limits) -> None:
+        self._limits = limits
         self._calls = calls
         self._loop = asyncio.get_running_loop()
         self._tasks = Tasks()
+        self._reserving: dict[bytes, _Tickets] = {}
+        """By owner: the tickets so far of a reservation in progress. A RELEASE removes it, which ends that."""
 
     async def claim(
         self,
@@ -46,8 +61,8 @@ class Claims:
         request: ClaimRequest,
         deadline: float | None,
         is_gone: Callable[[], bool],
-    ) -> Claimed:
-        """Check or reserve, through changes of shards. `is_gone`: returns whether the client has disconnected."""
+    ) -> Claimed | ClaimedRows:
+        """Check, reserve or read, through changes of shards. `is_gone`: returns whether the client has disconnected."""
         now = self._loop.time()
         answer_by = None if deadline is None else latest_answer_time(deadline, now)
         wait: Wait | None = None
@@ -57,6 +72,8 @@ class Claims:
                 if request.kind is ClaimKind.CHECK:
                     await self._check(parts, request, answer_by)
                     return Claimed([])
+                if request.kind is ClaimKind.READ:
+                    return await self._read(parts, request, answer_by)
                 aged = replace(request, age_ms=request.age_ms + int(1000 * (self._loop.time() - now)))
                 return Claimed(await self._reserve(parts, aged, answer_by, is_gone))
             except ShardKVError as error:
@@ -88,37 +105,68 @@ class Claims:
     ) -> _Tickets:
         """Reserve shard by shard in token order, so that no two owners wait for each other (T20)."""
         tickets: _Tickets = []
+        self._reserving[request.owner] = tickets
         try:
             for _, placed in groupby(parts, key=lambda each: each[0].node):
                 tickets += await self._take([*placed], request, request.lease_ms, answer_by)
-                if is_gone():
-                    raise TransactionConflict("The client of a reservation has disconnected.")
+                if is_gone() or self._reserving.get(request.owner) is not tickets:
+                    raise TransactionConflict("The client of a reservation no longer waits for it.")
         except ShardKVError:
             await self._release(Release(b"", tickets), self._shards_of(tickets))
             raise
+        finally:
+            if self._reserving.get(request.owner) is tickets:
+                del self._reserving[request.owner]
         return tickets
 
     async def _take(
         self, placed: Sequence[Placed], request: ClaimRequest, lease_ms: int, answer_by: float | None
     ) -> _Tickets:
         """Claim parts that are all on one node."""
-        shards, parts = zip(*placed, strict=True)
-        message = ClaimRequest(
-            request.kind,
-            request.owner,
-            keys=[*chain.from_iterable(part.read_keys for part in parts)],
-            expected=[*chain.from_iterable(part.expected for part in parts)],
-            exclusive=[*chain.from_iterable(part.keys for part in parts)],
-            ranges=[*dict.fromkeys(chain.from_iterable(part.ranges for part in parts))],
-            lease_ms=lease_ms,
-            shards=[(shard.id, shard.epoch) for shard in shards],
-            writes=bool(request.exclusive),
-            age_ms=request.age_ms,
-        )
+        shards = [shard for shard, _ in placed]
+        message = _to_node(request, shards, [part for _, part in placed], lease_ms)
         return Claimed.decode(await self._calls.call_once(shards, Op.CLAIM, message, answer_by)).tickets
+
+    async def _read(self, parts: Sequence[Placed], request: ClaimRequest, answer_by: float | None) -> ClaimedRows:
+        """Read the rows of reservations on all their nodes at once, so that they stop their clocks together (T23)."""
+        reserved = self._shards_of(request.tickets)
+        if len(reserved) < len(request.tickets) or not {shard.id for shard, _ in parts} <= {one.id for one in reserved}:
+            return ClaimedRows(is_held=False)
+        answers = await self._read_on_nodes(reserved, parts, request, answer_by)
+        if not all(answer.is_held for answer in answers):
+            return ClaimedRows(is_held=False)
+        rows = self._joined(answers)
+        # A key may be absent because it expired after another node had answered. That node's rows must be as they were.
+        if len(by_node(parts)) > 1 and (request.ranges or len(rows.keys) < len(request.keys)):
+            answers = await self._read_on_nodes([shard for shard, _ in parts], [], request, answer_by)
+        return rows if all(answer.is_held for answer in answers) else ClaimedRows(is_held=False)
+
+    async def _read_on_nodes(
+        self, shards: Sequence[ShardDocument], parts: Sequence[Placed], request: ClaimRequest, answer_by: float | None
+    ) -> list[ClaimedRows]:
+        placed, calls = by_node(parts), []
+        for node in dict.fromkeys(shard.node for shard in shards):
+            own = {shard.id: shard for shard in shards if shard.node == node}
+            message = _to_node(request, [*own.values()], [part for _, part in placed.get(node, ())], request.lease_ms)
+            message.tickets = [(route, ticket) for route, ticket in request.tickets if shard_of(route) in own]
+            calls.append(self._calls.call_once([*own.values()], Op.CLAIM, message, answer_by))
+        return [*map(ClaimedRows.decode, await gather_all(calls))]
+
+    def _joined(self, answers: Sequence[ClaimedRows]) -> ClaimedRows:
+        """Join the answers of nodes, without the values that a frame has no room for. Raises BatchTooLarge."""
+        rows = ClaimedRows(is_held=True, keys=[], values=[], versions=[], ttls=[])
+        for answer in answers:
+            rows.keys += answer.keys
+            rows.values += answer.values
+            rows.versions += answer.versions
+            rows.ttls += answer.ttls
+        check_key_count(len(rows.keys), self._limits)
+        return fit_into_frame(rows, self._limits)
 
     async def release(self, view: KeyspaceView, request: Release) -> bool:
         """Answer a client's RELEASE."""
+        if not request.tickets:
+            self._reserving.pop(request.owner, None)
         return await self._release(request, self._shards_of(request.tickets) if request.tickets else view.shards)
 
     def _release_later(self, request: Release) -> None:
@@ -139,3 +187,22 @@ class Claims:
         answers = await asyncio.gather(*calls, return_exceptions=True)
         were_held = all(not isinstance(answer, BaseException) and decode_any(answer) is True for answer in answers)
         return were_held and len(known) == len(request.tickets)
+
+
+def _to_node(
+    request: ClaimRequest, shards: Sequence[ShardDocument], parts: Sequence[Part], lease_ms: int
+) -> ClaimRequest:
+    """Return the request for parts that are all on one node."""
+    return ClaimRequest(
+        request.kind,
+        request.owner,
+        keys=[*chain.from_iterable(part.read_keys for part in parts)],
+        expected=[*chain.from_iterable(part.expected for part in parts)],
+        exclusive=[*chain.from_iterable(part.keys for part in parts)],
+        ranges=[*dict.fromkeys(chain.from_iterable(part.ranges for part in parts))],
+        lease_ms=lease_ms,
+        shards=[(shard.id, shard.epoch) for shard in shards],
+        writes=bool(request.exclusive),
+        age_ms=request.age_ms,
+        value_bytes=request.value_bytes,
+    )

@@ -9,13 +9,16 @@ import itertools
 import os
 
 from shardkv.client.calls import ClientCall, PageCall, ReadCall, State, WriteCall
+from shardkv.client.snapshot_calls import SnapshotPage, close_call, reads_in
 from shardkv.errors import ShardKVError, TransactionConflict
 from shardkv.forks import SAME_PROCESS, call_on_fork, notice_fork
+from shardkv.transactions.pinned_rows import PinnedRequest
 from shardkv.wire.checks import DELETE, INCR, PUT
 from shardkv.wire.frames import Message, Problem, Read, Write
 from shardkv.wire.messages import Op, ScanRequest, decode_any
 from shardkv.wire.rows import Gathered
-from shardkv.wire.transactions import CLIENT_BYTES, OWNER_BYTES, Claimed, ClaimRequest, rows_of
+from shardkv.wire.snapshot import OpenSnapshot, SnapshotName
+from shardkv.wire.transactions import CLIENT_BYTES, OWNER_BYTES, Claimed, ClaimedRows, ClaimKind, ClaimRequest, rows_of
 
 
 class Owners:
@@ -66,5 +69,18 @@ def call_for(request: Message) -> ClientCall:
     if isinstance(request, ScanRequest):
         return PageCall(request)
     if isinstance(request, ClaimRequest):
-        return _EndsWithConflict(Op.CLAIM, request, Claimed.decode)
+        answer_type = ClaimedRows if request.kind is ClaimKind.READ else Claimed
+        return _EndsWithConflict(Op.CLAIM, request, answer_type.decode)
+    if isinstance(request, OpenSnapshot):
+        return ClientCall(Op.OPEN_SNAPSHOT, request, SnapshotName.decode)
+    if isinstance(request, PinnedRequest):
+        return _call_in_snapshot(request)
     return ClientCall(Op.RELEASE, request, decode_any)
+
+
+def _call_in_snapshot(pinned: PinnedRequest) -> ClientCall:
+    if isinstance(pinned.request, Read):
+        return reads_in(pinned.name, [ReadCall(pinned.request)])[0]
+    if isinstance(pinned.request, ScanRequest):
+        return SnapshotPage(pinned.name, pinned.request)
+    return close_call(pinned.name)

@@ -20,6 +20,9 @@ error. The driver retries as it does for plain calls, but never after a Transact
 class Backend(Protocol):
     """`verify` and `commit` raise ConditionFailed if a read is outdated, and TransactionConflict for any conflict."""
 
+    write_bytes_max: int | None
+    """The limit for the keys and values that an attempt writes. None: there is none."""
+
     def read(self, keys: list[bytes]) -> Steps[list[StoredRow]]:
         """Return the row of each key. The rows of several keys may be outdated until `verify` has checked them all."""
         ...

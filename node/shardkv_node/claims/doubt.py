@@ -53,7 +53,7 @@ class PartialWait:
         """
         skipped: dict[int, list[bytes]] = {}
         for tablet in self._claims.queues.keys() & shards.keys():
-            claimed = {key for claim in self._claims.queues[tablet].holders for key in claim.exclusive | claim.shared}
+            claimed = {key for claim in self._claims.queues[tablet].holders for key in (*claim.exclusive, *claim.alive)}
             keys = sorted(key for key in claimed if start <= key and (stop is None or key < stop))
             locked = self._wait.locked_rows([tablet] * len(keys), keys)
             for lock in locked.values():

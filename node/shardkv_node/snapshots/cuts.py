@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from math import inf
 from typing import TypeVar
 
 from shardkv.errors import ShardUnavailable
@@ -76,13 +77,25 @@ class HeldCut:
         self._claims = [claims.cut(period, *self._range, self._on_decided) for period in self._periods]
         if self._undecided:
             await self._decided.wait()
+        wait = claims.new_wait(self._loop.time() + HOLD_S)
+        while not (self.failure or wait.is_over) and (locks := self._locks_on_overdue_rows()):
+            await wait.for_lock(locks[0])
 
         def pin_held() -> T:
             self._require_open()
             self._is_taken = True
-            return pin({period.shard: period.tablet for period in self._periods})
+            pinned = pin({period.shard: period.tablet for period in self._periods})
+            if self._locks_on_overdue_rows():
+                self.abandon("a transaction depends on a key that has just expired")
+            return pinned
 
         return await self._context.between_groups(pin_held)
+
+    def _locks_on_overdue_rows(self) -> list[Claim]:
+        """Return the locks that need a row which the pins show as expired, and end such reservations (T26)."""
+        claims = self._context.committer.claims
+        holders = [claim for period in self._periods for claim in claims.holders_in_range(period.tablet, self._range)]
+        return claims.end_later_calls(holders, -inf)
 
     def _on_decided(self, granted: bool) -> None:  # noqa: FBT001 - a callback
         self._undecided -= 1

@@ -1,4 +1,4 @@
-"""`LeasedClaims`: the checks and reservations that a node holds for clients and routers (T16, T19, T20).
+"""`LeasedClaims`: the checks and reservations that a node holds for clients and routers (T16, T19, T20, T23).
 
 Invariant: they are only in memory, and each ends by itself. A waiting one ends with its request.
 """
@@ -7,61 +7,98 @@ from __future__ import annotations
 
 import asyncio
 import os
+from dataclasses import dataclass
+from math import inf
 
 from shardkv.errors import InvalidArgument, StaleEpoch
 from shardkv.topology.parts import by_shard
-from shardkv.transactions.footprint import changed
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import route_of
-from shardkv.wire.transactions import CLIENT_BYTES, Claimed, ClaimKind, ClaimRequest, Part, Release
+from shardkv.wire.transactions import (
+    CLIENT_BYTES,
+    Claimed,
+    ClaimedRows,
+    ClaimKind,
+    ClaimRequest,
+    Part,
+    Release,
+    fit_into_frame,
+)
 from shardkv_node.claims.queue import Claim, Purpose
 from shardkv_node.ownership import Period
 from shardkv_node.runtime.node_context import NodeContext
-from shardkv_node.transactions.locking import LockedPart, Locker
+from shardkv_node.transactions.locking import Locker
 from shardkv_node.transactions.parts import TICKET_BYTES
+from shardkv_node.transactions.reserved_reads import ReservedRead
 from shardkv_node.transactions.shards import Shards
+
+
+@dataclass(slots=True)
+class _Lease:
+    claim: Claim
+    period: Period
+    timer: asyncio.TimerHandle
+    is_renewed: bool = False
 
 
 class LeasedClaims:
     """The leased claims of one node."""
 
     def __init__(self, context: NodeContext, shards: Shards, locker: Locker) -> None:
+        self._context = context
         self._ownership = context.ownership
         self._claims = context.committer.claims
         self._shards = shards
         self._locker = locker
         self._loop = asyncio.get_running_loop()
-        self._held: dict[bytes, tuple[Claim, LockedPart | None]] = {}
-        """By ticket: a claim, and for a check its part."""
+        self._held: dict[bytes, _Lease] = {}
+        """By ticket."""
         self._waiting: dict[Claim, ServerConnection] = {}
 
     async def claim(self, connection: ServerConnection, request: ClaimRequest, deadline: float | None) -> Claimed:
         """Take the claims of a request, shard by shard. If one is refused, none is held."""
         parts, claims, tickets = self._parts_of(request), list[Claim](), list[tuple[int, bytes]]()
         is_brief = request.kind is ClaimKind.CHECK and not request.lease_ms
-        checks: list[LockedPart] = []
         try:
             for period, part in parts:
                 if request.kind is ClaimKind.CHECK:
-                    checks.append(await self._locker.lock(period, part, request.owner, is_check=True))
-                    claims.append(checks[-1].lock)
+                    claims.append((await self._locker.lock(period, part, request.owner)).lock)
                 else:
                     claims.append(await self._reserve(connection, period, part, request, deadline))
                 if not is_brief:
-                    ticket = self._lease(claims[-1], checks[-1] if checks else None, request.lease_ms)
-                    tickets.append((period.route, ticket))
+                    tickets.append((period.route, self._lease(claims[-1], period, request.lease_ms)))
+            for period, _ in parts if is_brief else ():
+                period.require_open()
         finally:
             if len(tickets) < len(parts):
                 for claim in claims:
                     self._claims.release(claim)
         if is_brief:
-            if key := self._expired_key(checks):
-                raise changed(key)
             await self._shards.confirm([period for period, _ in parts])
         return Claimed(tickets)
 
-    def _expired_key(self, checks: list[LockedPart]) -> bytes | None:
-        return next(filter(None, map(self._locker.expired_key, checks)), None)
+    async def read(self, request: ClaimRequest, deadline: float | None) -> ClaimedRows:
+        """Return the rows of reservations, if they have been held ever since they got their tickets (T23)."""
+        leases = [self._held[ticket] for _, ticket in request.tickets if ticket in self._held]
+        reservations = {lease.period: lease.claim for lease in leases if lease.claim.purpose is Purpose.RESERVATION}
+        parts = self._parts_of(request)
+        if len(leases) < len(request.tickets) or not all(_covers(reservations.get(at), part) for at, part in parts):
+            return ClaimedRows(is_held=False)
+        for lease in leases:
+            self._renew(lease, request.lease_ms)
+        read = ReservedRead(self._context, request.value_bytes)
+        await read.add([(period, part, reservations[period]) for period, part in parts], deadline)
+        if not all(lease.claim.is_granted for lease in leases):
+            return ClaimedRows(is_held=False)
+        await self._shards.confirm([period for period, _ in parts] or reservations)
+        return fit_into_frame(read.rows, self._context.limits)
+
+    def _renew(self, lease: _Lease, lease_ms: int) -> None:
+        """Start a lease again, since its owner may have waited for other shards. Only once, so that it ends."""
+        if not lease.is_renewed:
+            lease.is_renewed = True
+            lease.timer.cancel()
+            lease.timer = self._loop.call_later(lease_ms / 1000, self._run_out, lease.claim)
 
     def _parts_of(self, request: ClaimRequest) -> list[tuple[Period, Part]]:
         if not request.shards:
@@ -76,27 +113,24 @@ class LeasedClaims:
     async def _reserve(
         self, connection: ServerConnection, period: Period, part: Part, request: ClaimRequest, deadline: float | None
     ) -> Claim:
-        exclusive = {*part.keys}
-        if request.writes:
-            exclusive |= await self._locker.keys_with_ttl(period, part.read_keys)
+        # Calls that would keep the same row alive take turns here, where they hold nothing, instead of by T26.
+        exclusive = {*part.keys} | await self._locker.keys_expiring_soon(period, part.read_keys)
         claim = Claim(Purpose.RESERVATION, period.tablet, {*part.read_keys}, exclusive, part.ranges, request.owner)
         claim.called_at = self._loop.time() - request.age_ms / 1000
         self._waiting[claim] = connection
         try:
-            timeout_s = 0 if connection.closed else None if deadline is None else deadline - self._loop.time()
+            timeout_s = 0 if connection.closed else inf if deadline is None else deadline - self._loop.time()
             await self._claims.acquire(period, claim, timeout_s)
         finally:
             del self._waiting[claim]
         return claim
 
-    def _lease(self, claim: Claim, check: LockedPart | None, lease_ms: int) -> bytes:
+    def _lease(self, claim: Claim, period: Period, lease_ms: int) -> bytes:
         ticket = os.urandom(TICKET_BYTES)
-        self._held[ticket] = claim, check
-        timer = self._loop.call_later(lease_ms / 1000, self._run_out, claim)
+        self._held[ticket] = _Lease(claim, period, self._loop.call_later(lease_ms / 1000, self._run_out, claim))
 
         def on_end() -> None:
-            timer.cancel()
-            del self._held[ticket]
+            self._held.pop(ticket).timer.cancel()
 
         claim.on_end.append(on_end)
         return ticket
@@ -109,18 +143,16 @@ class LeasedClaims:
         self._claims.release(claim)
 
     async def release(self, request: Release) -> bool:
-        """End claims. Returns whether all were still held; for a check, confirmed and with no row expired."""
+        """End claims. Returns whether all were still held; for a check, that is confirmed."""
         found = [self._held[ticket] for _, ticket in request.tickets if ticket in self._held]
-        were_held = all([self._claims.release(claim) for claim, _ in found]) and len(found) == len(request.tickets)  # noqa: C419 - each is released
+        were_held = all([self._claims.release(lease.claim) for lease in found]) and len(found) == len(request.tickets)  # noqa: C419 - each is released
         if request.owner:
-            reservations = [*self._waiting, *(claim for claim, _ in self._held.values())]
+            reservations = [*self._waiting, *(lease.claim for lease in self._held.values())]
             for claim in reservations:
                 if claim.owner == request.owner and claim.purpose is Purpose.RESERVATION:
                     self._claims.refuse(claim)
                     self._claims.release(claim)
-        checks = [check for _, check in found if check is not None]
-        were_held = were_held and not self._expired_key(checks)
-        if were_held and (checked := [check.period for check in checks]):
+        if were_held and (checked := [lease.period for lease in found if lease.claim.purpose is Purpose.LOCK]):
             await self._shards.confirm(checked)
         return were_held
 
@@ -128,3 +160,9 @@ class LeasedClaims:
         """End the waiting reservations of a connection."""
         for claim in [claim for claim, sender in self._waiting.items() if sender is connection]:
             self._claims.refuse(claim)
+
+
+def _covers(reservation: Claim | None, part: Part) -> bool:
+    if reservation is None:
+        return False
+    return {*part.read_keys} <= reservation.shared | reservation.exclusive and {*part.ranges} <= {*reservation.ranges}

@@ -23,6 +23,8 @@ from shardkv_node.replication.links import RECONNECT_S, SILENCE_MS
 from shardkv_node.runtime.node_context import NodeContext
 
 CALL_TIMEOUT_S = 1.0
+CALL_TIMEOUT_S_MAX = 60.0
+"""For a node that answers pings. The connection to a silent one ends after SILENCE_MS, and its calls with it."""
 
 Answer = asyncio.Future[Any]
 """The result of a call: its answer as plain lists and values, or a `ShardKVError`, which is not raised."""
@@ -107,6 +109,11 @@ class Peers:
         self._tasks.cancel()
         for _, channel, _ in [*self._channels.values()]:
             await channel.close()
+
+
+def timeout_after(waited_s: float) -> float:
+    """Return the timeout for a call that has been repeated for some time. It grows, in case the answers are slow."""
+    return min(max(CALL_TIMEOUT_S, waited_s / 2), CALL_TIMEOUT_S_MAX)
 
 
 def _result_of(reply: Reply | ShardKVError) -> Any:

@@ -49,7 +49,7 @@ class StoredPart(msgspec.Struct, array_like=True, gc=False):
     shared: list[bytes]
     ranges: list[Range]
     expiring: list[bytes]
-    """Keys with a TTL that the part depends on (T3). They are locked exclusively, like the changed keys."""
+    """Keys with a TTL that the part depends on. They do not expire while it is stored (T3)."""
     changes: PartRows
 
 

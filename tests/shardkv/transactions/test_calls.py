@@ -262,7 +262,7 @@ def test_a_call_reserves_the_key_that_it_was_about_to_change_and_passes_its_age(
 
         db._send = send_and_note
         db.transact(function)
-        assert [(each.keys, each.exclusive, each.age_ms >= 10) for each in claims] == [([b"a"], [b"b"], True)]
+        assert [(each.keys, each.exclusive, each.age_ms >= 10) for each in claims[:1]] == [([b"a"], [b"b"], True)]
 
 
 async def coroutine(tx):

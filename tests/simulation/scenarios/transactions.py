@@ -242,8 +242,7 @@ def readers_share_keys_with_a_ttl():
     return story
 
 
-def writers_take_turns_on_keys_with_a_ttl():
-    """Their locks on those keys are exclusive (T3), although nobody writes them."""
+def writers_share_keys_with_a_ttl():
     story, runs = _attempts_beside_leases(writes=True)
-    expect(max(runs) <= 5, f"Writers do not take turns: {runs}.")
+    expect(max(runs) == 1, f"Writers conflict on keys that they only read: {runs}.")
     return story

@@ -1,0 +1,81 @@
+"""Reads the rows of reservations, and keeps those with a TTL from expiring until the reservations end (T23, T3)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from shardkv.wire.transactions import ClaimedRows, Part, check_key_count
+from shardkv_node.claims.queue import Claim
+from shardkv_node.claims.table import conflict_of
+from shardkv_node.long_calls import STEP_ROWS
+from shardkv_node.ownership import Period
+from shardkv_node.runtime.node_context import NodeContext
+from shardkv_node.transactions.locking import keys_in
+
+ReservedPart = tuple[Period, Part, Claim]
+
+
+class ReservedRead:
+    """One read of reservations. `value_bytes`: the most bytes of values to return."""
+
+    def __init__(self, context: NodeContext, value_bytes: int) -> None:
+        self._context = context
+        self._store = context.store
+        self._claims = context.committer.claims
+        self._room = min(value_bytes, context.limits.values_bytes_max)
+        self.rows = ClaimedRows(is_held=True, keys=[], values=[], versions=[], ttls=[])
+
+    async def add(self, parts: Sequence[ReservedPart], deadline: float | None) -> None:
+        """Read the parts. The rows count only if their reservations are still granted afterwards.
+
+        Raises TransactionConflict if an earlier call keeps one of the rows from expiring, once that has ended.
+        """
+        for period, part, reservation in parts:
+            reservation.alive.clear()  # if the read is repeated, its rows are those of the new moment
+            keys = await self._keys_of(period, part)
+            for count, key in enumerate(keys, 1):
+                period.require_open()
+                self._read(reservation, key)
+                if not count % STEP_ROWS:
+                    await asyncio.sleep(0)
+            check_key_count(len(self.rows.keys), self._context.limits)
+        for _, part, reservation in parts:
+            await self._require_expired(part, reservation, deadline)
+
+    async def _keys_of(self, period: Period, part: Part) -> list[bytes]:
+        """Return the keys of a part, and those in its ranges."""
+        in_ranges: list[bytes] = []
+        for span in part.ranges:
+            for step, found in enumerate(keys_in(self._context, period, span)):
+                in_ranges += found
+                check_key_count(len(in_ranges), self._context.limits)
+                if step:
+                    await asyncio.sleep(0)
+        return [*dict.fromkeys(part.read_keys + in_ranges)]
+
+    def _read(self, reservation: Claim, key: bytes) -> None:
+        row = self._store.tablets.find(reservation.tablet).get_row(key)
+        if row is None:
+            return
+        value, version, expiry_ms = row
+        if expiry_ms:
+            reservation.keep_alive(key, row)
+        fits = len(value) <= self._room
+        self._room -= len(value) if fits else 0
+        self.rows.keys.append(key)
+        self.rows.values.append(value if fits else None)
+        self.rows.versions.append(version)
+        self.rows.ttls.append(max(1, expiry_ms - self._store.time_ms()) if expiry_ms else 0)
+
+    async def _require_expired(self, part: Part, reservation: Claim, deadline: float | None) -> None:
+        """Make sure that no other claim still needs a row that this read has found expired (T26).
+
+        After a wait, the other shards have stopped their clocks too long ago. So the caller starts again.
+        """
+        holders = self._claims.holders_of_absent_rows(reservation, {*part.read_keys}, part.ranges)
+        if earlier := self._claims.end_later_calls(holders, reservation.called_at):
+            error = conflict_of(reservation)
+            self._claims.release(reservation)
+            await self._claims.new_wait(deadline).for_lock(earlier[0])
+            raise error

@@ -1,0 +1,136 @@
+"""A commit is slow or in doubt. Those who do not need its slow part continue, and the others keep their place."""
+
+import asyncio
+from contextlib import suppress
+
+from shardkv import AsyncClient, Client, errors
+from shardkv.wire.messages import Op
+from shardkv.wire.transactions import ClaimKind, ClaimRequest
+from shardkv_node.committer import LINGER_S
+from tests.simulation import scheduler
+from tests.simulation.cluster import ROUTERS
+from tests.simulation.scenarios.commits import ADD
+from tests.simulation.scheduler import peek, rng, run
+from tests.simulation.stage import Stage, put
+from tests.simulation.story import expect
+
+
+def _keep_adding(s, callers, keys_of):
+    """Let callers add to keys in transactions. Returns the function that stops them."""
+    is_running, stopped = [True], []
+
+    async def add(tx, number):
+        for key in keys_of(number):
+            tx.add(key)
+
+    async def call(db, number):
+        while is_running:
+            with suppress(errors.TryAgain, errors.OutcomeUnknown):
+                await db.transact(add, number)
+
+    async def program():
+        async with AsyncClient(ROUTERS, timeout=10) as db:
+            stopped.append(await asyncio.gather(*(call(db, number) for number in range(callers))))
+
+    def stop():
+        is_running.clear()
+        s.faults.heal()
+        for machine in s.cluster.machines.values():
+            machine.disk.slow_s = 0
+        s.story.wait(lambda: stopped, 40)
+
+    scheduler.Loop("callers").create_task(program())
+    return stop
+
+
+def _timed(call):
+    started = peek()
+    call()
+    return peek() - started
+
+
+def hung_participant_holds_no_key_of_the_home():
+    s = Stage()
+    s.cluster.machines[s.node_of(s.b)].disk.slow_s = 0.01  # it then syncs in its thread, and keeps answering pings
+    for _ in range(20):
+        s.db.put(s.b, b"0")
+    s.cluster.machines[s.node_of(s.b)].disk.hangs_until = peek() + 8
+    stop = _keep_adding(s, 8, lambda number: [s.a, s.b + b"%d" % number])
+    run(1.3)
+    waits = [_timed(lambda: (s.db.put(s.a, b"0"), run(0.2))) - 0.2 for _ in range(5)]
+    expect(max(waits) < 0.3, f"A write on a healthy node waits for a hung one: {waits}")
+    stop()
+    return s.end()
+
+
+def commits_on_a_slow_disk():
+    s = Stage()
+    s.cluster.machines[s.node_of(s.b)].disk.slow_s = 2.0
+    attempts = []
+
+    def add(tx):
+        attempts.append(True)
+        tx.add(s.a), tx.add(s.b)
+
+    with Client(ROUTERS, timeout=30) as db:
+        try:
+            for _ in range(2):
+                db.transact(add)
+        except errors.ShardKVError as error:
+            expect(False, f"A transaction fails on a slow disk: {error!r}")
+    expect(len(attempts) == 2, f"A retry conflicts with its own earlier attempt: {len(attempts)} attempts.")
+    s.cluster.machines[s.node_of(s.b)].disk.slow_s = 0
+    s.expect_values({s.a: b"2", s.b: b"2"})
+    s.expect_no_locks(10)
+    return s.end()
+
+
+def plain_calls_keep_their_place_behind_slow_commits():
+    s = Stage()
+    s.cluster.machines[s.node_of(s.a)].disk.slow_s = 2.0
+    stop = _keep_adding(s, 8, lambda number: [s.a])
+    run(3)
+    write, read = s.db.write(s.a, b"0"), s.db.read(s.a)
+    expect(write.succeeds and read.succeeds, f"A plain call loses its place: {write.result!r}, {read.result!r}")
+    stop()
+    return s.end()
+
+
+def put_passes_a_queue_of_reservations():
+    s = Stage()
+    claims = [ClaimRequest(ClaimKind.RESERVATION, rng.randbytes(24), [], [], [s.a], [], 300) for _ in range(8)]
+    reservations = [s.db.call(Op.CLAIM, claim) for claim in claims]
+    run(0.05)
+    expect(_timed(lambda: s.db.put(s.a, b"")) < 1, "A put waits for the whole queue.")
+    expect(all(each.succeeds for each in reservations), "A reservation loses its place.")
+    return s.end()
+
+
+def waiters_for_a_commit_in_doubt_let_others_pass():
+    s, free = Stage(), b"free"
+    s.stop_at("home.prepared", lambda node: s.faults.kill(node, 8), {s.a: ADD, s.b: ADD}, deadline_ms=500)
+    claim = ClaimRequest(ClaimKind.RESERVATION, rng.randbytes(24), [], [], [s.b, s.b + free], [], 100)
+    waiting = s.db.call(Op.CLAIM, claim, 5000)
+    run(2.2)
+    wait_s = _timed(lambda: (s.db.put(s.b + free, b"1"), s.db.commit({s.b + free: ADD, s.c: ADD}).wait()))
+    expect(wait_s < 0.5 and s.db.get(s.b + free) == b"2", "A key waits for a commit in doubt that does not have it.")
+    expect("in doubt" in str(waiting.wait()), f"The error does not name the cause: {waiting.result!r}")
+    with Client(ROUTERS, timeout=1) as db, suppress(errors.ShardUnavailable):
+        try:
+            db.transact(lambda tx: tx.add(s.b))
+        except errors.TransactionConflict as error:
+            expect("in doubt" in str(error), f"The error does not name the cause: {error!r}")
+    s.expect_no_locks(10)
+    return s.end()
+
+
+def finish_shares_a_sync_unless_it_is_awaited():
+    s = Stage()
+    committer = s.cluster.machines[s.node_of(s.b)].process._committer
+    before = committer.groups
+    for number in range(10):
+        assert s.db.commit({s.a: put(b""), s.b + b"%d" % number: put(b"")}).succeeds
+    expect(committer.groups - before <= 12, f"Ten commits take {committer.groups - before} groups on a participant.")
+    assert s.db.commit({s.a: put(b""), s.b: put(b"")}).succeeds
+    expect(_timed(lambda: s.db.get(s.b)) < LINGER_S / 2, "A read waits for a FINISH that lingers.")
+    return s.end()
