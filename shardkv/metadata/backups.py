@@ -55,6 +55,11 @@ def follow_done(view: StoreView, cluster: ClusterState, arguments: dict[str, Any
     return _put(view, FOLLOWED_KEY, encode_document(parse_arguments(FollowedDocument, arguments))), {}
 
 
+def follow_ended(view: StoreView, cluster: ClusterState, arguments: dict[str, Any], wall_ms: int) -> CommandResult:
+    """Forget `backup follow`, so that monitoring no longer waits for it."""
+    return _put(view, FOLLOWED_KEY, None), {}
+
+
 def restore_document(view: StoreView, cluster: ClusterState, arguments: dict[str, Any], wall_ms: int) -> CommandResult:
     """Replace the settings, or add a user that does not exist."""
     document = parse_arguments(_Document, arguments)
@@ -75,5 +80,5 @@ def _revision(view: StoreView, key: str) -> int:
     return entry.revision if entry is not None and entry.value is not None else 0
 
 
-def _put(view: StoreView, key: str, value: bytes) -> MetaTxn:
+def _put(view: StoreView, key: str, value: bytes | None) -> MetaTxn:
     return MetaTxn([MetaCompare(key, _revision(view, key))], [MetaPut(key, value)])

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import suppress
 from math import inf
 from typing import Any
@@ -206,11 +206,16 @@ class Keeper:
                 async with asyncio.timeout((min(ends_ms, timers_ms, trims_ms) - now_ms) / 1000):
                     await self._changed.wait()
 
-    async def _end_ranges(self, now_ms: int) -> None:
+    async def end_range(self, start: bytes, stop: bytes | None, keep_ms: int) -> None:
+        """End a range before its time. The watchers that need it expire (W3)."""
+        await self._end_ranges(0, early=[(start, stop, keep_ms)])
+        self._changed.set()
+
+    async def _end_ranges(self, now_ms: int, early: Sequence[tuple[bytes, bytes | None, int]] = ()) -> None:
         ranges = self.history.ranges()
-        ended = ranges.beyond(Ranges(entry for entry in ranges.entries if entry[3] >= now_ms))
+        ended = ranges.beyond(Ranges(each for each in ranges.entries if each[3] >= now_ms and each[:3] not in early))
         try:
-            await self._write(end_before_ms=now_ms)
+            await self._write(end_before_ms=now_ms, end=early)
         finally:
             self._has_stray_timers |= bool(ended)
             for span in [span for span in self._indexed if any(overlap(span, each) for each in ended)]:

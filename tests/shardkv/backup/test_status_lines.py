@@ -1,0 +1,27 @@
+"""What `cluster status` says about backups."""
+
+import pytest
+
+from shardkv.cli.backup_status import backup_lines
+
+NOW_S = 100_000
+
+
+def test_a_cluster_without_backups_gets_no_lines():
+    assert backup_lines({"last_backup": None}, NOW_S) == []
+
+
+def test_the_last_backup_has_its_age():
+    cluster = {"last_backup": {"id": "000007-x", "taken_ms": 1000 * (NOW_S - 3 * 3600)}}
+    assert backup_lines(cluster, NOW_S) == ["Last backup: 000007-x, 3.0 h ago."]
+
+
+@pytest.mark.parametrize(
+    ("age_s", "every_s", "behind", "is_stalled"),
+    [(70, 10, [], False), (600, 10, [], True), (600, 3600, [], False), (20, 10, ["cache"], True)],
+)
+def test_follow_is_stalled_when_it_is_late_or_says_so(age_s, every_s, behind, is_stalled):
+    followed = {"taken_ms": 1000 * (NOW_S - age_s), "every_ms": 1000 * every_s, "behind": behind}
+    [text] = backup_lines({"followed": followed}, NOW_S)
+    assert ("stalled" in text) == is_stalled
+    assert ("cache" in text) == bool(behind)
