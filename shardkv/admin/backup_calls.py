@@ -100,6 +100,7 @@ class BackupCalls:
         at: When | None = None,
         prefix: Text | None = None,
         dry_run: bool = False,
+        lost: bool = False,
     ) -> Restored:
         """Restore backup `id`, by default the newest: all keyspaces, or one `keyspace`, optionally `as_name`.
 
@@ -109,8 +110,12 @@ class BackupCalls:
         cancel the restore.
 
         `at`: restore the last moment up to this time that `follow_backup` has stored: a datetime, a timedelta before
-        now, or text such as "10m" or "2027-01-31 14:01". `prefix`: put back only these keys, with ordinary writes, and
-        delete those that did not exist. `dry_run`: change no key, and only count the `differences`.
+        now, or text such as "10m" or "2027-01-31 14:01". "latest" restores the newest stored state; `id` then only
+        names its cluster. `prefix`: put back only these keys, with ordinary writes, and delete those that did not
+        exist. `dry_run`: change no key, and only count the `differences`.
+
+        `lost`: after an accepted loss of data, put back the keys of the affected shards as of the last backup or moment
+        before it, and keep all later writes. With `replace`, the affected keyspaces go back to that state as a whole.
 
         Raises InvalidArgument without `id` if the newest backup is probably not the one that is meant, and StorageError
         if the backup is damaged. After any error, the same call continues the restore.
@@ -118,7 +123,7 @@ class BackupCalls:
         from shardkv.backup.restore import Keyspaces, Request, restore
 
         packed = None if prefix is None else pack_text(prefix, "prefix")
-        request = Request(id, keyspace, as_name, replace, replicas, users, settings, on_plan, at, packed, dry_run)
+        request = Request(id, keyspace, as_name, replace, replicas, users, settings, on_plan, at, packed, dry_run, lost)
         keyspaces = Keyspaces(self._backup_client, self._create_like, self.drop_keyspace)
         return restore(self._for_backup(rate_bytes_s, on_progress), location, request, keyspaces)
 
@@ -129,4 +134,6 @@ class BackupCalls:
         return Cluster(self._connection, self._timeout_s, rate_bytes_s, on_progress or ignore)
 
     def _create_like(self, name: str, saved: SavedKeyspace) -> None:
-        self.create_keyspace(name, partition=saved.partition, shards=saved.initial_shards, if_not_exists=True)
+        self.create_keyspace(
+            name, partition=saved.partition, shards=saved.initial_shards, replicas=saved.replicas, if_not_exists=True
+        )

@@ -1,144 +1,341 @@
-"""Chooses the backup or the moment to restore, and keeps `prune` away from it."""
+"""Chooses the backups or moments to restore, and keeps `prune` away from them.
+
+Invariant: unless the operator names a backup or a time, a restore never takes a state that is worse than another one
+in the location without saying so. If that state would only bring back a loss, it refuses and names the choices.
+"""
 
 from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
 
 from shardkv.backup.cluster import Cluster
 from shardkv.backup.format import Damage, Manifest
-from shardkv.backup.objects import Outage
 from shardkv.backup.repository import Location, Repository, open_objects
 from shardkv.backup.results import OnProgress, Progress
-from shardkv.backup.series import Moment, StoredChanges, Stretch
+from shardkv.backup.states import SavedStates, State, states_of
 from shardkv.backup.times import format_time
-from shardkv.errors import InvalidArgument, StorageError, UnsupportedFormat
+from shardkv.control.losses import losses_of
+from shardkv.errors import InvalidArgument, StorageError
+from shardkv.topology.documents import Loss
+from shardkv.topology.view import Topology
 from shardkv.units import counted
 
 PERIODS_SHOWN = 10
+PROBLEMS_SHOWN = 3
 POLL_S = 0.5
 
 
+@dataclass(frozen=True)
+class Choice:
+    """At most one state of each keyspace, all of one cluster."""
+
+    saved: SavedStates
+    states: list[State]
+    backup: Manifest | None = None
+    """Set if the states are those of one backup, which may have no keyspace."""
+    warnings: list[str] = field(default_factory=list)
+    losses: dict[str, list[Loss]] = field(default_factory=dict)
+    """By keyspace: the losses whose keys are to be put back."""
+
+    @property
+    def backups(self) -> list[str]:
+        return [self.backup.id] if self.backup else sorted({state.backup.id for state in self.states})
+
+
+def saved_states(cluster: Cluster, location: Location) -> SavedStates:
+    return SavedStates(open_objects(location, cluster.on_progress), cluster)
+
+
 @contextmanager
-def opened_backup(
-    cluster: Cluster, location: Location, id: str | None, *, replaces: bool
-) -> Iterator[tuple[Repository, Manifest]]:
-    """Yield backup `id`, by default the newest. Raises InvalidArgument if that is probably not the one meant."""
-    repository = Repository(open_objects(location, cluster.on_progress))
-    chosen = repository.find(id)
-    pruned = InvalidArgument(
-        f"Backup {chosen} was deleted by `backup prune`.", hint="No keyspace was replaced. See `shardkv backup list`."
-    )
+def held(repository: Repository, ids: list[str], on_progress: OnProgress) -> Iterator[None]:
+    """Keep `prune` away from these backups, and add what to do to the errors of damage."""
+
+    def pruned(id: str) -> InvalidArgument:
+        hint = "No keyspace was replaced. See `shardkv backup list`."
+        return InvalidArgument(f"Backup {id} was deleted by `backup prune`.", hint=hint)
+
     try:
-        with repository.held(chosen) as exists:
-            if not exists and repository.has_manifest(chosen):
-                raise pruned
-            manifest = repository.manifest(chosen)
-            if id is None:
-                document = cluster.topology().cluster
-                cluster_id = document.cluster_id if document is not None else ""
-                _check_newest(repository, manifest, cluster_id, cluster.on_progress, replaces=replaces)
-            yield repository, manifest
+        with ExitStack() as stack:
+            for id in ids:
+                if not stack.enter_context(repository.held(id)) and repository.has_manifest(id):
+                    raise pruned(id)
+            yield
     except Damage as error:
-        if chosen in repository.finished and repository.is_pruned(chosen):  # this reader could not announce itself
-            raise pruned from error
+        for id in ids:
+            if id in repository.finished and repository.is_pruned(id):  # this reader could not announce itself
+                raise pruned(id) from error
         error.hint = "No keyspace was replaced. Find an intact backup with `shardkv backup verify`, and pass its --id."
         raise
     finally:
-        repository.warn_of_unmarked(cluster.on_progress)
+        repository.warn_of_unmarked(on_progress)
+
+
+def own_id(topology: Topology) -> str:
+    return topology.cluster.cluster_id if topology.cluster is not None else ""
+
+
+# A backup
+
+
+def choose_backup(
+    cluster: Cluster, location: Location, id: str | None, keyspace: str | None, *, replaces: bool
+) -> Choice:
+    """Return backup `id`, by default the newest. Raises InvalidArgument if that is probably not the one meant."""
+    saved = saved_states(cluster, location)
+    chosen = saved.repository.find(id)
+    with held(saved.repository, [chosen], cluster.on_progress):
+        backup = saved.repository.manifest(chosen)
+    states = [state for state in states_of(backup) if keyspace in (None, state.keyspace)]
+    warnings = [_lacking(saved, backup, name) for name in backup.omitted if keyspace in (None, name)]
+    if id is None:
+        topology = cluster.topology()
+        _check_cluster(saved, backup, own_id(topology), cluster.on_progress, replaces=replaces)
+        _check_losses(saved, topology, states, f"--id {backup.id}", is_latest=False)
+        warnings += _better_states(saved, backup, keyspace)
+    if keyspace is not None and not states:
+        names = ", ".join(each.name for each in backup.keyspaces) or "none"
+        problem = f"Backup {backup.id} has no keyspace {keyspace!r}. It has: {names}."
+        raise InvalidArgument(problem, hint=" ".join(warnings))
+    return Choice(saved, states, backup, warnings)
+
+
+def _lacking(saved: SavedStates, backup: Manifest, keyspace: str) -> str:
+    state = saved.last(backup.cluster_id, keyspace)
+    way = "No other backup has it" if state is None else f"To restore it, pass `{state.option} --keyspace {keyspace}`"
+    return f"Backup {backup.id} was taken without keyspace {keyspace}. {way}."
+
+
+def _better_states(saved: SavedStates, backup: Manifest, keyspace: str | None) -> Iterator[str]:
+    """Yield warnings about what the newest backup lacks. A problem with the changes must not prevent its restore."""
+    try:
+        stretches = [each for each in saved.stretches_of(backup.cluster_id) if keyspace in (None, *each.keyspaces)]
+        if (last_ms := max((each.to_ms for each in stretches), default=0)) > backup.taken_ms:
+            yield (
+                f"This backup is of {format_time(backup.taken_ms)}, but {saved.location} has later changes, up to "
+                f"{format_time(last_ms)}. To restore them too, repeat the command with `--at latest --replace`."
+            )
+        for other in saved.clusters():
+            is_replaced = other != backup.cluster_id and saved.has_ended_before(other, backup.cluster_id)
+            if is_replaced and not _has_successor(saved, other) and saved.has_data(other):
+                yield (
+                    f"{saved.location} also has the earlier cluster {other[:8]}. If that is the one that was lost, "
+                    f"pass `--at latest --id {saved.backups_of(other)[-1].id} --replace`."
+                )
+    except StorageError as error:
+        yield f"{saved.location} may have later changes than this backup. {error.message}"
+
+
+def _check_cluster(
+    saved: SavedStates, newest: Manifest, cluster_id: str, on_progress: OnProgress, *, replaces: bool
+) -> None:
+    if newest.cluster_id == cluster_id and newest.files:
+        return
+    others = [each for each in saved.clusters() if each != newest.cluster_id]
+    for id, error in saved.unreadable.items():
+        if replaces:
+            error.hint = f"Nothing was changed. That backup may be the one meant. If not, pass `--id {newest.id}`."
+            raise error
+        on_progress(Progress("preparing", warning=f"Backup {id} was not considered. {error.message}"))
+    if cluster_id in others:
+        reason = "is another cluster's, although this cluster has its own there"
+    elif not newest.files and any(map(saved.has_data, others)):
+        reason = "is empty, while another cluster's has data"
+    else:
+        return
+    latest = {(each.cluster_id, bool(each.files)): each for each in saved.backups}
+    backups = sorted(latest.values(), key=lambda each: each.id)
+    followed = [each for each in saved.clusters() if saved.stretches_of(each)]
+    choices = [*(_backup_choice(each, cluster_id) for each in backups), *_latest_choices(saved, followed, cluster_id)]
+    raise InvalidArgument(
+        f"The newest backup in {saved.location} {reason}.",
+        detail={"choices": [each.id for each in backups]},
+        hint=_choose_one(choices),
+    )
+
+
+def _check_losses(
+    saved: SavedStates, topology: Topology, states: list[State], insisting: str, *, is_latest: bool
+) -> None:
+    """Refuse states that lack lost keys, if an earlier one has them. `insisting`: the option that takes them anyway."""
+    choices, names, can_put_back = [], [], False
+    for state in states:
+        cluster_id, name = state.backup.cluster_id, state.keyspace
+        pending = losses_of(topology, name) if cluster_id == own_id(topology) else []
+        # The latest state may be the best one of a lost cluster, so `choose_latest` only warns of saved losses.
+        losses = [loss for loss in pending if not state.is_before(loss)] + ([] if is_latest else state.saved.losses)
+        for loss in sorted(losses, key=lambda each: each.term):
+            if earlier := saved.last(cluster_id, name, before=loss):
+                choices.append(f"  {earlier.option} --keyspace {name} --replace   all of it, as before the loss")
+                names.append(name)
+                can_put_back |= loss in pending
+                break
+    if not names:
+        return
+    if can_put_back:
+        choices.insert(0, "  --lost   only the lost keys, as before the loss; all later writes stay")
+    elif saved.stretches_of(states[0].backup.cluster_id):
+        choices.insert(0, "  --at latest   the newest stored state, with any keys that were put back since")
+    raise InvalidArgument(
+        f"The newest {'moment' if any(state.moment for state in states) else 'backup'} in {saved.location} was taken "
+        f"after a loss of data in {', '.join(names)}, and would only bring back that loss.",
+        hint=_choose_one([*choices, f"  {insisting}   this one, without the lost keys"]),
+    )
+
+
+# The newest state
+
+
+def choose_latest(cluster: Cluster, location: Location, id: str | None, keyspace: str | None) -> Choice:
+    """Return the newest state of each keyspace. `id`: any backup of the cluster that is meant."""
+    saved, topology = saved_states(cluster, location), cluster.topology()
+    warnings = doubts_of(saved)
+    named = saved.repository.find(id)
+    if id is None and saved.clusters():
+        cluster_id = _lost_cluster(saved, own_id(topology))
+    else:
+        cluster_id = saved.repository.manifest(named).cluster_id
+    found = {name: saved.last(cluster_id, name) for name in ([keyspace] if keyspace else saved.keyspaces(cluster_id))}
+    states = [state for state in found.values() if state is not None]
+    if not states:
+        what = "keyspace" if keyspace is None else f"keyspace {keyspace!r}"
+        problem = f"{saved.location} has no {what} of cluster {cluster_id[:8]}."
+        raise InvalidArgument(problem, hint="See `shardkv backup list`.")
+    if id is None:
+        _check_losses(
+            saved, topology, states, f"--at latest --id {saved.backups_of(cluster_id)[-1].id}", is_latest=True
+        )
+    warnings += [f"Keyspace {name} is in no backup, and is not restored." for name in found if found[name] is None]
+    for state in states:
+        for loss in state.saved.losses[-1:]:
+            if earlier := saved.last(cluster_id, state.keyspace, before=loss):
+                warnings.append(
+                    f"Keyspace {state.keyspace} had lost data. If those keys were not put back, they are only in "
+                    f"`{earlier.option} --keyspace {state.keyspace}`."
+                )
+    return Choice(saved, states, warnings=warnings)
+
+
+def doubts_of(saved: SavedStates) -> list[str]:
+    problems = [*saved.all_problems(), *(error.message for error in saved.unreadable.values())]
+    return [f"A later state may have been stored. {problem}" for problem in problems[:PROBLEMS_SHOWN]]
+
+
+def _has_successor(saved: SavedStates, cluster_id: str) -> bool:
+    return any(saved.was_restored_into(cluster_id, other) for other in saved.clusters() if other != cluster_id)
+
+
+def _lost_cluster(saved: SavedStates, own: str) -> str:
+    """Return the cluster whose newest state is meant. Raises InvalidArgument if there are several.
+
+    `follow` may already be storing the cluster that replaces a lost one, and programs may already write to it.
+    """
+    candidates = [each for each in saved.with_data(saved.clusters()) if each == own or not _has_successor(saved, each)]
+    if own in candidates and not any(saved.has_ended_before(each, own) for each in candidates if each != own):
+        return own
+    if len(candidates) == 1:
+        return candidates[0]
+    raise InvalidArgument(
+        f"{saved.location} has the data of {len(candidates)} clusters.",
+        detail={"choices": [saved.backups_of(each)[-1].id for each in candidates]},
+        hint=_choose_one(_latest_choices(saved, candidates, own)),
+    )
+
+
+# A moment
 
 
 def choose_moment(
     cluster: Cluster, location: Location, at_ms: int, shown: str, id: str | None, keyspace: str | None
-) -> tuple[StoredChanges, Moment]:
+) -> Choice:
     """Return the last stored moment up to a time. `shown`: that time, for messages. Raises InvalidArgument.
 
     Only a later moment shows which one that is, so this waits if a running `follow` is about to store it.
     """
-    objects, end = open_objects(location, cluster.on_progress), time.monotonic() + cluster.timeout_s
+    end = time.monotonic() + cluster.timeout_s
     for attempt in itertools.count():
-        now_ms, problems = time.time_ns() // 1_000_000, list[str]()
-        changes, repository = StoredChanges(objects), Repository(objects)
-        stretches = changes.stretches(repository, problems)
-        id = None if id is None else repository.find(id)
-        cluster_id = _owner(cluster, stretches) if id is None else repository.manifest(id).cluster_id
-        stretches = [each for each in stretches if keyspace in (None, *each.header.cursors)]
-        own = [each for each in stretches if each.header.cluster_id == cluster_id]
-        for stretch in reversed(own):
-            if stretch.has(at_ms) and (moment := changes.moment(repository, stretch, at_ms, id)):
-                return changes, moment
-        earlier = [each.marks[-1] for each in own if each.marks[-1].taken_ms < at_ms]
-        last = max(earlier, key=lambda stored: stored.taken_ms, default=None)
-        if last is None or not at_ms <= now_ms <= last.until_ms or time.monotonic() > end:
+        now_ms, saved = time.time_ns() // 1_000_000, saved_states(cluster, location)
+        stretches = [each for each in saved.stretches if keyspace in (None, *each.keyspaces)]
+        id = None if id is None else saved.repository.find(id)
+        cluster_id = _followed_cluster(cluster, saved) if id is None else saved.repository.manifest(id).cluster_id
+        own = [each for each in stretches if each.cluster_id == cluster_id]
+        states = {
+            name: state
+            for each in own
+            for name in each.keyspaces
+            if each.has(at_ms) and keyspace in (None, name) and (state := saved.in_stretch(each, name, at_ms, id))
+        }
+        due = {name for each in own if each.to_ms < at_ms <= now_ms <= each.until_ms for name in each.keyspaces}
+        if not {name for name in due if keyspace in (None, name)} - states.keys() or time.monotonic() > end:
             break
         if not attempt:
             cluster.on_progress(Progress("preparing", notice="Waiting until `backup follow` has stored that time."))
         time.sleep(POLL_S)
-    fitting = [each for each in stretches if each.has(at_ms)]
-    if others := [moment for each in fitting if (moment := changes.moment(repository, each, at_ms))]:
+    if not states:
+        raise _no_moment(saved, cluster_id, at_ms, shown, id, keyspace)
+    warnings = []
+    for name in [] if keyspace else [name for name in saved.keyspaces(cluster_id, at_ms) if name not in states]:
+        last = saved.last(cluster_id, name, until_ms=at_ms)
+        way = "" if last is None else f" For its last state before that, pass `{last.option} --keyspace {name}`."
+        warnings.append(f"Keyspace {name} has no stored moment at that time, and is not restored.{way}")
+    return Choice(saved, [states[name] for name in sorted(states)], warnings=warnings)
+
+
+def _followed_cluster(cluster: Cluster, saved: SavedStates) -> str:
+    """Return the cluster whose changes are meant: the only one that has stored any key, or else this one."""
+    followed = [*dict.fromkeys(stretch.cluster_id for stretch in saved.stretches)]
+    owners = saved.with_data(saved.clusters())
+    if len(followed) == 1 and followed[0] in owners:
+        return followed[0]
+    return owners[0] if len(owners) == 1 else own_id(cluster.topology())
+
+
+def _no_moment(
+    saved: SavedStates, cluster_id: str, at_ms: int, shown: str, id: str | None, keyspace: str | None
+) -> InvalidArgument:
+    stretches = [each for each in saved.stretches if keyspace in (None, *each.keyspaces)]
+    moments = [saved.changes.moment(saved.repository, each, at_ms) for each in stretches if each.has(at_ms)]
+    if others := {moment.manifest.id: _backup_choice(moment.manifest, "") for moment in moments if moment}:
         reason = "Only another cluster's changes" if id is None else f"Not backup {id}, but only others"
-        choices = [_choice(moment.manifest, "") for moment in others]
-        raise InvalidArgument(
-            f"{reason} in {objects.location} reach {shown}.", hint="\n".join(["Choose one:", *choices])
-        )
-    periods = [
-        f"  {format_time(each.marks[0].taken_ms)} to {format_time(each.marks[-1].taken_ms)}" for each in stretches
-    ]
+        latest = _latest_choices(saved, [cluster_id], "") if saved.backups_of(cluster_id) else []
+        hint = _choose_one([*others.values(), *latest])
+        return InvalidArgument(f"{reason} in {saved.location} reach {shown}.", hint=hint)
+    periods = [*dict.fromkeys(f"  {format_time(each.from_ms)} to {format_time(each.to_ms)}" for each in stretches)]
     what = "moment" if keyspace is None else f"moment of keyspace {keyspace!r}"
-    hint = (
+    lines = (
         ["These times can be restored:", *periods[-PERIODS_SHOWN:]]
         if periods
         else ["Only times at which `shardkv backup follow` ran can be restored."]
     )
-    if last is not None:
-        hint.append(f"For the last moment before that time, pass `--at {format_time(last.taken_ms)}`.")
-    raise InvalidArgument(
-        f"{objects.location} has no stored {what} at {shown}.",
-        hint="\n".join([*hint, *problems[:1], "`shardkv backup list` also shows the backups, which --id restores."]),
-    )
+    if earlier := [each.to_ms for each in stretches if each.cluster_id == cluster_id and each.to_ms < at_ms]:
+        lines.append(f"For the last moment before that time, pass `--at {format_time(max(earlier))}`.")
+    lines += [*saved.problems[:1], "`--at latest` restores the newest state, and --id any of `shardkv backup list`."]
+    return InvalidArgument(f"{saved.location} has no stored {what} at {shown}.", hint="\n".join(lines))
 
 
-def _owner(cluster: Cluster, stretches: list[Stretch]) -> str:
-    """Return the cluster whose changes are meant: the only one that has any, or else this one."""
-    document, owners = cluster.topology().cluster, {stretch.header.cluster_id for stretch in stretches}
-    return owners.pop() if len(owners) == 1 else document.cluster_id if document is not None else ""
+# Texts
 
 
-def _check_newest(
-    repository: Repository, newest: Manifest, cluster_id: str, on_progress: OnProgress, *, replaces: bool
-) -> None:
-    if newest.cluster_id == cluster_id and newest.files:
-        return
-    latest: dict[tuple[str, bool], Manifest] = {}  # by cluster, and by whether it has data
-    for id in repository.finished:
-        try:
-            with suppress(Damage, UnsupportedFormat):  # neither could be restored
-                manifest = repository.manifest(id)
-                latest[manifest.cluster_id, bool(manifest.files)] = manifest
-        except Outage:
-            raise
-        except StorageError as error:
-            if replaces:
-                error.hint = f"Nothing was changed. That backup may be the one meant. If not, pass `--id {newest.id}`."
-                raise
-            on_progress(Progress("preparing", warning=f"Backup {id} was not considered. {error.message}"))
-    if newest.cluster_id != cluster_id and any(owner == cluster_id for owner, _ in latest):
-        reason = "is another cluster's, although this cluster has its own there"
-    elif not newest.files and any(has_data and owner != newest.cluster_id for owner, has_data in latest):
-        reason = "is empty, while another cluster's has data"
-    else:
-        return
-    choices = [_choice(each, cluster_id) for each in sorted(latest.values(), key=lambda each: each.id)]
-    raise InvalidArgument(
-        f"The newest backup in {repository.location} {reason}.",
-        detail={"choices": sorted(each.id for each in latest.values())},
-        hint="\n".join(["Nothing was changed. Choose one:", *choices]),
-    )
+def _choose_one(choices: Iterable[str]) -> str:
+    return "\n".join(["Nothing was changed. Choose one:", *choices])
 
 
-def _choice(manifest: Manifest, cluster_id: str) -> str:
-    owner = "this cluster" if manifest.cluster_id == cluster_id else f"cluster {manifest.cluster_id[:8]}"
-    size = sum(file.size for file in manifest.files.values())
-    return f"  --id {manifest.id}   {owner}, {counted(len(manifest.keyspaces), 'keyspace')}, {size:,} bytes"
+def _owner(cluster_id: str, own: str) -> str:
+    return "this cluster" if cluster_id == own else f"cluster {cluster_id[:8]}"
+
+
+def _backup_choice(backup: Manifest, own: str) -> str:
+    size = sum(file.size for file in backup.files.values())
+    contents = f"{counted(len(backup.keyspaces), 'keyspace')}, {size:,} bytes"
+    return f"  --id {backup.id}   {_owner(backup.cluster_id, own)}, {contents}"
+
+
+def _latest_choices(saved: SavedStates, clusters: Iterable[str], own: str) -> list[str]:
+    return [
+        f"  --at latest --id {saved.backups_of(each)[-1].id}   {_owner(each, own)}, from "
+        f"{format_time(saved.backups_of(each)[0].taken_ms)} to {format_time(saved.last_ms(each))}"
+        for each in clusters
+    ]

@@ -11,9 +11,9 @@ from __future__ import annotations
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -24,6 +24,7 @@ from shardkv.backup.replay import Spool
 from shardkv.backup.results import Differences, OnProgress, Progress
 from shardkv.errors import UnknownKeyspace
 from shardkv.limits import MIB
+from shardkv.topology.documents import Loss
 from shardkv.wire.checks import next_prefix
 from shardkv.wire.frames import encode
 
@@ -37,17 +38,20 @@ SAME_TTL_S = 2.0
 
 _Row = tuple[bytes, bytes, float]
 """Key, value, and the monotonic time at which it expires."""
+_Left = TypeVar("_Left", bound=tuple[Any, ...])
+_Right = TypeVar("_Right", bound=tuple[Any, ...])
 _decode_batch = msgspec.msgpack.Decoder(tuple[list[_Row], list[bytes]]).decode
 
 
-def only_prefix(saved: SavedKeyspace, prefix: bytes) -> SavedKeyspace:
-    """Empty the shards that cannot have a key with this prefix, which saves their upload."""
+def only_needed(saved: SavedKeyspace, prefix: bytes, losses: Sequence[Loss]) -> SavedKeyspace:
+    """Empty the shards without a key with this prefix, or outside the losses if any are given, to save uploads."""
     end = next_prefix(prefix)
 
     def needed(shard: SavedShard) -> SavedShard:
         is_before = isinstance(shard.stop, bytes) and shard.stop <= prefix
         is_after = isinstance(shard.start, bytes) and end is not None and shard.start >= end
-        return shard.emptied() if is_before or is_after else shard
+        is_intact = bool(losses) and not any(loss.overlaps(shard.start, shard.stop) for loss in losses)
+        return shard.emptied() if is_before or is_after or is_intact else shard
 
     return replace(saved, shards=[*map(needed, saved.shards)])
 
@@ -80,7 +84,9 @@ def put_back(
     """
     with closing(Spool()) as spool:
         counts, writes = Counter[str](), _Writes(None if dry_run else spool)
-        pairs = _pairs(_rows(saved, prefix), _rows(current, prefix) if current is not None else iter(()))
+        pairs = join_rows(
+            rows_with_ttl(saved, prefix), rows_with_ttl(current, prefix) if current is not None else iter(())
+        )
         for number, (old, new) in enumerate(pairs):
             if old is None:
                 assert new is not None
@@ -99,12 +105,12 @@ def put_back(
     return Differences(**counts)
 
 
-def _rows(db: Client[bytes], prefix: bytes) -> Iterator[_Row]:
+def rows_with_ttl(db: Client[bytes], prefix: bytes) -> Iterator[_Row]:
     for key, value, ttl in db.scan(prefix=prefix, with_ttl=True):
         yield key, value, time.monotonic() + ttl
 
 
-def _pairs(left: Iterator[_Row], right: Iterator[_Row]) -> Iterator[tuple[_Row | None, _Row | None]]:
+def join_rows(left: Iterator[_Left], right: Iterator[_Right]) -> Iterator[tuple[_Left | None, _Right | None]]:
     """Join two ordered scans by key."""
     one, other = next(left, None), next(right, None)
     while rows := [row for row in (one, other) if row is not None]:

@@ -18,15 +18,17 @@ from typing import TYPE_CHECKING, TypeVar
 import msgspec
 
 from shardkv.backup import switch
-from shardkv.backup.choice import choose_moment, opened_backup
+from shardkv.backup.choice import Choice, choose_backup, choose_latest, choose_moment, held, saved_states
 from shardkv.backup.cluster import PAUSE_MAX_S, PAUSE_MIN_S, RETRIED, Cluster
 from shardkv.backup.format import Damage, Manifest, SavedKeyspace
-from shardkv.backup.put_back import only_prefix, put_back, wait_usable
+from shardkv.backup.lost_keys import LostKeys, choose_before, narrow_to_losses, pending_losses
+from shardkv.backup.put_back import only_needed, put_back, wait_usable
 from shardkv.backup.replay import Replay, Spool
 from shardkv.backup.repository import Location, Repository, describe
 from shardkv.backup.results import Differences, Progress, Restored, RestoredKeyspace, RestorePlan
 from shardkv.backup.scratch import Scratch
-from shardkv.backup.times import When, read_time
+from shardkv.backup.states import FOREIGN_TERM_GAP, State
+from shardkv.backup.times import When, is_latest, read_time
 from shardkv.backup.upload import Uploader
 from shardkv.control.keyspaces import active_nodes
 from shardkv.control.placement import outdated_processes, upgrade_hint
@@ -35,7 +37,7 @@ from shardkv.control.restore import AT_ONCE_MAX, loading, shards_of, stagings
 from shardkv.control.terms import TERM_GAP, skip_terms
 from shardkv.errors import DeadlineExceeded, InvalidArgument, ShardKVError
 from shardkv.names import check_name
-from shardkv.topology.documents import CONTROLLER_SETTINGS, REPLICA_COUNTS, SHARDS, USERS
+from shardkv.topology.documents import CONTROLLER_SETTINGS, REPLICA_COUNTS, SHARDS, USERS, Loss
 from shardkv.topology.remedies import Advice, Step, refusal
 from shardkv.topology.view import Topology
 from shardkv.wire.features import WATCH
@@ -45,8 +47,6 @@ from shardkv.wire.messages import ADMIN_BYTES_MAX
 if TYPE_CHECKING:
     from shardkv.client.sync import Client
 
-FOREIGN_TERM_GAP = 65_536
-"""Store terms to skip in another cluster, which cannot know how many the original used after the backup."""
 REFILL_BYTES_S_MIN = 4_000_000
 
 T = TypeVar("T")
@@ -67,6 +67,7 @@ class Request:
     at: When | None = None
     prefix: bytes | None = None
     dry_run: bool = False
+    lost: bool = False
 
 
 @dataclass(frozen=True)
@@ -86,44 +87,90 @@ class _Target:
     """Identifies the backup and its keyspace."""
     replicas: int
     staging: str = ""
+    state: State | None = None
+    losses: Sequence[Loss] = ()
+    """If there are any, only the keys that they took are put back."""
 
     @property
     def size(self) -> int:
         return sum(shard.size for shard in self.saved.shards)
 
     def result(self, differences: Differences | None = None) -> RestoredKeyspace:
-        saved = self.saved
-        return RestoredKeyspace(self.name, len(saved.shards), self.replicas, self.size, saved.replicas, differences)
+        return RestoredKeyspace(
+            name=self.name,
+            shards=len(self.saved.shards),
+            replicas=self.replicas,
+            bytes=self.size,
+            saved_replicas=self.saved.replicas,
+            differences=differences,
+            taken_ms=0 if self.state is None else self.state.taken_ms,
+        )
 
 
 def restore(cluster: Cluster, location: Location, request: Request, keyspaces: Keyspaces) -> Restored:
     if request.prefix == b"":
         raise InvalidArgument("The prefix is empty.", hint="To restore all keys, leave it out, and pass --replace.")
-    if request.prefix is not None and (request.users or request.settings or request.replicas is not None):
-        raise InvalidArgument("A restore of a prefix changes no users, settings or replicas.", hint="Leave those out.")
+    is_partial = request.prefix is not None or (request.lost and not request.replace and request.as_name is None)
+    if is_partial and (request.users or request.settings or request.replicas is not None):
+        what = "the lost keys" if request.prefix is None else "a prefix"
+        raise InvalidArgument(f"A restore of {what} changes no users, settings or replicas.", hint="Leave those out.")
+    at = None
+    if request.at is not None and not is_latest(request.at):
+        at = read_time(request.at, time.time_ns() // 1_000_000)
+    choices = (
+        _choose_for_losses(cluster, location, request, at)
+        if request.lost
+        else [_choose(cluster, location, request, at)]
+    )
+    first, *others = [_restore_choice(cluster, choice, request, keyspaces) for choice in choices]
+    is_moment = any(state.moment is not None for state in choices[0].states)
+    return msgspec.structs.replace(
+        first,
+        keyspaces=[each for restored in (first, *others) for each in restored.keyspaces],
+        at_ms=at[0] if at is not None else first.taken_ms if is_moment else None,
+    )
+
+
+def _choose(cluster: Cluster, location: Location, request: Request, at: tuple[int, str] | None) -> Choice:
+    """`at`: the time of the request, as `read_time` returns it."""
     if request.at is None:
-        with opened_backup(cluster, location, request.id, replaces=request.replace) as (repository, manifest):
-            return _Run(cluster, repository, manifest, request, keyspaces, None).run()
-    now_ms = time.time_ns() // 1_000_000
-    at_ms, shown = read_time(request.at, now_ms)
+        return choose_backup(cluster, location, request.id, request.keyspace, replaces=request.replace)
+    if at is None:
+        return choose_latest(cluster, location, request.id, request.keyspace)
+    (at_ms, shown), now_ms = at, time.time_ns() // 1_000_000
     shown += ", which is in the future" if at_ms > now_ms else ""
-    changes, moment = choose_moment(cluster, location, at_ms, shown, request.id, request.keyspace)
-    if at_ms > max(now_ms, moment.taken_ms):  # the clock of `follow` may be ahead of this one
+    choice = choose_moment(cluster, location, at_ms, shown, request.id, request.keyspace)
+    if at_ms > max(now_ms, *(state.taken_ms for state in choice.states)):  # the clock of `follow` may be ahead
         raise InvalidArgument(f"Cannot restore {shown}.")
-    with (
-        opened_backup(cluster, location, moment.manifest.id, replaces=request.replace) as (repository, _),
-        closing(Spool()) as spool,
-    ):
-        replay = Replay(changes, moment, spool)
-        restored = _Run(cluster, repository, replay.manifest, request, keyspaces, replay).run()
-    return msgspec.structs.replace(restored, at_ms=at_ms)
+    return choice
+
+
+def _choose_for_losses(
+    cluster: Cluster, location: Location, request: Request, at: tuple[int, str] | None
+) -> list[Choice]:
+    topology = cluster.topology()
+    losses = pending_losses(topology, request.keyspace)
+    whole = request.replace or request.as_name is not None
+    if request.id is None and at is None:
+        return choose_before(saved_states(cluster, location), topology, losses, whole=whole)
+    return [narrow_to_losses(_choose(cluster, location, request, at), topology, losses, whole=whole)]
+
+
+def _restore_choice(cluster: Cluster, choice: Choice, request: Request, keyspaces: Keyspaces) -> Restored:
+    repository = choice.saved.repository
+    with held(repository, choice.backups, cluster.on_progress), closing(Spool()) as spool:
+        manifest, replay = (choice.backup, None) if choice.backup else choice.saved.combined(choice.states, spool)
+        restored = _Run(cluster, repository, choice, manifest, request, keyspaces, replay).run()
+    return msgspec.structs.replace(restored, remedies=[*restored.remedies, *map(Advice, choice.warnings)])
 
 
 @dataclass
 class _Run:
     cluster: Cluster
     repository: Repository
+    choice: Choice
     manifest: Manifest
+    """The states of the choice, as one backup."""
     request: Request
     keyspaces: Keyspaces
     replay: Replay | None
@@ -131,7 +178,7 @@ class _Run:
     def run(self) -> Restored:
         topology = self.cluster.topology()
         targets = [self._target(topology, saved) for saved in self._selected()]
-        if self.request.prefix is not None or self.request.dry_run:
+        if self.request.prefix is not None or self.request.dry_run or self.choice.losses:
             return self._compare(topology, targets)
         due = [target for target in targets if self.request.replace or not self._is_in_place(topology, target)]
         self._check_replaceable(topology, due)
@@ -150,8 +197,8 @@ class _Run:
 
     def _load_changes(self, targets: list[_Target]) -> None:
         if self.replay is not None and targets:
-            names = [target.saved.name for target in targets]
-            self.replay.load(names, self.request.prefix or b"", self.cluster.on_progress)
+            names = [target.saved.name for target in targets if target.state and target.state.moment]
+            self.replay.load(names, self.request.prefix or b"", self.cluster.on_progress, self.cluster.limits())
 
     def _install(self, topology: Topology, targets: list[_Target], term_min: int) -> set[str]:
         """Fill the stagings, and swap them in. Return the primaries of the shards that they replace."""
@@ -162,9 +209,9 @@ class _Run:
         return self._swap(targets, term_min)
 
     def _compare(self, topology: Topology, targets: list[_Target]) -> Restored:
-        """Put back the keys with the prefix, or only count the differences. See put_back.py."""
+        """Put back the keys with the prefix or the lost ones, or only count the differences. See put_back.py."""
         if outdated := outdated_processes(topology, WATCH):  # they cannot prove a scratch
-            problem = f"These processes run a version without --prefix and --dry-run: {', '.join(outdated)}."
+            problem = f"These processes run a version without --prefix, --lost and --dry-run: {', '.join(outdated)}."
             raise refusal(InvalidArgument, problem, upgrade_hint(topology, WATCH))
         if not self.request.dry_run:
             self._announce(topology, targets)
@@ -174,21 +221,33 @@ class _Run:
             with self._scratch(target) as (saved, prove), ExitStack() as stack:
                 exists, current = target.name in topology.keyspaces, None
                 if not exists and not self.request.dry_run:
-                    self.keyspaces.create(target.name, target.saved)
+                    self.keyspaces.create(target.name, msgspec.structs.replace(target.saved, replicas=target.replicas))
                 if exists or not self.request.dry_run:
                     current = stack.enter_context(self.keyspaces.client(target.name))
                     wait_usable(current, self.cluster.timeout_s)
                 prefix, on_progress = self.request.prefix or b"", self.cluster.on_progress
-                found = put_back(saved, prove, current, prefix, on_progress, dry_run=self.request.dry_run)
+                if target.losses and target.state is not None and current is not None:
+                    lost = LostKeys(target.losses, target.state.versions, prefix)
+                    found = lost.put_back(saved, prove, current, on_progress, dry_run=self.request.dry_run)
+                else:
+                    found = put_back(saved, prove, current, prefix, on_progress, dry_run=self.request.dry_run)
+            if not self.request.dry_run and self.request.prefix is None:
+                self._forget_losses(target)
             keyspaces.append(target.result(found))
         return Restored(self.manifest.id, self.manifest.taken_ms, keyspaces, [])
+
+    def _forget_losses(self, target: _Target) -> None:
+        """Name each loss: another one may have been accepted during the restore."""
+        for batch in _batches([*map(msgspec.structs.asdict, target.losses)]):
+            while self.cluster.change("forget_loss", keyspace=target.name, losses=batch)["more"]:
+                pass
 
     @contextmanager
     def _scratch(self, target: _Target) -> Iterator[tuple[Client[bytes], Callable[[], None]]]:
         """Restore into a keyspace that lasts for the block. Yield a client of it, and its `Scratch.prove`."""
         prefix, topology = self.request.prefix or b"", self.cluster.topology()
         scratch = Scratch.new(topology, target.name, target.source, prefix, self.manifest.term)
-        filled = _Target(scratch.name, only_prefix(target.saved, prefix), scratch.source, 1)
+        filled = _Target(scratch.name, only_needed(target.saved, prefix, target.losses), scratch.source, 1)
         self._drop(scratch.leftovers())
         try:
             run = dataclasses.replace(self, request=dataclasses.replace(self.request, replace=True))
@@ -233,9 +292,17 @@ class _Run:
             cluster_id = topology.cluster.cluster_id if topology.cluster is not None else ""
             replaced = [each.name for each in targets if each.name in topology.keyspaces]
             created = [each.name for each in targets if each.name not in topology.keyspaces]
-            self.request.on_plan(
-                RestorePlan(describe(self.manifest, []), cluster_id, replaced, created, self.request.prefix)
+            plan = RestorePlan(
+                backup=describe(self.manifest, []),
+                cluster_id=cluster_id,
+                replaced=replaced,
+                created=created,
+                prefix=self.request.prefix,
+                only_lost=bool(self.choice.losses),
+                is_moment=self.replay is not None,
+                warnings=self.choice.warnings,
             )
+            self.request.on_plan(plan)
 
     def _report(self, error: ShardKVError) -> None:
         self.cluster.on_progress(Progress("copying", problem=error.message))
@@ -244,8 +311,6 @@ class _Run:
         request, manifest = self.request, self.manifest
         selected = [each for each in manifest.keyspaces if request.keyspace in (None, each.name)]
         names = ", ".join(each.name for each in manifest.keyspaces) or "none"
-        if request.keyspace is not None and not selected:
-            raise InvalidArgument(f"Backup {manifest.id} has no keyspace {request.keyspace!r}. It has: {names}.")
         if request.as_name is not None and len(selected) != 1:
             raise InvalidArgument("Only one keyspace can get a new name.", hint=f"Choose it with --keyspace: {names}.")
         files = (file for keyspace in selected for shard in keyspace.shards for file in shard.files)
@@ -263,7 +328,8 @@ class _Run:
             wanted = max(saved.replicas, topology.cluster.replicas if topology.cluster is not None else 1)
             limit = min(wanted, len(active_nodes(topology)))
             replicas = max((count for count in REPLICA_COUNTS if count <= limit), default=1)
-        return _Target(name, saved, f"{self.manifest.cluster_id}/{self.manifest.taken_ms}/{saved.name}", replicas)
+        state = next(each for each in self.choice.states if each.keyspace == saved.name)
+        return _Target(name, saved, state.source, replicas, state=state, losses=self.choice.losses.get(saved.name, ()))
 
     def _check_replaceable(self, topology: Topology, targets: list[_Target]) -> None:
         hint = "Pass --replace to delete its data, or restore under another name with --keyspace and --as."

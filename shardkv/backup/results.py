@@ -76,6 +76,8 @@ class Differences(msgspec.Struct, frozen=True):
     """Their value or TTL was different."""
     deleted: int = 0
     unchanged: int = 0
+    newer: int = 0
+    """Only among lost keys: they were written after the restored state, and stay."""
 
 
 class RestoredKeyspace(msgspec.Struct, frozen=True):
@@ -86,7 +88,9 @@ class RestoredKeyspace(msgspec.Struct, frozen=True):
     saved_replicas: int
     """The replicas that it had when the backup was taken."""
     differences: Differences | None = None
-    """Only with a prefix, and in a dry run."""
+    """Only with a prefix, for lost keys, and in a dry run."""
+    taken_ms: int = 0
+    """The moment that it was restored to. Keyspaces can have different ones."""
 
 
 class RestorePlan(msgspec.Struct, frozen=True):
@@ -100,6 +104,12 @@ class RestorePlan(msgspec.Struct, frozen=True):
     created: list[str]
     prefix: bytes | None = None
     """If set, only the keys with this prefix are replaced."""
+    only_lost: bool = False
+    """Whether only lost keys are put back into the `replaced` keyspaces, and all later writes stay."""
+    is_moment: bool = False
+    """Whether it restores stored changes on top of `backup`."""
+    warnings: list[str] = []
+    """What speaks against this backup or moment. The result has them too, in `remedies`."""
 
 
 class Restored(msgspec.Struct, frozen=True):
@@ -114,7 +124,7 @@ class Restored(msgspec.Struct, frozen=True):
     remedies: list[Advice] = []
     """What the operator should know or do now."""
     at_ms: int | None = None
-    """The time that `at` was read as."""
+    """The time that `at` was read as. If the restore has chosen a moment itself, that of the moment."""
 
 
 class Progress(msgspec.Struct, frozen=True):

@@ -18,7 +18,7 @@ When = datetime | timedelta | str
 """A time, how long ago it was, or either as text. Without a zone, it is local time."""
 
 HINT = (
-    "Write how long ago it was, as in 10m or 1h30m, or a time, as in 14:01, 2027-01-31T14:01Z, "
+    "Write `latest`, how long ago it was, as in 10m or 1h30m, or a time, as in 14:01, 2027-01-31T14:01Z, "
     "Jan 31 14:01 Europe/Berlin, @1801404060 or the output of `LC_ALL=C date`."
 )
 LENGTH_MAX = 100
@@ -78,6 +78,11 @@ def read_time(when: When, now_ms: int) -> tuple[int, str]:
         return at_ms, format_time(at_ms) + local
     except (ValueError, OverflowError, OSError):
         raise InvalidArgument(f"Cannot read {str(when)[:LENGTH_MAX]!r} as a time.", hint=HINT) from None
+
+
+def is_latest(when: When) -> bool:
+    """Return whether it stands for the newest stored state, instead of a time."""
+    return isinstance(when, str) and when.strip().lower() == "latest"
 
 
 def read_seconds(text: str) -> float | None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import shlex
 import sys
 import time
@@ -12,18 +11,18 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from shardkv.cli.admin_options import parse_rate, plain, selected_address, size_text, with_admin
+from shardkv.cli.admin_options import parse_rate, plain, size_text, with_admin
 from shardkv.cli.ending_signals import unwinding_on_signals
 from shardkv.cli.main import NOT_FOUND, UNAVAILABLE
-from shardkv.cli.options import BYTES, confirm, in_shell, json_option, printable, show, yes_option
+from shardkv.cli.options import BYTES, in_shell, json_option, show, yes_option
 from shardkv.cli.progress import ProgressBar, cancel_slow_message, message_when_slow
+from shardkv.cli.restore import run_restore
 from shardkv.cli.terminal import escaped
-from shardkv.errors import InvalidArgument
 from shardkv.units import counted, table
 
 if TYPE_CHECKING:
     from shardkv.admin import Admin
-    from shardkv.backup import Backup, Period, Progress, Restored, RestorePlan
+    from shardkv.backup import Backup, Period, Progress
 
 FIRST_LINE_S, LINE_INTERVAL_S = 2.0, 10.0
 PROBLEMS_SHOWN = 20
@@ -298,8 +297,11 @@ def prune(location: str, quiet: bool, **options: Any) -> None:
 @location_argument
 @click.option("--id", help="The id or number of the backup. Default: the newest.")
 @click.option(
-    "--at", metavar="TIME", help="The last moment up to then that `follow` stored: 10m, 14:01, 2027-01-31T14:01Z."
+    "--at",
+    metavar="TIME",
+    help="The last moment up to then that `follow` stored: 10m, 14:01, 2027-01-31T14:01Z. `latest`: the newest state.",
 )
+@click.option("--lost", is_flag=True, help="After an accepted loss, put back the lost keys, and keep all later writes.")
 @click.option(
     "--prefix", type=BYTES, help="Put back only the keys that begin with this, and delete newer ones of them."
 )
@@ -318,84 +320,19 @@ def prune(location: str, quiet: bool, **options: Any) -> None:
 def restore(admin: Admin, /, location: str, keyspace: str | None, yes: bool, quiet: bool, **options: Any) -> None:
     """Restore a backup into a running cluster of any size. If it is interrupted, run it again.
 
-    With --replace or --prefix, it first names the cluster, the backup and the keyspaces, and asks on a terminal.
+    With --replace, --prefix or --lost, it first names the cluster, backup and keyspaces, and asks on a terminal.
 
     \b
     Example:
       shardkv backup restore /mnt/backups
+      shardkv backup restore /mnt/backups --at latest --users --settings
+      shardkv backup restore /mnt/backups --lost
       shardkv backup restore /mnt/backups --id 12 --keyspace shop --as shop-monday
       shardkv backup restore /mnt/backups --at 10m --prefix user: --dry-run
     """
     if keyspace is None:
         keyspace = (click.get_current_context().find_root().obj or {}).get("keyspace")
-    read_as = ""
-    if options["at"] is not None:
-        from shardkv.backup.times import format_time, read_time
-
-        at_ms, shown = read_time(options["at"], time.time_ns() // 1_000_000)
-        read_as, options["at"] = f"Read --at {options['at']} as {shown}.", format_time(at_ms)
-    with _running(quiet=quiet) as progress:
-        asks = options["replace"] or options["prefix"] is not None
-        on_plan = functools.partial(_confirm, progress, read_as, yes=yes, quiet=quiet) if asks else None
-        try:
-            result = admin.restore_backup(location, keyspace=keyspace, on_progress=progress, on_plan=on_plan, **options)
-        except InvalidArgument:
-            if read_as:
-                progress.print(read_as)
-            raise
-    lines = [*filter(None, [read_as]), *_restored(result, options["prefix"], dry_run=options["dry_run"])]
-    show(plain(result), None if quiet else "\n".join(lines))
-    for remedy in result.remedies:
-        click.echo(f"Warning: {remedy.text}", err=True)
-    for each in result.keyspaces:
-        if each.replicas < each.saved_replicas and options["replicas"] is None and each.differences is None:
-            click.echo(
-                f"Warning: keyspace {each.name} had {each.saved_replicas} replicas, and now has {each.replicas}. With "
-                f"enough nodes, run `shardkv keyspace set {each.name} --replicas {each.saved_replicas}`.",
-                err=True,
-            )
-
-
-def _source(id: str, taken_ms: int, *, is_moment: bool) -> str:
-    from shardkv.backup.times import format_time
-
-    return f"the moment {format_time(taken_ms)}" if is_moment else f"backup {id}"
-
-
-def _restored(result: Restored, prefix: bytes | None, *, dry_run: bool) -> list[str]:
-    source = _source(result.id, result.taken_ms, is_moment=result.at_ms is not None)
-    keys = "" if prefix is None else f"the keys with the prefix {printable(prefix)} of "
-    first = f"{'Would restore' if dry_run else 'Restored'} {keys}{source} into the cluster at {selected_address()}."
-    if dry_run or prefix is not None:
-        counts = [
-            (each.name, *(f"{count:,}" for count in (found.added, found.changed, found.deleted, found.unchanged)))
-            for each in result.keyspaces
-            if (found := each.differences) is not None
-        ]
-        return [first, table(("keyspace", "added", "changed", "deleted", "unchanged"), counts)]
-    rows = [(each.name, str(each.shards), str(each.replicas), size_text(each.bytes)) for each in result.keyspaces]
-    users = [f"Added users: {', '.join(result.users)}."] if result.users else []
-    return [first, table(("keyspace", "shards", "replicas", "size"), rows), *users]
-
-
-def _confirm(progress: BackupProgress, read_as: str, plan: RestorePlan, *, yes: bool, quiet: bool) -> None:
-    asks = not yes and sys.stdin.isatty() and sys.stderr.isatty()
-    if quiet and not asks:
-        return
-    saved = plan.backup
-    origin = "this cluster" if saved.cluster_id == plan.cluster_id else f"another cluster ({saved.cluster_id[:8]})"
-    source = _source(saved.id, saved.taken_ms, is_moment=bool(read_as))
-    effect = "deletes the current data of"
-    if plan.prefix is not None:
-        effect = f"overwrites or deletes the keys with the prefix `{printable(plan.prefix)}` in"
-    lines = [
-        *([read_as] if read_as and asks else []),
-        f"Restoring {source} of {origin} into the cluster at {selected_address()} ({plan.cluster_id[:8]}).",
-        *([f"This {effect}: {', '.join(plan.replaced)}."] if plan.replaced else []),
-        *([f"This creates: {', '.join(plan.created)}."] if plan.created else []),
-    ]
-    with progress.hidden(), suppress(BrokenPipeError):
-        confirm(escaped("\n".join(lines)), yes=not asks)
+    run_restore(admin, location, _running(quiet=quiet), keyspace=keyspace, yes=yes, quiet=quiet, **options)
 
 
 @backup.command(short_help="Remove the lock of a command that was killed.")

@@ -63,7 +63,7 @@ FOLLOW_REMOVALS = {
         (StoredChanges._first_needed, "bisect_left(marks, 1, key=is_later)", "len(marks)"),
     ),
     "F4/deletes": ("prefix_is_put_back", "wrong keys", (put_back, "writes.delete(new[0])", "pass")),
-    "F4/prefix": ("prefix_is_put_back", "wrong keys", (put_back, "_rows(current, prefix)", '_rows(current, b"")')),
+    "F4/prefix": ("prefix_is_put_back", "wrong keys", (put_back, "(current, prefix)", '(current, b"")')),
     "F4/proof": ("scratch_is_replaced", SUFFERED, (put_back, "    prove()", "    pass")),
     "F4/written": (
         "scratch_is_written_to_and_moved",

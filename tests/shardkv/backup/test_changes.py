@@ -230,7 +230,7 @@ def test_a_time_after_the_last_moment_is_refused_once_the_next_is_overdue(
     clock.time_ns = lambda: (period.to_ms + ago_ms + round(1000 * sum(slept))) * 1_000_000
     monkeypatch.setattr("shardkv.backup.choice.time", clock)
     cluster = SimpleNamespace(on_progress=ignore, timeout_s=timeout_s)
-    assert choose_moment(cluster, location, period.to_ms, "then", "2", None)[1].taken_ms == period.to_ms
+    assert choose_moment(cluster, location, period.to_ms, "then", "2", None).states[0].taken_ms == period.to_ms
     with pytest.raises(InvalidArgument, match=f"pass `--at {format_time(period.to_ms)}`"):
         choose_moment(cluster, location, period.to_ms + 1, "then", "2", None)
     assert len(slept) == pauses

@@ -1,17 +1,81 @@
 """The commands and the program in docs/backup.md."""
 
+import json
 import os
 import re
+import shutil
+import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
 
+from shardkv import Admin, Client
+from shardkv.backup import list_periods
 from tests.cluster.test_operations_guide import matches
+from tests.worlds.cluster import until
 from tests.worlds.ports import free_port
 
 GUIDE = (Path(__file__).parents[3] / "docs" / "backup.md").read_text()
+
+
+class Losses:
+    """Loses a node and then the cluster where the guide says so, with `follow` on. All stored keys must come back."""
+
+    def __init__(self, run):
+        self.checks = 0
+        self._run = run
+        self._follow = None
+        self._stored = {}
+
+    def before(self, command):
+        if "cluster recover" in command:
+            self._start_following()
+            self._store_more()
+            nodes = json.loads(self._run("shardkv cluster status --json").stdout)["processes"]
+            pid = next(each["pid"] for each in nodes if each["name"] == "node-2")
+            os.kill(pid, signal.SIGSTOP)
+            shutil.rmtree("shardkv-data/node-2")
+            os.kill(pid, signal.SIGKILL)
+            with Admin() as admin:
+                until(lambda: admin.recover(["node-2"], dry_run=True), timeout_s=60)
+        elif "--lost" in command:
+            self._wait_stored()
+        elif "cluster down" in command:
+            self._store_more()
+            self.stop_following()
+        elif "--at latest" in command:
+            self._start_following()  # as systemd would
+
+    def after(self, command):
+        if "--lost" in command or "--at latest" in command:
+            with Client(timeout=30) as db:
+                until(lambda: dict(db.scan(prefix="order:")) == self._stored, timeout_s=10)
+            self.checks += 1
+        if "--at latest" in command:
+            self.stop_following()
+
+    def _start_following(self):
+        self._follow = subprocess.Popen(["shardkv", "backup", "follow", "backups", "--every", "0.5", "--quiet"])
+        self._wait_stored()
+
+    def stop_following(self):
+        if self._follow is not None:
+            self._follow.kill()
+            self._follow.wait()
+
+    def _store_more(self):
+        more = {b"order:%d" % (len(self._stored) + number): b"paid" for number in range(100)}
+        with Client(timeout=30) as db:
+            db.put_many(more)
+        self._stored |= more
+        self._wait_stored()
+
+    def _wait_stored(self):
+        later_ms = 1000 * time.time() + 100  # a cut may start before this call, and be timed after it
+        until(lambda: any(each.to_ms > later_ms for each in list_periods("backups")), timeout_s=90)
 
 
 @pytest.mark.long
@@ -27,14 +91,19 @@ def test_the_guide_is_true(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("SHARDKV_ROUTER", f"127.0.0.1:{port}")
     steps = re.findall(r"^\$ (.*?)\n(.*?)(?=^\$ |^```)", GUIDE, re.M | re.S)
     assert len(steps) > 10
+    losses = Losses(run)
     try:
         assert run("shardkv cluster up --detach").returncode == 0
         for command, shown in steps:
+            losses.before(command)
             done = run(command)
             assert done.returncode == 0, (command, done.stderr)
             assert matches(shown, done.stdout), (command, done.stdout)
+            losses.after(command)
+        assert losses.checks == 2
         exec(re.search(r"```python\n(.*?)```", GUIDE, re.S)[1], {})
         assert "Progress(" in capsys.readouterr().out
         assert run("shardkv get --keyspace copy user:1").stdout == "Ada"
     finally:
+        losses.stop_following()
         run("shardkv cluster down")

@@ -1,0 +1,103 @@
+"""Restores after a loss, on real processes. test_guide.py has the loss of a cluster, the simulation the faults."""
+
+import shutil
+
+import pytest
+
+from shardkv.backup import Differences
+from shardkv.cli.main import main
+from shardkv.errors import InvalidArgument
+from shardkv.topology.tokens import TOKEN_OF
+from tests.shardkv.backup.test_follow import following
+from tests.shardkv.backup.world import cluster, contents, wait_only
+from tests.worlds.cluster import until
+
+
+def lose(world, directory, node):
+    world.kill(node)
+    shutil.rmtree(directory / node)
+    until(lambda: world.admin.recover([node]), timeout_s=60)
+
+
+def keys_on(world, node, keys):
+    shards = [shard for shard in world.admin.shards("default") if shard.node == node]
+    token_of = TOKEN_OF["hash"]
+    return [key for key in keys if any(s.start <= token_of(key) < (s.stop or 2**64) for s in shards)]
+
+
+@pytest.mark.long
+def test_only_the_lost_keys_are_put_back_and_later_writes_stay(tmp_path, capsys):
+    location, keys = tmp_path / "backups", [b"key-%d" % number for number in range(100)]
+    with cluster(tmp_path, 2) as world, world.client(timeout=60) as db:
+        admin, router = world.admin, ["--router", world.addresses[0]]
+        admin.create_keyspace("intact", shards=1)
+        if (shard := admin.shards("intact")[0]).node != "node-1":
+            admin.wait_job(admin.move_shard(shard.id, "node-1").id)
+        lost = keys_on(world, "node-2", keys)
+        other = min({*keys} - {*lost})
+        with following(world, location) as moment:
+            db.put_many(dict.fromkeys(keys, "stored"))
+            db.put(lost[0], "stored", ttl=10_000)
+            moment()
+            lose(world, tmp_path, "node-2")
+            db.put_many({lost[1]: "later", other: "later"})
+            moment()
+        admin.create_backup(location)
+        assert any("restore LOCATION --lost" in text for text in admin.status().advice)
+        for at in (None, "latest"):
+            with pytest.raises(InvalidArgument, match=r"(?s)loss of data in default, .*  --lost "):
+                admin.restore_backup(location, at=at, replace=True)
+
+        assert main(["backup", "restore", str(location), "--lost", "--dry-run", *router]) == 0
+        assert capsys.readouterr().out.split()[-6:] == ["default", str(len(lost) - 1), "0", "0", "0", "1"]
+        admin.restore_backup(location, lost=True, as_name="before")
+        assert {value for value, _ in contents(world, "before").values()} == {b"stored"}
+
+        def write_after_the_comparison(progress):
+            if progress.phase == "comparing" and not written:
+                written.append(db.put(lost[2], "later"))
+
+        written = []
+        (restored,) = admin.restore_backup(location, lost=True, on_progress=write_after_the_comparison).keyspaces
+        assert restored.differences == Differences(added=len(lost) - 2, newer=2)
+        assert dict(db.scan()) == dict.fromkeys(keys, b"stored") | dict.fromkeys([lost[1], lost[2], other], b"later")
+        assert 9000 < db.ttl(lost[0]) < 10_000
+        assert not any("--lost" in text for text in admin.status().advice)
+        wait_only(world, "default", "intact", "before")
+
+
+@pytest.mark.long
+def test_the_affected_keyspace_goes_back_as_a_whole_or_continues_without_its_keys(tmp_path):
+    location = tmp_path / "backups"
+    with cluster(tmp_path, 3) as world, world.client(timeout=60) as db:
+        db.put_many({f"key-{number}": "stored" for number in range(100)})
+        world.admin.create_backup(location)
+        saved = contents(world, "default")
+        lose(world, tmp_path, "node-3")
+        db.put("later", "x")
+        world.admin.create_backup(location)
+        world.admin.restore_backup(location, lost=True, replace=True)
+        assert contents(world, "default") == saved
+        lose(world, tmp_path, "node-2")
+        assert main(["cluster", "forget-loss", "default", "--yes", "--router", world.addresses[0]]) == 0
+        with pytest.raises(InvalidArgument, match="no lost keys"):
+            world.admin.restore_backup(location, lost=True)
+
+
+def test_a_plain_restore_names_later_changes_and_latest_takes_them(world, tmp_path):
+    with world.client(timeout=60) as db:
+        with following(world, tmp_path):
+            db.put("after the backup", "x")
+        (warning,) = world.admin.restore_backup(tmp_path, as_name="copy").remedies
+        assert "`--at latest --replace`" in warning.text and not contents(world, "copy")
+        assert not world.admin.restore_backup(tmp_path, at="latest", as_name="copy", replace=True).remedies
+        assert contents(world, "copy") == contents(world, "default") != {}
+
+
+@pytest.mark.long
+def test_a_prefix_recreates_a_dropped_keyspace_with_its_replicas(world, tmp_path):
+    world.admin.create_keyspace("shop", shards=1, replicas=3)
+    world.admin.create_backup(tmp_path)
+    world.admin.drop_keyspace("shop")
+    world.admin.restore_backup(tmp_path, keyspace="shop", prefix="order:")
+    assert {each.name: each.replicas for each in world.admin.keyspaces()}["shop"] == 3
