@@ -7,9 +7,9 @@ from typing import Any, TypeVar
 from shardkv.errors import ConditionFailed, ShardKVError
 from shardkv.transactions import backend
 from shardkv.transactions.footprint import changed
-from shardkv.wire.frames import WANT_NO_VALUES, WANT_UNCONFIRMED, Message, Read, Values, Write
+from shardkv.wire.frames import Message, Read, Values, Write
 from shardkv.wire.messages import Op, Page, ScanRequest
-from shardkv.wire.transactions import Claimed, ClaimRequest, Release
+from shardkv.wire.transactions import Claimed, ClaimedRows, ClaimKind, ClaimRequest, Release
 from shardkv_router.protocols.redis.database import Database
 from shardkv_router.protocols.steps import Steps, call_frame, checked, write_error
 
@@ -18,16 +18,11 @@ T = TypeVar("T")
 _OPS: dict[type, Op] = {ClaimRequest: Op.CLAIM, Release: Op.RELEASE, ScanRequest: Op.SCAN}
 
 
-def sent(db: Database, steps: backend.Steps[T], *, values: bool = True) -> Steps[T]:
-    """Send the requests of an operation, and return its result. `values`: whether its reads need them.
-
-    Reads are always confirmed, because no check follows if a command turns out to depend on only one of the rows.
-    """
+def sent(db: Database, steps: backend.Steps[T]) -> Steps[T]:
+    """Send the requests of an operation, and return its result."""
     try:
         request, timeout_s = next(steps)
         while True:
-            if isinstance(request, Read):
-                request.want = request.want & ~WANT_UNCONFIRMED | (0 if values else WANT_NO_VALUES)
             try:
                 answer = yield from answer_to(db, request, max(1, round(1000 * timeout_s)))
             except ShardKVError as error:
@@ -59,4 +54,6 @@ def _answer_of_empty_database(request: Message) -> Any:
         return Values(0, 0, [None] * len(request.keys), [0] * len(request.keys))
     if isinstance(request, ScanRequest):
         return Page([], None, frontier=None, shards=None)
+    if isinstance(request, ClaimRequest) and request.kind is ClaimKind.READ:
+        return ClaimedRows(is_held=False)
     return Claimed([])
