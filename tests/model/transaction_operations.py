@@ -71,7 +71,11 @@ class Script:
     def write(self, key):
         value, ttl = self.rng.choice([b"", b"x", b"-3", b"%d" % self.rng.randrange(10**9)]), self.maybe_ttl("ttl")
         keys = [key, *self.rng.choices(self.c.keys, k=2)]
-        match self.rng.randrange(3):
+        match self.rng.randrange(4):
+            case 3:
+                kept = None if self.value_of(key) is None else self.ttl_of(key)
+                yield "put", (key, value), {"keep_ttl": True}
+                self.own[key] = Own(value, kept)
             case 0:
                 yield "put", (key, value), ttl
                 self.own[key] = Own(value, ttl.get("ttl"))

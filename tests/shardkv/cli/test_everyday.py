@@ -30,6 +30,7 @@ def test_keys_that_expire(kv: Run) -> None:
         done = kv(*command)
         assert (done.code, done.out, done.err) == (1, b"", "Not found: k\n"), command
     kv("put", "k", "v", "--ttl", "3600")
+    assert kv("put", "k", "w", "--keep-ttl").code == 0 and kv("get", "k").text.strip() == "w"
     assert kv("exists", "k").code == 0
     assert 3500 < float(kv("ttl", "k").text) <= 3600
     assert kv("expire", "k", "60").code == 0 and 50 < json.loads(kv("ttl", "k", "--json").out)["ttl"] <= 60

@@ -140,9 +140,8 @@ def test_a_scan_goes_on_by_its_cursor(run, router):
     rest = run("scan", "--cursor", cursor, "--show-cursor")
     assert rest.lines == ["k3\tv", "k4\tv"]
     assert rest.err == "cursor: none, this was the last page\n"
-    refused = run("scan", "k1", "--cursor", cursor)
-    assert refused.code != 0
-    assert "Omit start" in refused.err
+    assert run("scan", "k1", "k4", "--cursor", cursor).lines == ["k3\tv"]
+    assert run("scan", "--prefix", "k1", "--cursor", cursor).lines == []
 
 
 @pytest.mark.parametrize(
