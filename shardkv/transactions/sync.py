@@ -8,6 +8,7 @@ from typing import Any, Generic, Literal, Self, cast, overload
 
 from typing_extensions import TypeVar
 
+from shardkv.locks import Lock
 from shardkv.transactions import arguments
 from shardkv.transactions.arguments import Conversion
 from shardkv.transactions.attempt import Attempt, RangeRead
@@ -165,6 +166,10 @@ class Transaction(Generic[Out, Value, In]):
     def count(self, start: Text = b"", stop: Text | None = None, *, prefix: Text | None = None) -> int:
         """Return the number of keys in [start, stop). Each of them counts as read."""
         return len(drive(self._attempt.keys_in(to_bounds(start, stop, prefix, self._attempt.limits)), self._send))
+
+    def require_lock(self, lock: Lock) -> None:
+        """Commit only while the caller holds `lock`, a lock in this keyspace. Raises LockLost if it does not."""
+        lock._confirm((self._row(lock.name)).version)
 
     # Writes that only buffer
 

@@ -39,6 +39,7 @@ from shardkv.wire.checks import check_bounded, check_keys, check_limit, check_va
 from shardkv.write_batch import In, Text, WriteBatch, pack_text
 from shardkv_node.engine.embedded.fast_path import StoreGate
 from shardkv_node.engine.embedded.group_commit import WAIT_S, GroupCommit
+from shardkv_node.engine.embedded.lock_waiters import LockWaiters
 from shardkv_node.engine.embedded.reader import (
     Default,
     EngineReader,
@@ -134,7 +135,10 @@ class Engine(EngineReader[Value], Generic[Value, In]):
             with reported("find", directory):  # the working directory and links may change later
                 directory = real_directory(directory)
         self._scope = object()
-        """Tells its transactions and locks from those of other stores."""
+        """Tells its transactions from those of other stores."""
+        self._lock_waiters = LockWaiters()
+        self._await_lock_turn = self._lock_waiters.pause
+        self._on_lock_release = self._lock_waiters.on_release
         self._gate = StoreGate()
         self._mutex = self._gate.mutex
         self._progress = threading.Condition(self._mutex)
@@ -327,6 +331,9 @@ class Engine(EngineReader[Value], Generic[Value, In]):
     def lock(self, name: Text, *, ttl: Ttl, wait: float | None = None, auto_extend: bool = False) -> Lock:
         """Return a lock for the threads of this program, kept in the store; see `shardkv.Client.lock`."""
         return Lock(self, name, ttl=ttl, wait=wait, auto_extend=auto_extend)
+
+    def _ask_lock_turn(self, key: bytes, waiter: bytes, waited_s: float | None) -> int:
+        return self._lock_waiters.ask(key, waiter, waited_s, is_free=not self.exists(key))
 
     def write(
         self, batch: WriteBatch[In], *, if_versions: Mapping[Any, int] | None = None, atomic: bool = False

@@ -1,0 +1,41 @@
+"""`LockTurns`: answers LOCK_TURN from the queues that a node keeps in memory. See `shardkv.lock_queues`."""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from time import monotonic
+
+from shardkv.errors import InvalidArgument
+from shardkv.limits import Limits
+from shardkv.lock_queues import LockQueues
+from shardkv.transport.server_connection import ServerConnection
+from shardkv.wire.checks import check_keys
+from shardkv.wire.frames import Answer, Call
+from shardkv.wire.lock_turns import LockTurn
+from shardkv_node.engine.store import Store
+from shardkv_node.ownership import Ownership
+
+
+class LockTurns:
+    """The waiters for the locks in a node's shards. An answer is only advice, so no follower confirms it."""
+
+    def __init__(self, store: Store, ownership: Ownership, limits: Limits) -> None:
+        self._store = store
+        self._ownership = ownership
+        self._limits = limits
+        self._queues = LockQueues()
+
+    def handle(self, connection: ServerConnection, call: Call, deadline: float | None) -> None:
+        turn = LockTurn.decode(call.payload)
+        check_keys([turn.key], self._limits)
+        if call.route is None:
+            raise InvalidArgument("A request to a node must name its shard.", hint="Send it to a router.")
+        period = self._ownership.period_at(call.route)
+        is_free = not self._store.tablets.find(period.tablet).version_of(turn.key)
+        lock = period.shard, blake2b(turn.key, digest_size=16).digest()  # a key may have 64 KiB
+        position = 0
+        if turn.waited_ms is None:
+            self._queues.leave(lock, turn.waiter, is_free=is_free)
+        else:
+            position = self._queues.ask(lock, turn.waiter, turn.waited_ms / 1000, is_free=is_free, now=monotonic())
+        connection.answer(Answer(call.id, 0, position))

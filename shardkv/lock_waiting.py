@@ -1,0 +1,230 @@
+"""`LockWaiter`: one call of `acquire`, for `Lock` and `AsyncLock` alike.
+
+A waiter asks for its position in the lock's queue (lock_queues.py), and tries to create the key only when it is first,
+or its time is over. It never writes to a key that is held. Without an answer from the queue, as from servers of 0.3.0,
+it counts as first.
+
+It pauses twice, and then watches the key: it sleeps until its turn has come, or the TTL is over. A watch takes no
+connection from the pool. Without a watch, as during an upgrade, it keeps polling. An engine wakes it directly.
+
+Of the threads or tasks of one client, only the first few wait like that. The others stand in a line behind them and
+send nothing, so the cost of a turn does not grow with their number.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import random
+import socket
+import time
+from collections.abc import Callable, Generator, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from typing import Any, NamedTuple, TypeAlias, TypeVar
+from weakref import WeakValueDictionary
+
+from shardkv.errors import ConditionFailed, InvalidArgument, LockHeld, ShardKVError
+from shardkv.lock_queues import ASK_INTERVAL_S
+from shardkv.value_codec import LockValue
+from shardkv.write_batch import Text, pack_text
+
+PAUSE_INITIAL_S = 0.005
+PAUSE_MAX_S = 0.25
+"""Below the queue's GRACE_S, so that a waiter that polls keeps its place."""
+PAUSES_BEFORE_WATCH = 2
+RECHECK_S = 0.1
+"""How long a waiter watches a free lock before it asks whether those ahead of it are still there."""
+WATCH_KEEP_S = 10
+WATCH_TIMEOUT_S = 2.0
+WAITER_BYTES = 16
+ACTIVE_WAITERS = 3
+"""Of one client for one lock. More than one, so that the next is queued in time, and passes one that is frozen."""
+
+_WATCH_ERRORS = ShardKVError, UnicodeError
+"""After these a waiter polls. With `decode_responses`, a name that is not text cannot be decoded."""
+
+Result = TypeVar("Result")
+Calls: TypeAlias = Generator[Callable[[], Any], Any, Result]
+"""Yields calls. The driver makes each, awaits it if need be, and sends in its result or throws in its error."""
+
+
+class WantedLock(NamedTuple):
+    """The arguments of a lock."""
+
+    name: Text
+    label: str
+    ttl: float
+    wait: float | None
+    options: dict[str, Any]
+    """For each call of the store."""
+
+
+class Face(NamedTuple):
+    """The means of threads, or of the tasks of one event loop."""
+
+    sleep: Callable[[float], Any]
+    new_event: Callable[[], Any]
+    """Returns an object with `set()` and `wait(seconds)`."""
+    loop: object
+
+
+class _Line(list[Any]):
+    """An event for each waiter, in the order of their arrival. Each operation is atomic, so it needs no mutex."""
+
+
+_LINES: WeakValueDictionary[object, _Line] = WeakValueDictionary()
+
+
+class LockWaiter:
+    """Takes a lock in a client or an engine. `is_nested`: the caller is in a block that holds this lock."""
+
+    def __init__(self, store: Any, wanted: WantedLock, face: Face, *, is_nested: bool) -> None:
+        self._store = store
+        self._wanted = wanted
+        self._face = face
+        self._is_nested = is_nested
+        self._key = pack_text(wanted.name, "key")
+        self._id = os.urandom(WAITER_BYTES)
+        self._started_at = time.monotonic()
+        self._deadline = math.inf if wanted.wait is None else self._started_at + wanted.wait
+        self._position = 0
+        self._is_queued = False
+        self._watch: Any = None
+
+    def acquire(self) -> Calls[tuple[int, float]]:
+        """Return the version of the new key, and the time (monotonic) from which its TTL counts. Raises LockHeld."""
+        line = _LINES.setdefault((os.getpid(), id(self._store), self._face.loop, self._key), _Line())
+        event = self._face.new_event()
+        try:
+            line.append(event)
+            while not self._is_nested and event not in line[:ACTIVE_WAITERS]:
+                if (left_s := self._deadline - time.monotonic()) <= 0:
+                    break
+                yield partial(event.wait, min(left_s, ASK_INTERVAL_S))
+            return (yield from self._acquire())
+        finally:
+            line.remove(event)
+            for active in line[:ACTIVE_WAITERS]:
+                active.set()
+
+    def _acquire(self) -> Calls[tuple[int, float]]:
+        while True:
+            version = 0
+            try:
+                version, written_at = yield from self._take()
+                yield from self._end()
+            except GeneratorExit:
+                raise
+            except BaseException:
+                with suppress(ShardKVError):
+                    if version:  # the caller was cancelled at the last moment
+                        yield partial(self._store.delete, self._key, if_version=version, **self._wanted.options)
+                    yield from self._end()
+                raise
+            if time.monotonic() - written_at < self._wanted.ttl:  # or it may have expired already
+                return version, written_at
+            if time.monotonic() >= self._deadline:
+                raise self._held_error()
+
+    def _take(self) -> Calls[tuple[int, float]]:
+        wanted = self._wanted
+        if time.monotonic() < self._deadline and not self._is_nested:
+            yield from self._ask()
+        for failures in count():
+            now = time.monotonic()
+            is_last = now >= self._deadline or self._is_nested
+            if self._position <= 1 or is_last:
+                put = partial(self._store.put, self._key, holder_value(), ttl=wanted.ttl, if_absent=True)
+                with suppress(ConditionFailed):
+                    return (yield partial(put, **wanted.options)), now
+                if not is_last:
+                    yield from self._ask()
+            ttl = yield partial(self._store.ttl, self._key, **wanted.options)
+            if ttl == math.inf:  # waiting for it would never end
+                raise InvalidArgument(
+                    f"The key {wanted.label} never expires, so it is not a lock.", hint="Use another name for the lock."
+                )
+            if is_last:
+                raise self._held_error()
+            yield from self._wait(ttl, failures)
+            if self._position > 1:
+                yield from self._ask()
+        raise AssertionError
+
+    def _ask(self) -> Calls[None]:
+        if ask := getattr(self._store, "_ask_lock_turn", None):
+            waited_s = time.monotonic() - self._started_at
+            was_queued = self._is_queued
+            self._is_queued = True  # in case the request is cancelled
+            self._position = yield partial(ask, self._key, self._id, waited_s, **self._wanted.options)
+            self._is_queued = was_queued or self._position > 0
+
+    def _wait(self, ttl: float | None, failures: int) -> Calls[None]:
+        """Wait until it is worth trying again. `ttl`: of the key; None if it is absent."""
+        left_s = self._deadline - time.monotonic()
+        with suppress(*_WATCH_ERRORS):
+            if failures == PAUSES_BEFORE_WATCH and left_s > 0 and hasattr(self._store, "watch"):
+                watch = partial(self._store.watch, self._key, keys_only=True, keep=WATCH_KEEP_S)
+                self._watch = yield partial(watch, timeout=min(left_s, WATCH_TIMEOUT_S))
+                return
+            if self._watch is not None:
+                sleep = _Sleep(ttl, self._position, self._deadline)
+                while (sleep_s := sleep.left_s) > 0:
+                    sleep.on_events((yield partial(self._watch.poll, sleep_s)))
+                return
+        pause_s = min(PAUSE_INITIAL_S * 2 ** min(failures, 10), PAUSE_MAX_S) * (0.5 + random.random() / 2)
+        pause_s = max(0.0, min(pause_s, self._deadline - time.monotonic()))
+        if pause := getattr(self._store, "_await_lock_turn", None):
+            yield partial(pause, self._id, pause_s)
+        else:
+            yield partial(self._face.sleep, pause_s)
+
+    def _end(self) -> Calls[None]:
+        watch, self._watch = self._watch, None
+        if watch is not None:
+            yield watch.close
+        if self._is_queued:
+            yield partial(self._store._ask_lock_turn, self._key, self._id, None, **self._wanted.options)
+            self._is_queued = False
+
+    def _held_error(self) -> LockHeld:
+        label = self._wanted.label
+        if self._is_nested:
+            return LockHeld(
+                f"The lock {label} is held by a block around this call, so waiting for it cannot succeed.",
+                hint="A lock is not reentrant. Take it only once.",
+            )
+        return LockHeld(
+            f"The lock {label} is held by another program, thread or task, and was not released within "
+            f"{self._wanted.wait:g} s."
+        )
+
+
+class _Sleep:
+    """The sleep of a waiter that watches the key. It counts the releases, so that each wakes only one waiter."""
+
+    def __init__(self, ttl: float | None, position: int, deadline: float) -> None:
+        self._limit = min(deadline, time.monotonic() + ASK_INTERVAL_S)
+        self._releases_left = position - (ttl is None)
+        self._set_end(ttl)
+
+    @property
+    def left_s(self) -> float:
+        return min(self._until, self._limit) - time.monotonic()
+
+    def on_events(self, events: Sequence[Any]) -> None:
+        if events:
+            self._releases_left -= sum(event.kind != "put" for event in events)
+            self._set_end(events[-1].ttl)
+
+    def _set_end(self, ttl: float | None) -> None:
+        if ttl is None or ttl == math.inf:
+            ttl = RECHECK_S if self._releases_left > 0 else 0.0
+        self._until = time.monotonic() + ttl
+
+
+def holder_value() -> str:
+    """Return the value of a lock's key, which tells users who holds the lock."""
+    return LockValue(f"{socket.gethostname()} pid {os.getpid()}")

@@ -1,0 +1,212 @@
+"""Turns, abandoned and nested locks, and writes that require a lock: alike on the clients and an engine."""
+
+import asyncio
+import contextvars
+import gc
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+
+import pytest
+
+from shardkv import AsyncClient, Client, LockHeld, LockLost
+from shardkv_node.engine import Engine
+from tests.worlds.cluster import until
+
+
+@pytest.fixture(autouse=True)
+def patient_queues(monkeypatch):
+    """On a busy machine, a late answer must not make a client skip the queue."""
+    for module in ("aio", "sync"):
+        monkeypatch.setattr(f"shardkv.client.{module}.TURN_TIMEOUT_S", 60)
+
+
+@pytest.fixture(params=["engine", "client"])
+def db(request, tmp_path):
+    if request.param == "engine":
+        opened = Engine.open(tmp_path, workers=0, durability="os")
+    else:
+        cluster = request.getfixturevalue("shared_cluster")
+        opened = Client(cluster.address, keyspace=cluster.new_keyspace(shards=2), timeout=60, connections_max=1)
+    with opened:
+        yield opened
+
+
+@pytest.fixture
+def async_db(shared_cluster):
+    return AsyncClient(shared_cluster.address, keyspace=shared_cluster.new_keyspace(shards=1), timeout=60)
+
+
+def test_waiters_take_turns_and_leave_the_key_alone(db, monkeypatch):
+    ask, positions, order = db._ask_lock_turn, set(), []
+
+    def ask_and_note(*arguments, **options):
+        positions.add(position := ask(*arguments, **options))
+        return position
+
+    def take_a_turn(number):
+        with db.lock("l", ttl=600):
+            order.append(number)
+
+    monkeypatch.setattr(db, "_ask_lock_turn", ask_and_note)
+    monkeypatch.setattr("shardkv.lock_queues.GRACE_S", 60)
+    with ThreadPoolExecutor(4) as pool:
+        with db.lock("l", ttl=600) as lock:
+            for number in range(1, 4):
+                pool.submit(take_a_turn, number)
+                until(lambda: number in positions)  # noqa: B023
+            assert [(key, version) for key, _, version in db.scan(with_version=True)] == [(b"l", lock.fence)]
+        take_a_turn(4)
+    assert order == [1, 2, 3, 4] and db.count() == 0
+
+
+async def test_many_tasks_are_served_in_order_at_a_cost_that_does_not_grow(async_db, monkeypatch):
+    watch, open_watches, order = async_db.watch, [], []
+
+    def watch_and_note(*arguments, **options):
+        open_watches.append(len(async_db._transport.watches))
+        return watch(*arguments, **options)
+
+    async def take_a_turn(number):
+        async with async_db.lock("l", ttl=600):
+            order.append(number)
+
+    monkeypatch.setattr(async_db, "watch", watch_and_note)
+    async with async_db:
+        async with async_db.lock("l", ttl=600):
+            tasks = [asyncio.create_task(take_a_turn(number)) for number in range(50)]
+            with pytest.raises(LockHeld):
+                await asyncio.create_task(async_db.lock("l", ttl=600, wait=0.1).acquire())
+        await asyncio.gather(*tasks)
+    assert max(open_watches, default=0) < 3 and sorted(order) == [*range(50)]
+    assert all(number < place + 3 for place, number in enumerate(order))
+
+
+def test_a_dead_waiter_is_passed_over_and_never_makes_a_free_lock_look_held(db):
+    with db.lock("l", ttl=600):
+        assert db._ask_lock_turn(b"l", b"dead", 100) == 1
+    for wait in (0, 0.01, None):
+        with db.lock("l", ttl=600, wait=wait):
+            assert db.exists("l")
+
+
+def test_a_lock_that_nothing_refers_to_expires(db, caplog):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(lambda: db.lock("l", ttl=0.3, auto_extend=True).acquire()).result()
+        until(lambda: not db.exists("l") and "lock_abandoned" in caplog.text)
+
+
+async def test_the_lock_of_a_failed_task_expires(async_db, caplog):
+    async def job():
+        lock = async_db.lock("l", ttl=0.3, auto_extend=True)
+        await lock.acquire()
+        raise ValueError
+
+    async with async_db:
+        await asyncio.gather(job(), return_exceptions=True)
+        await asyncio.sleep(0)
+        gc.collect(1)
+        async with async_db.lock("l", ttl=600, wait=30):
+            assert "lock_abandoned" in caplog.text
+
+
+def test_a_lock_inside_its_own_block_fails_at_once(db):
+    @contextmanager
+    def locked():
+        with db.lock("l", ttl=600, wait=30):
+            yield
+
+    with ExitStack() as stack:
+        stack.enter_context(locked())
+        with pytest.raises(LockHeld, match="held by a block around this call"), locked():
+            pass
+        with db.lock("other", ttl=600):
+            assert db.count() == 2
+
+
+async def test_a_nested_lock_fails_but_a_task_of_the_block_waits(async_db):
+    @asynccontextmanager
+    async def locked():
+        async with async_db.lock("l", ttl=600, wait=30):
+            yield
+
+    async def take():
+        async with locked():
+            return True
+
+    async with async_db:
+        async with locked():
+            child = asyncio.create_task(take())
+            with pytest.raises(LockHeld, match="held by a block around this call"):
+                await take()
+        assert await child
+
+
+@pytest.mark.parametrize("has_contexts", [False, True])
+def test_a_thread_that_entered_a_block_for_another_request_waits(db, has_contexts):
+    first, second = db.lock("l", ttl=600), db.lock("l", ttl=600, wait=0)
+    with pytest.raises(LockHeld, match="held by another"):
+        if has_contexts:  # as the workers of ASGI frameworks do
+            contextvars.copy_context().run(first.__enter__)
+            contextvars.copy_context().run(second.__enter__)
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(first.__enter__)
+            pool.submit(second.__enter__).result()
+
+
+async def test_a_cancelled_waiter_leaves_the_queue(async_db):
+    async with async_db, async_db.lock("l", ttl=600):
+        waiter = asyncio.create_task(async_db.lock("l", ttl=600).acquire())
+        while await async_db._ask_lock_turn(b"l", b"probe", 0) == 1:
+            await async_db._ask_lock_turn(b"l", b"probe", None)
+        waiter.cancel()
+        await asyncio.wait([waiter])
+        assert await async_db._ask_lock_turn(b"l", b"probe", 0) == 1
+
+
+def save(tx, lock, text):
+    tx.require_lock(lock)
+    tx.put("report", text)
+
+
+def test_a_write_can_require_an_extended_lock(db):
+    lock = db.lock("l", ttl=600)
+    lock.acquire()
+    lock.extend()
+    db.transact(save, lock, "first")
+    db.delete("l")  # as if it had expired
+    for _ in ("free", "taken"):
+        with pytest.raises(LockLost):
+            db.transact(save, lock, "late")
+        db.put("l", "another holder", ttl=600)
+    assert db.get("report") == b"first"
+
+
+def test_a_lock_that_is_lost_before_the_commit_stops_it(db):
+    lock = db.lock("l", ttl=600)
+    lock.acquire()
+    with pytest.raises(LockLost):
+        db.transact(lambda tx: (save(tx, lock, "late"), db.delete("l")), timeout=60)
+    assert not db.exists("report")
+
+
+def test_a_write_may_overtake_the_answer_to_an_extension(db, monkeypatch):
+    put, written, read = db.put, threading.Event(), threading.Event()
+
+    def put_with_late_answer(*arguments, **options):
+        version = put(*arguments, **options)
+        written.set()
+        read.wait()
+        return version
+
+    def function(tx):
+        tx.exists("l")
+        read.set()
+        save(tx, lock, "saved")
+
+    with db.lock("l", ttl=600) as lock, ThreadPoolExecutor(1) as pool:
+        monkeypatch.setattr(db, "put", put_with_late_answer)
+        pool.submit(lock.extend)
+        written.wait()
+        db.transact(function)
+    assert db.get("report") == b"saved"
