@@ -29,6 +29,11 @@ class _RecoveryStep(msgspec.Struct):
     more: bool
 
 
+class _ReplicaWork(msgspec.Struct):
+    keyspaces: list[str]
+    jobs: list[int]
+
+
 class ReplicaCalls:
     """A part of `Admin`."""
 
@@ -50,6 +55,17 @@ class ReplicaCalls:
         args = {"keyspace": keyspace, "replicas": replicas, "accept_clocks": accept_clocks}
         job = self._connection.change("set_replicas", args, token, int, field="job")
         return self._connection.query("jobs", list[Job], id=job)[0]
+
+    def set_cluster_replicas(self, replicas: int, *, accept_clocks: bool = False) -> list[Job]:
+        """Change the number of replicas of all keyspaces, and of those that are created later without one.
+
+        Returns a job for each keyspace that changes. An interrupted call can be repeated. `accept_clocks`: as for
+        `set_replicas`. Raises InvalidArgument while a keyspace is being created or restored.
+        """
+        args = {"replicas": replicas, "accept_clocks": accept_clocks}
+        work = self._connection.change("set_default_replicas", args, None, _ReplicaWork)
+        running = [self._connection.query("jobs", list[Job], id=job)[0] for job in work.jobs]
+        return [*running, *(self.set_replicas(name, replicas, accept_clocks=accept_clocks) for name in work.keyspaces)]
 
     def wait_ready(self, *, timeout: float | None = None, on_wait: Callable[[str], object] | None = None) -> Status:
         """Wait until every process serves, every replica is in sync and no job runs. Paused jobs do not count.

@@ -136,7 +136,8 @@ def cluster_text(status: dict[str, Any]) -> str:
     if cluster is not None:
         shown = {process["name"] for process in status.get("processes", ())}
         parts += _others([process for process in cluster["processes"] if process["name"] not in shown])
-        parts += [_nodes(cluster), *_watches(cluster), *_replicas(cluster), *_jobs(cluster), *_advice(cluster)]
+        parts += [_nodes(cluster), *_watches(cluster), *_replicas(cluster), *cluster.get("notes", ())]
+        parts += [*_jobs(cluster), *_advice(cluster)]
     hung = [each["name"] for each in status.get("processes", ()) if each["state"] == "not answering"]
     if cluster is None and hung:  # no metadata process gives advice
         parts.append(f"What to do next:\n  {hung[0]} does not answer. Run `shardkv cluster restart {hung[0]}`.")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
@@ -9,6 +10,7 @@ import click
 from shardkv.cli.admin_options import MOVES_SHOWN, follow_job, plain, selected_address, show_plan, with_admin
 from shardkv.cli.options import confirm, json_option, keyspaces, nodes, router_address, router_options, show, yes_option
 from shardkv.cli.progress import cancel_slow_message
+from shardkv.errors import ShardKVError
 from shardkv.units import counted, table
 
 if TYPE_CHECKING:
@@ -28,7 +30,8 @@ DATA = {"older": "a replica that was behind", "repaired": "the repaired store", 
 @json_option()
 @with_admin
 def set_keyspace(admin: Admin, name: str, *, replicas: int, dry_run: bool, no_wait: bool, yes: bool) -> int:
-    """Change the number of replicas of a keyspace. It stays available.
+    """Change the number of replicas of a keyspace. It stays available. For all keyspaces, including later ones, use
+    `shardkv cluster set-replicas`.
 
     The setting refill_bytes_s limits the rate of the copies. The command asks for confirmation only if the clocks of
     the nodes differ by more than a second.
@@ -40,17 +43,26 @@ def set_keyspace(admin: Admin, name: str, *, replicas: int, dry_run: bool, no_wa
     """
     plan = admin.plan_replicas(name, replicas)
     show_plan(plan)
-    if plan.ttl_cut_ms:
-        confirm(
-            f"The clocks of the nodes differ by {plan.ttl_cut_ms / 1000:,.1f} s. Replicas follow the clock that is "
-            "ahead, so running TTLs will end up to that much earlier.",
-            yes=yes or dry_run,
-        )
+    confirm_clocks(plan.ttl_cut_ms, yes=yes or dry_run)
     if dry_run:
         show(plain({"plan": plan, "job": None}))
         return 0
     job = admin.set_replicas(name, replicas, accept_clocks=yes or bool(plan.ttl_cut_ms))
-    return follow_job(admin, job, no_wait=no_wait, plan=plan)
+    code = follow_job(admin, job, no_wait=no_wait, plan=plan)
+    with suppress(ShardKVError):  # the change was made
+        for note in admin.status().notes:
+            click.echo(note, err=True)
+    return code
+
+
+def confirm_clocks(ttl_cut_ms: int, *, yes: bool) -> None:
+    """Ask for confirmation if new replicas would shorten running TTLs."""
+    if ttl_cut_ms:
+        confirm(
+            f"The clocks of the nodes differ by {ttl_cut_ms / 1000:,.1f} s. Replicas follow the clock that is "
+            "ahead, so running TTLs will end up to that much earlier.",
+            yes=yes,
+        )
 
 
 @click.command(short_help="Wait until the cluster is healthy and idle.")

@@ -14,6 +14,7 @@ import msgspec
 
 from shardkv.control import jobs, keyspaces, losses, recovery, replica_count, restore, users
 from shardkv.control.changes import TransactionBuilder
+from shardkv.control.cluster_replicas import set_default_replicas
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.colocation import plan_colocation
 from shardkv.control.jobs import next_node_name
@@ -297,6 +298,7 @@ ADMIN_COMMANDS: dict[str, AdminCommand] = {
     "create_keyspace": _change_of("name", create_keyspace),
     "drop_keyspace": _change_of("name", keyspaces.drop_keyspace),
     "set_replicas": _new_job(replica_count.submit_replicas),
+    "set_default_replicas": _change_of("replicas", set_default_replicas),
     "recover": _change_of("lost", recovery.recover),
     "accept_clock": _change_of("node", recovery.accept_clock),
     "forget_loss": _change_of("keyspace", losses.forget_loss),
@@ -316,6 +318,7 @@ NEED_REPORTS = frozenset(
     for name in (
         "create_keyspace",
         "set_replicas",
+        "set_default_replicas",
         "remove_node",
         "recover",
         "accept_clock",

@@ -19,6 +19,7 @@ from shardkv.errors import InvalidArgument
 from shardkv.limits import SHARDS_MAX
 from shardkv.names import check_name
 from shardkv.topology.documents import (
+    CLUSTER_KEY,
     KEYSPACES,
     SHARD_ID_COUNTER,
     SHARDS,
@@ -105,6 +106,7 @@ def _first_piece(
     count = len(split_keys) + 1 if split_keys else shards
     placing = PendingPlacement(count, split_keys, next_shard_id(topology), nodes)
     builder = TransactionBuilder(topology)
+    builder.require_unchanged(CLUSTER_KEY)  # it has the default number of replicas
     builder.put(SHARD_ID_COUNTER, CounterDocument(placing.first_id + count))
     keyspace = KeyspaceDocument(
         name, partition, shards=count, placing=placing, replicas=replicas, first_id=placing.first_id

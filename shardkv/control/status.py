@@ -12,6 +12,7 @@ from typing import Any, Literal
 import msgspec
 
 from shardkv.control.advice import advise
+from shardkv.control.cluster_replicas import one_copy_notes
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.copy_advice import disk_problem
 from shardkv.control.jobs import ENDED
@@ -264,6 +265,10 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     refused_scripts: dict[str, int] = {}
     """For each router that has refused Lua scripts since its start: how many."""
     followed: FollowedDocument | None = None
+    default_replicas: int | None = None
+    """The number of replicas of new keyspaces. None if the cluster runs 0.3.0 or earlier."""
+    notes: list[str] = []
+    """Facts that may be meant, and so are no problems, such as a keyspace with one copy beside replicated ones."""
 
 
 Settings = ControllerSettings
@@ -281,6 +286,8 @@ def describe_job(cluster: ClusterState, job: JobDocument) -> Job:
     bytes_s = sum(change.bytes_s for change in changes)
     document = msgspec.structs.asdict(job)
     del document["attempts"]
+    if job.kind == "add" and job.state == "planned" and cluster.is_up(job.args["node"]):
+        document["problem"] = ""  # the node has joined since the controller last looked
     return Job(
         asked=document.pop("args"),
         **document,
@@ -478,6 +485,8 @@ def describe_status(
         seen_by=seen_by,
         placing=not topology.shards and SHARD_ID_COUNTER not in topology.counters,
         store_problem=store_problem,
+        default_replicas=topology.cluster.replicas if topology.cluster else None,
+        notes=one_copy_notes(topology),
     )
     return with_advice(status, advise(cluster, nodes, jobs, processes, store_problem))
 

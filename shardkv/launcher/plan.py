@@ -165,8 +165,7 @@ def _check_shape(config: Config, known: ClusterFile, layout: Layout, nodes_now: 
     if "cluster.replicas" in given and requested.replicas != known.replicas:
         raise LaunchError(
             f"{where} {counted(known.replicas, 'replica')}; --replicas does not change that.",
-            hint=f"Omit it: once the cluster is up, `shardkv keyspace set NAME --replicas {requested.replicas}` "
-            "changes it for a keyspace.",
+            hint=f"Omit it: once the cluster is up, `shardkv cluster set-replicas {requested.replicas}` changes it.",
         )
     differs = {
         "partition": "cluster.partition" in given and requested.partition != known.partition,

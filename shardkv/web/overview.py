@@ -31,7 +31,7 @@ def overview(snapshot: Snapshot) -> bytes:
             "history_s": HISTORY_S,
             "cluster_id": status.cluster_id if status else "",
             "health": health_of(snapshot),
-            "advice": status.advice if status and not snapshot.problem else [],
+            "advice": [*status.advice, *status.notes] if status and not snapshot.problem else [],
             "last_backup": status and status.last_backup,
             "processes": [_process(process, slow) for process in snapshot.processes],
             "shards": [_shard(shard, states[shard.id]) for shard in snapshot.shards],

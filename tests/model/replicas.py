@@ -130,8 +130,10 @@ def node_lost_during_changes(run):
 def other_number_of_copies(run):
     keyspace = run.rng.choice(run.keyspaces)
     yield
-    for copies in (run.rng.choice([1, 5] if len(run.world.nodes) >= 5 else [1]), 3):
-        run.finish([run.admin.set_replicas(keyspace, copies)])
+    run.finish([run.admin.set_replicas(keyspace, run.rng.choice([1, 5] if len(run.world.nodes) >= 5 else [1]))])
+    jobs = run.admin.set_cluster_replicas(3)
+    assert keyspace in [job.asked["keyspace"] for job in jobs]
+    run.finish(jobs)
 
 
 def replicas_are_equal_and_bounded(run):
