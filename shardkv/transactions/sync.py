@@ -266,7 +266,13 @@ class _Rows(Iterator[Any]):
 class TransactionLoop(Generic[Out, Value, In]):
     """The attempts of a transaction. Each is a context manager that returns the transaction."""
 
-    def __init__(self, retries: Retries, send: Send, conversion: Conversion, scope: object) -> None:
+    def __init__(
+        self,
+        retries: Retries,
+        send: Send,
+        conversion: Conversion,
+        scope: object,
+    ) -> None:
         self._inner_writes = InnerWrites(scope)
         self._state: Literal["new", "offered", "running", "conflict", "done"] = "new"
         self._retries, self._send, self._conversion = retries, send, conversion

@@ -8,6 +8,7 @@ import sys
 import types
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator
+from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial, wraps
 from typing import Any, TypeVar, cast
 
@@ -17,7 +18,10 @@ from shardkv.transactions.attempt import Attempt
 OBJECTS_MAX = 10_000
 """Objects that the search in an iterator visits. Its function comes long before the items of a large input."""
 _FOLLOWED = (Iterator, AsyncIterator, types.CellType, types.MethodType, partial, tuple, list, dict)
+OVERLAPPING_CALLS_MAX = 8
+"""Each read that finishes checks all earlier ones, so thousands at once would cost the square of their number."""
 
+Semaphore = Callable[[int], AbstractAsyncContextManager[None]]
 Method = TypeVar("Method", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 
@@ -26,6 +30,7 @@ class Awaits:
 
     def __init__(self, attempt: Attempt) -> None:
         self._attempt = attempt
+        self.slots: AbstractAsyncContextManager[None] = nullcontext()
         self._calls: list[tuple[Coroutine[Any, Any, Any], bool]] = []
         """Each coroutine, and whether it writes."""
 
@@ -64,12 +69,17 @@ def _next_tick() -> Generator[None, None, None]:
 
 
 def awaited(*, writes: bool) -> Callable[[Method], Method]:
-    """Decorate a method of `AsyncTransaction`, so that its `Awaits` knows of each call."""
+    """Decorate a method of `AsyncTransaction`, so that its `Awaits` knows of each call, and limits how many overlap."""
 
     def decorate(method: Method) -> Method:
         @wraps(method)
+        async def in_a_slot(tx: Any, /, *args: Any, **kwargs: Any) -> Any:
+            async with tx._awaits.slots:
+                return await method(tx, *args, **kwargs)
+
+        @wraps(method)
         def call(tx: Any, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
-            coroutine = method(tx, *args, **kwargs)
+            coroutine = in_a_slot(tx, *args, **kwargs)
             tx._awaits.add(coroutine, writes=writes)
             return coroutine
 

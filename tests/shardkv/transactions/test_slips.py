@@ -54,6 +54,22 @@ async def test_calls_may_be_gathered_or_cancelled(shared_cluster):
         assert await db.get_many(["a", "b", "c"]) == {"a": 1, "b": 1, "c": None}
 
 
+async def test_gathered_reads_do_not_each_check_all_others(shared_cluster):
+    async def send_and_count(request, timeout_s):
+        sent_keys.append(len(getattr(request, "keys", ())))
+        return await send(request, timeout_s)
+
+    async def function(tx):
+        return await asyncio.gather(*map(tx.get, keys))
+
+    keys, sent_keys = [f"key:{number}" for number in range(400)], []
+    async with async_client(shared_cluster) as db:
+        await db.put_many(dict.fromkeys(keys, 1))
+        send, db._send = db._send, send_and_count
+        assert await db.transact(function) == [1] * len(keys)
+    assert sum(sent_keys) < len(keys) ** 2 / 8
+
+
 def put_one(tx, key):
     tx.put(key, 1)
 
