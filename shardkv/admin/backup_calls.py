@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from shardkv.backup.results import Backup, OnProgress, Restored, RestorePlan
     from shardkv.backup.times import When
     from shardkv.client.sync import Client
+    from shardkv.control.status import Status
     from shardkv.limits import Limits
     from shardkv.units import Ttl
 
@@ -29,6 +30,7 @@ class BackupCalls:
     _timeout_s: float
     create_keyspace: Callable[..., object]
     drop_keyspace: Callable[..., object]
+    status: Callable[..., Status]
 
     def _client(self, keyspace: str, limits: Limits) -> Client[bytes]:
         raise NotImplementedError
@@ -82,6 +84,19 @@ class BackupCalls:
 
         how = Following.checked(every, keep, keyspaces)
         follow(self._for_backup(rate_bytes_s, on_progress), location, how, self._backup_client, stop)
+
+    def unfollow_backup(self) -> bool:
+        """Free the history that the nodes keep for a `follow_backup` that has ended, and stop monitoring it.
+
+        The stored changes remain. A later `follow_backup` starts over with a new backup, and so does a running one.
+        Other watches of a whole keyspace with the same `keep` may expire. Returns False if none has ever reported.
+        """
+        from shardkv.backup.unfollow import unfollow
+
+        followed = self.status().followed
+        if followed is not None:
+            unfollow(self._for_backup(0, None), followed.keep_ms)
+        return followed is not None
 
     def restore_backup(
         self,

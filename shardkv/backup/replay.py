@@ -118,9 +118,9 @@ class ReplayedShard(SavedShard, frozen=True):
 class Replay:
     """`manifest` describes the moments, which are of one cluster. Its shards have their later rows after `load`."""
 
-    def __init__(self, changes: StoredChanges, moments: Moment | Mapping[str, Moment], spool: Spool) -> None:
+    def __init__(self, changes: StoredChanges, moments: Mapping[str, Moment], spool: Spool) -> None:
         self._changes = changes
-        self._moments = dict.fromkeys(moments.mark.keyspaces, moments) if isinstance(moments, Moment) else moments
+        self._moments = moments
         self._rows: dict[str, list[LaterRows]] = {}
         keyspaces = [
             self._replayed(saved, moment.mark.keyspaces[name], spool)

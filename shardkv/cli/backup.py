@@ -14,7 +14,7 @@ import click
 from shardkv.cli.admin_options import parse_rate, plain, size_text, with_admin
 from shardkv.cli.ending_signals import unwinding_on_signals
 from shardkv.cli.main import NOT_FOUND, UNAVAILABLE
-from shardkv.cli.options import BYTES, in_shell, json_option, show, yes_option
+from shardkv.cli.options import BYTES, confirm, in_shell, json_option, show, yes_option
 from shardkv.cli.progress import ProgressBar, cancel_slow_message, message_when_slow
 from shardkv.cli.restore import run_restore
 from shardkv.cli.terminal import escaped
@@ -191,6 +191,28 @@ def follow(admin: Admin, /, location: str, keyspaces: tuple[str, ...], quiet: bo
     names = keyspaces or (None if selected is None else [selected])
     with _running(quiet=quiet) as progress:
         admin.follow_backup(location, keyspaces=names, on_progress=progress, **options)
+
+
+@backup.command(short_help="Free the history of a `follow` that has ended.")
+@yes_option
+@json_option()
+@with_admin
+def unfollow(admin: Admin, /, yes: bool) -> None:
+    """Free the history that the nodes keep for a `follow` that was stopped, and stop monitoring it. The stored changes
+    remain.
+
+    \b
+    Example:
+      shardkv backup unfollow
+    """
+    message = (
+        "After this, `backup follow` cannot continue, and starts over with a new backup. Other watches of a whole "
+        "keyspace with the same `keep` may expire."
+    )
+    confirm(message, yes=yes)
+    ended = admin.unfollow_backup()
+    text = "The nodes are freeing the history." if ended else "No `backup follow` has reported to this cluster."
+    show({"unfollowed": ended}, text)
 
 
 @backup.command("list")

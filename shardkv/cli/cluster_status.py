@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 from shardkv.cli.admin_options import plain, size_text, time_text
+from shardkv.cli.backup_status import backup_lines
 from shardkv.metrics import duration_text
 from shardkv.units import counted, table
 
@@ -137,7 +139,8 @@ def cluster_text(status: dict[str, Any]) -> str:
         shown = {process["name"] for process in status.get("processes", ())}
         parts += _others([process for process in cluster["processes"] if process["name"] not in shown])
         parts += [_nodes(cluster), *_watches(cluster), *_replicas(cluster), *cluster.get("notes", ())]
-        parts += [*_jobs(cluster), *_advice(cluster)]
+        parts += [*_jobs(cluster)]
+        parts += [*backup_lines(cluster, time.time()), *_advice(cluster)]
     hung = [each["name"] for each in status.get("processes", ()) if each["state"] == "not answering"]
     if cluster is None and hung:  # no metadata process gives advice
         parts.append(f"What to do next:\n  {hung[0]} does not answer. Run `shardkv cluster restart {hung[0]}`.")

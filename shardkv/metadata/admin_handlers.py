@@ -48,7 +48,7 @@ from shardkv.control.status import (
 from shardkv.control.users import describe_users
 from shardkv.errors import InvalidArgument, MetadataUnavailable, ShardKVError, UnknownOperation
 from shardkv.metadata.access_states import AccessStates
-from shardkv.metadata.backups import backup_done, backup_view, follow_done, restore_document
+from shardkv.metadata.backups import backup_done, backup_view, follow_done, follow_ended, restore_document
 from shardkv.metadata.meta_addresses import registered_metas, registered_version
 from shardkv.metadata.monitoring import last_backup, last_followed, refused_scripts, script_warnings, slow_requests
 from shardkv.metadata.report_poller import NodeReports
@@ -110,6 +110,7 @@ class AdminHandlers:
             "backup_view": self._backup_view,
             "backup_done": partial(self._apply_once, partial(backup_done, self._view)),
             "follow_done": partial(self._apply_once, partial(follow_done, self._view)),
+            "follow_ended": partial(self._apply_once, partial(follow_ended, self._view)),
             "restore_document": partial(self._change_users, partial(restore_document, self._view)),
         }
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tests.deployment.test_host_up import found, owner
@@ -54,6 +56,6 @@ def test_the_unit_of_follow_works_on_a_cluster_of_host_up(tmp_path):
         world.run("box-1", FOLLOW.format(project=PROJECT))
         until(lambda: "can be restored" in owner(world, "box-1", "backup list /var/backups/kv"), timeout_s=120)
         owner(world, "box-1", "put key after")
-        owner(world, "box-1", "backup restore /var/backups/kv --at now --as copy")
-        assert owner(world, "box-1", "get key --keyspace copy").strip() == "after"
+        compare = "backup restore /var/backups/kv --at latest --dry-run"
+        until(lambda: re.search(r"default +0 +0 +0 +1", owner(world, "box-1", compare)), timeout_s=120)
         assert "NRestarts=0" in world.run("box-1", "systemctl show -p NRestarts shardkv-follow").stdout

@@ -50,7 +50,9 @@ def moments(location):
     for stretch in changes.stretches(repository, []):
         for mark in stretch.marks:
             found.append(changes.moment(repository, stretch, mark.taken_ms))
-            Replay(changes, found[-1], Spool()).load(["hashed", "ranged"], b"", ignore)
+            Replay(changes, dict.fromkeys(stretch.keyspaces, found[-1]), Spool()).load(
+                ["hashed", "ranged"], b"", ignore
+            )
     assert sum(period.moments for period in list_periods(location)) == len(found)
     return [(moment.objects[-1].number, int(moment.manifest.id[:6]), moment.objects[0].number) for moment in found]
 

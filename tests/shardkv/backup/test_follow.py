@@ -233,6 +233,36 @@ def test_an_idle_cluster_adds_no_objects(world, tmp_path, replicas):
 
 
 @pytest.mark.long
+def test_unfollow_frees_the_history_and_spares_other_watches(world, tmp_path):
+    def history_bytes():
+        return sum(node.history_bytes or 0 for node in world.admin.status().nodes)
+
+    world.admin.create_keyspace("other", shards=1, replicas=3)
+    unfollow = ["backup", "unfollow", "--yes", "--router", world.addresses[0]]
+    with (
+        world.client(timeout=60) as db,
+        world.client(keyspace="other", timeout=60) as other,
+        other.watch(prefix="a") as watch,
+    ):
+        with following(world, tmp_path) as moment:
+            db.put("key", os.urandom(100_000))
+            at = moment()
+        until(lambda: history_bytes() > 100_000)
+        assert main(unfollow) == 0
+        until(lambda: history_bytes() < 10_000)
+        other.put("a", "x")
+        assert next(watch).key == b"a"
+        assert world.admin.status().followed is None
+        assert not world.admin.unfollow_backup()
+        db.put("later", "x")
+        with following(world, tmp_path) as moment:
+            assert [each for each in moment.reports if "Starting over" in each.warning]
+            last = moment()
+    assert [*restored(world, tmp_path, at)] == [b"key"]
+    assert [*restored(world, tmp_path, last)] == [b"key", b"later"]
+
+
+@pytest.mark.long
 def test_it_stores_moments_during_a_check(world, tmp_path, monkeypatch):
     def sizes(self, prefix, real=Directory.sizes):
         if prefix == "changes" and not released.is_set():
@@ -276,7 +306,8 @@ def test_a_backup_of_some_keyspaces_never_displaces_a_whole_one(world, tmp_path,
     assert not [*tmp_path.iterdir()]
     assert not any(create(*keyspaces) for keyspaces in (["shop"], [], ["default"], ["shop"], ["shop"]))
     assert "1 of 2 keyspaces" in capsys.readouterr().out
-    assert world.admin.status().last_backup.id.startswith("000002")
+    main(["cluster", "status", "--router", world.addresses[0]])
+    assert "Last backup: 000002-" in capsys.readouterr().out
     assert main(["backup", "prune", str(tmp_path), "--keep", "1"]) == 0
     assert "Kept 2 backups that --keep does not count" in capsys.readouterr().out
     assert [(int(each.id[:6]), each.omitted) for each in list_backups(tmp_path)] == [
