@@ -102,7 +102,7 @@ def _states_before(
             continue
         found.setdefault(state.option, (state, []))[1].extend(together)
         if state.moment is None:  # the keys of an earlier loss may have been put back only after this backup
-            lacking = state.saved.losses
+            lacking = [old for old in state.saved.losses if old.term < term]
             queue += [_within(old, new) for old in lacking for new in together if old.overlaps(new.start, new.stop)]
     return [*found.values()], [loss for loss in left if loss in pending]
 

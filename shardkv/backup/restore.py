@@ -48,6 +48,8 @@ if TYPE_CHECKING:
     from shardkv.client.sync import Client
 
 REFILL_BYTES_S_MIN = 4_000_000
+DROP_WAIT_S = 3.0
+"""A drop ends only once every node has answered, and after a loss one of them is usually absent."""
 
 T = TypeVar("T")
 
@@ -76,7 +78,7 @@ class Keyspaces:
 
     client: Callable[[str], Client[bytes]]
     create: Callable[[str, SavedKeyspace], object]
-    drop: Callable[[str], object]
+    drop: Callable[..., object]
 
 
 @dataclass
@@ -264,7 +266,7 @@ class _Run:
             try:
                 document = self.cluster.topology().keyspace_documents.get(name)
                 if document is not None and not document.dropped:
-                    self.keyspaces.drop(name)
+                    self.keyspaces.drop(name, timeout=min(DROP_WAIT_S, self.cluster.timeout_s))
             except DeadlineExceeded:  # the cluster continues to delete it
                 pass
             except ShardKVError as error:

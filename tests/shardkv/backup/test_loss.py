@@ -9,7 +9,7 @@ from shardkv.cli.main import main
 from shardkv.errors import InvalidArgument
 from shardkv.topology.tokens import TOKEN_OF
 from tests.shardkv.backup.test_follow import following
-from tests.shardkv.backup.world import cluster, contents, wait_only
+from tests.shardkv.backup.world import cluster, contents
 from tests.worlds.cluster import until
 
 
@@ -63,7 +63,7 @@ def test_only_the_lost_keys_are_put_back_and_later_writes_stay(tmp_path, capsys)
         assert dict(db.scan()) == dict.fromkeys(keys, b"stored") | dict.fromkeys([lost[1], lost[2], other], b"later")
         assert 9000 < db.ttl(lost[0]) < 10_000
         assert not any("--lost" in text for text in admin.status().advice)
-        wait_only(world, "default", "intact", "before")
+        assert {each.name for each in admin.keyspaces() if each.state == "serving"} == {"default", "intact", "before"}
 
 
 @pytest.mark.long
