@@ -1,4 +1,4 @@
-"""The rules of TRANSACTIONS.md about waiting, T30 to T34, removed by edits of the real code: see watch_removals.py."""
+"""The rules of TRANSACTIONS.md about waiting, removed by edits of the real code: see watch_removals.py."""
 
 from shardkv.client import dialer
 from shardkv.client.blocking_transport import BlockingTransport
@@ -6,6 +6,7 @@ from shardkv.transport import overlap
 from shardkv.transport.open_requests import OpenRequests
 from shardkv_node import write_frames
 from shardkv_node.claims import doubt
+from shardkv_node.transactions.leased_claims import LeasedClaims
 from shardkv_router import scanner
 from shardkv_router.forwarding import Forwarder
 
@@ -18,8 +19,9 @@ NOT_FOUND = "healthy router is not found"
 
 _WAITS_FOR_THE_POOL = (
     BlockingTransport.exchange,
-    "if connection is None:",
-    "while connection is None:\n"
+    "connection = self._routers.acquire(timeout_s, deadline)\n        if connection is None:",
+    "connection = None\n"
+    "        while connection is None:\n"
     "            time.sleep(0.01)\n"
     "            connection = self._routers.acquire(timeout_s, deadline)\n"
     "        if False:",
@@ -27,6 +29,11 @@ _WAITS_FOR_THE_POOL = (
 _KEEPS_SLOTS = (OpenRequests.set_aside_if_stalled, "if room > 0 and", "if False and")
 
 WAITING_REMOVALS = {
+    "T19/busy": (
+        "busy_client_lets_a_reservation_run_out",
+        "loses its places",
+        (LeasedClaims._run_out, " and is_silent", ""),
+    ),
     "T30/hot-key": ("threads_outnumber_the_connections_on_a_hot_key", STARVES, _WAITS_FOR_THE_POOL),
     "T30/frozen-node": (FROZEN, DELAYED, _WAITS_FOR_THE_POOL),
     "T31/hot-key": ("reservations_outnumber_the_request_slots", STARVES, _KEEPS_SLOTS),

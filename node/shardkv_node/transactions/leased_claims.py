@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections import OrderedDict
 from dataclasses import dataclass
 from math import inf
 
@@ -32,6 +33,9 @@ from shardkv_node.transactions.parts import TICKET_BYTES
 from shardkv_node.transactions.reserved_reads import ReservedRead
 from shardkv_node.transactions.shards import Shards
 
+SILENT_AFTER_S = 0.25
+"""A client that has sent no claim or release for this long may be frozen. One that is only busy sends many."""
+
 
 @dataclass(slots=True)
 class _Lease:
@@ -54,10 +58,13 @@ class LeasedClaims:
         self._held: dict[bytes, _Lease] = {}
         """By ticket."""
         self._waiting: dict[Claim, ServerConnection] = {}
+        self._last_requests: OrderedDict[bytes, float] = OrderedDict()
+        """The time of the last request of each recent client, oldest first."""
 
     async def claim(self, connection: ServerConnection, request: ClaimRequest, deadline: float | None) -> Claimed:
         """Take the claims of a request, shard by shard. If one is refused, none is held."""
         parts, claims, tickets = self._parts_of(request), list[Claim](), list[tuple[int, bytes]]()
+        self._note_request(request.owner)
         is_brief = request.kind is ClaimKind.CHECK and not request.lease_ms
         try:
             for period, part in parts:
@@ -79,6 +86,7 @@ class LeasedClaims:
 
     async def read(self, request: ClaimRequest, deadline: float | None) -> ClaimedRows:
         """Return the rows of reservations, if they have been held ever since they got their tickets (T23)."""
+        self._note_request(request.owner)
         leases = [self._held[ticket] for _, ticket in request.tickets if ticket in self._held]
         reservations = {lease.period: lease.claim for lease in leases if lease.claim.purpose is Purpose.RESERVATION}
         parts = self._parts_of(request)
@@ -135,15 +143,28 @@ class LeasedClaims:
         claim.on_end.append(on_end)
         return ticket
 
+    def _note_request(self, owner: bytes) -> None:
+        now, client = self._loop.time(), owner[:CLIENT_BYTES]
+        self._last_requests[client] = now
+        self._last_requests.move_to_end(client)
+        while next(iter(self._last_requests.values())) < now - SILENT_AFTER_S:
+            self._last_requests.popitem(last=False)
+
     def _run_out(self, claim: Claim) -> None:
-        """A client that lets a reservation run out may be frozen. Each of its others would block the keys again."""
-        if claim.purpose is Purpose.RESERVATION:
-            for waiting in [each for each in self._waiting if each.owner[:CLIENT_BYTES] == claim.owner[:CLIENT_BYTES]]:
+        """A silent client that lets a reservation run out may be frozen. Each of its others would block the keys again.
+
+        A busy client keeps its others. It would ask for them all again, and so be too busy for the next lease too.
+        """
+        client = claim.owner[:CLIENT_BYTES]
+        is_silent = self._last_requests.get(client, -inf) < self._loop.time() - SILENT_AFTER_S
+        if claim.purpose is Purpose.RESERVATION and is_silent:
+            for waiting in [each for each in self._waiting if each.owner.startswith(client)]:
                 self._claims.refuse(waiting)
         self._claims.release(claim)
 
     async def release(self, request: Release) -> bool:
         """End claims. Returns whether all were still held; for a check, that is confirmed."""
+        self._note_request(request.owner)
         found = [self._held[ticket] for _, ticket in request.tickets if ticket in self._held]
         were_held = all([self._claims.release(lease.claim) for lease in found]) and len(found) == len(request.tickets)  # noqa: C419 - each is released
         if request.owner:

@@ -78,3 +78,33 @@ def test_the_reservation_of_an_earlier_call_passes_later_ones_but_no_plain_write
     queue.add_write(write)
     queue.add(calls[1])
     assert [*queue.waiting] == [calls[3], write, calls[1], calls[5], calls[6], calls[7]]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_no_claim_waits_without_a_reason(seed):
+    rng, queue = random.Random(seed), ClaimQueue()
+    for _ in range(300):
+        if rng.random() < 0.55:
+            queue.add(random_claim(rng))
+        elif claims := [*queue]:
+            queue.remove(rng.choice(claims))
+        queue.advance()
+        rivals = [claim for claim in queue if claim.is_granted]
+        for claim in queue.waiting:
+            cuts = [other for other in rivals if other.purpose is Purpose.CUT]  # these also stop reservations
+            assert any(excludes(claim, other) for other in rivals) or any(map(claim.clash, cuts))
+            rivals.append(claim)
+
+
+@pytest.mark.parametrize("writes", [False, True])
+def test_the_claims_on_a_hot_key_are_not_all_compared_with_each_other(writes, monkeypatch):
+    clash, comparisons = Claim.clash, []
+    monkeypatch.setattr(Claim, "clash", lambda one, other: comparisons.append(1) or clash(one, other))
+    queue, count = ClaimQueue(), 200
+    for number in range(count):
+        exclusive = {b"hot"} if writes or not number else set()
+        queue.add(Claim(Purpose.RESERVATION, 1, {b"hot"}, exclusive, owner=b"%d" % number))
+    while queue:
+        queue.remove(next(iter(queue.holders)))
+        queue.advance()
+    assert len(comparisons) < 5 * count

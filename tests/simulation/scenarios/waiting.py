@@ -7,7 +7,7 @@ from shardkv import Admin, AsyncClient, Client, ShardKVError
 from shardkv.cli import cluster_status
 from shardkv.limits import Limits
 from shardkv.wire.messages import Op
-from shardkv.wire.transactions import ClaimKind, ClaimRequest
+from shardkv.wire.transactions import CLIENT_BYTES, ClaimKind, ClaimRequest, Release
 from tests.simulation import cluster, scheduler, threads
 from tests.simulation.cluster import ROUTERS
 from tests.simulation.scheduler import run
@@ -79,6 +79,18 @@ def threads_outnumber_the_connections_on_a_hot_key():
 def reservations_outnumber_the_request_slots():
     cluster.DEFAULT_LIMITS = FEW_SLOTS
     return _threads_book_a_hot_key(32, connections_max=1)
+
+
+def busy_client_lets_a_reservation_run_out():
+    stage, client = Stage(), scheduler.rng.randbytes(CLIENT_BYTES)
+    holder, waiter, other = (client + bytes([number]) * 8 for number in range(3))
+    reserve = partial(ClaimRequest, ClaimKind.RESERVATION, keys=[], expected=[], exclusive=[stage.a], ranges=[])
+    assert stage.db.call(Op.CLAIM, reserve(holder, lease_ms=1000)).succeeds
+    waiting = stage.db.call(Op.CLAIM, reserve(waiter, lease_ms=100))
+    while not run(0.02, lambda: waiting.is_done):
+        stage.db.call(Op.RELEASE, Release(other, []))
+    expect(waiting.succeeds, "A busy client loses its places in the queue.")
+    return stage.end()
 
 
 def calls_for_a_frozen_node_outnumber_connections_and_slots():
