@@ -160,7 +160,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The changes of the last {{ $value | humanizeDuration }} are not stored."
-          description: "Check that `shardkv backup follow` runs, and read its log."
+          description: "Check that `shardkv backup follow` runs, and read its log. If it has ended permanently, run `shardkv backup unfollow`."
 
       - alert: ShardkvCertificateExpiring
         expr: min by (job, process) (shardkv_certificate_expiry_timestamp_seconds) - time() < 30 * 86400

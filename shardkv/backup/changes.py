@@ -102,6 +102,10 @@ class Stored(NamedTuple):
         return f"{CHANGES}/{self.series}/{self.number:09d}{times}{quiet}"
 
 
+def is_format_1(series: str) -> bool:
+    return "." not in series
+
+
 def first_backup_of(series: str) -> str:
     return series.partition(".")[0]
 

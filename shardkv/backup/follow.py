@@ -51,6 +51,8 @@ if TYPE_CHECKING:
 EVERY_S_MIN, EVERY_S_MAX = 0.1, 86_400
 KEEP_S_MIN, KEEP_S_MAX = 10, 7 * 86_400
 POLL_S = 0.1
+GRACE_S = 2.0
+"""How long the next cut waits for a keyspace that is still storing the last one. That is too short to leave a gap."""
 RECORD_DELAY_S = 1.0
 """How long a stored moment waits for those of other keyspaces, so that one write records them all."""
 REPORT_INTERVAL_S = 60.0
@@ -105,12 +107,17 @@ def follow(
         context = WriterContext(objects, client, check_lock, how.every_s, how.keep_s, cluster.timeout_s)
         with closing(Follower(cluster, location, context, how.keyspaces)) as follower:
             while stop is None or not stop.is_set():
-                due = time.monotonic() + how.every_s
-                follower.step()
-                while (left_s := due - time.monotonic()) > 0 and not (stop is not None and stop.is_set()):
-                    if follower.poll(min(left_s, POLL_S)):
-                        break
+                _run_interval(follower, how.every_s, stop)
             follower.finish()
+
+
+def _run_interval(follower: Follower, every_s: float, stop: Stop | None) -> None:
+    due = time.monotonic() + every_s
+    follower.step()
+    while not follower.poll(min(POLL_S, max(due - time.monotonic(), POLL_S / 10))):
+        grace_s = GRACE_S if follower.is_storing else 0
+        if time.monotonic() >= due + grace_s or (stop is not None and stop.is_set()):
+            return
 
 
 class _Cancelled(BaseException):
@@ -149,6 +156,8 @@ class Follower:
         self._ends: dict[str, End] = {}
         self._unrecorded: dict[str, int] = {}
         """The times of the moments that are stored, but not yet in the record of the ends."""
+        self._whole_cuts: list[int] = []
+        """The times of the cuts that all keyspaces have shared, until all have stored them."""
         self._starting: Job[Started] | None = None
         self._checking: Job[Checked] | None = None
         self._progress: deque[Progress] = deque()
@@ -156,6 +165,11 @@ class Follower:
         self._has_stored = self._is_closed = False
         self._record_at = self._report_at = self._check_at = 0.0
         self._reported_behind: list[str] = []
+
+    @property
+    def is_storing(self) -> bool:
+        """Whether the moment of a healthy keyspace is in progress."""
+        return bool(self._healthy_jobs())
 
     def close(self) -> None:
         self._is_closed = True
@@ -194,7 +208,7 @@ class Follower:
 
     def finish(self) -> None:
         """Store a last moment."""
-        while self._starting is not None or self._healthy_jobs():
+        while self._starting is not None or self.is_storing:
             self.poll(POLL_S)
         if any(keyspace.writer is not None for keyspace in self._keyspaces.values()):
             self.step(is_last=True)
@@ -261,6 +275,7 @@ class Follower:
         keyspace.writer.close()
         keyspace.writer = None
         keyspace.is_broken = False
+        self._whole_cuts = []
         text = f"The stored changes of {_named([name])} end here. {reason}"
         if starts_over:
             warning = f"{text} Starting over with a new backup; its times until then cannot be restored."
@@ -348,6 +363,7 @@ class Follower:
                     self._cluster, healthy, [self._keyspaces[name].budget for name in healthy], is_mark=True
                 )
                 shared.close()
+                self._whole_cuts += [shared.taken_ms] if len(healthy) == len(self._keyspaces) else []
         for name, (writer, backup) in due.items():
             keyspace = self._keyspaces[name]
             cut = shared if name in healthy else None
@@ -386,7 +402,7 @@ class Follower:
                 self._ends[end.stored.series] = end
                 self._unrecorded[name] = end.last_ms
         self._note_problems(problems)
-        if self._unrecorded and (not self._healthy_jobs() or time.monotonic() >= self._record_at):
+        if self._unrecorded and (not self.is_storing or time.monotonic() >= self._record_at):
             self._record()
 
     def _note_problems(self, problems: dict[str, str]) -> None:
@@ -397,6 +413,7 @@ class Follower:
         for problem, names in by_problem.items():
             self._cluster.on_progress(Progress("following", problem=f"{_named(names)}: {problem}"))
         if by_problem:
+            self._whole_cuts = []
             self._report()
 
     def _record(self) -> None:
@@ -406,8 +423,11 @@ class Follower:
         self._has_stored = True
         for name in times.keys() & self._keyspaces.keys():
             self._keyspaces[name].stored_ms = times[name]
-        stored_ms = max(times.values())
-        if all(each.writer is not None and each.stored_ms == stored_ms for each in self._keyspaces.values()):
+        reached = {each.stored_ms if each.writer is not None else 0 for each in self._keyspaces.values()}
+        stored_ms = min(reached, default=0)
+        is_shared = stored_ms in self._whole_cuts or reached == {max(times.values())}
+        self._whole_cuts = [taken_ms for taken_ms in self._whole_cuts if taken_ms > stored_ms]
+        if is_shared:
             self._cluster.on_progress(Progress("following", stored_ms=stored_ms))
         self._report()
 

@@ -7,7 +7,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 
 from shardkv.backup.background import read_ahead
-from shardkv.backup.changes import first_backup_of
+from shardkv.backup.changes import first_backup_of, is_format_1
 from shardkv.backup.cluster import RETRIED, Cluster
 from shardkv.backup.create import create
 from shardkv.backup.cut import CutBudget, cut_patiently, saved_keyspaces
@@ -96,7 +96,7 @@ def resume_series(context: WriterContext, topology: Topology, keyspaces: list[st
         for name in header.cursors
     }
     writers = []
-    for name in [name for name in keyspaces if name in newest]:
+    for name in [name for name in keyspaces if name in newest and not is_format_1(newest[name])]:
         writer = SeriesWriter(context, topology, name)
         if loss := lost.get(newest[name]):
             on_progress(Progress("following", warning=f"{loss} Starting over with a new backup."))

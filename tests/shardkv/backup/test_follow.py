@@ -466,3 +466,47 @@ def test_version_0_2_0_backs_up_whole_transactions_and_restores_beside_the_chang
         old("restore", "--id", id, "--as", "copy", "--replace")
         assert sum(int(value) for value, _ in contents(world, "copy").values()) == 0
     assert sum(int(value) for value, _ in restored(world, tmp_path, at).values()) == 0
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_it_takes_over_the_location_of_version_0_3_0(world, tmp_path):
+    command = [release("5da0e0c8").shardkv, "backup", "follow", str(tmp_path), "--every", "0.2", "--json"]
+    world.admin.create_keyspace("other", shards=1)
+    with world.client(timeout=60) as db:
+        with subprocess.Popen([*command, "--router", world.addresses[0]], cwd=tmp_path, stdout=subprocess.PIPE) as old:
+            try:
+                old.stdout.readline()
+                db.put("key", "old")
+                now_ms = time.time() * 1000
+                old_ms = next(ms for line in old.stdout if (ms := json.loads(line)["stored_ms"]) > now_ms + 100)
+            finally:
+                old.terminate()
+        with following(world, tmp_path) as moment:
+            db.put("key", "new")
+            at = moment()
+    assert not prune_backups(tmp_path, keep=1).changes_bytes
+    assert verify_backups(tmp_path).ok
+    assert [restored(world, tmp_path, each)[b"key"][0] for each in (format_time(old_ms), at)] == [b"old", b"new"]
+    world.admin.create_backup(tmp_path)
+    prune_backups(tmp_path, keep=1)
+    assert all("." in path.name for path in tmp_path.glob("changes/*"))
+
+
+@pytest.mark.long
+def test_a_location_that_is_slower_than_the_interval_still_gets_shared_moments(world, tmp_path, monkeypatch):
+    def slowly(real):
+        def call(*arguments):
+            time.sleep(0.15)
+            return real(*arguments)
+
+        return call
+
+    world.admin.create_keyspace("other", shards=1)
+    with world.client(timeout=60) as db, following(world, tmp_path, every=0.1) as moment:
+        for method in ("sizes", "write"):
+            monkeypatch.setattr(Directory, method, slowly(getattr(Directory, method)))
+        db.put("key", "x")
+        at = moment()
+        monkeypatch.undo()
+    assert [*restored(world, tmp_path, at)] == [b"key"]
