@@ -74,8 +74,9 @@ def backup_is_taken_while_follow_is_down():
         following.run(0.5)
         s.db.put(s.c + b"%d" % number, b"x")
         following.back_up(keep=1)
-    s.db.put(s.a, b"3")
-    following.run(0.1)
+    for key in (s.a, s.b):
+        s.db.put(key, b"3")
+        following.run(0.1)
     keys = [prefix + b"%d" % number for prefix in (s.b, s.c) for number in range(3)]
     expect(_restored(s, max(following.moments), s.a, *keys) == [b"3", *[b"x"] * 6], "A moment lacks a write.")
     expect([each.id[:6] for each in list_backups(FOLLOWED)] == ["000004"], "It has started over.")
@@ -140,7 +141,8 @@ def keyspace_is_unavailable_and_another_is_created():
     periods = list_periods(FOLLOWED)
     shop = [each for each in periods if "shop" in each.keyspaces]
     expect(len(shop) == 1 and shop[0].to_ms - shop[0].from_ms > 22_000, "An available keyspace has a gap.")
-    expect(any(new in each.keyspaces for each in periods), "A new keyspace is not followed.")
+    starts_ms = [each.from_ms for each in periods if new in each.keyspaces]
+    expect(starts_ms and starts_ms[0] < shop[0].from_ms + 22_000, "A new keyspace is not followed.")
     expect("default" in list_backups(FOLLOWED)[-1].omitted, "A backup does not say what it lacks.")
     expect(any("'default'" in each.problem for each in reports), "It does not say which keyspace is behind.")
     expect("default" in s.admin.status().followed.behind, "The status does not say which keyspace is behind.")
