@@ -131,6 +131,8 @@ class StoreLog:
         `done(None)`: it is on disk. `done(error)`: the store is poisoned, and the group in flight aborted.
         `may_block`: this may wait for the disk if little has to be written and recent syncs were fast.
         """
+        if self._syncs and not delay_s:
+            self._syncer.hurry()  # syncs run in order, and the one ahead may be waiting for its interval
         may_block = may_block and not self._syncs
         target = self.sync_target()
         may_block = may_block and target.offset - self.segment.synced_offset <= BLOCKING_SYNC_BYTES_MAX
