@@ -2,17 +2,21 @@
 
 Real: the metadata process with its controller, nodes, routers, clients, `Admin`, backups and `meta rebuild`. Simulated:
 time, randomness, threads, the network, what a disk makes durable and when, etcd, the launcher, and the operator.
-Left out: TLS, full socket buffers, worker processes, and races inside one step of a thread.
+Left out: TLS, Lua, full socket buffers, worker processes, failed reads, and races inside one step of a thread.
 
     scheduler, threads, network, disk, store    the machinery; `seams` puts it in the place of the real one
+    program_threads, programs                   threads or tasks that share a client
     cluster                                     the machines and their processes
     clients, faults, operations                 what happens to them. Add each new call, fault and operation here
+    ledger, redis_ledger, rows                  callers with keys of their own, and the model of each result
+    crowds                                      many callers on the same keys or locks; `load` runs them and the ledgers
     watchers                                    programs that watch keys, and the check of their events
     operator                                    follows the advice of the cluster until it is ready
     history, copies, checks                     what must hold
+    progress, node_checks                       no call fails on a calm cluster; a write is synced, and applied once
     story                                       all of these together
     transactions                                a story with transactions, and the check for a serial order
-    schedule                                    one random story for each seed
+    schedule                                    one random story for each seed; `tiny_limits` shrinks its limits
     scenarios                                   directed stories: every finding is kept as one
     removals                                    each safety rule, removed; the checks must notice
 

@@ -95,13 +95,13 @@ class Clients:
         self.busy += 1
         try:
             await call
-        except expected as error:
+        except Exception as error:  # noqa: BLE001
+            if not isinstance(error, expected) and not self._cluster.is_io_error(error):
+                scheduler.found(f"An unexpected error reached a client: {''.join(traceback.format_exception(error))}")
+            elif keyspace == "default" and type(error) is not errors.ConditionFailed:
+                progress.on_failure(what, started_at, error)
             if not isinstance(error, errors.ConditionFailed):
                 self.failures.append((scheduler.peek(), error))
-            if keyspace == "default" and type(error) is not errors.ConditionFailed:
-                progress.on_failure(what, started_at, error)
-        except Exception as error:  # noqa: BLE001
-            scheduler.found(f"An unexpected error reached a client: {''.join(traceback.format_exception(error))}")
         else:
             if keyspace == "default":
                 progress.on_success(what, started_at, is_alone=is_alone)

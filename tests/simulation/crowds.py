@@ -40,10 +40,10 @@ class Crowds:
         """As many callers as can take their turns well within a timeout."""
         self._connections = [RedisConnection() for _ in range(8)]
 
-    async def run(self, name):
+    async def run(self, name, **options):
         note(f"CROWD {name}")
         self._started_at = scheduler.peek()
-        await getattr(self, name)()
+        await getattr(self, name)(**options)
 
     def _expect(self, condition, finding):
         self._history.checked_calls += 1

@@ -31,6 +31,11 @@ class Disk:
         """Free bytes. None: plenty."""
         self.on_operation = None
         """Called before each change."""
+        self.fails = None
+        """Called before each write and sync. Returns whether it ends in an I/O error."""
+        self.was_slow_until = 0.0
+        self.synced = []
+        """All that was written to logs, and then synced."""
         self._trash = trash
         self._unsynced = {}
         """By inode."""
@@ -40,12 +45,24 @@ class Disk:
     def wait_for_sync(self, path):
         """Block the caller for the time of one sync."""
         seconds = rng.uniform(0.1, 1) * self.sync_s + self.slow_s + max(0, self.hangs_until - scheduler.peek())
+        if seconds > self.sync_s:
+            self.was_slow_until = max(self.was_slow_until, scheduler.peek() + seconds)
         if thread := threads.current():
             thread.sleep(seconds)
         elif "/tables" not in path:  # a real node writes tables in worker processes
             scheduler.block(seconds)
 
+    def has_synced(self, data):
+        return any(data in each for each in reversed(self.synced))
+
+    def maybe_fail(self, operation, path):
+        if self.fails is not None and self.fails():
+            scheduler.note(f"I/O ERROR: {operation} {path}")
+            error = OSError(errno.EIO, os.strerror(errno.EIO))
+            raise storage_error(operation, path, error) from error
+
     def allocate(self, operation, path, size):
+        self.maybe_fail(operation, path)
         if self.room is not None and size > 0:
             if size > self.room:
                 error = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -127,12 +144,14 @@ class SimulatedVfs(OsVfs):
 
     def create(self, path):
         self.operate()
+        self.disk.maybe_fail("create", path)
         file = super().create(path)
         self.disk.changed(path, partial(os.unlink, path))
         return _File(self, file)
 
     def rename(self, source, target):
         self.operate()
+        self.disk.maybe_fail("rename", source)
         put_back = self.disk.keep_aside(target)
         super().rename(source, target)
         self.disk.changed(target, lambda: (os.rename(target, source), put_back()))
@@ -159,6 +178,7 @@ class SimulatedVfs(OsVfs):
 
     def sync_dir(self, directory):
         self.operate()
+        self.disk.maybe_fail("sync", directory)
         self.disk.sync_names(directory)
 
     def free_bytes(self, directory):
@@ -179,6 +199,7 @@ class SimulatedVfs(OsVfs):
 
     def sync_file(self, path):
         self.operate()
+        self.disk.maybe_fail("sync", path)
         self.disk.wait_for_sync(path)
         super().sync_file(path)
         self.disk.forget(self.disk.written(path, math.inf))
@@ -188,6 +209,8 @@ class _File:
     def __init__(self, vfs, file):
         self._vfs, self._file, self._record = vfs, file, vfs.disk.written(file.path, 0)
         self.path, self.offset, self._size = file.path, 0, 0
+        self._unsynced = []
+        """What was written since the last sync, unless it is a table."""
 
     def _grow(self, operation, size):
         self._vfs.operate()
@@ -197,6 +220,8 @@ class _File:
     def write(self, data):
         self._grow("write to", self.offset + len(data))
         self._file.write(data)
+        if "/tables" not in self.path:
+            self._unsynced.append(bytes(data))
         self.offset = self._record.end = self._file.offset
 
     def reserve(self, size):
@@ -215,7 +240,10 @@ class _File:
     def sync(self):
         self._vfs.operate()
         record, offset, size = self._record, self.offset, self._size
+        covered, self._unsynced = self._unsynced, []
+        self._vfs.disk.maybe_fail("sync", self.path)
         self._vfs.disk.wait_for_sync(self.path)
+        self._vfs.disk.synced += covered
         record.synced, record.synced_size = max(record.synced, offset), size
 
     def close(self):

@@ -110,8 +110,8 @@ class Reader:
         bounds, flags, started_at = bounds | {"reverse": reverse}, {shape: True} if shape else {}, scheduler.peek()
         if in_pieces:
             found, limit = await self._in_pieces(bounds, flags, 1 + len(keys) // 4), None
-        elif "stop" in bounds and not shape and bounds["stop"].endswith(b"\0"):
-            scan = self._db.get_range(bounds["start"], bounds["stop"][:-1], limit=limit, reverse=reverse)
+        elif keys and not shape and bounds.get("stop") == keys[-1] + b"\0":
+            scan = self._db.get_range(bounds["start"], keys[-1], limit=limit, reverse=reverse)
             found = [row async for row in scan]
         else:
             found = [row async for row in self._db.scan(limit=limit, **bounds, **flags)]
@@ -191,7 +191,14 @@ class Ledger(Owner):
     async def run(self, pause_s, is_over):
         single = [self._put, self._put, self._put_if, self._delete, self._pop, self._incr, self._expire]
         calls = [*single, self._put_many, self._put_many, self._delete_many, self._batch, self._batch, self._at_once]
-        calls += [self._delete_range, self._transact, self._transact, self._scan_in_pieces, *[self._read] * 8]
+        calls += [
+            self._delete_range,
+            self._transact,
+            self._transact,
+            self._scan_in_pieces,
+            self._put_twice,
+            *[self._read] * 8,
+        ]
         calls = [*calls, *rng.sample(calls, 3) * 3]  # each ledger has its favorites
         await self.attempt(self._fill)
         while not is_over():
@@ -228,6 +235,13 @@ class Ledger(Owner):
         with self._writing([key]) as started_at:
             version = await self._db.put(key, value, ttl=ttl)
         self.keys.rows.put(key, value, since(started_at), ttl=ttl, version=version)
+
+    async def _put_twice(self):
+        """The next write of a key rules out one whose outcome is unknown."""
+        with self._writing([key := self._key(None)], is_atomic=False):
+            with suppress(errors.OutcomeUnknown, errors.DeadlineExceeded, errors.UnavailableError):
+                await self._db.put(key, self.keys.value(key), timeout=rng.choice([0.002, 0.005, 0.2]))
+            await self._put(key)
 
     async def _condition(self, key):
         """Return a version for a condition, and a call that checks whether it has held during a span."""

@@ -12,6 +12,9 @@ from tests.simulation.threads import OPERATOR
 latency_s = 0.002
 """Of nearly all messages, at most."""
 
+lost_replies = {}
+"""By machine: the chance that a connection breaks in place of a reply to a client or a router."""
+
 _listeners, _pipes, _sockets = {}, {}, {}
 _cuts = Counter()
 _stalled = {}
@@ -83,7 +86,7 @@ def _connect(loop, host, port, protocol):
     if listener is None or listener.loop.dead or listener.factory is None:
         raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
     mine, theirs = _Pipe(loop, (loop.name, next(scheduler.serial))), _Pipe(listener.loop, (host, port))
-    mine.peer, theirs.peer = theirs, mine
+    mine.peer, theirs.peer, theirs.is_accepted = theirs, mine, True
     listener.loop.call_soon(lambda factory=listener.factory: theirs.open(factory()))
     mine.open(protocol)
     return mine
@@ -94,7 +97,7 @@ class _Pipe(asyncio.Transport):
 
     def __init__(self, loop, address):
         self.loop, self.address, self.protocol, self.peer = loop, address, None, None
-        self.closing, self.reading = False, True
+        self.closing, self.reading, self.is_accepted = False, True, False
         self.in_flight, self._last_at = deque(), 0
         _pipes[self] = loop.on_kill[self.close] = None
 
@@ -128,6 +131,9 @@ class _Pipe(asyncio.Transport):
         self.write(b"".join(parts))
 
     def write(self, data):
+        chance = self.is_accepted and lost_replies.get(self.loop.name)
+        if chance and not self.peer.loop.name.startswith(("node", "meta")) and rng.random() < chance:
+            self.close()
         self._send(bytes(data))
 
     def write_eof(self):

@@ -31,6 +31,14 @@ class Progress:
         """Whether the cluster has been calm from this time until now."""
         return self.is_checked and all(end + SETTLE_S < since for _, end in self._troubles)
 
+    def before_delays(self, seconds):
+        """Return the time this long ago, or this long before the passing faults that were active since then."""
+        since = scheduler.peek() - seconds
+        for start, end in reversed(self._troubles):
+            if since < end < math.inf:
+                since = min(since, start - seconds)
+        return since
+
     def on_trouble(self, seconds=math.inf):
         """Record a fault that starts now. By default it lasts until the cluster is ready. Returns its span."""
         now = scheduler.peek()

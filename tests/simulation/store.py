@@ -12,6 +12,7 @@ from tests.simulation.scheduler import rng
 
 ETCD = "etcd"
 TIMEOUT_S = 2.0
+SYNCHRONOUS_FULL = 2
 
 
 class ObservedStore(SqliteStore):
@@ -21,12 +22,30 @@ class ObservedStore(SqliteStore):
         directory.mkdir(exist_ok=True)
         super().__init__(directory)
         self._on_entries = on_entries
+        self.cut_power = None
+        """If set, it is called during the next transaction, and must kill the process."""
         on_entries(self.revision, self._rows("1"), whole=True)
         scheduler.current().on_kill[self._db.close] = None
 
     def _apply(self, puts, lease=NO_LEASE):
+        if self.cut_power is not None:
+            self._lose_power(puts, lease)
         super()._apply(puts, lease)
         self._on_entries(self.revision, puts, whole=False)
+
+    def _lose_power(self, puts, lease):
+        """Leave the files as they are before the sync of a transaction: its log has all of it, or some."""
+        log = self.path.with_name(f"{self.path.name}-wal")
+        is_synced = self._db.execute("PRAGMA synchronous").fetchone()[0] >= SYNCHRONOUS_FULL
+        synced_bytes = log.stat().st_size if is_synced and log.exists() else 0
+        self._write(self.revision + 1, puts, leased=lease != NO_LEASE)
+        database, logged = self.path.read_bytes(), log.read_bytes()
+        self.cut_power()  # closing the database rewrites both files
+        for path in self.path.parent.glob(f"{self.path.name}*"):
+            path.unlink()
+        self.path.write_bytes(database)
+        log.write_bytes(logged[: rng.choice([len(logged), rng.randint(synced_bytes, len(logged))])])
+        raise scheduler.Killed
 
 
 class Etcd:

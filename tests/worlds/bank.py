@@ -44,9 +44,9 @@ class Book:
 class Recorded:
     """One attempt, and what it reads and writes. It reads no key after writing it."""
 
-    def __init__(self, bank, book, tx):
+    def __init__(self, bank, book, tx, started_at):
         self.book, self.tx, self.reads, self.writes = book, tx, {}, {}
-        self.started_at = self.read_at = bank.clock()
+        self.started_at = self.read_at = started_at
         self._bank = bank
 
     async def get(self, *keys):
@@ -127,8 +127,9 @@ class Bank:
     async def _transact(self, db, book, function):
         attempts = 0
         async for attempt in db.transaction():
+            started_at = self.clock()  # after a conflict, entering the block already reads
             async with attempt as tx:
-                run, attempts = Recorded(self, book, tx), attempts + 1
+                run, attempts = Recorded(self, book, tx, started_at), attempts + 1
                 self.counts["repeated attempts"] += attempts > 1
                 self.attempts_max = max(self.attempts_max, attempts)
                 try:

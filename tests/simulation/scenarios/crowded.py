@@ -1,0 +1,83 @@
+"""One crowd on a healthy cluster, or one ledger under a fault. No call may fail, and the nodes are checked."""
+
+from tests.simulation import network, scheduler
+from tests.simulation.cluster import Shape
+from tests.simulation.crowds import Crowds
+from tests.simulation.load import Load
+from tests.simulation.node_checks import NodeChecks
+from tests.simulation.programs import Program
+from tests.simulation.redis_connection import RedisConnection
+from tests.simulation.story import Story
+
+
+def _checked_story(**shape):
+    story = Story(Shape(**{"replicas": 1, "shards": 3} | shape))
+    story.cluster.progress.is_checked = True
+    NodeChecks(story.cluster)
+    return story
+
+
+def _gather(name, *, client=None, shape=None, **options):
+    story = _checked_story(**shape or {})
+    story.clients.stop()
+    scheduler.run(3)  # until the shards count as steady
+
+    async def run():
+        await Crowds(story, [Program(**client or {"is_blocking": False})]).run(name, **options)
+
+    story.wait(scheduler.Loop("crowd").create_task(run()).done, seconds=60)
+    return story
+
+
+def transaction_counts_keys_that_expire():
+    return _gather("count_expiring_keys")
+
+
+def redis_commands_read_keys_that_expire():
+    """The network is so slow that a key expires during each round trip."""
+    return _gather("count_expiring_keys", shape={"latency_s": 0.04}, number=600, think_s=0)
+
+
+def threads_with_two_connections_book_seats():
+    return _gather("book_seats", client={"is_blocking": True, "connections_max": 2})
+
+
+def seats_are_booked_between_scheduled_syncs():
+    """A commit must not wait for the sync that `interval` has scheduled."""
+    return _gather("book_seats", shape={"durability": "interval", "engine": {"sync_interval_ms": 3000}})
+
+
+def scans_beside_transactions_on_keys_with_a_far_ttl():
+    return _gather("scan_beside_transactions", callers=15, shape={"sync_s": 0.02})
+
+
+def redis_pipelines_change_the_same_keys():
+    connections = [RedisConnection(["router-1"]) for _ in range(16)]
+    return _gather("send_pipelines", connections=connections, shape={"sync_s": 0.001})
+
+
+def worker_takes_its_lock_again_at_once():
+    return _gather("share_a_lock", waiters=1)
+
+
+def _keep_a_ledger(story):
+    story.load = Load(story, ledgers=["async"], crowds=[], pause_s=0.01, has_ttls=True)
+    scheduler.run(1.5)
+    return story
+
+
+def replies_are_lost():
+    story = _checked_story()
+    story.cluster.progress.on_trouble()
+    network.lost_replies.update(dict.fromkeys(story.cluster.nodes, 0.2))
+    _keep_a_ledger(story)
+    network.lost_replies.clear()
+    return story
+
+
+def ledger_on_single_copies():
+    return _keep_a_ledger(_checked_story())
+
+
+def ledger_on_three_replicas():
+    return _keep_a_ledger(_checked_story(replicas=3))

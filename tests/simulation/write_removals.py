@@ -1,0 +1,30 @@
+"""Promises about writes, removed by edits of the real code. They show that the checks inside the nodes work."""
+
+from shardkv_node.committer import Committer
+from shardkv_node.engine.log.store_log import StoreLog
+from shardkv_node.engine.writes.sequencing import _Sequencer
+from shardkv_node.replication.log.storage import Storage
+
+WRITE_REMOVALS = {
+    "applied-once": (
+        "replies_are_lost",
+        "applied twice",
+        (_Sequencer.add, "if before is None else", "if before is None or not write.want_existed else"),
+    ),
+    "synced": (
+        "ledger_on_single_copies",
+        "has synced it",
+        (Committer._commit, "self._must_sync or group.sync", "group.sync"),
+    ),
+    "synced-on-replicas": (
+        "ledger_on_three_replicas",
+        "has synced it",
+        (Storage.when_durable, "self.segments.synced == self.segments.appended", "True"),
+        (Storage.is_durable, "not count or", "True or"),
+    ),
+    "sync-overtakes-interval": (
+        "seats_are_booked_between_scheduled_syncs",
+        "No progress",
+        (StoreLog.start_sync, "if self._syncs and not delay_s", "if False"),
+    ),
+}
