@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from hashlib import blake2b
 from time import monotonic
+
+import xxhash
 
 from shardkv.errors import InvalidArgument
 from shardkv.limits import Limits
@@ -32,7 +33,7 @@ class LockTurns:
             raise InvalidArgument("A request to a node must name its shard.", hint="Send it to a router.")
         period = self._ownership.period_at(call.route)
         is_free = not self._store.tablets.find(period.tablet).version_of(turn.key)
-        lock = period.shard, blake2b(turn.key, digest_size=16).digest()  # a key may have 64 KiB
+        lock = period.shard, xxhash.xxh3_128_intdigest(turn.key)  # a key may have 64 KiB
         position = 0
         if turn.waited_ms is None:
             self._queues.leave(lock, turn.waiter, is_free=is_free)
