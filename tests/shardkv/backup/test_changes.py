@@ -5,6 +5,7 @@ import io
 import random
 import shutil
 import tempfile
+import threading
 from contextlib import closing, suppress
 from types import SimpleNamespace
 
@@ -12,21 +13,25 @@ import pytest
 from msgspec.structs import replace
 
 from shardkv.backup import list_periods, prune_backups, verify_backups
-from shardkv.backup.changes import Stored, Versions, decode_object, encode_frame, encode_object, sized
+from shardkv.backup.changes import Stored, Versions, decode_object, encode_changes, encode_frame, encode_object, sized
 from shardkv.backup.choice import choose_moment
+from shardkv.backup.ends import read_ends
 from shardkv.backup.format import Damage
 from shardkv.backup.objects import Directory
 from shardkv.backup.replay import LaterRows, Replay, Spool
-from shardkv.backup.repository import Repository
+from shardkv.backup.repository import Repository, open_objects
 from shardkv.backup.series import StoredChanges
 from shardkv.backup.times import format_time
 from shardkv.backup.transfer import ignore
 from shardkv.cli.main import main
 from shardkv.errors import InvalidArgument, StorageError, UnsupportedFormat
+from shardkv.limits import MIB, Limits
+from shardkv.wire.frames import encode
 from shardkv_node.backup.dump_file import read_slices
 from shardkv_node.engine.files.vfs import OsVfs
 from tests.shardkv.backup.test_repository import files, flip
 from tests.shardkv.backup.world import GOLDEN_CHANGES, Interrupted
+from tests.worlds.s3_mock import LOCATION
 
 
 @pytest.fixture
@@ -284,3 +289,48 @@ def test_a_full_temporary_directory_is_named_also_for_small_pieces(monkeypatch):
     with pytest.raises(StorageError, match="Cannot keep the changes"), closing(Spool()) as spool:
         for _ in range(1000):
             spool.add(random.randbytes(2000))
+
+
+@pytest.mark.parametrize(
+    ("changes", "problem"),
+    [([(1, b"key", 0, bytes(35 * MIB))], "limits of this cluster"), ([(1, b"", 0, None)] * 8193, "length <= 8192")],
+)
+def test_a_frame_that_no_follow_would_write_is_refused_by_name(location, changes, problem):
+    stored = min(StoredChanges(Directory(str(location))).sizes)
+    header = StoredChanges(Directory(str(location))).header(stored)
+    chunks = encode_object(header, [encode_frame(encode(("hashed", changes)))])
+    with pytest.raises(StorageError, match=f"{stored.name}.*{problem}"):
+        list(decode_object(iter(chunks), stored.name, "")[1])
+    chunks = encode_object(header, [*encode_changes("hashed", changes)])
+    frames = decode_object(iter(chunks), stored.name, "", Limits(frame_bytes_max=40 * MIB))[1]
+    assert [change for _, framed in frames for change in framed] == changes
+
+
+def test_a_damaged_record_of_the_ends_costs_only_the_last_idle_times(tmp_path):
+    location = shutil.copytree(GOLDEN_CHANGES.with_name("changes-2"), tmp_path / "golden")
+    [period] = list_periods(location)
+    path, rng = location / "ends/all", random.Random(0)
+    intact = path.read_bytes()
+    for _ in range(100):
+        mutated = bytearray(intact)
+        mutated[rng.randrange(len(intact))] ^= rng.randrange(1, 256)
+        path.write_bytes(mutated[: rng.choice([None, rng.randrange(len(intact))])])
+        with pytest.raises((Damage, UnsupportedFormat)):
+            read_ends(Directory(str(location)))
+    path.write_bytes(intact[:-2])
+    [shorter] = list_periods(location)
+    assert (shorter.moments, shorter.to_ms < period.to_ms) == (period.moments, True)
+    assert "ends/all is damaged" in verify_backups(location).damaged_changes[0]
+    prune_backups(location)
+    assert verify_backups(location).ok
+
+
+def test_changes_on_s3_are_read_at_once_with_one_request_each(s3):
+    s3.load(GOLDEN_CHANGES)
+    changes, repository = StoredChanges(open_objects(LOCATION)), Repository(open_objects(LOCATION))
+    [stretch] = changes.stretches(repository, [])
+    moment = changes.moment(repository, stretch, stretch.to_ms, repository.ids[0])
+    requests, together = [], threading.Barrier(len(moment.objects), timeout=30)
+    s3.fault = lambda method, key: (together.wait(), requests.append(method))[1]
+    Replay(changes, dict.fromkeys(stretch.keyspaces, moment), Spool()).load(stretch.keyspaces, b"", ignore)
+    assert requests == ["GET"] * 4

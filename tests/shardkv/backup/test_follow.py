@@ -510,3 +510,15 @@ def test_a_location_that_is_slower_than_the_interval_still_gets_shared_moments(w
         at = moment()
         monkeypatch.undo()
     assert [*restored(world, tmp_path, at)] == [b"key"]
+
+
+@pytest.mark.long
+def test_a_signal_during_its_backup_frees_both_locks(world, s3):
+    fill(world, "default", rows=3000, size=1000)
+    command = shardkv("backup", "follow", "s3://bucket/path", "--rate", "100K", "--router", world.addresses[0])
+    with subprocess.Popen(command) as process:
+        try:
+            until(lambda: any(name.endswith("/started") for name in [*s3.objects]), timeout_s=60)
+        finally:
+            process.terminate()
+    assert not [name for name in s3.objects if name.endswith("lock")]
