@@ -208,7 +208,7 @@ class RangeSteps:
                     [tablet], start, stop, limit=limit, bytes_max=STEP_BYTES, keys_only=True, shards=shards
                 )
                 if self._gate.is_too_early([tablet]):
-                    lock = self._gate.later()
+                    lock = self._gate.later([tablet])
                 elif tablet in claims.queues and skipping is not None:
                     lock = skipping.skip_or_wait(page, {tablet: shard_of(route or 0)}, start, page.frontier or stop)
                 elif tablet in claims.queues:

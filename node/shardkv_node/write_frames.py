@@ -25,6 +25,7 @@ from shardkv_node.committer import Committer
 from shardkv_node.engine.rows.columns import DELETE, NO_EXPIRY, PUT, PUT_EXPIRING, expand_kinds, pack_u64
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
+from shardkv_node.lanes import Lanes, must_go_alone
 from shardkv_node.ownership import Ownership
 
 Submitted = tuple[ServerConnection, WriteFrame, float | None]
@@ -36,6 +37,8 @@ RETRY_MARGIN_MS = 2000
 """How long after its deadline a pop keeps its value. Senders round deadlines, and a move can shift an expiry."""
 
 _INCR, _CHECK, _EXPIRE, _POP = int(Kind.INCR), int(Kind.CHECK), int(Kind.EXPIRE), int(Kind.POP)
+_SLOWER = -2
+"""In place of the route of a row for a lagging follower."""
 _PLAIN = bytes((PUT, DELETE))
 _Done = Callable[[WriteRequest], None]
 
@@ -58,6 +61,8 @@ class Writing:
             routes, kinds = frame.routes or (), frame.kinds
             if frame.apart and is_shared(connection, frame):
                 frame.want |= WANT_SOON
+                if self._committer.lanes.lagging:  # S9
+                    frame.routes = routes = without_slower_rows(routes, self._ownership, self._committer.lanes)
             if (
                 frame.expected is None
                 and not frame.want & WANT_EXISTED
@@ -121,7 +126,7 @@ class Writing:
             stop = start + SINGLE_WRITES_PER_TICK
             asyncio.get_running_loop().call_soon(self._submit_rows, frame, deadline, outcome, stop)
         routes = (frame.routes or [])[start:stop]
-        refused = self._ownership.refusals(routes)
+        refused = refusals_of(routes, self._ownership)
         self._ownership.count([route for route in routes if route not in refused] if refused else routes)
         rows = by_route(routes) if refused else {}
         for route, error in refused.items():
@@ -196,6 +201,20 @@ def is_shared(connection: ServerConnection, frame: Rows) -> bool:
     """
     is_of_client = connection.peer is not None and connection.peer.role == "client"
     return bool(frame.want & WANT_SOON) or (is_of_client and frame.apart and len(frame.keys) > 1)
+
+
+def without_slower_rows(routes: Sequence[int], ownership: Ownership, lanes: Lanes) -> list[int]:
+    """Return the routes of a shared frame, with a route that `refusals_of` refuses for each row that would delay it."""
+    routes = [*routes]
+    for place in lanes.slower_rows([*map(ownership.tablets.get, routes)]):
+        routes[place] = _SLOWER
+    return routes
+
+
+def refusals_of(routes: Sequence[int], ownership: Ownership) -> dict[int, ShardKVError]:
+    """Return why each route that is not served is refused."""
+    refused = ownership.refusals(routes)
+    return refused | {_SLOWER: must_go_alone()} if _SLOWER in refused else refused
 
 
 def _set_derived(write: WriteRequest, ttl_ms: int, now_ms: int) -> None:

@@ -91,6 +91,15 @@ class WriteQueue:
             self._queued += 1
             self._queued_bytes += size
 
+    def take_back(self, other: WriteQueue) -> None:
+        """Move all items of another queue ahead of those here. They are never refused for their size."""
+        while other._withdrawn:
+            other._refuse_withdrawn()
+        self.items.extendleft(reversed(other.items))
+        self._queued += other._queued
+        self._queued_bytes += other._queued_bytes
+        other.items, other._queued, other._queued_bytes = deque(), 0, 0
+
     def add_barrier(self, reached: Callable[[], None]) -> None:
         """Call `reached` when the group after all writes so far is taken."""
         self.items.append((_Barrier(reached), 0, 0))

@@ -17,7 +17,8 @@ def disk_problem(report: NodeReport) -> str:
     """Return what is wrong with the disk of a node; empty if nothing is."""
     sync_s = report.replication.slow_sync_s
     slow = f"Its disk takes {sync_s:.2g} s for a sync." if sync_s >= SLOW_SYNC_S else ""
-    return report.disk_full or report.replication.sick or slow
+    sick = "" if report.replication.sick_by_link else report.replication.sick
+    return report.disk_full or sick or slow
 
 
 def copy_advice(cluster: ClusterState) -> Iterator[Advice]:

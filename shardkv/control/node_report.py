@@ -75,6 +75,10 @@ class ReplicationReport(msgspec.Struct, frozen=True):
     """By shard that is to lose replicas: whether its replica was read and is intact. None: 0.2.0 does not check."""
     sick: str = ""
     """Why it gives way to other replicas: what is wrong with its disk, or was a moment ago."""
+    sick_by_link: bool = False
+    """Whether that is about its link instead."""
+    slow_links: dict[str, float] = {}
+    """The peers to which its round trip is far longer than to another one, and how many seconds it takes."""
     slow_sync_s: float = 0.0
     """How long its syncs take if they are slow, even if those of other nodes are too."""
     lost: list[int] = []

@@ -1,4 +1,4 @@
-"""Decides which nodes are slow, from the latency that each one reports.
+"""Decides which nodes are slow, from the latency and the round trips that each one reports.
 
 A node is compared with the others, so that large batches, which take long everywhere, do not make every node slow.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from shardkv.control.node_report import NodeReport
 from shardkv.metrics import SLOW_S, Latency, duration_text
 
 FACTOR = 3
@@ -26,6 +27,22 @@ def slow_nodes(latencies: Mapping[str, Latency]) -> dict[str, str]:
         if own.paused_s or own.slow_requests
     }
     return {name: reason for name, reason in reasons.items() if reason}
+
+
+def slow_links(reports: Iterable[NodeReport]) -> dict[str, str]:
+    """Return the nodes that are behind a slow link by name, each with the reason and the remedy."""
+    witnesses: dict[str, dict[str, float]] = {}
+    sick: dict[str, str] = {}
+    for report in reports:
+        for name, seconds in report.replication.slow_links.items():
+            witnesses.setdefault(name, {})[report.name] = seconds
+        if report.replication.sick_by_link:
+            sick[report.name] = f"{report.replication.sick} Its shards do without it where they can."
+    reasons = {
+        name: f"A round trip to it takes {duration_text(min(times.values()))} for {', '.join(sorted(times))}."
+        for name, times in witnesses.items()
+    }
+    return {name: f"{reason} Check its network." for name, reason in (reasons | sick).items()}
 
 
 def _reason(own: Latency, others: list[Latency]) -> str:

@@ -29,7 +29,7 @@ from shardkv.control.replica_status import (
     is_fully_replicated,
 )
 from shardkv.control.replicas import copies_of
-from shardkv.control.slow_nodes import slow_nodes
+from shardkv.control.slow_nodes import slow_links, slow_nodes
 from shardkv.metrics import Latency
 from shardkv.topology.documents import (
     SHARD_ID_COUNTER,
@@ -412,7 +412,10 @@ def describe_nodes(cluster: ClusterState) -> list[Node]:
             owned.setdefault(name, []).append(shard)
     names = {*topology.nodes, *topology.wanted, *owned}
     nodes = [_describe_node(cluster, name, owned.get(name, [])) for name in sorted(names, key=lambda n: (len(n), n))]
+    reports = [last.report for name, last in cluster.last_reports.items() if last.report and cluster.is_up(name)]
     slow = slow_nodes({node.name: node.latency for node in nodes if node.latency is not None})
+    waiting = {report.name for report in reports if report.replication.slow_links}  # for a slow follower
+    slow = {name: reason for name, reason in slow.items() if name not in waiting} | slow_links(reports)
     return [msgspec.structs.replace(node, slow=slow.get(node.name, "")) for node in nodes]
 
 

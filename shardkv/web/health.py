@@ -55,9 +55,10 @@ def shard_states(snapshot: Snapshot) -> dict[int, str]:
 
 
 def slow_nodes_of(snapshot: Snapshot) -> dict[str, str]:
-    """Return the slow nodes with the reasons. This needs no metadata process."""
+    """Return the slow nodes with the reasons. Only slow links need the metadata process."""
     nodes = [process for process in snapshot.processes if process.role == "node"]
-    return slow_nodes({node.name: node.metrics.latency for node in nodes if node.metrics is not None})
+    slow = slow_nodes({node.name: node.metrics.latency for node in nodes if node.metrics is not None})
+    return slow | {node.name: node.slow for node in (snapshot.status.nodes if snapshot.status else ()) if node.slow}
 
 
 def health_of(snapshot: Snapshot) -> Health:

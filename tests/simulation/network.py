@@ -11,6 +11,8 @@ from tests.simulation.threads import OPERATOR
 
 latency_s = 0.002
 """Of nearly all messages, at most."""
+delays_s = {}
+"""By source and target: the additional delay of a slow link."""
 
 lost_replies = {}
 """By machine: the chance that a connection breaks in place of a reply to a client or a router."""
@@ -141,7 +143,8 @@ class _Pipe(asyncio.Transport):
 
     def _send(self, data):
         if not self.closing and not self.loop.dead:
-            self._last_at = max(self._last_at, scheduler.peek() + latency())
+            delay_s = latency() + delays_s.get((self.loop.name, self.peer.loop.name), 0)
+            self._last_at = max(self._last_at, scheduler.peek() + delay_s)
             self.in_flight.append((self._last_at, data))
             self.peer.loop.call_at(self._last_at, self.deliver)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from shardkv.errors import OutcomeUnknown, ShardFenced, ShardKVError, ShardUnavailable
 from shardkv.topology.documents import ShardDocument
@@ -115,8 +116,9 @@ class Shards:
         This always takes a round trip to the followers.
         """
         committer, tablets = self._context.committer, {period.tablet for period in periods}
-        if not tablets.isdisjoint(committer.read_limits):
-            await called_back(committer.after_group)
+        for tablet in tablets & committer.read_limits.keys():
+            if tablet in committer.read_limits:
+                await called_back(partial(committer.after_group, tablet=tablet))
         for period in periods:
             period.require_open()
         if replicated := committer.replicated & tablets:

@@ -238,7 +238,7 @@ class WatchCall:
             if self._awaits_lock(period, keeper.reader.unlisted(request, part), found):
                 return []
             if around.context.committer.read_limits.get(period.tablet, inf) <= around.context.store.time_ms():  # P14
-                found.awaited.append(self._end_of_group())
+                found.awaited.append(self._end_of_group(period))
                 return []
             self._confirm(period)
         elif request.confirm:
@@ -261,9 +261,9 @@ class WatchCall:
             found.awaited.append(lock)
         return lock is not None
 
-    def _end_of_group(self) -> asyncio.Future[None]:
+    def _end_of_group(self, period: Period) -> asyncio.Future[None]:
         ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._around.context.committer.after_group(partial(ended.set_result, None))
+        self._around.context.committer.after_group(partial(ended.set_result, None), period.tablet)
         return ended
 
     def _take(self, place: _Place, page: WatchPage) -> list[_Place]:

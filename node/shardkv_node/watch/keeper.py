@@ -278,7 +278,7 @@ class Keeper:
     async def _retire(self) -> None:
         """End the recording, unless a write that is still queued adds a range."""
         reached = asyncio.Event()
-        self._committer.barrier(reached.set)
+        self._committer.barrier(reached.set, self.history.tablet.number)
         await reached.wait()
         if self._adding is not None:
             await self._changed.wait()

@@ -79,7 +79,7 @@ class Keepers:
     def _on_end(self, period: Period) -> None:
         if keeper := self.by_tablet.pop(period.tablet, None):
             keeper.stop()
-            self._tick.defer(partial(self._committer.barrier, partial(self._forget, period.tablet)))
+            self._tick.defer(partial(self._committer.barrier, partial(self._forget, period.tablet), period.tablet))
 
     def _retire(self, keeper: Keeper) -> None:
         self.by_tablet.pop(keeper.history.tablet.number).stop()

@@ -83,10 +83,11 @@ class Replies:
         if sync_error is not None:
             for draft in drafts:
                 draft.content = UnavailableError(f"The node could not sync its log: {sync_error.message}")
-        if tablets := {period.tablet for draft in drafts for period in draft.unconfirmed if period.is_open}:
-            self._committer.replicas.confirm(tablets, partial(self._release, drafts))
-        else:
-            self._release(drafts, confirmed=False)
+        for alike in self._committer.lanes.by_followers(drafts, _unconfirmed_tablets):  # S9
+            if tablets := {tablet for draft in alike for tablet in _unconfirmed_tablets(draft)}:
+                self._committer.replicas.confirm(tablets, partial(self._release, alike))
+            else:
+                self._release(alike, confirmed=False)
 
     def _release(self, drafts: list[Draft], confirmed: bool) -> None:  # noqa: FBT001 - a callback
         for draft in drafts:
@@ -95,3 +96,7 @@ class Replies:
                 draft.send(draft.content)
             else:
                 draft.send(ShardFenced("The other replicas of the shard did not confirm the read."))
+
+
+def _unconfirmed_tablets(draft: Draft) -> list[int]:
+    return [period.tablet for period in draft.unconfirmed if period.is_open]

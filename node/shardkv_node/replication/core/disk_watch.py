@@ -43,10 +43,13 @@ class DiskWatch:
         self._outlier_since = inf
         self._rest_s, self._sick_until = REST_S, -inf
         self._problem = ""
+        self.blames_link = False
+        """Whether its last problem was that of its link, not of its disk."""
         self.slow_s = 0.0
         """How long syncs take if the disk is slow, even if all others are too; otherwise 0."""
 
-    def tick(self) -> None:
+    def tick(self, link_problem: str = "") -> None:
+        """`link_problem`: why the node's link is slow. That makes it sick too (S10)."""
         node = self._node
         self._measure()
         sync_s = max((seconds for _, seconds in self._slow_syncs), default=0.0)
@@ -59,7 +62,9 @@ class DiskWatch:
         room, problem = self._room()
         if not problem and node.now - self._outlier_since >= COMPARE_S:
             problem = f"The disk of {node.storage.segments.directory} takes {sync_s:.2g} s for a sync."
-        node.disk = DiskState(room, sync_s, self._remembered(problem))
+        if problem or link_problem:
+            self.blames_link = not problem
+        node.disk = DiskState(room, sync_s, self._remembered(problem or link_problem))
         is_stale = (sync_s or any(others)) and node.now - self._busy_at >= PROBE_INTERVAL_S
         if room < Room.NOTHING and (is_stale or is_outlier(sync_s, usual_s)):
             node.storage.probe()
