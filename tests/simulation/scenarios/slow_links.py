@@ -91,8 +91,11 @@ def other_shards_keep_their_pace_beside_a_slow_link():
             median_s = s.measure(call, direct=direct)
             expect(median_s < 0.05, f"A {name} waits {median_s:.2f} s for a follower that it does not need.")
     expect([*s.slow_nodes()] == [SLOW], f"The status names other nodes: {s.slow_nodes()}")
-    sender, started = Sender(s.primary), peek()
-    near, apart = (sender.send(Read(0, 0, 0, None, [key], routes=s.routes_of(key))) for key in (s.near, s.apart))
+    sender = Sender(s.primary)
+    reads = [Read(0, 0, 0, None, [key], routes=s.routes_of(key)) for key in (s.near, s.near, s.apart)]
+    _, near, apart = map(sender.send, reads)
+    s.story.faults.pause(s.primary, 0.05)  # it then handles the last two in one tick
+    started = peek()
     expect(apart.succeeds and peek() - started < 0.2 and near.succeeds, "A get waits for the reply to another one.")
     return s.end()
 
