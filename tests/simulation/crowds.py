@@ -236,7 +236,7 @@ class Crowds:
     async def scan_beside_transactions(self, callers=6):
         """Short transactions keep changing counters that have a far TTL, for as long as the scans take."""
         prefix, is_over = self._new_name(b"rate") + b"/", False
-        keys = [prefix + b"%d" % each for each in range(30)]
+        keys = [prefix + b"%d" % each for each in range(4 * callers)]
 
         async def fill(db, _):
             await db.put_many(dict.fromkeys(keys, b"0"), ttl=3600)
@@ -246,6 +246,7 @@ class Crowds:
 
         async def keep_moving(db, number):
             while not is_over:
+                await asyncio.sleep(rng.uniform(0, 2 * network.latency_s))  # or all commit in step
                 await db.transact(move, *rng.sample(keys[number::callers], 2))
 
         async def scan(db):
@@ -256,7 +257,7 @@ class Crowds:
 
         if await self._one(fill):
             load, program = asyncio.ensure_future(self._all(keep_moving, callers)), rng.choice(self.programs)
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(0.05 + 20 * network.latency_s)
             for _ in range(2):
                 await program.start(self._attempt(scan(program.db), what="a scan beside transactions", is_alone=True))
             is_over = True
@@ -282,13 +283,16 @@ class Crowds:
     @crowd
     async def share_a_lock(self, waiters=2):
         """One worker asks again as soon as it has released the lock. The others still get their turns."""
-        name, holds, served = self._new_name(b"lock"), [], []
+        name, holds, served, progress = self._new_name(b"lock"), [], [], self._story.cluster.progress
 
         async def work(db, number):
             if number:
                 try:
                     await asyncio.sleep(0.05)
+                    called_at, turns = scheduler.peek(), len(holds)
                     await self._hold(db.lock(name, ttl=LOCK_TTL_S, wait=3), holds, 0.02)
+                    if (turns := len(holds) - turns) > 2 * waiters + 4 and progress.is_steady(called_at):
+                        scheduler.found(f"No progress: a waiter for {name} has let {turns} others pass.")
                 finally:
                     served.append(number)
             while number == 0 and len(served) < waiters:

@@ -11,6 +11,8 @@ from tests.simulation import scheduler
 
 SETTLE_S = 3.0
 FAILOVER_S = 1.5
+STEADY_S = 1.0
+"""After a change of shards, until no call is slow because of it."""
 PROMPT_S = 1.0
 """The longest time of a call that competes with no other, on a calm cluster whose shards do not change."""
 
@@ -30,6 +32,11 @@ class Progress:
     def is_calm(self, since):
         """Whether the cluster has been calm from this time until now."""
         return self.is_checked and all(end + SETTLE_S < since for _, end in self._troubles)
+
+    def is_steady(self, since):
+        """Whether it has been calm, and no shard has changed."""
+        is_changing = self._changed_at + STEADY_S >= since or self._cluster.topology.shards.changing
+        return self.is_calm(since) and not is_changing
 
     def before_delays(self, seconds):
         """Return the time this long ago, or this long before the passing faults that were active since then."""
@@ -86,6 +93,5 @@ class Progress:
         if self.is_calm(started_at):
             self.checked_calls += 1
             seconds = scheduler.peek() - started_at
-            is_steady = self._changed_at + SETTLE_S < started_at and not self._cluster.topology.shards.changing
-            if is_alone and is_steady and seconds > PROMPT_S:
+            if is_alone and seconds > PROMPT_S and self.is_steady(started_at):
                 scheduler.found(f"No progress: on a calm cluster, {what} took {seconds:.1f} s without a competitor.")

@@ -1,5 +1,8 @@
 """One crowd on a healthy cluster, or one ledger under a fault. No call may fail, and the nodes are checked."""
 
+import asyncio
+
+from shardkv.client.direct import CALLS_BEFORE_DIRECT
 from tests.simulation import network, scheduler
 from tests.simulation.cluster import Shape
 from tests.simulation.crowds import Crowds
@@ -17,13 +20,16 @@ def _checked_story(**shape):
     return story
 
 
-def _gather(name, *, client=None, shape=None, **options):
+def _gather(name, *, clients=({"is_blocking": False},), shape=None, **options):
     story = _checked_story(**shape or {})
     story.clients.stop()
-    scheduler.run(3)  # until the shards count as steady
+    scheduler.run(1)  # until the shards count as steady
 
     async def run():
-        await Crowds(story, [Program(**client or {"is_blocking": False})]).run(name, **options)
+        programs = [Program(**each) for each in clients]
+        for _ in range(CALLS_BEFORE_DIRECT + 5):
+            await asyncio.gather(*(each.start(each.db.get(b"warm")) for each in programs))
+        await Crowds(story, programs).run(name, **options)
 
     story.wait(scheduler.Loop("crowd").create_task(run()).done, seconds=60)
     return story
@@ -39,7 +45,7 @@ def redis_commands_read_keys_that_expire():
 
 
 def threads_with_two_connections_book_seats():
-    return _gather("book_seats", client={"is_blocking": True, "connections_max": 2})
+    return _gather("book_seats", clients=[{"is_blocking": True, "connections_max": 2}])
 
 
 def seats_are_booked_between_scheduled_syncs():
@@ -48,16 +54,18 @@ def seats_are_booked_between_scheduled_syncs():
 
 
 def scans_beside_transactions_on_keys_with_a_far_ttl():
-    return _gather("scan_beside_transactions", callers=15, shape={"sync_s": 0.02})
+    return _gather("scan_beside_transactions", callers=30, shape={"sync_s": 0.002, "latency_s": 0.02})
 
 
 def redis_pipelines_change_the_same_keys():
-    connections = [RedisConnection(["router-1"]) for _ in range(16)]
-    return _gather("send_pipelines", connections=connections, shape={"sync_s": 0.001})
+    connections = [RedisConnection(["router-1"]) for _ in range(48)]
+    return _gather("send_pipelines", connections=connections, shape={"sync_s": 0.005})
 
 
 def worker_takes_its_lock_again_at_once():
-    return _gather("share_a_lock", waiters=1)
+    """It reaches the node directly, and the waiter through a router."""
+    clients = [{"is_blocking": False, "direct": direct} for direct in (True, False)]
+    return _gather("share_a_lock", clients=clients, waiters=1)
 
 
 def _keep_a_ledger(story):
