@@ -497,6 +497,8 @@ class Engine(EngineReader[Value], Generic[Value, In]):
     def _pin(self) -> StoreSnapshot:
         self._check_usable()
         with self._mutex, self._gate:
+            if self._guard.stopped_by is not None:
+                self._guard.wait_for_clock()
             snapshot = self._store.snapshot((self._tablet,))
             if self._guard.is_overdue():
                 snapshot.close()

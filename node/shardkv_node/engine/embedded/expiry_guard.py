@@ -5,6 +5,9 @@ waits for the group and runs again.
 
 A read without the mutex can only be wrong about a key that it did not find. It notes `finished` first, and after a miss
 compares it with `started`: if they are equal, no group that could extend a key overlapped the read.
+
+A transaction that keeps meeting expiries *stops the clock* for its turn: it may then commit although rows of its
+snapshot have expired, provided that no read has seen that. So reads wait for the turn, as writes do.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from contextlib import AbstractContextManager
 from typing import ParamSpec, TypeVar
 
 from shardkv_node.engine.embedded.fast_path import StoreGate
+from shardkv_node.engine.embedded.turns import Turn, Turns
 from shardkv_node.engine.store import Store
 
 Arguments = ParamSpec("Arguments")
@@ -23,14 +27,38 @@ Result = TypeVar("Result")
 class ExpiryGuard:
     """The guard of one store. `paused` waits for the group in flight, and holds back further ones."""
 
-    __slots__ = ("_gate", "_paused", "_store", "finished", "started")
+    __slots__ = ("_gate", "_paused", "_store", "_turns", "finished", "started", "stopped_by")
 
-    def __init__(self, store: Store, gate: StoreGate, paused: Callable[[], AbstractContextManager[None]]) -> None:
+    def __init__(
+        self, store: Store, gate: StoreGate, turns: Turns, paused: Callable[[], AbstractContextManager[None]]
+    ) -> None:
+        self._turns = turns
         self._store = store
         self._gate = gate
         self._paused = paused
         self.started = self.finished = 0
-        """Number of groups with conditions, TTLs, or writes that need a current value."""
+        """Number of groups with conditions, TTLs, or writes that need a current value, and of stops."""
+        self.stopped_by: Turn | None = None
+
+    def stop_clock(self, turn: Turn) -> None:
+        """Requires: the mutex is held, no group is in flight, and the turn takes its snapshot next."""
+        self.started += 1
+        self.stopped_by = turn
+
+    def restart_clock(self) -> None:
+        """Requires: the mutex is held."""
+        self.stopped_by = None
+        if self._store.groups.in_flight is None:
+            self.finished = self.started
+
+    def wait_for_clock(self) -> None:
+        """Wait for the turn that has stopped the clock. If it has not ended then, it loses that right.
+
+        Requires: the mutex is held.
+        """
+        with self._gate:
+            self._turns.wait_to_write()
+        self.restart_clock()
 
     def is_overdue(self) -> bool:
         """Return whether the group in flight depends on a row that has expired. Requires: the mutex is held."""
@@ -42,6 +70,8 @@ class ExpiryGuard:
     def read(self, read: Callable[Arguments, Result], *args: Arguments.args, **options: Arguments.kwargs) -> Result:
         """Return the result of a read that runs under the mutex, twice if necessary."""
         with self._gate.mutex:
+            if self.stopped_by is not None:
+                self.wait_for_clock()
             result = read(*args, **options)
             if self.started == self.finished or not self.is_overdue():
                 return result

@@ -67,8 +67,8 @@ class GroupCommit:
         self._pauses = 0
         self._closed = False
         self._synced = store.options.durability == "always"
-        self.guard = ExpiryGuard(store, gate, self.paused)
         self.turns = Turns(gate)
+        self.guard = ExpiryGuard(store, gate, self.turns, self.paused)
         self._turns = self.turns.queue
 
     def put(self, key: bytes, value: bytes) -> int:
@@ -193,7 +193,8 @@ class GroupCommit:
             self._withdraw(queued)
             raise
         finally:
-            self.guard.finished = self.guard.started
+            if self.guard.stopped_by is None:
+                self.guard.finished = self.guard.started
             self._wake(taken)
             self._pass_on()
 

@@ -63,3 +63,47 @@ def test_a_read_that_pauses_across_a_put_and_the_old_expiry_finds_the_key(tmp_pa
 
         tablet.clock = after_a_pause
         assert read(engine)
+
+
+class Holds:
+    """Keys of which one expires during each attempt of `book`."""
+
+    def __init__(self, engine):
+        self.engine, self.now_ms, self.counts = engine, engine._store.time_ms() + 1000, []
+        engine._store.clock.now_ms = lambda: self.now_ms
+        engine.batch_put([f"hold:{number}" for number in range(9)], ["5"] * 9, ttl=[10 * (n + 1) for n in range(9)])
+
+    def book(self, tx, then=lambda: None):
+        first = next(iter(tx.scan(prefix="hold:")))[0]
+        self.counts.append(tx.count(prefix="hold:"))
+        tx.incr(first, ttl=1000)
+        self.now_ms += 10_000
+        if len(self.counts) == 3:
+            then()
+
+
+def test_a_transaction_commits_although_its_keys_keep_expiring_and_reads_wait_for_it(tmp_path):
+    with Engine.open(tmp_path, workers=0) as engine, ThreadPoolExecutor(3) as threads:
+        holds, reading = Holds(engine), []
+
+        def read_in_other_threads():
+            reads = [lambda: engine.get("hold:2"), lambda: engine.snapshot().get("hold:2"), engine.count]
+            reading.extend(map(threads.submit, reads))
+            until(lambda: len(engine._commits.turns.queue) - 1 + sum(one.done() for one in reading) == 3)
+
+        engine.transact(holds.book, read_in_other_threads, timeout=60)
+        assert holds.counts == [9, 8, 7]
+        assert [one.result() for one in reading] == [b"6", b"6", 7]
+        assert engine._guard.finished == engine._guard.started
+
+
+@pytest.mark.parametrize("call", [lambda engine: engine.get("hold:2"), lambda engine: engine.put("other", "v")])
+def test_a_transaction_runs_again_if_its_own_thread_sees_the_expiry_or_writes(tmp_path, call):
+    with Engine.open(tmp_path, workers=0) as engine:
+        holds = Holds(engine)
+        engine.transact(holds.book, lambda: call(engine), timeout=60)
+        assert holds.counts == [9, 8, 7, 6]
+        assert engine.get_many(["hold:2", "hold:3"]) == {
+            "hold:2": None,
+            "hold:3": b"6",
+        }
