@@ -233,20 +233,19 @@ class Crowds:
             await self._attempt(send("DEL"), what="DEL of expiring keys")
 
     @crowd
-    async def scan_beside_transactions(self, callers=6):
+    async def scan_beside_transactions(self, callers=12):
         """Short transactions keep changing counters that have a far TTL, for as long as the scans take."""
         prefix, is_over = self._new_name(b"rate") + b"/", False
-        keys = [prefix + b"%d" % each for each in range(4 * callers)]
+        keys = [prefix + b"%d" % each for each in range(6 * callers)]
 
         async def fill(db, _):
             await db.put_many(dict.fromkeys(keys, b"0"), ttl=3600)
 
         async def move(tx, source, target):
-            await tx.incr(source, -1), await tx.incr(target, 1)
+            tx.add(source, -1), tx.add(target, 1)
 
         async def keep_moving(db, number):
             while not is_over:
-                await asyncio.sleep(rng.uniform(0, 2 * network.latency_s))  # or all commit in step
                 await db.transact(move, *rng.sample(keys[number::callers], 2))
 
         async def scan(db):
@@ -257,7 +256,7 @@ class Crowds:
 
         if await self._one(fill):
             load, program = asyncio.ensure_future(self._all(keep_moving, callers)), rng.choice(self.programs)
-            await asyncio.sleep(0.05 + 20 * network.latency_s)
+            await asyncio.sleep(10 * network.latency_s)
             for _ in range(2):
                 await program.start(self._attempt(scan(program.db), what="a scan beside transactions", is_alone=True))
             is_over = True

@@ -1,5 +1,6 @@
-"""Promises about writes, removed by edits of the real code. They show that the checks inside the nodes work."""
+"""Promises about writes, removed by edits of the real code. They show that the checks of these promises work."""
 
+from shardkv.control import survivors
 from shardkv_node.committer import Committer
 from shardkv_node.engine.log.store_log import StoreLog
 from shardkv_node.engine.writes.sequencing import _Sequencer
@@ -21,6 +22,11 @@ WRITE_REMOVALS = {
         "has synced it",
         (Storage.when_durable, "self.segments.synced == self.segments.appended", "True"),
         (Storage.is_durable, "not count or", "True or"),
+    ),
+    "best-remaining-copy": (
+        "returning_replica_has_the_last_copy_of_a_split_shard",
+        "deleted the last copy",
+        (survivors.after_loss, "if parents:", "if False:"),
     ),
     "sync-overtakes-interval": (
         "seats_are_booked_between_scheduled_syncs",

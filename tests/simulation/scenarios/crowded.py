@@ -54,7 +54,7 @@ def seats_are_booked_between_scheduled_syncs():
 
 
 def scans_beside_transactions_on_keys_with_a_far_ttl():
-    return _gather("scan_beside_transactions", callers=30, shape={"sync_s": 0.002, "latency_s": 0.02})
+    return _gather("scan_beside_transactions", callers=30, shape={"sync_s": 0.01})
 
 
 def redis_pipelines_change_the_same_keys():
