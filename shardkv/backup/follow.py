@@ -4,7 +4,7 @@ F1  A series starts its watch, and then takes a backup, so no change falls betwe
     expires, the keyspace is replaced, or it continues after a loss: a backup may have the lost writes.
 F2  A mark is a cut that pins nothing, so it has whole transactions. It is stored only after confirmed primaries have
     since shown the watch at its head, so the objects up to it have all its changes.
-F5  A cut that finds the versions of the last mark stores no object, but records that the keyspace is unchanged.
+F5  A cut that finds the last mark's versions and cursor stores no object, but records that the keyspace is unchanged.
 F6  Healthy keyspaces share a cut. If that fails, each takes its own, until one succeeds. All that can take long runs in
     jobs: a keyspace's own cuts and changes, backups, and checks. So none of it delays another keyspace.
 F7  Cuts hold the writes of a keyspace for a bounded share of the time (`CutBudget`).

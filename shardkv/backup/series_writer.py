@@ -83,6 +83,7 @@ class SeriesWriter:
         self._resources = ExitStack()
         self._watch: Watch[bytes, bytes] | None = None
         self._cursor: str | None = None
+        self._stored_cursor = ""
         self._frames: list[bytes] = []
         self._mark: Mark | None = None
         """The last one stored. `_quiet_ms` is the last time at which a cut has found its versions."""
@@ -143,7 +144,8 @@ class SeriesWriter:
         before = self._mark
         if before is not None and before.keyspaces == mark.keyspaces:
             self._quiet_ms = cut.taken_ms
-            if self._end is not None and before == replace(mark, first=before.first):
+            has_moved = self.watch().cursor != self._stored_cursor  # as by an expiry; the old one would expire in time
+            if self._end is not None and not has_moved and before == replace(mark, first=before.first):
                 return replace(self._end, quiet_ms=cut.taken_ms)
         self._store(mark, cut.taken_ms)
         self._mark = mark
@@ -216,4 +218,5 @@ class SeriesWriter:
         context.check_lock()
         context.objects.write(stored.name, chunks)
         self.last = stored
+        self._stored_cursor = header.cursors[self.keyspace]
         self._frames = []

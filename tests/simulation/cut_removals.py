@@ -81,6 +81,12 @@ FOLLOW_REMOVALS = {
         LACKS,
         (SeriesWriter.store_moment, " and before.keyspaces == mark.keyspaces", ""),
         (SeriesWriter.store_moment, "first=before.first", "first=before.first, keyspaces=before.keyspaces"),
+        (SeriesWriter.store_moment, " and not has_moved", ""),
+    ),
+    "F5/cursor": (
+        "key_expires_before_a_long_idle_time",
+        "started over",
+        (SeriesWriter.store_moment, " and not has_moved", ""),
     ),
     "F6/own-cut": (LOST_CACHE, "has a gap", (Follower._store_moment, "[writer.keyspace]", "None")),
     "F6/backup": (LOST_CACHE, "is not followed", (start_series, "keyspaces=keyspaces", "keyspaces=None")),

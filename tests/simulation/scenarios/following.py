@@ -110,6 +110,19 @@ def idle_times_are_restored():
     return s.end()
 
 
+def key_expires_before_a_long_idle_time():
+    """The expiry moves the cursor, but no version. The stored cursor must not be left to expire."""
+    s = Stage()
+    reports = []
+    scheduler.after(1, s.db.write, s.a, b"1", 6000)
+    for seconds in (80, 0.1):
+        end = scheduler.peek() + seconds
+        stop = SimpleNamespace(is_set=lambda end=end: scheduler.peek() >= end)
+        s.admin.follow_backup(FOLLOWED, every=4, keep=10, stop=stop, on_progress=reports.append)
+    expect(not any("Starting over" in each.warning for each in reports), "It has started over.")
+    return s.end()
+
+
 def _follow_in_a_thread(s, seconds):
     """Follow all keyspaces, while the story continues. Return the reports, and a function that waits for the end."""
     reports, end = [], scheduler.peek() + seconds
