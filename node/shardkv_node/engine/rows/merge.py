@@ -32,10 +32,13 @@ from shardkv_node.engine.rows.columns import (
     expand_u64,
     pack_u64,
 )
-from shardkv_node.engine.rows.source import Part, RangeSource, RowSource, ScanPage
+from shardkv_node.engine.rows.source import Gaps, Part, RangeSource, RowSource, ScanPage
 
 ROWS_EXAMINED_MAX = 4 * 1024
 """A page ends after about this many rows, live or not, so that a long run of tombstones does not block the caller."""
+
+ROWS_AFTER_SKIP, ROWS_AFTER_DEAD = 4, 16
+"""Minimum rows of a round after a known gap, and after a round without live rows. More dead rows are likely there."""
 
 OVERLAY_SHARE = 4
 """The oldest part of a round is not merged row by row if it has more than this many times the rows of all others
@@ -176,6 +179,7 @@ def merge_page(
     now_ms: Callable[[], int] = int,
     tablets: int = 1,
     shards: Mapping[int, ShardDocument] | None = None,
+    gaps: Gaps | None = None,
 ) -> ScanPage:
     """Return the next live rows of [start, stop), and the frontier up to which the page is complete (see `ScanPage`).
 
@@ -183,29 +187,27 @@ def merge_page(
     values, but a page has at least one row. It also ends after `ROWS_EXAMINED_MAX` rows, and may then be empty. With
     `keys_only`, values are neither returned nor counted. In a reverse page, keys are descending. `now_ms`: returns
     the time that expiries are compared with. `tablets`: number of tablets that the sources belong to. `shards`: by the
-    `id` of a source, the shard outside of which its rows are skipped.
+    `id` of a source, the shard outside of which its rows are skipped. `gaps`: the ranges that need not be read.
     """
     page = ScanPage([], [], None, expiries=[] if with_expiries else None, versions=[] if with_versions else None)
     if limit is not None and limit < 1:
         raise InvalidArgument(f"The limit of a page must be at least 1, got {limit}.")
-    if stop is not None and start >= stop:
-        return page
     room_bytes, rows = bytes_max, 0
     while True:
+        reached = stop if reverse else start
+        if gaps is not None and reached is not None and (skipped := gaps.skip(reached)) != reached:
+            start, stop = (start, skipped) if reverse else (skipped, stop)
+            rows = ROWS_AFTER_SKIP
+        if stop is not None and start >= stop:
+            return page
         missing = ROWS_EXAMINED_MAX if limit is None else limit - len(page.keys)
-        rows = max(2 * rows, missing)  # more after a round with few live rows
+        rows = max(rows, missing)
         parts, edge = _read_round(sources, start, stop, reverse, rows, -(-rows // tablets), room_bytes, shards, page)
         keys, values = _live_rows(parts, now_ms, keys_only=keys_only)
-        if keys and edge is not None and (keys[0] < edge if reverse else keys[-1] >= edge):
-            place = bisect_left(keys, edge)  # the sources were not read equally far
-            if reverse:
-                del keys[:place], values[:place]
-            else:
-                del keys[place:], values[place:]
-        if reverse:
-            keys.reverse()
-            values.reverse()
+        _put_in_scan_order(keys, values, edge, reverse=reverse)
         found = len(keys)
+        if gaps is not None and not page.has_strays:
+            gaps.passed(parts, keys, edge if edge is not None else start if reverse else stop)
         if found > missing:
             del keys[missing:], values[missing:]
         if values and len(values[0]) > SMALL_VALUE_BYTES:
@@ -241,6 +243,20 @@ def merge_page(
             page.frontier = edge
             return page
         start, stop = (start, edge) if reverse else (edge, stop)
+        rows = 2 * rows if found else max(2 * rows, ROWS_AFTER_DEAD)
+
+
+def _put_in_scan_order(keys: list[bytes], values: list[bytes], edge: bytes | None, *, reverse: bool) -> None:
+    """Remove the rows of a round that are beyond its end, and reverse the others for a reverse scan."""
+    if keys and edge is not None and (keys[0] < edge if reverse else keys[-1] >= edge):
+        place = bisect_left(keys, edge)  # the sources were not read equally far
+        if reverse:
+            del keys[:place], values[:place]
+        else:
+            del keys[place:], values[place:]
+    if reverse:
+        keys.reverse()
+        values.reverse()
 
 
 def _read_round(
