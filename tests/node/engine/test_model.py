@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from dataclasses import replace
+from unittest.mock import patch
 
 from hypothesis import settings
 from hypothesis import strategies as st
@@ -15,10 +16,12 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from shardkv.errors import ConditionFailed, InvalidNumber
 from shardkv.topology.tokens import hash_token
+from shardkv_node.engine import reclaimer
 from shardkv_node.engine.log.syncer import InlineSyncer
 from shardkv_node.engine.readable_store import ReadableStore, StoreSnapshot
 from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING, pack_u64
 from shardkv_node.engine.store import Store
+from shardkv_node.engine.tablets import cleared
 from shardkv_node.engine.writes.write_request import WriteRequest
 from tests.node.engine.crash_vfs import CrashVfs, keep_nothing, keep_some
 from tests.node.engine.moving import Move
@@ -58,6 +61,7 @@ class StoreMachine(RuleBasedStateMachine):
             block_cache_bytes=cache,
         )
         self.now_ms = self.wall_ms = 1_000_000
+        self.ticks = 0
         self.vfs = CrashVfs()
         self.store = self.open_store()
         self.tablet = self.store.tablets.create(b"t")
@@ -76,6 +80,7 @@ class StoreMachine(RuleBasedStateMachine):
             post=lambda call: call(),
             syncer=InlineSyncer(),
             now_ms=lambda: self.wall_ms,
+            monotonic=lambda: self.ticks,
         )
 
     def live(self) -> dict[bytes, Row]:
@@ -195,7 +200,8 @@ class StoreMachine(RuleBasedStateMachine):
     ) -> None:
         low, high, found = start, stop, []
         while True:
-            page = reads.scan_page([tablet], low, high, reverse=reverse, limit=limit, bytes_max=bytes_max)
+            with patch.object(cleared, "DEAD_ROWS_MIN", 1):
+                page = reads.scan_page([tablet], low, high, reverse=reverse, limit=limit, bytes_max=bytes_max)
             assert limit is None or len(page.keys) <= limit
             found += list(zip(page.keys, page.values, strict=True))
             if page.frontier is None:
@@ -328,6 +334,16 @@ class StoreMachine(RuleBasedStateMachine):
         self.wall_ms += ms
         self.now_ms = max(self.now_ms, self.wall_ms)
         assert self.store.time_ms() == self.now_ms
+
+    @rule(ticks=st.integers(1, 6), ms=st.integers(0, 20))
+    def reclaim(self, ticks: int, ms: int) -> None:
+        """Periodic work, with pauses, hours and weeks as short as the TTLs."""
+        with patch.multiple(reclaimer, SAMPLE_PAUSE_MS=0, FLUSH_PAUSE_MS=10, HOUR_MS=40, WEEK_MS=200):
+            for _ in range(ticks):
+                self.ticks += 1
+                self.pass_time(ms)
+                self.store.reclaimer.tick()
+        self.compare_scan(self.store, self.tablet, self.live(), b"", None, False, None, 1 << 20)
 
     @rule()
     def flush(self) -> None:

@@ -1,0 +1,72 @@
+"""Samples of the rows in a tablet's tables, to estimate how much of their space a merge would free.
+
+The counts of a table cannot tell: a small delete may hide a large value, and one table may mix short and long TTLs.
+A sample is the row at some byte of the files, so the share of dead samples estimates the share of dead bytes.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Iterable
+from itertools import accumulate
+from typing import NamedTuple
+
+from shardkv_node.engine.rows.columns import DELETE, NO_EXPIRY, Columns, concat
+from shardkv_node.engine.tables.clipped import ClippedTable
+from shardkv_node.engine.tables.reader import Table
+from shardkv_node.engine.tablets.tablet import Tablet
+
+
+class Sample(NamedTuple):
+    """What is known about one stored row."""
+
+    is_dead: bool
+    """Whether a merge of the tablet's tables would remove it."""
+    is_hidden: bool = False
+    """Whether it would only after a flush, because a memtable has a newer row."""
+    expiry_ms: int = NO_EXPIRY
+    """When it expires, if it is live."""
+    read_bytes: int = 0
+
+
+def sample_at(tablet: Tablet, position: float, *, is_shared: Callable[[str], bool]) -> Sample:
+    """Return the row at this share of the tablet's files, from 0 to below 1. Reads one block, and looks up one key.
+
+    `is_shared`: whether something else uses the file with this name. Requires: there are tables. Raises `StorageError`.
+    """
+    tables = list(tablet.tables())
+    number, position = _choose([table.meta.size for table in tables], position)
+    table = tables[number]
+    rows, position = _block_at(table.table if isinstance(table, ClippedTable) else table, position)
+    sizes = [len(key) + len(value) for key, value in zip(rows.keys, rows.values, strict=True)]
+    row, _ = _choose(sizes, position)
+    key, expiry_ms, name = rows.keys[row], rows.expiry(row), table.meta.file_name
+    pieces = [each.meta for each in tables if each.meta.file_name == name]
+    if not any(piece.low <= key < piece.high for piece in pieces):
+        return Sample(is_dead=not is_shared(name), read_bytes=sum(sizes))
+    if rows.kind(row) == DELETE or NO_EXPIRY != expiry_ms <= tablet.clock():
+        return Sample(is_dead=True, read_bytes=sum(sizes))
+    newest = tablet.view.tables.find(key)
+    if newest is not None and newest[0].version(newest[1]) != rows.version(row):
+        return Sample(is_dead=True, read_bytes=sum(sizes) + len(newest[0].values[newest[1]]))
+    is_hidden = any(memtable.get(key) is not None for memtable in tablet.memtables())
+    return Sample(is_dead=False, is_hidden=is_hidden, expiry_ms=expiry_ms, read_bytes=2 * sum(sizes))
+
+
+def _block_at(table: Table, position: float) -> tuple[Columns, float]:
+    """Return the rows of the block at this share of the table, and the position within them."""
+    partitions = list(table.points())
+    number, position = _choose([size for _, size in partitions], position)
+    blocks = list(table.block_points(number))
+    block, position = _choose([size for _, size in blocks], position)
+    before = blocks[:block] or partitions[:number]
+    start, stop = before[-1][0] + b"\0" if before else b"", blocks[block][0] + b"\0"
+    return concat(list(table.chunks(start, stop))), position
+
+
+def _choose(sizes: Iterable[int], position: float) -> tuple[int, float]:
+    """Return which of these consecutive pieces has this share of their total size, and the share within that piece."""
+    edges = [0, *accumulate(sizes)]
+    at = position * edges[-1]
+    place = min(bisect_right(edges, at), len(edges) - 1) - 1
+    return place, (at - edges[place]) / max(1, edges[place + 1] - edges[place])
