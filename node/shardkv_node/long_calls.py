@@ -1,4 +1,4 @@
-"""Long calls over many rows: they run in short steps, round robin. COUNT and DELETE_RANGE in one shard are such calls.
+"""Long calls over many rows: they run in short steps, in turns. COUNT and DELETE_RANGE in one shard are such calls.
 COMPACT is answered at once, with the progress of a run in the background.
 
 A call is a generator. It yields after each step, and sends its reply before it ends. If it yields a future, its next
@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
 from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -24,7 +23,8 @@ from shardkv.limits import Limits
 from shardkv.topology.view import Topology
 from shardkv.transport.loop import Tasks
 from shardkv.transport.server import internal_error
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.server_connection import CALL_ROWS, ServerConnection
+from shardkv.transport.turns import Turns
 from shardkv.wire.checks import check_range
 from shardkv.wire.frames import Call, shard_of
 from shardkv.wire.messages import Compact, CompactReply, Count, CountReply, DeleteRange, DeleteRangeReply
@@ -50,6 +50,7 @@ SHARE_TIME_S = 0.1
 
 Stepped = Iterator["asyncio.Future[None] | None"]
 """A long call."""
+_Waiting = tuple[ServerConnection, int, Stepped, int | None]
 
 
 class Steps:
@@ -60,25 +61,42 @@ class Steps:
         self._count_row_requests = row_requests
         self._last_row_requests = 0
         self._share_time_until = 0.0
-        self._calls: deque[tuple[ServerConnection, int, Stepped]] = deque()
+        self._calls = Turns[_Waiting]()
+        self._is_running = False
 
-    def start(self, connection: ServerConnection, request_id: int, call: Stepped) -> None:
-        """Start a call. An exception that it raises is sent as the reply to the request."""
-        self._calls.append((connection, request_id, call))
-        if len(self._calls) == 1:
-            asyncio.get_running_loop().call_soon(self._step)
+    def start(
+        self,
+        connection: ServerConnection,
+        request_id: int,
+        call: Stepped,
+        *,
+        caller: int | None = None,
+        rows: int = STEP_ROWS,
+    ) -> None:
+        """Start a call. An exception that it raises is sent as the reply to the request.
 
-    def _step(self) -> None:
+        The calls of one connection with the same `caller`, the `ctx` of a request, share their turns. Without it, the
+        call has turns of its own. `rows`: how many it needs at most; a short call passes long ones.
+        """
+        waiting = connection, request_id, call, caller
+        if self._is_running:
+            shared_by = id(call) if caller is None else (connection, caller)
+            self._calls.add(shared_by, CALL_ROWS + min(rows, STEP_ROWS), waiting)
+        else:
+            self._is_running = True
+            asyncio.get_running_loop().call_soon(self._step, waiting)
+
+    def _step(self, waiting: _Waiting | None = None) -> None:
         loop = asyncio.get_running_loop()
         started_at = loop.time()
-        connection, request_id, call = self._calls[0]
+        connection, request_id, call, caller = waiting or self._calls.pop()
         has_more = not connection.closed and _run_step(connection, request_id, call, self._on_error)
-        self._calls.popleft()
         if isinstance(has_more, asyncio.Future):
-            has_more.add_done_callback(lambda _: self.start(connection, request_id, call))
+            has_more.add_done_callback(lambda _: self.start(connection, request_id, call, caller=caller))
         elif has_more:
-            self._calls.append((connection, request_id, call))
-        if not self._calls:
+            self.start(connection, request_id, call, caller=caller)
+        if not self._calls.callers:
+            self._is_running = False
             return
         row_requests = self._count_row_requests()
         if row_requests != self._last_row_requests:
@@ -140,7 +158,8 @@ class RangeSteps:
         request_args = Count.decode(request.payload)
         check_range(request_args.start, request_args.stop, self._limits)
         self._ownership.tablet_at(request.route)
-        self._steps.start(connection, request.id, self._count(connection, request, request_args, deadline))
+        counting = self._count(connection, request, request_args, deadline)
+        self._steps.start(connection, request.id, counting, caller=request.ctx)
 
     def _count(
         self, connection: ServerConnection, request: Call, request_args: Count, deadline: float | None
@@ -166,7 +185,8 @@ class RangeSteps:
         if request_args.limit is not None and request_args.limit < 1:
             raise InvalidArgument("A delete of a range must have a limit of at least one key, or none.")
         self._ownership.tablet_at(request.route)
-        self._steps.start(connection, request.id, self._delete(connection, request, request_args, deadline))
+        deleting = self._delete(connection, request, request_args, deadline)
+        self._steps.start(connection, request.id, deleting, caller=request.ctx)
 
     def _delete(
         self, connection: ServerConnection, request: Call, request_args: DeleteRange, deadline: float | None

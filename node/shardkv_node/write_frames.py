@@ -2,13 +2,14 @@
 
 A frame is one write, atomic in each of its shards, or, with `apart`, one write for each row. Most writes are plain:
 they have no conditions and do not depend on current values. All plain writes of a tick go to the committer as one
-`PlainWrites`. Every other write becomes a `WriteRequest` of the store for each of its shards.
+`PlainWrites`, apart from those of bulk callers. Every other write becomes a `WriteRequest` of the store for each of
+its shards.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from functools import partial
 from itertools import accumulate
 from typing import cast
@@ -17,7 +18,7 @@ import msgspec
 
 from shardkv.errors import OutcomeUnknown, ShardFenced, ShardKVError, ShardUnavailable, StorePoisoned
 from shardkv.transport.server_connection import DEADLINE_MS_MAX, ServerConnection
-from shardkv.wire.frames import KEEP_TTL, WANT_EXISTED, WANT_SOON, WANT_VERSIONS, Rows, Written, problem
+from shardkv.wire.frames import KEEP_TTL, WANT_EXISTED, WANT_SOON, WANT_TURN, WANT_VERSIONS, Rows, Written, problem
 from shardkv.wire.frames import Write as WriteFrame
 from shardkv.wire.messages import Kind
 from shardkv.wire.rows import Gathered, join
@@ -27,6 +28,7 @@ from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
 from shardkv_node.lanes import Lanes, must_go_alone
 from shardkv_node.ownership import Ownership
+from shardkv_node.write_queue import OPERATION_BYTES, SHARED_GROUP_BYTES
 
 Submitted = tuple[ServerConnection, WriteFrame, float | None]
 """A connection, a frame from it, and the deadline. The frame was checked, and its rows have routes."""
@@ -54,8 +56,7 @@ class Writing:
     def submit(self, writes: Sequence[Submitted]) -> None:
         """Submit all writes of a tick. Each frame is answered once, now or later."""
         tablets = self._ownership.tablets
-        plain: list[Submitted] = []
-        with_ids: list[Submitted] = []
+        plain: dict[tuple[Hashable, bool], list[Submitted]] = {}
         for submitted in writes:
             connection, frame, deadline = submitted
             routes, kinds = frame.routes or (), frame.kinds
@@ -63,21 +64,25 @@ class Writing:
                 frame.want |= WANT_SOON
                 if self._committer.lanes.lagging:  # S9
                     frame.routes = routes = without_slower_rows(routes, self._ownership, self._committer.lanes)
+            bulk_caller: Hashable = None
+            if frame.want & WANT_TURN:
+                bulk_caller = connection, frame.ctx
+            elif connection.is_bulk or connection in self._committer.bulk_callers:
+                bulk_caller = connection
             if (
                 frame.expected is None
                 and not frame.want & WANT_EXISTED
                 and (kinds in (PUT, DELETE) or (isinstance(kinds, bytes) and not kinds.strip(_PLAIN)))
                 and tablets.keys() >= set(routes)
             ):
-                (plain if frame.sessions is None else with_ids).append(submitted)
+                plain.setdefault((bulk_caller, frame.sessions is None), []).append(submitted)
             else:
-                self._submit_rows(frame, deadline, _FrameResult(connection, frame), 0)
-        if plain:
-            self._submit_plain(plain)
-        if with_ids:
-            self._submit_plain(with_ids)
+                self._submit_rows(frame, deadline, _FrameResult(connection, frame), 0, bulk_caller)
+        for (bulk_caller, _), frames in plain.items():
+            for joined in (frames,) if bulk_caller is None else _in_turns(frames):
+                self._submit_plain(joined, bulk_caller)
 
-    def _submit_plain(self, frames: Sequence[Submitted]) -> None:
+    def _submit_plain(self, frames: Sequence[Submitted], bulk_caller: Hashable) -> None:
         """Submit the rows of these frames as one `PlainWrites`. Either all frames must have write ids, or none."""
         all_rows = frames[0][1] if len(frames) == 1 else cast(WriteFrame, join([frame for _, frame, _ in frames]))
         keys, routes, kinds, ttls = all_rows.keys, all_rows.routes or [], all_rows.kinds, all_rows.ttl_ms
@@ -88,6 +93,7 @@ class Writing:
         tablet_numbers = list(map(self._ownership.tablets.__getitem__, routes))
         answers = _PlainAnswers(frames)
         writes = PlainWrites(tablet_numbers, keys, all_rows.values, answers.on_all, answers.on_part, kinds, expiries)
+        writes.bulk_caller = bulk_caller
         sessions, numbers = all_rows.sessions, all_rows.numbers
         if len(keys) > 1 and not all(frame.apart or len(frame.keys) == 1 for _, frame, _ in frames):
             writes.sizes = sizes = []
@@ -116,7 +122,9 @@ class Writing:
             for connection, frame, _ in frames:
                 connection.fail(frame.id, to_reported_error(error))
 
-    def _submit_rows(self, frame: WriteFrame, deadline: float | None, outcome: _FrameResult, start: int) -> None:
+    def _submit_rows(
+        self, frame: WriteFrame, deadline: float | None, outcome: _FrameResult, start: int, bulk_caller: Hashable
+    ) -> None:
         """Submit the rows from `start` on. If there are many rows `apart`, the rest follows in later ticks.
 
         Rows of shards that are not served at that time are refused.
@@ -124,7 +132,7 @@ class Writing:
         stop = len(frame.keys)
         if frame.apart and stop - start > SINGLE_WRITES_PER_TICK:
             stop = start + SINGLE_WRITES_PER_TICK
-            asyncio.get_running_loop().call_soon(self._submit_rows, frame, deadline, outcome, stop)
+            asyncio.get_running_loop().call_soon(self._submit_rows, frame, deadline, outcome, stop, bulk_caller)
         routes = (frame.routes or [])[start:stop]
         refused = refusals_of(routes, self._ownership)
         self._ownership.count([route for route in routes if route not in refused] if refused else routes)
@@ -132,6 +140,7 @@ class Writing:
         for route, error in refused.items():
             outcome.fail([start + row for row in rows[route]], error)
         for write in self._writes_of(frame, routes, outcome, start):
+            write.bulk_caller = bulk_caller
             try:
                 self._committer.submit(write, deadline)
             except ShardKVError as error:
@@ -192,6 +201,20 @@ class Writing:
             else:
                 write.kinds, write.expiries = _to_columns(write.kinds, ttls, len(rows), now_ms)
         return write
+
+
+def _in_turns(frames: Sequence[Submitted]) -> Iterator[list[Submitted]]:
+    """Split the frames of a bulk caller into parts that fit into a shared group, or are a single frame."""
+    part: list[Submitted] = []
+    part_bytes = 0
+    for submitted in frames:
+        size = sum(map(len, submitted[1].values)) + OPERATION_BYTES * len(submitted[1].keys)
+        if part and part_bytes + size > SHARED_GROUP_BYTES:
+            yield part
+            part, part_bytes = [], 0
+        part.append(submitted)
+        part_bytes += size
+    yield part
 
 
 def is_shared(connection: ServerConnection, frame: Rows) -> bool:

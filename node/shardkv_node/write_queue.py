@@ -1,10 +1,15 @@
 """`WriteQueue`: the writes of a node that wait for their group.
 
-The queue has a bounded size. If it makes no progress for STALLED_AFTER_S, the newest writes are refused, before they
-had any effect, until it is much shorter than the limit on unanswered requests of a connection. Otherwise the server
-would stop reading the connections of routers, and reads could not be served.
+Ordinary writes are first come, first served. Those of bulk callers take turns, and fill up the groups. While there are
+both, groups are small, since an ordinary write waits for the group in flight.
 
-Invariant: writes leave in order, and never in one group with a write from the other side of a barrier.
+The ordinary writes have a bounded size; bulk writes are bounded by the limits of their connections. If the queue makes
+no progress for STALLED_AFTER_S, the last writes are refused, before they had any effect, until it is much shorter than
+the limit on unanswered requests of a connection. Otherwise the server would stop reading the connections of routers,
+and reads could not be served.
+
+Invariants: the writes of one caller leave in order; no write is in one group with a write from the other side of a
+barrier; ordinary writes cannot starve bulk callers: for each group without a bulk write, one becomes ordinary.
 """
 
 from __future__ import annotations
@@ -17,15 +22,18 @@ from time import monotonic
 from shardkv.errors import DeadlineExceeded, Overloaded, ShardFenced, ShardKVError
 from shardkv.limits import Limits
 from shardkv.transport.admission import overloaded
+from shardkv.transport.turns import Turns
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
 
 QUEUED_BYTES_MAX = 64 * 1024 * 1024
-"""Maximum size of the queue. Further writes are refused."""
+"""Maximum size of the ordinary writes. Further ones are refused."""
 WRITE_BYTES = 512
 OPERATION_BYTES = 64
 """Approximate memory for a queued write and for each of its operations, in addition to keys and values."""
 STALLED_AFTER_S = 0.25
 """Time without progress after which the queue counts as stalled."""
+BULK_PATIENCE = 4
+"""Factor by which that time is longer while bulk writes wait: they fill the queue of a healthy node too."""
 STALLED_QUEUE_DIVISOR = 4
 """A stalled queue may hold this fraction (1/4) of the unanswered requests allowed on a connection."""
 GROUP_REQUESTS_DIVISOR = 2
@@ -33,6 +41,10 @@ GROUP_REQUESTS_DIVISOR = 2
 slow."""
 GROUP_BYTES = 8 * 1024 * 1024
 """Approximate maximum size of a group. It bounds the duration of a sync, for which all later writes wait."""
+SHARED_GROUP_BYTES = 512 * 1024
+"""The size up to which bulk writes fill a group, for SHARED_FOR_S after an ordinary write has met them. A single write
+may be larger."""
+SHARED_FOR_S = 10.0
 
 _Queued = tuple["WriteRequest | PlainWrites | _Barrier", int, int]
 """A queued item, its number of writes, and its size in bytes."""
@@ -61,70 +73,89 @@ class WriteQueue:
         self._shed_scheduled = False
         self._value_bytes = value_bytes
         self._loop = asyncio.get_running_loop()
-        self.items: deque[_Queued] = deque()
-        """Only this class changes it."""
-        self._queued = 0
-        """Number of writes in the queue."""
+        self._items: deque[_Queued] = deque()
+        """The ordinary writes and the barriers."""
+        self.bulk = Turns[_Queued]()
+        """The writes of bulk callers. Only this class changes it."""
+        self._bulk_bytes = 0
+        self._shared_until = 0.0
+        self.length = 0
+        """Number of writes and barriers, including `bulk`."""
         self._queued_bytes = 0
         self._groups = 0
         self._withdrawn: set[int] = set()
 
     def add(self, write: WriteRequest | PlainWrites, count: int) -> None:
         """Queue `count` writes. Raises Overloaded."""
-        if not self.items:
+        if not self.length:
             self._backlogged_group = -1
         keys = write.keys
         size = sum(map(len, keys)) + sum(map(len, write.values)) + OPERATION_BYTES * len(keys) + WRITE_BYTES * count
         if type(write) is WriteRequest and write.hidden:
             size += sum(map(len, filter(None, write.hidden.values())))
-        if self._queued_bytes >= self._stalled_bytes_max or self._queued + count > self._stalled_writes_max:
-            self._check_backlog(size)
-        self.items.append((write, count, size))
-        self._queued += count
+        if self._queued_bytes >= self._stalled_bytes_max or self.length + count > self._stalled_writes_max:
+            self._check_backlog(size, is_bulk=write.bulk_caller is not None)
+        if write.bulk_caller is None:
+            self._items.append((write, count, size))
+            if self._bulk_bytes:
+                self._shared_until = self._loop.time() + SHARED_FOR_S
+        else:
+            self.bulk.add(write.bulk_caller, size, (write, count, size))
+            self._bulk_bytes += size
+        self.length += count
         self._queued_bytes += size
 
     def add_first(self, writes: Sequence[WriteRequest]) -> None:
         """Queue writes again that have waited elsewhere, ahead of all others. They are never refused for their size."""
         for write in reversed(writes):
             size = sum(map(len, write.keys)) + sum(map(len, write.values)) + WRITE_BYTES
-            self.items.appendleft((write, 1, size))
-            self._queued += 1
+            self._items.appendleft((write, 1, size))
+            self.length += 1
             self._queued_bytes += size
 
     def take_back(self, other: WriteQueue) -> None:
         """Move all items of another queue ahead of those here. They are never refused for their size."""
         while other._withdrawn:
             other._refuse_withdrawn()
-        self.items.extendleft(reversed(other.items))
-        self._queued += other._queued
+        other._end_turns()
+        self._items.extendleft(reversed(other._items))
+        self.length += other.length
         self._queued_bytes += other._queued_bytes
-        other.items, other._queued, other._queued_bytes = deque(), 0, 0
+        other._items, other.length, other._queued_bytes = deque(), 0, 0
 
     def add_barrier(self, reached: Callable[[], None]) -> None:
         """Call `reached` when the group after all writes so far is taken."""
-        self.items.append((_Barrier(reached), 0, 0))
+        self._end_turns()
+        self._items.append((_Barrier(reached), 1, 0))
+        self.length += 1
+
+    def _end_turns(self) -> None:
+        """Queue all bulk writes as ordinary ones."""
+        self._items += self.bulk.pop_all()
+        self._bulk_bytes = 0
 
     def withdraw(self, tablet: int) -> None:
         """Refuse the queued writes to a tablet. One pass handles all tablets of a tick, before the next group."""
-        if self.items:
+        if self.length:
             if not self._withdrawn:
                 self._loop.call_soon(self._refuse_withdrawn)
             self._withdrawn.add(tablet)
 
     def _refuse_withdrawn(self) -> None:
         tablets, self._withdrawn = self._withdrawn, set()
+        self._end_turns()
         kept, refused = deque[_Queued](), []
-        while self.items:
-            write, count, size = item = self.items.popleft()
+        while self._items:
+            write, count, size = item = self._items.popleft()
             if isinstance(write, PlainWrites) and not tablets.isdisjoint(write.tablets):
-                self.items.extendleft(reversed(self._split(write, count, size)))
+                self._items.extendleft(reversed(self._split(write, count, size)))
             elif isinstance(write, WriteRequest) and write.tablet in tablets:
-                self._queued -= 1
+                self.length -= 1
                 self._queued_bytes -= size
                 refused.append(write)
             else:
                 kept.append(item)
-        self.items = kept
+        self._items = kept
         for write in refused:
             complete(write, ShardFenced("The node stopped serving the shard while the write waited."))
 
@@ -133,14 +164,21 @@ class WriteQueue:
         while self._withdrawn:
             self._refuse_withdrawn()
         now, remaining_bytes, remaining_writes = self._loop.time(), GROUP_BYTES, self._group_writes_max
-        queue = self.items
+        queue = self._items
         writes: list[WriteRequest | PlainWrites] = []
-        while queue and remaining_bytes > 0 and remaining_writes > 0:
+        unused_bytes = GROUP_BYTES - SHARED_GROUP_BYTES if now < self._shared_until else 0
+        has_bulk = False
+        while self.length and remaining_bytes > 0 and remaining_writes > 0:
+            if not queue:
+                if writes and self.bulk.next_size > remaining_bytes - unused_bytes:
+                    break
+                self._promote()
             write, count, size = queue.popleft()
             if isinstance(write, _Barrier):
                 if writes:
                     queue.appendleft((write, count, size))
                     break
+                self.length -= 1
                 write.reached()
                 continue
             is_late = write.deadline is not None and write.deadline <= now
@@ -149,27 +187,41 @@ class WriteQueue:
                 continue
             remaining_writes -= count
             remaining_bytes -= size
-            self._queued -= count
+            self.length -= count
             self._queued_bytes -= size
             if isinstance(write, WriteRequest) and is_late:
                 complete(write, DeadlineExceeded("The deadline passed while the write waited on its node."))
             else:
                 writes.append(write)
+                has_bulk = has_bulk or write.bulk_caller is not None
                 if isinstance(write, WriteRequest) and write.logs_value:
                     remaining_bytes -= self._value_bytes(write.tablet, write.keys[0])
+        if self._bulk_bytes and not has_bulk:
+            self._promote()
         self._groups += bool(writes)
         return writes
+
+    def _promote(self) -> None:
+        """Queue the bulk write whose turn it is as an ordinary one, so that no later write passes it."""
+        self._bulk_bytes -= self.bulk.next_size
+        self._items.append(self.bulk.pop())
 
     @property
     def _is_backlogged(self) -> bool:
         """Whether the queue is over the limits for a stalled queue. A single write is always allowed."""
-        waiting = self._queued
+        waiting = self.length
         return waiting > self._stalled_writes_max or (waiting > 1 and self._queued_bytes > self._stalled_bytes_max)
 
-    def _check_backlog(self, size: int) -> None:
+    @property
+    def _patience_s(self) -> float:
+        """Time without progress after which writes are refused."""
+        return STALLED_AFTER_S * (BULK_PATIENCE if self._bulk_bytes else 1)
+
+    def _check_backlog(self, size: int, *, is_bulk: bool) -> None:
         """Raise Overloaded if the long queue is stalled, or has no room for `size` more bytes."""
         stalled_s = self._stalled_s()
-        if stalled_s >= STALLED_AFTER_S or self._queued_bytes + size > QUEUED_BYTES_MAX:
+        is_full = not is_bulk and self._queued_bytes - self._bulk_bytes + size > QUEUED_BYTES_MAX
+        if stalled_s >= self._patience_s or is_full:
             raise self._overloaded(stalled_s)
         if not self._shed_scheduled:
             self._shed_scheduled = True
@@ -183,40 +235,41 @@ class WriteQueue:
         return now - self._backlogged_since
 
     def _shed(self) -> None:
-        """Refuse the newest writes of a stalled queue, down to its limits. If it is not stalled yet, check again
+        """Refuse the last writes of a stalled queue, down to its limits. If it is not stalled yet, check again
         later."""
         self._shed_scheduled = False
         stalled_s = self._stalled_s()
-        if stalled_s < STALLED_AFTER_S:
+        if stalled_s < self._patience_s:
             if self._is_backlogged:
                 self._shed_scheduled = True
-                self._loop.call_later(STALLED_AFTER_S - stalled_s, self._shed)
+                self._loop.call_later(self._patience_s - stalled_s, self._shed)
             return
         refusal = self._overloaded(stalled_s)
         barriers: list[_Queued] = []
-        while self._is_backlogged:
-            write, count, size = self.items.pop()
+        self._end_turns()
+        while self._is_backlogged and self._items:
+            write, count, size = self._items.pop()
             if isinstance(write, _Barrier):
                 barriers.append((write, count, size))
             elif isinstance(write, PlainWrites):
-                self.items += self._split(write, count, size)
+                self._items += self._split(write, count, size)
             else:
-                self._queued -= 1
+                self.length -= 1
                 self._queued_bytes -= size
                 complete(write, refusal)
-        self.items.extend(reversed(barriers))
+        self._items.extend(reversed(barriers))
 
     def _overloaded(self, stalled_s: float) -> Overloaded:
         """Return the refusal. It suggests to retry after the time for which the queue has been stalled so far."""
         return overloaded(
-            f"{self._queued} writes of {self._queued_bytes} bytes are waiting for the disk on this node.",
+            f"{self.length} writes of {self._queued_bytes} bytes are waiting for the disk on this node.",
             retry_after_s=max(STALLED_AFTER_S, stalled_s),
         )
 
     def _split(self, writes: PlainWrites, count: int, size: int) -> list[_Queued]:
         """Split plain writes into single queued writes, with the same total size."""
         single_writes = writes.apart()  # a write to several tablets becomes one for each
-        self._queued += len(single_writes) - count
+        self.length += len(single_writes) - count
         share, rest = divmod(size, len(single_writes))
         return [(write, 1, share + rest * (place == 0)) for place, write in enumerate(single_writes)]
 

@@ -13,6 +13,7 @@ are *set aside*: they keep their deadline and their share of memory, but leave t
 
 from __future__ import annotations
 
+from math import inf
 from time import monotonic
 from typing import Any
 
@@ -25,6 +26,8 @@ from shardkv.wire.messages import Op
 CLIENT_SHARE = 4
 """Factor by which the limit on bytes of expected replies is lower for a client than for a router. Otherwise the replies
 to one client would delay those to others of the same node for too long."""
+BULK_BYTES = 32 * 1024
+"""Size of its unanswered requests above which a client is a bulk caller. Such callers take turns, after the others."""
 OPEN_INITIAL = 64
 """Maximum number of open requests until the first replies show how large the replies of a connection are."""
 STALL_S = 0.02
@@ -49,6 +52,8 @@ class OpenRequests:
         self.late: set[int] = set()
         self.waiting: set[int] = set()
         self.bytes = 0
+        self.bulk_bytes = inf
+        """BULK_BYTES for a client. A router is never a bulk caller: it marks the writes of those."""
         self._small = 0
         """Number of open requests with small replies: writes, claims and releases."""
         self._aside: set[int] = set()
@@ -69,6 +74,7 @@ class OpenRequests:
     def set_limits(self, *, client: bool, ordered: bool) -> None:
         """Lower the limits to those of a client, or to one request at a time."""
         if client:
+            self.bulk_bytes = BULK_BYTES
             self._count_max = min(self._count_max, self._limits.client_requests_in_flight_max)
             self._aside_max = ASIDE_FACTOR * self._count_max
             self._reply_bytes_max //= CLIENT_SHARE

@@ -104,7 +104,7 @@ async def test_time_spent_empty_is_no_stall(monkeypatch):
     now = 0.0
     monkeypatch.setattr(write_queue, "monotonic", lambda: now)
     queue = write_queue.WriteQueue(LIMITS, lambda tablet, key: 0)
-    burst = SimpleNamespace(keys=200 * [b"key"], values=200 * [b""], deadline=None)
+    burst = SimpleNamespace(keys=200 * [b"key"], values=200 * [b""], deadline=None, bulk_caller=None)
     queue.add(burst, 200)
     assert queue.take() == [burst]
     queue._shed()  # the timer that the burst started

@@ -309,7 +309,7 @@ class RouterWorld:
         assert peer is not None and peer._wire is not None
         return len(peer._wire.pending)
 
-    def send(self, *requests: Rows, timeout_s: float | None = 5) -> list[Caller]:
+    def send(self, *requests: Rows, timeout_s: float | None = 5, bulk_caller: int = 0) -> list[Caller]:
         """Requests of as many clients, which came in one tick."""
         now, found, legs = self.loop.time(), [], []
         for rows in requests:
@@ -317,7 +317,7 @@ class RouterWorld:
             rows.id, rows.deadline_ms = self._ids, None if timeout_s is None else int(timeout_s * 1000)
             caller = Caller(rows, self.limits)
             deadline = None if timeout_s is None else now + timeout_s
-            request = ClientRequest(caller, rows, deadline, "default", now)  # type: ignore[arg-type]
+            request = ClientRequest(caller, rows, deadline, "default", now, bulk_caller)  # type: ignore[arg-type]
             found.append(caller)
             legs.append((request, None))
         self.forwarder.place(legs)

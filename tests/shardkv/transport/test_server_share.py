@@ -199,3 +199,28 @@ async def test_replies_nobody_reads_are_bounded_for_the_process_too() -> None:
     await until(lambda: service.closed and not server.admission.over_unread_limit)
     assert server.connections
     await server.drain(grace_s=0)
+
+
+@pytest.mark.parametrize("modest_callers", [1, 16])
+async def test_others_go_before_bulk_callers_without_starving_them(modest_callers: int) -> None:
+    server, order = server_module.Server(None, me=lambda: Identity("node", "n")), []
+
+    class Busy:
+        has_priority, is_queued = False, True
+
+        def __init__(self, *, is_bulk: bool) -> None:
+            self.is_bulk = is_bulk
+
+        def collect(self, batch: list, now: float, wall: int) -> int:
+            order.append(self)
+            self.is_queued = len(order) < 500
+            return 100 if self.is_bulk else 1000
+
+    bulk, modest = [Busy(is_bulk=True) for _ in range(32)], [Busy(is_bulk=False) for _ in range(modest_callers)]
+    for connection in bulk + modest:
+        server.add_ready(connection)
+    await until(lambda: len(order) >= 500)
+    assert order.index(modest[0]) <= 1
+    assert {*order[:500]} == {*bulk, *modest}
+    if modest_callers == 1:
+        assert order.count(modest[0]) > 500 / (2 + server_module.BULK_TURNS_PER_TICK)

@@ -1,0 +1,60 @@
+"""`BulkWindow`: limits the bulk writes in flight to one node. Pure: time is an argument, in seconds.
+
+All clients of a router share its connection to a node, and the node stops reading at a limit. So the writes of bulk
+callers may use only a part of that limit. The rest of them waits here, in turns, and other requests find room at once.
+
+Invariant: writes that wait on the node, for a lock or a slow replica, hold the window for at most SET_ASIDE_AFTER_S.
+"""
+
+from __future__ import annotations
+
+from typing import Generic, TypeVar
+
+from shardkv.limits import Limits
+from shardkv.transport.turns import Turns
+
+WINDOW_DIVISOR = 4
+"""The window is this fraction (1/4) of the limits of a connection. By default that is two full groups of the node, so
+it never waits for the router."""
+SET_ASIDE_AFTER_S = 1.0
+"""Time without an answer after which the frames in flight no longer count."""
+
+T = TypeVar("T")
+
+
+class BulkWindow(Generic[T]):
+    """Add writes to `waiting`, with their size in bytes. Send those that `release` returns, and report their frames."""
+
+    def __init__(self, limits: Limits) -> None:
+        self.waiting = Turns[T]()
+        self._bytes_max = limits.bytes_in_flight_max // WINDOW_DIVISOR
+        self._frames_max = limits.requests_in_flight_max // WINDOW_DIVISOR
+        self._sent: dict[object, int] = {}
+        """The frames in flight, with their sizes."""
+        self._sent_bytes = 0
+        self._progress_at = 0.0
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._sent and not self.waiting
+
+    def release(self, now: float) -> list[T]:
+        """Return the waiting writes that fit into the window. One always fits into an empty window."""
+        if not self._sent or now - self._progress_at >= SET_ASIDE_AFTER_S:
+            self._sent, self._sent_bytes, self._progress_at = {}, 0, now
+        released: list[T] = []
+        frames, size = len(self._sent), self._sent_bytes
+        while self.waiting:
+            frames, size = frames + 1, size + self.waiting.next_size
+            if frames > 1 and (frames > self._frames_max or size > self._bytes_max):
+                break
+            released.append(self.waiting.pop())
+        return released
+
+    def on_sent(self, frame: object, size: int) -> None:
+        self._sent[frame] = size
+        self._sent_bytes += size
+
+    def on_ended(self, frame: object, now: float) -> None:
+        self._sent_bytes -= self._sent.pop(frame, 0)
+        self._progress_at = now

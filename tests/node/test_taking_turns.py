@@ -1,0 +1,124 @@
+"""Bulk callers take turns on a node, in the queue of writes and in long calls."""
+
+import asyncio
+
+from shardkv.limits import DEFAULT_LIMITS, KIB, MIB
+from shardkv_node import write_queue
+from shardkv_node.engine.rows.columns import PUT
+from shardkv_node.engine.writes.write_request import WriteRequest
+from shardkv_node.long_calls import Steps
+from shardkv_node.write_queue import WriteQueue
+
+LARGE = bytes(MIB)
+
+
+def new_queue():
+    return WriteQueue(DEFAULT_LIMITS, lambda tablet, key: 0)
+
+
+def add(queue, name, *, caller=None, value=LARGE, times=1, tablet=1):
+    writes = [WriteRequest(tablet, [name], PUT, [value if caller else b""], bulk_caller=caller) for _ in range(times)]
+    for write in writes:
+        queue.add(write, 1)
+    return writes
+
+
+def take(queue):
+    return [write.keys[0] for write in queue.take()]
+
+
+async def test_a_bulk_caller_alone_gets_full_groups_and_is_not_refused():
+    queue = new_queue()
+    add(queue, b"bulk", caller="loader", value=bytes(64 * KIB), times=1200)
+    assert len(take(queue)) * 64 * KIB > 0.95 * write_queue.GROUP_BYTES
+
+
+async def test_an_ordinary_write_passes_bulk_writes_and_makes_their_groups_small():
+    queue = new_queue()
+    for caller in range(1, 81):
+        add(queue, b"bulk", caller=caller)
+    add(queue, b"put")
+    assert [take(queue) for _ in range(3)] == [[b"put"], [b"bulk"], [b"bulk"]]
+
+
+async def test_ordinary_writes_do_not_starve_a_bulk_caller():
+    queue, taken = new_queue(), []
+    add(queue, b"bulk", caller="loader", times=3)
+    for _ in range(6):
+        add(queue, b"put")
+        taken += take(queue)
+    assert taken.count(b"bulk") == 3
+
+
+async def test_bulk_callers_take_turns():
+    queue = new_queue()
+    add(queue, b"many", caller="many", times=32)
+    add(queue, b"one", caller="one")
+    assert b"one" in take(queue)[:2]
+
+
+async def test_no_write_passes_a_barrier():
+    queue, events = new_queue(), []
+    add(queue, b"before", caller="loader", times=2)
+    queue.add_barrier(lambda: events.append("reached"))
+    add(queue, b"after")
+    while queue.length:
+        events += take(queue)
+    assert events == [b"before", b"before", "reached", b"after"]
+
+
+async def test_bulk_writes_are_withdrawn_and_taken_back():
+    queue, lane = new_queue(), new_queue()
+    [withdrawn] = add(lane, b"withdrawn", caller="loader", tablet=2)
+    add(lane, b"first", caller="loader")
+    add(queue, b"second", caller="loader")
+    lane.withdraw(2)
+    queue.take_back(lane)
+    assert take(queue) == [b"first", b"second"]
+    assert withdrawn.error.code == "shard_fenced" and not queue.length and not lane.length
+
+
+async def test_a_stalled_queue_refuses_bulk_writes_first_but_not_soon(monkeypatch):
+    now = 0.0
+    monkeypatch.setattr(write_queue, "monotonic", lambda: now)
+    queue = new_queue()
+    bulk = add(queue, b"bulk", caller="loader", times=32)
+    now += 2 * write_queue.STALLED_AFTER_S
+    [put] = add(queue, b"put")
+    queue._shed()
+    assert not any(write.error for write in bulk)
+    now += write_queue.BULK_PATIENCE * write_queue.STALLED_AFTER_S
+    queue._shed()
+    assert bulk[-1].error.code == "overloaded" and not bulk[0].error and not put.error
+
+
+class Connection:
+    closed = False
+
+
+async def run_calls(calls):
+    """Start (name, steps, options of `start`) on one connection. Returns the names in the order of the steps."""
+    steps, order, connection = Steps(lambda: 0, print), [], Connection()
+
+    def call(name, count):
+        for _ in range(count):
+            order.append(name)
+            yield None
+
+    for name, count, options in calls:
+        steps.start(connection, 1, call(name, count), **options)
+    while len(order) < sum(count for _, count, _ in calls):
+        await asyncio.sleep(0)
+    return order
+
+
+async def test_long_calls_of_one_caller_share_its_turns():
+    order = await run_calls([("many", 5, {"caller": 1})] * 32 + [("one", 5, {"caller": 2})])
+    assert order[:12].count("one") == 5
+
+
+async def test_a_short_scan_passes_the_long_ones_of_many_callers():
+    order = await run_calls(
+        [*(("long", 2, {"caller": n}) for n in range(32)), ("short", 1, {"caller": 32, "rows": 10})]
+    )
+    assert order.index("short") == 1
