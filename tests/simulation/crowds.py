@@ -3,8 +3,10 @@
 import asyncio
 from contextlib import suppress
 from itertools import count, pairwise
+from statistics import median
 
 from shardkv import errors
+from shardkv.transport import open_requests
 from tests.simulation import network, scheduler
 from tests.simulation.history import Action
 from tests.simulation.ledger import since
@@ -35,7 +37,7 @@ class Crowds:
         self.programs = programs or [Program(is_blocking=each) for each in (True, False, rng.random() < 0.5)]
         self._story, self._history, self._attempt = story, story.cluster.history, story.clients.attempt
         self._numbers = count()
-        turn_s = 0.01 + 8 * network.latency_s + 4 * story.cluster.shape.sync_s
+        self._turn_s = turn_s = 0.01 + 8 * network.latency_s + 4 * story.cluster.shape.sync_s
         self.size = min(20, int(1.5 / turn_s))
         """As many callers as can take their turns well within a timeout."""
         self._connections = [RedisConnection() for _ in range(8)]
@@ -138,6 +140,45 @@ class Crowds:
         if ends := await self._one(put):
             await self._all(extend_or_read, 6)
             self._expect(not (any(extended) and any(seen_absent)), f"{key} has expired, and was extended.")
+
+    @crowd
+    async def put_beside_bulk_writers(self, puts=7, **options):
+        """A put beside 32 bulk writers takes about as long as beside one. `options`: of their client."""
+        prefix, program = b"{%b}/" % self._new_name(b"bulk"), rng.choice(self.programs)
+        loaders, times = [Program(is_blocking=False, **options)], []
+
+        async def load(db, number):
+            keys = [prefix + b"%d/%d" % (number, row) for row in range(2)]
+            for turn in count():
+                rows = dict.fromkeys(keys, (b"%d" % turn).ljust(open_requests.BULK_BYTES // 16))
+                await db.put_many(rows)
+                if len(times) >= puts:
+                    self._expect(await db.get_many(keys) == rows, f"The last bulk write of {keys} is missing.")
+                    await db.delete_many(keys)
+                    break
+                await asyncio.sleep(0.005)
+
+        async def put_s(writers):
+            times.clear()
+            loading = asyncio.ensure_future(self._all(load, writers, loaders))
+            for _ in range(puts):
+                await asyncio.sleep(0.002)
+                started_at = scheduler.peek()
+                await self._all(put, 1, [program])
+                times.append(scheduler.peek() - started_at)
+            await loading
+            return median(times)
+
+        async def put(db, _):
+            await db.put(prefix + b"cart", b"")
+
+        beside_one_s, beside_many_s = await put_s(1), await put_s(32)
+        figures = f"{beside_many_s:.3f} s beside 32, and {beside_one_s:.3f} s beside one"
+        note(f"A put takes {figures}.")
+        if self._story.cluster.progress.is_steady(self._started_at):
+            self._expect(
+                beside_many_s <= 3 * max(beside_one_s, self._turn_s / 3), f"A put waits for bulk writers: {figures}."
+            )
 
     # Transactions
 

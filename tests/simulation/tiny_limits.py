@@ -23,12 +23,15 @@ CONSTANTS = {
     "shardkv_node.replication.log.stream": {"GROUPS_PER_READ": 3},
     "shardkv_node.row_reads": {"PAGE_STEPS_MAX": 2},
     "shardkv_node.write_frames": {"SINGLE_WRITES_PER_TICK": 3},
+    "shardkv_node.write_queue": {"SHARED_GROUP_BYTES": 2000},
+    "shardkv_router.bulk_window": {"WINDOW_DIVISOR": 1024},
     "shardkv_router.combining": {"ROWS_MAX": 8},
     "shardkv_router.ranges": {"SHARDS_AT_ONCE": 2, "STEP_KEYS": 7},
     "shardkv_router.scanner": {"NODE_PAGE_BYTES_MIN": 500},
     "shardkv.client.direct": {"CALLS_BEFORE_DIRECT": 2},
     "shardkv.client.request_batcher": {"JOINED_ROWS_MAX": 4},
     "shardkv.client.requests": {"REQUEST_OPERATIONS": 16},
+    "shardkv.transport.open_requests": {"BULK_BYTES": 1000},
 }
 """By module: the small value of each."""
 

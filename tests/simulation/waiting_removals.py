@@ -15,6 +15,7 @@ FROZEN, PARTIAL = (
     "calls_for_a_frozen_node_outnumber_connections_and_slots",
     "partial_results_by_hash_beside_a_commit_in_doubt",
 )
+BEHIND_BULK = "waits for bulk writers"
 NOT_FOUND = "healthy router is not found"
 
 _WAITS_FOR_THE_POOL = (
@@ -58,4 +59,10 @@ WAITING_REMOVALS = {
         NOT_FOUND,
         (dialer.Dialer.connect, "self._has_several_routers and not self.patient", "False"),
     ),
+    "turns/direct": (
+        "put_beside_bulk_writers_on_replicas",
+        BEHIND_BULK,
+        (write_frames.Writing.submit, "elif connection.is_bulk or", "elif False and"),
+    ),
+    "turns/routed": ("put_beside_bulk_writers_through_a_router", BEHIND_BULK, (Forwarder.place, " | WANT_TURN", "")),
 }

@@ -3,6 +3,8 @@
 import asyncio
 
 from shardkv.client.direct import CALLS_BEFORE_DIRECT
+from shardkv.transport import frame_connection, open_requests
+from shardkv_node import write_queue
 from tests.simulation import network, scheduler
 from tests.simulation.cluster import Shape
 from tests.simulation.crowds import Crowds
@@ -66,6 +68,25 @@ def worker_takes_its_lock_again_at_once():
     """It reaches the node directly, and the waiter through a router."""
     clients = [{"is_blocking": False, "direct": direct} for direct in (True, False)]
     return _gather("share_a_lock", clients=clients, waiters=1)
+
+
+def _put_beside_bulk_writers(*, direct, replicas):
+    """The limits are scaled down, so that the writers fill many groups."""
+    open_requests.BULK_BYTES, frame_connection.ROWS_PER_TURN = 1000, 1
+    write_queue.GROUP_BYTES, write_queue.SHARED_GROUP_BYTES = 1500, 700
+    clients, shape = (
+        [{"is_blocking": False, "direct": direct}],
+        {"replicas": replicas, "sync_s": 0.02},
+    )
+    return _gather("put_beside_bulk_writers", clients=clients, shape=shape, puts=21, direct=direct)
+
+
+def put_beside_bulk_writers_on_replicas():
+    return _put_beside_bulk_writers(direct=True, replicas=3)
+
+
+def put_beside_bulk_writers_through_a_router():
+    return _put_beside_bulk_writers(direct=False, replicas=1)
 
 
 def _keep_a_ledger(story):
