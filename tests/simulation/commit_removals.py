@@ -151,6 +151,11 @@ COMMIT_REMOVALS = {
     "T14/records": ("merge_meets_a_record", TORN, (Shards._is_quiet, " or state.committed", "")),
     "T14/refuses": ("commits_keep_coming_during_a_split", "keep a split", _returns(Shards.require_undrained, None)),
     "T15": ("audits_meet_transfers", "The total is", (AttemptReads._check, "version != versions[key]", "False")),
+    "T15/kept": (
+        "function_outlasts_its_reservation",
+        "The total is",
+        (AttemptReads._check, " or key in self._kept_keys", ""),
+    ),
     "T16/absent": (
         "absent_key_comes_and_goes_between_reads",
         "in neither key",

@@ -1,6 +1,7 @@
 """Where an attempt gets its rows: a reservation, a snapshot, or the shards. The simulation adds expiry and faults."""
 
 import random
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -124,3 +125,25 @@ def test_a_reserved_attempt_reads_in_one_request_and_fetches_only_a_value_that_h
     assert seen == [[1, 1, None, 1, 0], [2, 1, None, 1, 100_000]]
     kinds = [getattr(each, "kind", type(each).__name__) for each in db.sent]
     assert kinds[kinds.index(ClaimKind.RESERVATION) :][1:5] == [ClaimKind.READ, "Read", ClaimKind.CHECK, "Write"]
+
+
+def test_a_reserved_row_is_checked_when_it_follows_a_later_read(db, shared_cluster):
+    db.put_many({"a": 10, "b": 0})
+    totals, attempts = [], []
+
+    def transfer():  # in the second attempt, it waits until the reservation of "a" has run out
+        other.transact(lambda tx: tx.put_many({"a": 10 - len(attempts), "b": len(attempts)}))
+
+    def audit(tx):
+        attempts.append(tx)
+        if len(attempts) == 1:
+            tx.put("audited", tx.get("a"))
+        if len(attempts) <= 2:
+            with ThreadPoolExecutor(1) as thread:
+                thread.submit(transfer).result()
+        if len(attempts) >= 2:
+            totals.append(tx.get("b") + tx.get("a"))
+
+    with shared_cluster.client(keyspace=db.keyspace, timeout=60, codec="json") as other:
+        db.transact(audit)
+    assert totals == [10]

@@ -235,6 +235,31 @@ def function_reads_expiring_keys_one_by_one():
     return s.end()
 
 
+def function_outlasts_its_reservation():
+    """The second attempt reads one account after a transfer, and then the other from its reservation."""
+    s, attempts = Stage(), []
+
+    def transfer():
+        batch = WriteBatch()
+        batch.put(s.a, str(10 - len(attempts))), batch.put(s.b, str(len(attempts)))
+        mover.write(batch, atomic=True)
+
+    def audit(tx):
+        attempts.append(True)
+        if len(attempts) == 1:
+            tx.put(s.c, tx.get(s.a))
+        if len(attempts) <= 2:
+            transfer()
+        if len(attempts) >= 2:
+            total = int(tx.get(s.b)) + int(tx.get(s.a))
+            expect(total == 10, f"The total is {total}.")
+
+    with Client(ROUTERS) as db, Client(ROUTERS) as mover:
+        transfer()
+        db.transact(audit)
+    return s.end()
+
+
 def long_function_meets_transfers():
     """The total of all accounts is constant. A transfer comes just before the snapshot, or after it."""
     s, checked = Stage(), []
