@@ -27,7 +27,7 @@ Result = TypeVar("Result")
 class ExpiryGuard:
     """The guard of one store. `paused` waits for the group in flight, and holds back further ones."""
 
-    __slots__ = ("_gate", "_paused", "_store", "_turns", "finished", "started", "stopped_by")
+    __slots__ = ("_gate", "_paused", "_store", "_turns", "finished", "started", "stopped_by", "writes_since_stop")
 
     def __init__(
         self, store: Store, gate: StoreGate, turns: Turns, paused: Callable[[], AbstractContextManager[None]]
@@ -39,11 +39,14 @@ class ExpiryGuard:
         self.started = self.finished = 0
         """Number of groups with conditions, TTLs, or writes that need a current value, and of stops."""
         self.stopped_by: Turn | None = None
+        self.writes_since_stop = 0
+        """Also those that failed: a condition shows an expiry as a read does, and changes no version."""
 
     def stop_clock(self, turn: Turn) -> None:
         """Requires: the mutex is held, no group is in flight, and the turn takes its snapshot next."""
         self.started += 1
         self.stopped_by = turn
+        self.writes_since_stop = 0
 
     def restart_clock(self) -> None:
         """Requires: the mutex is held."""

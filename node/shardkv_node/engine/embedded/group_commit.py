@@ -253,6 +253,7 @@ class GroupCommit:
     def _commit(self, writes: list[WriteRequest]) -> None:
         """Log, sync and apply these writes as one group."""
         store = self._store
+        self.guard.writes_since_stop += len(writes)
         for write in writes:
             if write.conditions or write.expiries or (write.want_existed and write.needs_value):
                 self.guard.started += 1

@@ -4,6 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from shardkv import ConditionFailed
 from shardkv_node.engine import Engine
 from tests.node.engine.embedded.test_group_commit import gated_engine
 from tests.worlds.cluster import until
@@ -107,3 +108,18 @@ def test_a_transaction_runs_again_if_its_own_thread_sees_the_expiry_or_writes(tm
             "hold:2": None,
             "hold:3": b"6",
         }
+
+
+def put_if_current(engine):
+    with pytest.raises(ConditionFailed):
+        engine.put("hold:2", "v", if_version=1)
+
+
+@pytest.mark.parametrize(
+    "write", [put_if_current, lambda engine: engine.expire("hold:2", 5), lambda engine: engine.pop("hold:2")]
+)
+def test_a_transaction_runs_again_if_a_write_without_effect_has_seen_the_expiry(tmp_path, write):
+    with Engine.open(tmp_path, workers=0) as engine:
+        holds = Holds(engine)
+        engine.transact(holds.book, lambda: write(engine), timeout=60)
+        assert holds.counts == [9, 8, 7, 6]
