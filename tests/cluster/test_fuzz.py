@@ -22,6 +22,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from shardkv.errors import LocalProtocolError
 from shardkv.transport.address import Address, parse_address
 from shardkv.wire.frames import SESSION_ID_BYTES, FrameDecoder, Refused, decode_reply, route_of
 from shardkv.wire.messages import MAGIC, PROTOCOL_VERSION, Op
@@ -129,7 +130,24 @@ counts_so_far = st.builds(
     st.lists(st.just([SHARD, "code", "message", {"start": [[]]}, ""]), max_size=2),
     st.lists(st.builds(lambda shard, key: [shard, key], st.sampled_from([SHARD, 2, 99]), keys), max_size=3),
 )
+claims = st.tuples(
+    st.sampled_from([1, 2, 3, 3, 3, 4]),
+    st.sampled_from([bytes(24), bytes(24), b""]),
+    st.lists(keys, max_size=2),
+    st.lists(st.integers(0, 1), max_size=2),
+    st.lists(keys, max_size=1),
+    st.lists(st.tuples(keys, st.none() | keys).map(list), max_size=2),
+    st.sampled_from([0, 1, 1, 2001]),
+    st.sampled_from([None, [], [[SHARD, EPOCH]], [[SHARD, EPOCH], [2, EPOCH]], [[SHARD, EPOCH]] * 2, [[99, 7]]]),
+    st.booleans(),
+    st.sampled_from([0, 2**63 - 1]),
+    st.lists(st.tuples(routes, st.just(bytes(8))).map(list), max_size=2),
+    st.sampled_from([0, 1000, 2**63 - 1]),
+).map(list)
+lock_turns = st.tuples(keys, st.sampled_from([b"w", b"", bytes(17)]), st.sampled_from([None, 0, 2**63 - 1])).map(list)
 operations = st.one_of(
+    st.tuples(st.just(Op.CLAIM), claims),
+    st.tuples(st.just(Op.LOCK_TURN), lock_turns),
     st.builds(
         lambda start, stop, flags, limit: (Op.SCAN, [start, stop, *flags, limit, 1000, [[SHARD, EPOCH]]]),
         keys,
@@ -271,6 +289,17 @@ def converse(where: Address, writes: list[bytes]) -> None:
     assert refusals in ([], [len(replies) - 1]), codes
 
 
+def ask(peer: socket.socket, frame: bytes) -> object:
+    """Send a request, and return its reply."""
+    peer.sendall(frame)
+    decoder, bodies = FrameDecoder(MIB), []
+    while not bodies:
+        data = peer.recv(MIB)
+        assert data, "the connection was closed"
+        bodies += decoder.feed(data)
+    return decode_reply(bodies[0])
+
+
 class Victim:
     """A process under attack, with a well-behaved client beside it."""
 
@@ -326,6 +355,27 @@ def fuzz(world: ClusterWorld, name: str, inputs: int, *, derandomize: bool) -> N
 @pytest.mark.parametrize("name", TARGETS)
 def test_no_conversation_does_harm(world: ClusterWorld, name: str) -> None:
     fuzz(world, name, DEFAULT_INPUTS, derandomize=True)
+
+
+@pytest.mark.parametrize("name", TARGETS)
+def test_no_claim_or_lock_turn_does_harm(world: ClusterWorld, name: str) -> None:
+    """Few conversations get as far as their handlers."""
+    route = ROUTE if name == "node-1" else None
+    with unharmed(world):
+        victim = Victim(world, name)
+
+        @settings(max_examples=300, deadline=None, derandomize=True, database=None)
+        @given(claims.map(encode) | restructured(claims), lock_turns.map(encode) | restructured(lock_turns))
+        def attack(claim: bytes, turn: bytes) -> None:
+            payloads = {Op.CLAIM: claim, Op.LOCK_TURN: turn}
+            bodies = [encode([CALL, op, 0, 0, 1000, op, msgspec.Raw(data), route]) for op, data in payloads.items()]
+            with connect(parse_address(world.address_of(name)), ANSWER_S) as peer:
+                replies = [ask(peer, frame) for frame in (GREETING, *map(framed, bodies))]
+            assert LocalProtocolError.code not in [reply.code for reply in replies if isinstance(reply, Refused)]
+            victim.attack([GREETING, PING])
+
+        attack()
+        victim.check()
 
 
 @pytest.mark.timeout(1800)
