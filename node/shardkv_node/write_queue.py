@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from time import monotonic
 
 from shardkv.errors import DeadlineExceeded, Overloaded, ShardFenced, ShardKVError
@@ -54,6 +54,7 @@ class _Barrier:
     """Separates the writes before and after it in the queue, so that they are never in the same group."""
 
     __slots__ = ("reached",)
+    bulk_caller = None
 
     def __init__(self, reached: Callable[[], None]) -> None:
         self.reached = reached
@@ -79,6 +80,8 @@ class WriteQueue:
         """The writes of bulk callers. Only this class changes it."""
         self._bulk_bytes = 0
         self._shared_until = 0.0
+        self._round: dict[Hashable, None] = {}
+        """The bulk callers of `_merge_turns`, the next one first."""
         self.length = 0
         """Number of writes and barriers, including `bulk`."""
         self._queued_bytes = 0
@@ -117,11 +120,34 @@ class WriteQueue:
         """Move all items of another queue ahead of those here. They are never refused for their size."""
         while other._withdrawn:
             other._refuse_withdrawn()
-        other._end_turns()
+        if any(isinstance(item[0], _Barrier) for item in self._items):
+            other._end_turns()  # its bulk writes must stay ahead of the barrier
+        elif other.bulk:
+            self._merge_turns(other)
+        self._shared_until = max(self._shared_until, other._shared_until)
         self._items.extendleft(reversed(other._items))
         self.length += other.length
         self._queued_bytes += other._queued_bytes
         other._items, other.length, other._queued_bytes = deque(), 0, 0
+
+    def _merge_turns(self, other: WriteQueue) -> None:
+        """Move the bulk writes of another queue ahead of those here.
+
+        That forgets whose turn it was, which favors small writes. So one write becomes ordinary, by round robin.
+        """
+        waiting = other.bulk.callers
+        self._round = {caller: None for caller in (*self._round, *waiting) if caller in waiting}
+        chosen = next(iter(self._round))
+        del self._round[chosen]
+        returned = other.bulk.pop_all()
+        first = next(place for place, item in enumerate(returned) if item[0].bulk_caller == chosen)
+        other._items.append(returned.pop(first))
+        promoted = [item for item in self._items if item[0].bulk_caller is not None]
+        self._items = deque(item for item in self._items if item[0].bulk_caller is None)
+        merged = returned + promoted + self.bulk.pop_all()
+        for item in merged:
+            self.bulk.add(item[0].bulk_caller, item[2], item)
+        self._bulk_bytes, other._bulk_bytes = sum(size for _, _, size in merged), 0
 
     def add_barrier(self, reached: Callable[[], None]) -> None:
         """Call `reached` when the group after all writes so far is taken."""

@@ -78,6 +78,23 @@ async def test_bulk_writes_are_withdrawn_and_taken_back():
     assert withdrawn.error.code == "shard_fenced" and not queue.length and not lane.length
 
 
+async def test_callers_take_turns_while_their_writes_pass_through_a_lane():
+    queue, committed = new_queue(), []
+    add(queue, b"large", caller="large", times=3)
+    for _ in range(40):
+        lane = new_queue()
+        while queue.length:
+            for write in queue.take():
+                lane.add(write, 1)
+        for caller in range(1, 9):
+            add(lane, b"small", caller=caller, value=bytes(200 * KIB))
+        add(lane, b"put")
+        queue.take_back(lane)
+        committed += (group := take(queue))
+        assert group[0] == b"put" and len(group) <= 3
+    assert committed.count(b"large") == 3
+
+
 async def test_a_stalled_queue_refuses_bulk_writes_first_but_not_soon(monkeypatch):
     now = 0.0
     monkeypatch.setattr(write_queue, "monotonic", lambda: now)
