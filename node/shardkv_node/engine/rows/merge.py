@@ -37,7 +37,7 @@ from shardkv_node.engine.rows.source import Gaps, Part, RangeSource, RowSource, 
 ROWS_EXAMINED_MAX = 4 * 1024
 """A page ends after about this many rows, live or not, so that a long run of tombstones does not block the caller."""
 
-ROWS_AFTER_SKIP, ROWS_AFTER_DEAD = 4, 16
+ROWS_AFTER_SKIP, ROWS_AFTER_DEAD = 2, 16
 """Minimum rows of a round after a known gap, and after a round without live rows. More dead rows are likely there."""
 
 OVERLAY_SHARE = 4
@@ -205,9 +205,10 @@ def merge_page(
         parts, edge = _read_round(sources, start, stop, reverse, rows, -(-rows // tablets), room_bytes, shards, page)
         keys, values = _live_rows(parts, now_ms, keys_only=keys_only)
         _put_in_scan_order(keys, values, edge, reverse=reverse)
-        found = len(keys)
-        if gaps is not None and not page.has_strays:
-            gaps.passed(parts, keys, edge if edge is not None else start if reverse else stop)
+        found, examined = len(keys), sum([high - low for _, low, high in parts])
+        page.examined += examined
+        if examined > found and gaps is not None and not page.has_strays:
+            gaps.passed(parts, page.keys, keys, edge if edge is not None else start if reverse else stop)
         if found > missing:
             del keys[missing:], values[missing:]
         if values and len(values[0]) > SMALL_VALUE_BYTES:
@@ -223,8 +224,6 @@ def merge_page(
             page.values += values
         else:
             page.keys, page.values = keys, values
-        for _, low, high in parts:
-            page.examined += high - low
         if page.expiries is not None:
             page.expiries += _newest_numbers(keys, parts, attrgetter("expiries"))
         if page.versions is not None:

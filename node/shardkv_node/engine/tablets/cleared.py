@@ -115,30 +115,33 @@ class ClearedGaps:
         self._tablets = tablets
         self._reverse = reverse
         self._began = stop if reverse else start
-        """Where the scan passed its last live row, or began."""
         self._dead_rows = 0
-        """Rows passed since then."""
+        """Rows passed since the last live one."""
 
     def skip(self, edge: bytes) -> bytes:
         """See `Gaps`."""
-        found = []
+        nearest = None
         for tablet in self._tablets:
             cleared = tablet.cleared
             if cleared is None:
                 return edge
-            found.append(cleared.last_before(edge) if self._reverse else cleared.first_after(edge))
-        nearest = max(found, default=edge) if self._reverse else min(found, default=edge)
-        if nearest != edge:
-            self._dead_rows += DEAD_ROWS_MIN
-        return nearest
+            found = cleared.last_before(edge) if self._reverse else cleared.first_after(edge)
+            if found == edge:
+                return edge
+            if nearest is None or (found > nearest) == self._reverse:
+                nearest = found
+        self._dead_rows += DEAD_ROWS_MIN  # any further row is worth adding to the range
+        return edge if nearest is None else nearest
 
-    def passed(self, parts: Sequence[Part], live: Sequence[bytes], end: bytes | None) -> None:
+    def passed(self, parts: Sequence[Part], before: Sequence[bytes], live: Sequence[bytes], end: bytes | None) -> None:
         """See `Gaps`."""
         if self._reverse:
-            start, stop = live[0] + b"\0" if live else end or b"", _FAR_KEY if self._began is None else self._began
+            start = live[0] + b"\0" if live else end or b""
+            stop = before[-1] if before else _FAR_KEY if self._began is None else self._began
             rows = sum([high - bisect_left(columns.keys, start, low, high) for columns, low, high in parts])
         else:
-            start, stop = self._began or b"", live[0] if live else _FAR_KEY if end is None else end
+            start = before[-1] + b"\0" if before else self._began or b""
+            stop = live[0] if live else _FAR_KEY if end is None else end
             rows = sum([bisect_left(columns.keys, stop, low, high) - low for columns, low, high in parts])
         self._dead_rows += rows
         if rows and self._dead_rows >= DEAD_ROWS_MIN and start < stop:
@@ -147,4 +150,4 @@ class ClearedGaps:
                     tablet.cleared = Cleared()
                 tablet.cleared.note(start, stop)
         if live:
-            self._began, self._dead_rows = live[-1] if self._reverse else live[-1] + b"\0", 0
+            self._dead_rows = 0
