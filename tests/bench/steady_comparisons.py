@@ -26,6 +26,8 @@ from tests.worlds.wired_cluster import WiredCluster
 
 RELEASE = "5da0e0c8"
 """Version 0.3.0."""
+CALLS_MIN = 15
+"""A median is of at least this many calls, however long they take."""
 
 
 class Figure(NamedTuple):
@@ -44,7 +46,7 @@ class Figure(NamedTuple):
 
 def median_ms(call, seconds, *, pause_s=0.0):
     times, end = [], time.perf_counter() + seconds
-    while (started_at := time.perf_counter()) < end:
+    while (started_at := time.perf_counter()) < end or len(times) < CALLS_MIN:
         call()
         times.append(time.perf_counter() - started_at)
         if pause_s:
@@ -92,7 +94,7 @@ def bulk(seconds):
 
             for writers in (1, 32):
                 with loader(world.address, way=way, writers=writers, rows=1000 if way == "redis" else 10_000):
-                    median_ms(put, seconds / 2)
+                    median_ms(put, seconds / 2)  # past the loader's start, and the first put on each node
                     times.append(median_ms(put, seconds, pause_s=0.01))
         yield Figure(f"put beside 32 bulk writers ({way}), and beside one, ms", LESS, 3, times[1], times[0])
 
