@@ -38,9 +38,10 @@ from shardkv.client.direct import (
     left_for_router,
     scatter_direct,
 )
+from shardkv.client.green_turns import GreenTurns, threads_are_green
 from shardkv.client.outcome import Outcome
 from shardkv.client.shared_connection import SharedConnection
-from shardkv.errors import Draining, InvalidArgument, ShardKVError
+from shardkv.errors import DeadlineExceeded, Draining, InvalidArgument, ShardKVError
 from shardkv.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.limits import Limits
 from shardkv.topology.scatter import NodeRows, Routes
@@ -68,7 +69,9 @@ class BlockingTransport:
         self.addresses = ",".join(format_address(*address) for address in addresses)
         """Addresses of the routers, separated by commas."""
         dialer = Dialer(addresses, me=me, keyspace=keyspace, limits=limits, patient=not retry_writes)
-        self._routers = Pool(dialer, size=max(1, connections_max - 1))  # the shared connection is the last one
+        self._turns = GreenTurns(connections_max) if threads_are_green() else None
+        pooled = connections_max if self._turns else max(1, connections_max - 1)  # the last one is shared
+        self._routers = Pool(dialer, size=pooled)
         self._shared = SharedConnection(dialer)
         self._nodes = NodePools(self._routers, size=connections_max) if direct else None
         self.watches: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -97,11 +100,24 @@ class BlockingTransport:
             calls = self._nodes.exchange(calls, deadline)
             if not calls:
                 return
+        if self._turns is None:
+            self._exchange_with_router(calls, timeout_s, deadline)
+            return
+        try:
+            with self._turns.turn(timeout_s, deadline):
+                self._exchange_with_router(calls, timeout_s, deadline)
+        except DeadlineExceeded as error:
+            for call in calls:
+                call.abort(error)
+
+    def _exchange_with_router(self, calls: Sequence[ClientCall], timeout_s: float, deadline: float) -> None:
         try:
             connection = self._routers.acquire(timeout_s, deadline)
             if connection is None:
-                self._shared.exchange(calls, timeout_s, deadline)
-                return
+                if not threads_are_green():
+                    self._shared.exchange(calls, timeout_s, deadline)
+                    return
+                connection = self._routers.uncounted(timeout_s, deadline)  # a scan has one without a turn
         except ShardKVError as error:
             for call in calls:
                 call.abort(error)

@@ -82,6 +82,7 @@ class SharedConnection:
                         hint="Raise the limits of this process on threads and open files.",
                     ) from error
                 self._stop = weakref.finalize(self, background.stop)
+                self._stop.atexit = False  # exit handlers and daemon threads may still call the client
                 self._background = background
             return self._background
 

@@ -19,7 +19,7 @@ BEHIND_BULK = "waits for bulk writers"
 NOT_FOUND = "healthy router is not found"
 
 _WAITS_FOR_THE_POOL = (
-    BlockingTransport.exchange,
+    BlockingTransport._exchange_with_router,
     "connection = self._routers.acquire(timeout_s, deadline)\n        if connection is None:",
     "connection = None\n"
     "        while connection is None:\n"

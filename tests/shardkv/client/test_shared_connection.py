@@ -2,9 +2,12 @@
 
 import gc
 import os
+import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 
 import pytest
 
@@ -104,3 +107,29 @@ def test_a_forked_child_opens_its_own(db, router):
     os.waitpid(child, 0)
     assert db.get("child") == b"2"
     assert len(router.used_connections) == 2
+
+
+def test_an_exit_handler_can_use_it(router):
+    program = f"""
+import atexit, time
+atexit.register(lambda: db.put("last", "words"))
+from shardkv import Client
+db = Client({router.address!r}, connections_max=2, direct=False, timeout=30)
+held = db._transport.routers.acquire(30, time.monotonic() + 30)
+db.ping()
+"""
+    assert not subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stderr
+    assert Write in router.requests
+
+
+def test_green_threads_take_turns_on_the_pool_and_get_no_event_loop(router, monkeypatch):
+    monkeypatch.setattr("shardkv.client.blocking_transport.threads_are_green", lambda: True)
+    with Client(router.address, connections_max=2, direct=False, timeout=30) as db:
+        with ThreadPoolExecutor(20) as threads:
+            assert sorted(threads.map(db.incr, ["n"] * 60)) == [*range(1, 61)]
+        assert len(router.used_connections) <= 2
+        assert db._transport._shared._background is None
+        turn = partial(db._transport._turns.turn, 30, time.monotonic() + 30)
+        with turn(), turn(), pytest.raises(DeadlineExceeded, match="connections of this client"):
+            db.put("n", "0", timeout=0.05)
+        assert db.incr("n") == 61

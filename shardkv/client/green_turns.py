@@ -1,0 +1,54 @@
+"""`GreenTurns`: lets the green threads of gevent and eventlet wait for a pooled connection, in order.
+
+They cannot use a `SharedConnection`. Its event loop would be a green thread too: all the others would take it for
+their own running loop, a second client could not start one, and a forked child would keep reading the parent's replies.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from shardkv.errors import DeadlineExceeded
+from shardkv.forks import call_on_fork
+
+
+def threads_are_green() -> bool:
+    """Return whether gevent or eventlet has replaced the threads of this process."""
+    start = sys.modules["_thread"].start_new_thread
+    return str(getattr(start, "__module__", "")).startswith(("gevent", "eventlet"))
+
+
+class GreenTurns:
+    """Gives a turn to `size` callers at a time: the first ones in its line."""
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self.on_fork()
+        call_on_fork(self)
+
+    def on_fork(self) -> None:
+        self._lock = threading.RLock()
+        self._line: deque[threading.Event] = deque()
+
+    @contextmanager
+    def turn(self, timeout_s: float, deadline: float) -> Iterator[None]:
+        """Wait for a turn until `deadline` (monotonic), and keep it during the block. Raises DeadlineExceeded."""
+        line, is_due = self._line, threading.Event()
+        try:
+            with self._lock:
+                line.append(is_due)
+                must_wait = len(line) > self._size
+            if must_wait and not is_due.wait(min(deadline - time.monotonic(), threading.TIMEOUT_MAX)):
+                message = f"All {self._size} connections of this client were in use for {timeout_s:g} s."
+                raise DeadlineExceeded(message, hint="Raise `connections_max`.")
+            yield
+        finally:
+            with self._lock:
+                line.remove(is_due)
+                if len(line) >= self._size:
+                    line[self._size - 1].set()
