@@ -4,6 +4,7 @@ from shardkv.admin.admin import Added, Admin
 from shardkv.control.comparison import Comparison, ReplicaDigest
 from shardkv.control.node_report import ChangeReport
 from shardkv.control.planner import Plan
+from shardkv.control.recorded_range import RecordedRange
 from shardkv.control.recovery import Recovered
 from shardkv.control.replica_status import Behind, ReplicaStatus
 from shardkv.control.status import Compaction, Job, Keyspace, Node, Process, Settings, Shard, Status
@@ -29,6 +30,7 @@ __all__ = [
     "Plan",
     "PlannedMove",
     "Process",
+    "RecordedRange",
     "Recovered",
     "ReplicaDigest",
     "ReplicaStatus",

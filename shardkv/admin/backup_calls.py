@@ -91,7 +91,7 @@ class BackupCalls:
         The stored changes remain. A later `follow_backup` starts over with a new backup, and so does a running one.
         Other watches of a whole keyspace with the same `keep` may expire. Returns False if none has ever reported.
         """
-        from shardkv.backup.unfollow import unfollow
+        from shardkv.backup.history import unfollow
 
         followed = self.status().followed
         if followed is not None:

@@ -20,6 +20,8 @@ class WatchState:
     def __init__(self, plan: WatchPlan) -> None:
         self._plan = plan
         self._closed = False
+        self._is_awaited = False
+        """Whether the program has last seen `is_caught_up` as false, and so may be polling until that changes."""
         self._handled = 0
         """The last round of catching up whose events the reader has taken, and has come back from."""
         self._waiters: dict[Callable[[], None], int] = {}
@@ -47,13 +49,18 @@ class WatchState:
 
         It is false while a shard is `missing`.
         """
-        return self._plan.is_caught_up
+        is_caught_up = self._plan.is_caught_up
+        self._is_awaited = not is_caught_up
+        return is_caught_up
 
     def _has_news(self) -> Callable[[], bool]:
-        """Return the condition that ends a poll which starts now: there are events, or the watch has caught up."""
+        """Return the condition that ends a poll which starts now: there are events, or the watch has caught up.
+
+        The return of a missing shard is news only for a program that waits for it (W28).
+        """
         plan = self._plan
-        number, was_caught_up = plan.taken_round, plan.is_caught_up
-        return lambda: plan.has_events or plan.taken_round > number or (not was_caught_up and plan.is_caught_up)
+        number, is_awaited = plan.taken_round, self._is_awaited and not plan.is_caught_up
+        return lambda: plan.has_events or plan.taken_round > number or (is_awaited and plan.is_caught_up)
 
     def _release_waiters(self) -> None:
         """Note that the reader has handled all that it took, and wake those who wait for that, or wait in vain."""

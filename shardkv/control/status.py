@@ -195,7 +195,7 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     watches: int = 0
     """Watches that wait for changes in its shards."""
     history_bytes: int = 0
-    """Size of the changes that it keeps for watches, in the shards that it serves."""
+    """Size of the changes that it keeps for watches, in all of its replicas."""
     locks_in_doubt: int = 0
     """Locks of transactions that it has held for over a second. Their keys wait for the outcome of the commit."""
     in_doubt_s: float = 0.0

@@ -38,7 +38,7 @@ DETAILS = {
     "snapshots.open": ("open_snapshots", "Snapshots of clients that this node has pinned."),
     "snapshots.memory_bytes": ("open_snapshot_bytes", "Memtables that these snapshots keep in memory."),
     "watches": ("watches", "Calls of watches that wait for changes."),
-    "history_bytes": ("history_bytes", "Changes that are kept for watches, in the shards that the node serves."),
+    "history_bytes": ("history_bytes", "Changes that are kept for watches, in all replicas on the node."),
     "disk.free": ("disk_free_bytes", "Free space in the file system of the node."),
     "disk.total": ("disk_size_bytes", "Size of the file system of the node."),
     "engine.stalls": ("write_stalls_total", "Times that writes stopped for flushes or compactions."),

@@ -48,13 +48,6 @@ class BackupPiece(Message):
     """Of the whole file, in its last piece. None: more pieces follow."""
 
 
-class EndHistory(Message):
-    """Stops recording these shards for the watches of their whole keyspaces that have this `keep_ms`."""
-
-    routes: IntColumn
-    keep_ms: Natural
-
-
 class RestoreBegin(Message):
     """Answered with the size of the pieces to send, or with 0 if the node has the shard already."""
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import json
 import logging
 import random
 import re
@@ -134,6 +135,28 @@ def test_a_stopped_watcher_costs_bounded_memory_and_history(tmp_path):
         until(lambda: 0 < admin.status().nodes[0].history_bytes <= 4 << 20)
         with pytest.raises(CursorExpired):
             list(stopped)
+
+
+def test_an_operator_lists_and_frees_the_history(tmp_path):
+    def listed():
+        return json.loads(world.run("cluster", "history", "--json"))["ranges"]
+
+    with cluster_world(tmp_path, "--nodes", "1", "--routers", "1", "--shards", "1") as world:
+        with world.client(timeout=60) as db, db.watch(prefix="big:", keep=86400) as big, db.watch("small") as small:
+            for number in range(60):
+                db.put_many({f"big:{number}": bytes(90_000), "small": bytes(10_000)})
+            ranges = listed()
+            assert [(each["start"], each["keep_ms"]) for each in ranges] == [("big:", 86_400_000), ("small", 3_600_000)]
+            assert [each["bytes"] for each in ranges] == pytest.approx([5_400_000, 600_000], rel=0.02)
+            assert re.search(r"default +big: +big; +24.0 h +48.0 h +5.4 MB", world.run("cluster", "history"))
+            world.run("cluster", "free-history", ranges[0]["id"], "--yes")
+            with Admin(world.address, timeout=60) as admin:
+                until(lambda: 0 < admin.status().nodes[0].history_bytes < 700_000)
+            with pytest.raises(CursorExpired):
+                big.poll()
+            assert len([*itertools.islice(small, 60)]) == 60
+        world.run("cluster", "free-history", "--all", "--yes")
+        assert listed() == []
 
 
 def test_a_cursor_expires_after_a_repair(tmp_path):

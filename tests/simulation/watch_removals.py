@@ -8,14 +8,18 @@ from shardkv.client import watch as client
 from shardkv.client.blocking_watch import Watch
 from shardkv.client.watch import WatchPlan
 from shardkv.client.watch_groups import Group
+from shardkv.client.watch_state import WatchState
 from shardkv.control.features import FeatureGate
 from shardkv.transport.server_connection import ServerConnection
 from shardkv_node.engine.writes import history, history_rows
 from shardkv_node.engine.writes.history import History, Recorder
 from shardkv_node.watch import keepers
 from shardkv_node.watch.call import WatchCall
+from shardkv_node.watch.expiries import Expiries, NearTimers
 from shardkv_node.watch.keeper import Keeper
+from shardkv_node.watch.pace import Pace
 from shardkv_node.watch.reader import Reader
+from shardkv_node.watch.thinning import Passes
 from shardkv_node.watch.waiting import Waiting
 from shardkv_router import watching
 
@@ -26,6 +30,8 @@ UPPER, LOST_WRITE = "only_the_upper_shard_of_a_merge_is_watched", "cursor_has_pa
 LISTED, EXPIRY = "rows_change_while_they_are_listed", "keys_expire_unless_they_are_deleted_or_extended"
 DEPOSED, LOCKED = "deposed_primary_is_asked_to_continue_a_watch", "key_is_locked_while_it_is_listed_and_expires"
 AGAIN, CUT_OFF = "watch_catches_up_again_and_again", "watch_loses_and_regains_all_routers"
+MANY, OWN_KEEP = "many_keys_expire_one_after_the_other", "long_keep_holds_only_its_own_range"
+FOLLOWER = "follower_of_two_primaries_has_too_much_history"
 
 _Update = history._Update
 _LATE = "changes, self.late = getattr(self, 'late', {}), changes\n    upkeeps:"
@@ -170,5 +176,23 @@ WATCH_REMOVALS = {
         "new_watches_of_a_saved_cursor_poll_without_waiting",
         "has no event",
         (Watch.start, "plan.has_first_answers", "True"),
+    ),
+    "W24/near": (MANY, "reads too many timers", (NearTimers.add, "ordered[self.capacity][0]", "ordered[0][0] + 1")),
+    "W24/horizon": (
+        MANY,
+        "wrong or missing",
+        (Expiries.keep_sweeping, "elif due_ms", "elif not self._swept_ms and due_ms"),
+        (Expiries.keep_sweeping, "sleep(due_ms,", "sleep(inf,"),
+    ),
+    "W25/beat": (MANY, "writes too often", _returns(Pace.beat, None)),
+    "W25/budget": ("sweeps_of_all_shards_share_one_budget", "take too much", (Pace._charge, "/ SHARE", "* 0")),
+    "W26/thin": (OWN_KEEP, "outlive their keep", _returns(Passes.next, "inf, None")),
+    "W26/mark": (OWN_KEEP, NOT_EXPIRED, (Passes.thin, "[*link.ended, *gaps]", "link.ended")),
+    "W26/free": ("operator_frees_one_range", "is not freed", _returns(Passes._can_free, False)),
+    "W27": (FOLLOWER, "too much history", _returns(keepers.Keepers.on_limit, None)),
+    "W28": (
+        "shard_returns_while_a_program_waits_for_an_event",
+        "returns nothing",
+        (WatchState._has_news, "self._is_awaited and ", ""),
     ),
 }

@@ -29,18 +29,9 @@ T = TypeVar("T", Cut, Upload)
 
 
 class BackupService:
-    """`handlers` are for the node's server. `saved` waits until the node has acted on a revision and saved it.
+    """`handlers` are for the node's server. `saved` waits until the node has acted on a revision and saved it."""
 
-    `end_history` ends the recording of a whole tablet for a `keep_ms`.
-    """
-
-    def __init__(
-        self,
-        context: NodeContext,
-        saved: Callable[[int], Awaitable[None]],
-        end_history: Callable[[int, int], Awaitable[None]],
-    ) -> None:
-        self._end_history = end_history
+    def __init__(self, context: NodeContext, saved: Callable[[int], Awaitable[None]]) -> None:
         self._context = context
         self._saved = saved
         self._piece_bytes = min(MIB, context.limits.frame_bytes_max // 2)
@@ -56,7 +47,6 @@ class BackupService:
             Op.RESTORE_BEGIN: self._begin,
             Op.RESTORE_WRITE: self._write,
             Op.RESTORE_INSTALL: self._install,
-            Op.END_HISTORY: self._end_histories,
         }
         self.handlers: dict[Op, Handler] = {op: partial(self._on_request, answer) for op, answer in answers.items()}
 
@@ -110,11 +100,6 @@ class BackupService:
 
     async def _read(self, connection: ServerConnection, call: Call) -> wire.BackupPiece:
         return await self._session(connection, Cut).read(wire.BackupRead.decode(call.payload), self._piece_bytes)
-
-    async def _end_histories(self, connection: ServerConnection, call: Call) -> None:
-        request = wire.EndHistory.decode(call.payload)
-        for route in request.routes:
-            await self._end_history(self._context.ownership.period_at(route).tablet, request.keep_ms)
 
     async def _begin(self, connection: ServerConnection, call: Call) -> int:
         self._end_session(connection)

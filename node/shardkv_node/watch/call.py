@@ -218,8 +218,8 @@ class WatchCall:
 
     def _await(self, future: asyncio.Future[None], place: _Place, keeper: Keeper, found: _Round) -> None:
         found.awaited.append(future)
-        if keeper.problem is not None:
-            found.problems.append(problem_of(place.shard, place.part, keeper.problem))
+        if keeper.hands.problem is not None:
+            found.problems.append(problem_of(place.shard, place.part, keeper.hands.problem))
 
     def _read(self, place: _Place, period: Period, keeper: Keeper, found: _Round, bytes_max: int) -> list[_Place]:
         """Read the next changes or rows of a started part. Returns the places that have more to read."""

@@ -1,52 +1,58 @@
-"""`Keepers`: a keeper for each served shard with a history, and the limit on the size of all of them (W2).
+"""`Keepers`: a keeper for each served shard with a history, and the limit on all histories of a node (W2, W27).
 
 Invariant: a shard with recorded ranges is in `Recorder.recorded` from before it is served until its last write was
-sequenced. A node without any history has no timer here, and its writes pay nothing.
+sequenced. The writes of a node without any history pay nothing.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from math import inf
 
 from shardkv.errors import DiskFull, ShardKVError, ShardUnavailable
-from shardkv.topology.view import Topology
 from shardkv.transport.loop import tick_of
-from shardkv_node.committer import Committer
-from shardkv_node.engine.store import Store
-from shardkv_node.engine.writes.history import History
-from shardkv_node.ownership import Ownership, Period
+from shardkv.wire.history import LimitHistory
+from shardkv.wire.messages import Op
+from shardkv_node.engine.writes.history import History, HistoryNews
+from shardkv_node.ownership import Period
+from shardkv_node.runtime.node_context import NodeContext
+from shardkv_node.transactions.peers import Peers
+from shardkv_node.watch.copies import history_sizes, too_large_elsewhere
+from shardkv_node.watch.hands import Hands
 from shardkv_node.watch.keeper import Keeper
+from shardkv_node.watch.pace import Pace
 
 CHECK_INTERVAL_S = 1.0
+IDLE_CHECK_INTERVAL_S = 5.0
+"""On a node without any history. One may arrive at any time, in a shard that it follows."""
 FIRST_MINUTE_MS = 60_000
 RETURN_MS = 5_000
 """Time for watchers to return after the start of the node, and after an outage of a shard or a pause of the node."""
 
 
 class Keepers:
-    """The keepers of one node. `bytes_max`: for the histories of all shards that it serves."""
+    """The keepers of one node. `bytes_max`: for the histories of all shards that it serves or follows."""
 
-    def __init__(
-        self, store: Store, ownership: Ownership, committer: Committer, topology: Callable[[], Topology], bytes_max: int
-    ) -> None:
+    def __init__(self, context: NodeContext, peers: Peers, bytes_max: int) -> None:
         self.by_tablet: dict[int, Keeper] = {}
-        self._store, self._committer, self._topology, self._bytes_max = store, committer, topology, bytes_max
+        store, ownership = context.store, context.ownership
+        self._store, self._committer, self._views = store, context.committer, context.views
+        self._peers, self._name, self._bytes_max = peers, context.me().name, bytes_max
         self._recorder = store.writer.history
         self._loop = asyncio.get_running_loop()
         self._tick = tick_of(self._loop)
+        self._pace = Pace()
         self._started_ms = store.time_ms()
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer = self._check_later(IDLE_CHECK_INTERVAL_S)
+        self._asked: dict[int, int] = {}
+        """By shard: the smallest size that a follower has asked for since the last check."""
         self._recorder.on_applied = self._on_applied
         ownership.on_begin.append(self._on_begin)
         ownership.on_end.append(self._on_end)
 
     def close(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        self._timer.cancel()
         while self.by_tablet:
             self.by_tablet.popitem()[1].stop()
 
@@ -58,16 +64,18 @@ class Keepers:
         return self._keep(history)
 
     def _history_of(self, period: Period) -> History | None:
-        shard = self._topology().shards.get(period.shard)
+        shard = self._views.newest.shards.get(period.shard)
         tablet = self._store.catalog.tablets.get(period.tablet)
         return None if shard is None or tablet is None else History(shard.id, (shard.start, shard.stop), tablet)
 
     def _keep(self, history: History) -> Keeper:
         self._recorder.recorded[history.tablet.number] = history
-        keeper = self.by_tablet[history.tablet.number] = Keeper(self._store, self._committer, history, self._retire)
+        hands = Hands(self._store, self._committer, self._pace, history)
+        keeper = self.by_tablet[history.tablet.number] = Keeper(hands, self._retire)
         keeper.ageless_until_ms = max(self._started_ms + FIRST_MINUTE_MS, self._store.time_ms() + RETURN_MS)
-        if self._timer is None:
-            self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._check, self._loop.time())
+        if self._check_at > self._loop.time() + CHECK_INTERVAL_S:
+            self._timer.cancel()
+            self._timer = self._check_later(CHECK_INTERVAL_S)
         return keeper
 
     def _on_begin(self, period: Period) -> None:
@@ -89,32 +97,36 @@ class Keepers:
         if tablet not in self.by_tablet:
             self._recorder.recorded.pop(tablet, None)
 
-    def _on_applied(self, timers: dict[int, int]) -> None:
-        for tablet, expiry_ms in timers.items():
+    def _on_applied(self, news: dict[int, HistoryNews]) -> None:
+        for tablet, of_tablet in news.items():
             if keeper := self.by_tablet.get(tablet):
-                if expiry_ms:
-                    keeper.on_timer_set(expiry_ms)
+                keeper.on_applied(of_tablet)
                 if keeper.waiting:
                     self._tick.defer(keeper.waiting.follow)
 
-    def sizes(self) -> list[int]:
-        """Return the size of each history that can be read."""
-        sizes = []
-        for keeper in self.by_tablet.values():
-            with suppress(ShardKVError):
-                sizes.append(keeper.size)
-        return sizes
+    def on_limit(self, request: LimitHistory) -> None:
+        """Take note of what a follower asks for. It asks again for as long as it has too much."""
+        for shard in request.shards:
+            self._asked[shard] = min(request.bytes_max, self._asked.get(shard, request.bytes_max))
 
-    def _check(self, scheduled_at: float) -> None:
+    def _check_later(self, delay_s: float) -> asyncio.TimerHandle:
+        self._check_at: float = self._loop.time() + delay_s
+        return self._loop.call_later(delay_s, self._check)
+
+    def _check(self) -> None:
         """Share the limit among the shards, and notice a full disk or a pause."""
-        now = self._loop.time()
-        self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._check, now) if self.by_tablet else None
-        share = fair_share(self.sizes(), self._bytes_max)
-        is_disk_full = isinstance(self._store.admission.refusal(), DiskFull)
+        was_paused, sizes = self._loop.time() - self._check_at > 2 * CHECK_INTERVAL_S, history_sizes(self._store)
+        self._timer = self._check_later(CHECK_INTERVAL_S if sizes or self.by_tablet else IDLE_CHECK_INTERVAL_S)
+        share, asked, self._asked = fair_share([*sizes.values()], self._bytes_max), self._asked, {}
+        if self._bytes_max:  # a node that refuses watches must not end those of other primaries
+            for primary, shards in too_large_elsewhere(sizes, share, self._views.newest, self._name).items():
+                self._peers.call(primary, Op.LIMIT_HISTORY, LimitHistory(shards, int(share)))
+        is_disk_full = bool(self.by_tablet) and isinstance(self._store.admission.refusal(), DiskFull)
         for tablet, keeper in self.by_tablet.items():
-            if now - scheduled_at > 3 * CHECK_INTERVAL_S:
+            if was_paused:
                 keeper.ageless_until_ms = max(keeper.ageless_until_ms, self._store.time_ms() + RETURN_MS)
-            keeper.limit(share, is_disk_full=is_disk_full or tablet in self._committer.restricted)
+            bytes_max = min(share, asked.get(keeper.history.shard, inf))
+            keeper.limit(bytes_max, is_disk_full=is_disk_full or tablet in self._committer.restricted)
 
 
 def _may_have_rows(history: History) -> bool:

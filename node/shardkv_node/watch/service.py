@@ -1,29 +1,40 @@
-"""`WatchService`: accepts the WATCH calls of a node."""
+"""`WatchService`: accepts the WATCH calls of a node, and the calls about its history."""
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 
 from shardkv.errors import InvalidArgument
+from shardkv.transport.loop import Tasks
+from shardkv.transport.server import reply_with
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.transport.waiting_calls import WaitingCalls
 from shardkv.wire.features import WATCH
 from shardkv.wire.frames import Call
+from shardkv.wire.history import EndHistory, LimitHistory, ListedHistory, ListHistory
+from shardkv.wire.messages import Op
 from shardkv.wire.watch import WatchRequest, check_watch
 from shardkv_node.long_calls import Steps
 from shardkv_node.runtime.node_context import NodeContext
+from shardkv_node.transactions.peers import Peers
 from shardkv_node.watch.call import Surroundings, WatchCall
+from shardkv_node.watch.copies import history_sizes
 from shardkv_node.watch.keepers import Keepers
+from shardkv_node.watch.listing import list_ranges
 from shardkv_node.watch.replies import Replies
+
+HISTORY_OPS = (Op.LIST_HISTORY, Op.END_HISTORY, Op.LIMIT_HISTORY)
 
 
 class WatchService:
     """The watches of one node. With `history_bytes` 0 it refuses them."""
 
-    def __init__(self, context: NodeContext, steps: Steps, history_bytes: int) -> None:
+    def __init__(self, context: NodeContext, steps: Steps, peers: Peers, history_bytes: int) -> None:
         store, committer = context.store, context.committer
         self._context, self._history_bytes = context, history_bytes
-        self.keepers = Keepers(store, context.ownership, committer, lambda: context.views.newest, history_bytes)
+        self.keepers = Keepers(context, peers, history_bytes)
+        self._tasks = Tasks()
         self._around = Surroundings(context, steps, self.keepers, Replies(store, committer))
         self._calls = WaitingCalls[WatchCall](context.limits)
         store.writer.history.is_locked = committer.claims.is_locked
@@ -43,9 +54,39 @@ class WatchService:
         self._calls.add(connection, call, waiting)
         waiting.wake()
 
+    def handle_history(self, connection: ServerConnection, call: Call, deadline: float | None) -> None:
+        """Answer one of HISTORY_OPS."""
+        answers = {Op.LIST_HISTORY: self._list, Op.END_HISTORY: self._end, Op.LIMIT_HISTORY: self._limit}
+        self._tasks.start(reply_with(connection, call.id, answers[Op(call.op)](call)))
+
+    async def _list(self, call: Call) -> ListedHistory:
+        period = self._context.ownership.period_at(ListHistory.decode(call.payload).route)
+        keeper = self.keepers.by_tablet.get(period.tablet)
+        try:
+            return ListedHistory([]) if keeper is None else await list_ranges(keeper.hands)
+        finally:
+            period.require_open()
+
+    async def _end(self, call: Call) -> None:
+        request = EndHistory.decode(call.payload)
+        ranges = {*request.ranges}
+
+        async def end_in(route: int) -> None:
+            if keeper := self.keepers.by_tablet.get(self._context.ownership.period_at(route).tablet):
+                await keeper.end_ranges(ranges)
+
+        await asyncio.gather(*map(end_in, request.routes))
+
+    async def _limit(self, call: Call) -> None:
+        self.keepers.on_limit(LimitHistory.decode(call.payload))
+
+    def close(self) -> None:
+        self._tasks.cancel()
+        self.keepers.close()
+
     def on_gone(self, connection: ServerConnection) -> None:
         for call in self._calls.remove_all(connection):
             call.end()
 
     def status(self) -> dict[str, int]:
-        return {"watches": len(self._calls), "history_bytes": sum(self.keepers.sizes())}
+        return {"watches": len(self._calls), "history_bytes": sum(history_sizes(self._context.store).values())}

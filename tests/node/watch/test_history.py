@@ -22,6 +22,7 @@ from shardkv_node.engine.writes.history_rows import RANGES_MAX, Ranges
 from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.watch.keepers import fair_share
 from shardkv_node.watch.reader import Reader
+from shardkv_node.watch.span_set import SpanSet
 from tests.node.engine.store_driver import commit, commit_write, scan
 
 GOLDEN = Path(__file__).with_name("golden")
@@ -135,6 +136,27 @@ def test_ranges_stay_few_and_short_and_record_at_least_what_was_added(seed):
     for key in [random_key() for _ in range(200)]:
         assert ranges.has(key) == any(contains(entry[:2], (key, key + b"\0")) for entry in ranges.entries)
         assert any(contains(span, (key, key + b"\0")) for span in ended) == (ranges.has(key) and not fewer.has(key))
+
+
+def test_many_ranges_are_united_with_those_of_the_same_keep():
+    entries = [(b"%04d" % number, b"%04d!" % number, 10 if number != 500 else 999, 1) for number in range(1000)]
+    assert [entry for entry in Ranges().united(entries).entries if entry[2] == 999] == [entries[500]]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_span_set_covers_what_was_added_and_not_removed(seed):
+    rng, spans, model = random.Random(seed), SpanSet(), set()
+
+    def draw():
+        low, high = sorted(rng.sample(range(13), 2))
+        return (bytes([low]), None if high == 12 else bytes([high])), {*range(low, high)}
+
+    for _ in range(300):
+        (span, numbers), adds = draw(), rng.random() < 0.6
+        spans.add(span) if adds else spans.remove(span)
+        model = model | numbers if adds else model - numbers
+        span, numbers = draw()
+        assert spans.covers(span) == (numbers <= model)
 
 
 def test_the_largest_histories_give_way():

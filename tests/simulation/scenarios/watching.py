@@ -14,7 +14,7 @@ from shardkv_node import process
 from shardkv_node.claims.queue import Claim, Purpose
 from shardkv_node.engine.writes import history_rows
 from shardkv_node.replication.core import primary
-from shardkv_node.watch import keepers
+from shardkv_node.watch import expiries, hands, keepers
 from tests.simulation import cluster, scheduler, threads
 from tests.simulation.cluster import ROUTERS, Shape
 from tests.simulation.operations import attempt
@@ -242,7 +242,7 @@ def range_of_a_waiting_call_ends():
     watched = Watched(story, *_one_key(b"b"), keep=10, may_expire=True)
     run(6), watched.read(0.1)
     story.cluster.machines["node-1"].clock.offset_s += 3600
-    db.put("a", "wakes the keeper", ttl=0.01), run(0.2), db.put("b", "unrecorded")
+    Watched(story, *_one_key(b"wakes the keeper")), run(0.2), db.put("b", "unrecorded")
     Watched(story, *_one_key(b"b"))
     watched.read(6)
     expect(watched.expired, "The cursor has not expired.")
@@ -284,9 +284,115 @@ def history_outgrows_its_limit():
     for _ in range(30):
         db.put("z", bytes(2000)), run(0.1), quiet.read(0)
     run(1.1), quiet.read(0.1)
-    expect(story.cluster.machines["node-1"].process._watches.status()["history_bytes"] <= 30_000, "It is too large.")
+    expect(_history_bytes(story) <= 30_000, "It is too large.")
     quiet.suspend(), db.put("y", "v")
     _expect_expired(stopped)
+    return story
+
+
+def _history_bytes(story, name="node-1"):
+    return story.cluster.machines[name].process._watches.status()["history_bytes"]
+
+
+def _noting(owner, name, note_result):
+    """Pass each result of a function to `note_result`."""
+    function = getattr(owner, name)
+
+    def noting(*arguments, **options):
+        note_result(result := function(*arguments, **options))
+        return result
+
+    setattr(owner, name, noting)
+
+
+def many_keys_expire_one_after_the_other():
+    expiries.NEAR_MIN, pages, writes = 8, [], []
+    story, db = _story(nodes=1, replicas=1, shards=2)
+    watched, keys = Watched(story), [b"session-%03d" % number for number in range(400)]
+    ttls = rng.sample([1 + number / 50 for number in range(400)], k=400)
+    _noting(hands, "scan", pages.append), _noting(hands, "Upkeep", writes.append)
+    db.batch_put(keys, [b"v"] * 400, ttl=ttls)
+    started_at, ttl_of, late = scheduler.peek(), dict(zip(keys, ttls, strict=True)), {}
+    while len(late) < 400 and (events := watched.read(2, limit=1)):
+        late |= {key: scheduler.peek() - started_at - ttl_of[key] for kind, key in events if kind == "expire"}
+    expect(len(late) == 400, "An expiry is wrong or missing.")
+    expect(sum(len(page.keys) for page in pages) < 40 * 400, "The node reads too many timers.")
+    expect(len(writes) < 260, f"The node writes too often: {len(writes)}.")
+    expect(max(late.values()) < 0.25, f"An expiry is {max(late.values()):.2f} s late.")
+    return story
+
+
+def sweeps_of_all_shards_share_one_budget():
+    story, db = _story(nodes=1, replicas=1, shards=8)
+    watched, steps = Watched(story), []
+    _write_all(db, b"v", ttl=3600), watched.read(), watched.suspend()
+    _noting(hands, "scan", lambda page: (scheduler.block(0.1), steps.append(scheduler.peek())))
+    _restart(story), run(20)
+    expect(len(steps) >= 8 and steps[7] - steps[0] > 5, "The scans take too much of the node's time.")
+    return story
+
+
+def long_keep_holds_only_its_own_range():
+    story, db = _story(**ONE_NODE)
+    week, live = Watched(story, *_one_key(b"a")), Watched(story, b"u", b"v", keep=10)
+    behind = Watched(story, b"u", b"v", keep=10, may_expire=True)
+    week.suspend(), behind.suspend()
+    db.put_many({"a": "kept", "upload": bytes(50_000)})
+    run(8), live.read()
+    expect(_history_bytes(story) > 50_000, "The changes are gone too early.")
+    run(4), live.read()
+    expect(_history_bytes(story) < 1000, "The changes outlive their keep.")
+    _expect_expired(behind)
+    db.put("upload", bytes(50_000)), live.read(), live.suspend(), _restart(story), run(25)
+    live.may_expire = True
+    expect(_history_bytes(story) < 1000, "The changes outlive their keep.")
+    expect(week.read() == [("put", b"a")], "A watcher got a gap.")
+    return story
+
+
+def operator_frees_one_range():
+    story, db = _story(shards=2)
+    kept, freed = Watched(story, b"a", b"b"), Watched(story, b"u", None, keep=3600, may_expire=True)
+    db.put_many({"a": bytes(5000), "upload": bytes(50_000), "value": bytes(50_000)})
+    large, small = story.admin.history()
+    expect((large.start, large.stop, large.keep_ms, large.shards) == (b"u", None, 3_600_000, 2), f"Wrong: {large}")
+    expect(100_000 < large.bytes < 101_000 and 5000 < small.bytes < 5200, f"Wrong sizes: {large}, {small}")
+    refusal = attempt(story.admin.free_history, [large.id, "unknown"])
+    expect(isinstance(refusal, errors.InvalidArgument) and len(story.admin.history()) == 2, "An unknown id is taken.")
+    story.admin.free_history([large.id]), run(2)
+    expect(all(_history_bytes(story, name) < 7000 for name in story.cluster.nodes), "The history is not freed.")
+    _expect_expired(freed)
+    expect(kept.read() == [("put", b"a")], "A watcher got a gap.")
+    kept.may_expire = True
+    story.admin.free_history(None), run(2)
+    expect(not story.admin.history() and not _history_bytes(story), "The history is not freed.")
+    return story
+
+
+def follower_of_two_primaries_has_too_much_history():
+    story, db = _story(nodes=5, replicas=3, shards=5, history_bytes=60_000)
+    for name in story.cluster.nodes[1:]:  # so only the first node sees a need to trim
+        story.cluster.machines[name].process._watches.keepers._bytes_max = 1 << 30
+    Watched(story, may_expire=True).suspend()
+    for _ in range(20):
+        _write_all(db, bytes(1000))
+    run(9)
+    expect(30_000 < _history_bytes(story) <= 60_000, f"A node has too much history: {_history_bytes(story)}.")
+    return story
+
+
+def shard_returns_while_a_program_waits_for_an_event():
+    story, _ = _story(**ONE_NODE)
+    watched = Watched(story)
+    story.faults.kill("node-1", 3), watched.read(1)
+    expect(watched.watch.missing, "The watch hides that it is cut off.")
+    started_at = scheduler.peek()
+    expect(not watched.watch.poll(15) and scheduler.peek() > started_at + 14, "A poll returns nothing before its time.")
+    story.faults.kill("node-1", 3), watched.read(1)
+    started_at = scheduler.peek()
+    while not watched.watch.is_caught_up:
+        watched.watch.poll(60)
+    expect(scheduler.peek() < started_at + 15, "A poll sleeps although the watch has caught up.")
     return story
 
 

@@ -1,0 +1,92 @@
+"""`Hands`: how the upkeep of a shard's history scans, writes and tries again."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import suppress
+from math import inf
+from typing import Any, TypeVar
+
+from shardkv.errors import ShardKVError
+from shardkv_node.committer import Committer
+from shardkv_node.engine.rows.columns import DELETE
+from shardkv_node.engine.rows.source import ScanPage
+from shardkv_node.engine.store import Store
+from shardkv_node.engine.writes.history import History, Upkeep
+from shardkv_node.watch.pace import Pace
+from shardkv_node.watch.reader import NotSorted, scan
+
+log = logging.getLogger(__name__)
+
+RETRY_S = 0.2
+
+T = TypeVar("T")
+
+
+class Hands:
+    """What the parts of one keeper share."""
+
+    def __init__(self, store: Store, committer: Committer, pace: Pace, history: History) -> None:
+        self.store, self.committer, self.pace, self.history = store, committer, pace, history
+        self.problem: ShardKVError | None = None
+        """Why the last attempt failed."""
+
+    async def succeeds(self, job: Coroutine[Any, Any, None]) -> bool:
+        """Run a job. If it fails, note why, and pause."""
+        try:
+            await job
+        except ShardKVError as error:
+            if self.problem is None:
+                log.info("history_upkeep_delayed shard=%d reason=%r", self.history.shard, error.message)
+            self.problem = error
+            self.store.scrub.report(error)
+            await asyncio.sleep(RETRY_S)
+            return False
+        self.problem = None
+        return True
+
+    async def sleep(self, until_ms: float, woken: asyncio.Event) -> None:
+        """Wait for a time of the store's clock, or for an event."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None if until_ms == inf else (until_ms - self.store.time_ms()) / 1000):
+                await woken.wait()
+
+    async def write(self, **tasks: Any) -> None:
+        """Write an `Upkeep` with these fields."""
+        done = asyncio.Event()
+        upkeep = Upkeep(self.history.tablet.number, [], DELETE, [], hidden={}, uses_reserve=True, **tasks)
+        upkeep.done = lambda _: done.set()
+        self.committer.submit(upkeep, None)
+        await done.wait()
+        if upkeep.error is not None:
+            raise upkeep.error
+
+    async def in_background(self, start: bytes, stop: bytes, digest: Callable[[ScanPage], T]) -> T:
+        """Scan and digest one step of hidden rows, within the node's budget."""
+        while True:
+            async with self.pace.step():
+                with suppress(NotSorted):
+                    return digest(scan(self.store, self._hidden_tablet(), start, stop))
+
+    async def page(self, tablet: int | None, start: bytes, stop: bytes | None, **options: bool) -> ScanPage:
+        """Scan one step that cannot wait for the budget, after other work had its turn. None: the hidden rows."""
+        while True:
+            await asyncio.sleep(0)
+            with suppress(NotSorted):
+                return scan(self.store, tablet or self._hidden_tablet(), start, stop, **options)
+
+    async def pages(
+        self, tablet: int | None, start: bytes, stop: bytes | None, **options: bool
+    ) -> AsyncIterator[ScanPage]:
+        while True:
+            yield (page := await self.page(tablet, start, stop, **options))
+            if page.frontier is None:
+                return
+            start = page.frontier
+
+    def _hidden_tablet(self) -> int:
+        records = self.history.tablet.records
+        assert records is not None
+        return records.number

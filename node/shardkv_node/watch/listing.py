@@ -1,0 +1,59 @@
+"""Lists the recorded ranges of a shard for an operator, with the size of their changes."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import AsyncIterator
+from itertools import accumulate
+
+from shardkv.wire.history import ListedHistory
+from shardkv_node.engine.rows.source import ScanPage
+from shardkv_node.engine.writes.history_rows import (
+    CHANGES,
+    CHANGES_END,
+    change_key,
+    decode_change_row,
+    encode,
+    parse_change_key,
+)
+from shardkv_node.long_calls import STEP_BYTES
+from shardkv_node.watch.hands import Hands
+
+SAMPLES = 8
+"""A listing reads at most this many steps of a history, and estimates the rest."""
+
+
+async def list_ranges(hands: Hands) -> ListedHistory:
+    """Each change counts for all ranges that have its key, with its share of its change row."""
+    entries, head = hands.history.ranges().entries, hands.history.head()
+    total, read = head.own_bytes + head.inherited_bytes, 0
+    sizes = [0.0] * len(entries)
+    async for page in _samples(hands, is_large=total > SAMPLES * STEP_BYTES):
+        weights: list[tuple[bytes, float]] = []
+        for key, row in zip(page.keys, page.values, strict=True):
+            changes = [(change[1], len(encode(change))) for change in decode_change_row(row).changes]
+            scale = (len(key) + len(row)) / max(1, sum(size for _, size in changes))
+            weights += [(changed, scale * size) for changed, size in changes]
+            read += len(key) + len(row)
+        weights.sort()
+        below = [0.0, *accumulate(weight for _, weight in weights)]
+        for at, (start, stop, _, _) in enumerate(entries):
+            last = len(weights) if stop is None else bisect_left(weights, (stop,))
+            sizes[at] += below[last] - below[bisect_left(weights, (start,))]
+    return ListedHistory(
+        [(*entry, round(size * total / max(1, read))) for entry, size in zip(entries, sizes, strict=True)]
+    )
+
+
+async def _samples(hands: Hands, *, is_large: bool) -> AsyncIterator[ScanPage]:
+    """Yield the first change rows; of a large history, some from all over its versions."""
+    start = CHANGES
+    for left in range(SAMPLES, 0, -1):
+        yield (page := await hands.page(None, start, CHANGES_END))
+        if page.frontier is None:
+            return
+        start, head = page.frontier, hands.history.position()
+        if is_large and page.keys and head is not None:
+            shard, version, _ = parse_change_key(page.keys[-1])
+            skipped = (head[1] - version) // left if shard == head[0] else 0
+            start = max(start, change_key(head[0], version + skipped, 0))

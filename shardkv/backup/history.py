@@ -1,0 +1,104 @@
+"""Lists and frees the history that the nodes keep for watches, such as those of a `follow` that has ended."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from functools import partial
+
+import msgspec
+
+from shardkv.backup.cluster import UPGRADE_HINT, Cluster, NodeLink
+from shardkv.backup.cut import connect, saved_keyspaces
+from shardkv.control.recorded_range import RecordedRange
+from shardkv.errors import InvalidArgument, UnknownOperation
+from shardkv.wire.frames import route_of
+from shardkv.wire.history import EndHistory, ListedHistory, ListHistory, RangeName
+from shardkv.wire.messages import Op
+
+RANGES_IN_A_CALL = 256
+
+
+def list_ranges(cluster: Cluster, keyspace: str | None) -> list[RecordedRange]:
+    return cluster.retrying(partial(_list_ranges, cluster, keyspace), lambda error: None)
+
+
+def _list_ranges(cluster: Cluster, keyspace: str | None) -> list[RecordedRange]:
+    found: dict[tuple[str, RangeName], list[tuple[int, int]]] = defaultdict(list)
+    with ExitStack() as stack:
+        topology = cluster.topology()
+        names = sorted(topology.keyspaces) if keyspace is None else [keyspace]
+        for link, shards in connect(cluster, topology, names, stack).items():
+            for shard in shards:
+                with _needing_upgrade(link):
+                    answer = link.call(Op.LIST_HISTORY, ListHistory(route_of(shard.id, shard.epoch)))
+                for start, stop, keep_ms, until_ms, size in ListedHistory.decode(answer).ranges:
+                    found[shard.keyspace, (start, stop, keep_ms)].append((until_ms, size))
+    ranges = [_summed_up(*name, of_shards) for name, of_shards in found.items()]
+    return sorted(ranges, key=lambda each: (-each.bytes, each.keyspace, each.start, each.id))
+
+
+def _summed_up(keyspace: str, name: RangeName, of_shards: list[tuple[int, int]]) -> RecordedRange:
+    return RecordedRange(
+        hashlib.sha256(msgspec.msgpack.encode((keyspace, name))).hexdigest()[:12],
+        keyspace,
+        *name,
+        until_ms=max(until_ms for until_ms, _ in of_shards),
+        bytes=sum(size for _, size in of_shards),
+        shards=len(of_shards),
+    )
+
+
+def free_ranges(cluster: Cluster, ids: Iterable[str] | None, keyspace: str | None) -> list[RecordedRange]:
+    """End the ranges with these ids, or all."""
+    ranges = chosen(list_ranges(cluster, keyspace), ids)
+    by_keyspace: dict[str, list[RangeName]] = defaultdict(list)
+    for each in ranges:
+        by_keyspace[each.keyspace].append((each.start, each.stop, each.keep_ms))
+    _end_ranges(cluster, by_keyspace)
+    return ranges
+
+
+def chosen(ranges: list[RecordedRange], ids: Iterable[str] | None) -> list[RecordedRange]:
+    """Return the ranges with these ids, or all. Raises InvalidArgument for an unknown id."""
+    if ids is None:
+        return ranges
+    wanted = {ids} if isinstance(ids, str) else {*ids}
+    if unknown := wanted - {each.id for each in ranges}:
+        raise InvalidArgument(
+            f"No recorded range has the id {min(unknown, key=str)!r}. Nothing was freed.",
+            hint="It may have ended. `shardkv cluster history` lists the ids.",
+        )
+    return [each for each in ranges if each.id in wanted]
+
+
+def unfollow(cluster: Cluster, keep_ms: int) -> None:
+    """`keep_ms`: that of its watches. The report goes last, so that a second run still finds it."""
+    _end_ranges(cluster, {name: [(b"", None, keep_ms)] for name in saved_keyspaces(cluster.topology())})
+    cluster.change("follow_ended")
+
+
+def _end_ranges(cluster: Cluster, by_keyspace: Mapping[str, list[RangeName]]) -> None:
+    def attempt() -> None:
+        with ExitStack() as stack:
+            topology = cluster.topology()
+            names = [name for name in by_keyspace if name in topology.keyspaces]
+            for link, shards in connect(cluster, topology, names, stack).items():
+                for name in names:
+                    routes = [route_of(shard.id, shard.epoch) for shard in shards if shard.keyspace == name]
+                    for at in range(0, len(by_keyspace[name]) if routes else 0, RANGES_IN_A_CALL):
+                        with _needing_upgrade(link):
+                            link.call(Op.END_HISTORY, EndHistory(routes, by_keyspace[name][at : at + RANGES_IN_A_CALL]))
+
+    cluster.retrying(attempt, lambda error: None)
+
+
+@contextmanager
+def _needing_upgrade(link: NodeLink) -> Iterator[None]:
+    try:
+        yield
+    except UnknownOperation:
+        problem = f"Node {link.name} runs a version that cannot list or free its history."
+        raise UnknownOperation(problem, hint=UPGRADE_HINT) from None

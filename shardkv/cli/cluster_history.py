@@ -1,0 +1,84 @@
+"""`shardkv cluster history` and `free-history`."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING
+
+import click
+
+from shardkv.cli.admin_options import plain, selected_address, size_text, time_text, token_text, with_admin
+from shardkv.cli.options import confirm, json_option, keyspaces, show, yes_option
+from shardkv.cli.progress import cancel_slow_message
+from shardkv.units import counted, table
+
+if TYPE_CHECKING:
+    from shardkv.admin import Admin, RecordedRange
+
+_keyspace = click.option(
+    "--keyspace", metavar="NAME", shell_complete=keyspaces, help="Only this keyspace.  [default: all]"
+)
+
+
+@click.command(short_help="List the ranges that are recorded for watches.")
+@_keyspace
+@json_option()
+@with_admin
+def history(admin: Admin, keyspace: str | None) -> None:
+    """List the ranges whose changes the nodes keep for watches, largest first.
+
+    An open watch keeps postponing the end of its range. Sizes are for one replica; large ones are estimates.
+
+    \b
+    Example:
+      shardkv cluster history
+    """
+    ranges = admin.history(keyspace)
+    show(plain({"ranges": ranges}), _table(ranges) if ranges else "Nothing is recorded for watches.")
+
+
+@click.command("free-history", short_help="Stop recording ranges for watches, and free their changes.")
+@click.argument("ids", metavar="[ID]...", nargs=-1)
+@click.option("--all", "frees_all", is_flag=True, help="Free all ranges.")
+@_keyspace
+@yes_option
+@json_option()
+@with_admin
+def free_history(admin: Admin, ids: tuple[str, ...], keyspace: str | None, *, frees_all: bool, yes: bool) -> None:
+    """Stop recording ranges that `cluster history` lists, and free their changes.
+
+    Their watches and saved cursors expire, unless another range has their keys. A running `backup follow` that loses
+    its range starts over with a new backup.
+
+    \b
+    Example:
+      shardkv cluster free-history --all --keyspace sessions
+    """
+    from shardkv.backup.history import chosen
+
+    if frees_all == bool(ids):
+        raise click.UsageError("Pass either --all, or ids from `shardkv cluster history`.")
+    ranges = chosen(admin.history(keyspace), ids or None)
+    cancel_slow_message()
+    if ranges:
+        what = f"{counted(len(ranges), 'range')} at {selected_address()}"
+        confirm(f"The watches and saved cursors of {what} will expire.", yes=yes)
+        ranges = admin.free_history(ids or None, keyspace=keyspace)
+    text = f"The nodes are freeing the history of {counted(len(ranges), 'range')}."
+    show(plain({"freed": ranges}), text if ranges else "Nothing is recorded for watches.")
+
+
+def _table(ranges: list[RecordedRange]) -> str:
+    rows = [
+        (
+            each.id,
+            each.keyspace,
+            token_text(each.start) or "(start)",
+            token_text(each.stop) or "(end)",
+            time_text(each.keep_ms / 1000),
+            time_text(max(0, each.until_ms / 1000 - time.time())),
+            size_text(each.bytes),
+        )
+        for each in ranges
+    ]
+    return table(("id", "keyspace", "from", "to", "keep", "ends in", "size"), rows)

@@ -1,0 +1,34 @@
+"""The payloads of the calls that list, end and limit the history that nodes keep for watches. See PROTOCOL.md."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from shardkv.wire.frames import Message
+from shardkv.wire.messages import Bounded, IntColumn, Natural
+
+RangeName = tuple[bytes, bytes | None, int]
+"""Start, stop and `keep_ms` of a recorded range."""
+
+
+class ListHistory(Message):
+    route: Natural
+
+
+class ListedHistory(Message):
+    ranges: list[tuple[bytes, bytes | None, int, int, int]]
+    """Start, stop, `keep_ms`, the time in ms at which the recording ends, and the size of the changes."""
+
+
+class EndHistory(Message):
+    """Stops recording these ranges in these shards."""
+
+    routes: IntColumn
+    ranges: Annotated[list[RangeName], Bounded]
+
+
+class LimitHistory(Message):
+    """From a follower that has too much history: the size to which the primary should cut each of these shards."""
+
+    shards: IntColumn
+    bytes_max: Natural
