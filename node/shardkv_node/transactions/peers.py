@@ -121,6 +121,7 @@ def _result_of(reply: Reply | ShardKVError) -> Any:
 
 
 async def _call_when_connected(channel: Channel, op: Op, message: Message, timeout_s: float) -> Any:
+    await channel.wait_connected(min(timeout_s, CALL_TIMEOUT_S))  # that to a node that has restarted never connects
     return decode_any(await channel.call(op, message, timeout_s=timeout_s))
 
 

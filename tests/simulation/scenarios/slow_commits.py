@@ -134,3 +134,19 @@ def finish_shares_a_sync_unless_it_is_awaited():
     assert s.db.commit({s.a: put(b""), s.b: put(b"")}).succeeds
     expect(_timed(lambda: s.db.get(s.b)) < LINGER_S / 2, "A read waits for a FINISH that lingers.")
     return s.end()
+
+
+def node_restarts_while_its_late_part_is_discarded():
+    """The home tries to connect to the node's last start, which never answers."""
+    stage = Stage()
+    changed = {stage.a: put(b"1"), stage.b: put(b"1")}
+    node, home = stage.node_of(stage.b), stage.node_of(stage.a)
+    stage.faults.kill(node, 0.1)
+    stage.story.wait(lambda: stage.cluster.topology.nodes[node].incarnation > 1)
+    stage.faults.cut_links([(home, node)], 4)
+    run(0.3)
+    stage.db.commit(changed, deadline_ms=2000).wait()
+    stage.faults.kill(node, 0.5)
+    run(5)
+    expect(stage.db.commit(changed).succeeds, "Commits are refused although all nodes run.")
+    return stage.end()
