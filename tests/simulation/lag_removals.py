@@ -22,7 +22,7 @@ LAG_REMOVALS = {
         "stays in sync",
         _returns(LinkWatch._judge_own_link, None),
     ),
-    "S10/compared": (EVEN, "removes replicas", (LinkWatch._outliers, "SLOW_FACTOR *", "0 *")),
+    "S10/compared": (EVEN, "removes replicas", (LinkWatch.tick, "SLOW_FACTOR * fastest_s", "0")),
     "S10/most": (
         EVEN,
         "removes replicas",

@@ -1,19 +1,20 @@
 """`LinkWatch`: finds the peers that lag (S8), and whether this node is behind a slow link (S10).
 
 Peers are compared with each other, so a delay on all links singles out none. Each is judged by the fastest of its last
-round trips: a busy process delays some of them, a slow link all.
+round trips: a busy process delays some of them, a slow link all. Lanes cost throughput, so a peer lags only if that
+is far above even the slowest ones of a typical peer.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from math import inf
 
 from shardkv_node.replication.core.state import RECENT_S, NodeState, Peer
 
 SLOW_FACTOR = 4
-"""How many times slower than the fastest peer a slow one is."""
+"""How many times slower than the others a slow peer is."""
 LAG_S = 0.01
 SLOW_LINK_S = 0.1
 """The shortest round trips for which a peer lags, and for which its link is slow."""
@@ -24,7 +25,7 @@ SLOW_LINK_AFTER_S = 1.0
 
 
 class LinkWatch:
-    """Sets `lags_until` and `slow_link_s` of each peer. Call `tick` every TICK_S."""
+    """Sets `lag_s` of a node, and `lags_until` and `slow_link_s` of each peer. Call `tick` every TICK_S."""
 
     def __init__(self, node: NodeState) -> None:
         self._node = node
@@ -34,23 +35,24 @@ class LinkWatch:
 
     def tick(self) -> None:
         node = self._node
-        links = self._outliers(lambda peer: peer.heartbeats_s)
-        batches = self._outliers(lambda peer: peer.batches_s)
+        heartbeats = self._measured(lambda peer: peer.heartbeats_s)
+        batches = self._measured(lambda peer: peer.batches_s)
+        fastest_s = min(map(min, heartbeats.values()), default=0.0)
+        node.lag_s = max(LAG_S, SLOW_FACTOR * max(_usual_s(heartbeats), _usual_s(batches)))
         for peer in node.peers.values():
-            link_s = links.get(peer, 0.0)
-            peer.slow_link_s = link_s if link_s >= SLOW_LINK_S else 0.0
+            link_s, batch_s = min(heartbeats.get(peer, [0.0])), min(batches.get(peer, [0.0]))
+            peer.slow_link_s = link_s if link_s >= max(SLOW_LINK_S, SLOW_FACTOR * fastest_s) else 0.0
             peer.times_next_batch = True
-            if link_s or peer in batches or node.now - max(peer.heard, peer.known_since) > RECENT_S:
+            is_silent = node.now - max(peer.heard, peer.known_since) > RECENT_S + node.lag_s
+            if is_silent or peer.slow_link_s or max(link_s, batch_s) > node.lag_s:
                 peer.lags_until = node.now + LAGS_FOR_S
         self._judge_own_link()
 
-    def _outliers(self, samples_of: Callable[[Peer], deque[float]]) -> dict[Peer, float]:
-        """Return the peers whose round trips are much longer than those of another one, with their length."""
+    def _measured(self, samples_of: Callable[[Peer], deque[float]]) -> dict[Peer, Sequence[float]]:
+        """Return the last round trips of the peers that answer, and have enough of them."""
         node = self._node
-        measured = (peer for peer in node.peers.values() if len(samples_of(peer)) == samples_of(peer).maxlen)
-        shortest = {peer: min(samples_of(peer)) for peer in measured if node.now - peer.heard <= LAGS_FOR_S}
-        limit_s = max(LAG_S, SLOW_FACTOR * min(shortest.values(), default=0.0))
-        return {peer: seconds for peer, seconds in shortest.items() if seconds > limit_s}
+        recent = {peer: samples_of(peer) for peer in node.peers.values() if node.now - peer.heard <= LAGS_FOR_S}
+        return {peer: samples for peer, samples in recent.items() if len(samples) == samples.maxlen}
 
     def _judge_own_link(self) -> None:
         """One slow link between two nodes says nothing about which of them to do without."""
@@ -70,3 +72,9 @@ class LinkWatch:
                 if progress in progress.leader.required:
                     names.setdefault(progress.leader.chain.tablet, set()).add(peer.name)
         return {tablet: frozenset(each) for tablet, each in names.items()}
+
+
+def _usual_s(round_trips: Mapping[Peer, Sequence[float]]) -> float:
+    """Return the longest recent round trip of a typical peer."""
+    longest = sorted(map(max, round_trips.values()))
+    return longest[(len(longest) - 1) // 2] if longest else 0.0
