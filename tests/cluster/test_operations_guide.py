@@ -74,7 +74,10 @@ def test_the_sessions_of_the_guide_are_true(tmp_path: Path) -> None:
 def test_the_units_call_programs_with_options_they_have(unit: Path) -> None:
     parser = ConfigParser(interpolation=None, strict=False)
     parser.read(unit)
-    program, *arguments = shlex.split(parser["Service"]["ExecStart"].replace("%i", "node-1").replace("${PORT}", "7402"))
+    line = parser["Service"]["ExecStart"].replace("%i", "node-1").replace("${PORT}", "7402")
+    if line.startswith("/bin/sh -c '"):
+        line = line.rpartition("exec ")[2].removesuffix("'")
+    program, *arguments = shlex.split(line)
     assert program == "/opt/shardkv/bin/shardkv"
     command: click.Command = cli
     context = click.Context(cli)

@@ -1,11 +1,11 @@
 """`backup follow`, and restores of what it has stored. To the history, a moment is a copy of `default` at its time."""
 
 from shardkv import Client
-from shardkv.backup import background, list_periods, prune_backups
+from shardkv.backup import list_periods, prune_backups
 from shardkv.backup.put_back import wait_usable
 from shardkv.backup.times import format_time
 from shardkv.control.restore import is_scratch
-from tests.simulation import program_threads, scheduler, threads
+from tests.simulation import scheduler
 from tests.simulation.cluster import ROUTERS, SPARE
 from tests.simulation.history import Action
 from tests.simulation.scheduler import note, rng
@@ -15,9 +15,6 @@ CHECKED = "moment"
 """The keyspace in which moments are read."""
 PREFIXES = [b"0-v", b"f-v", b"k-c", b"x-v"]
 PRECISION_S = 0.002
-
-background.start_thread = threads.Thread
-background.threading = program_threads
 
 
 def place_of(moment_ms):

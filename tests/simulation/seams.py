@@ -37,7 +37,10 @@ def install():
         "shardkv.backup.restore",
     ):
         importlib.import_module(name)
-    importlib.import_module("tests.simulation.program_threads").install()
+    program_threads = importlib.import_module("tests.simulation.program_threads")
+    program_threads.install()
+    background = importlib.import_module("shardkv.backup.background")
+    background.start_thread, background.threading = threads.Thread, program_threads
     _hash_by_creation()
 
 
