@@ -31,6 +31,7 @@ from shardkv.backup.states import FOREIGN_TERM_GAP, State
 from shardkv.backup.times import When, is_latest, read_time
 from shardkv.backup.upload import Uploader
 from shardkv.control.keyspaces import active_nodes
+from shardkv.control.losses import all_losses
 from shardkv.control.placement import outdated_processes, upgrade_hint
 from shardkv.control.replica_count import is_complete
 from shardkv.control.restore import AT_ONCE_MAX, loading, shards_of, stagings
@@ -49,7 +50,7 @@ if TYPE_CHECKING:
 
 REFILL_BYTES_S_MIN = 4_000_000
 DROP_WAIT_S = 3.0
-"""A drop ends only once every node has answered, and after a loss one of them is usually absent."""
+"""How long to wait for a drop after a loss. It ends only once every node has answered, and one is usually absent."""
 
 T = TypeVar("T")
 
@@ -125,6 +126,9 @@ def restore(cluster: Cluster, location: Location, request: Request, keyspaces: K
         else [_choose(cluster, location, request, at)]
     )
     first, *others = [_restore_choice(cluster, choice, request, keyspaces) for choice in choices]
+    if not request.dry_run and request.prefix is None:
+        for choice in choices:  # only now: the keys of one loss may come from several choices
+            _forget_losses(cluster, choice)
     is_moment = any(state.moment is not None for state in choices[0].states)
     return msgspec.structs.replace(
         first,
@@ -164,6 +168,14 @@ def _restore_choice(cluster: Cluster, choice: Choice, request: Request, keyspace
         manifest, replay = (choice.backup, None) if choice.backup else choice.saved.combined(choice.states, spool)
         restored = _Run(cluster, repository, choice, manifest, request, keyspaces, replay).run()
     return msgspec.structs.replace(restored, remedies=[*restored.remedies, *map(Advice, choice.warnings)])
+
+
+def _forget_losses(cluster: Cluster, choice: Choice) -> None:
+    """Name each loss: another one may have been accepted during the restore."""
+    for keyspace, losses in choice.losses.items():
+        for batch in _batches([*map(msgspec.structs.asdict, losses)]):
+            while cluster.change("forget_loss", keyspace=keyspace, losses=batch)["more"]:
+                pass
 
 
 @dataclass
@@ -233,16 +245,8 @@ class _Run:
                     found = lost.put_back(saved, prove, current, on_progress, dry_run=self.request.dry_run)
                 else:
                     found = put_back(saved, prove, current, prefix, on_progress, dry_run=self.request.dry_run)
-            if not self.request.dry_run and self.request.prefix is None:
-                self._forget_losses(target)
             keyspaces.append(target.result(found))
         return Restored(self.manifest.id, self.manifest.taken_ms, keyspaces, [])
-
-    def _forget_losses(self, target: _Target) -> None:
-        """Name each loss: another one may have been accepted during the restore."""
-        for batch in _batches([*map(msgspec.structs.asdict, target.losses)]):
-            while self.cluster.change("forget_loss", keyspace=target.name, losses=batch)["more"]:
-                pass
 
     @contextmanager
     def _scratch(self, target: _Target) -> Iterator[tuple[Client[bytes], Callable[[], None]]]:
@@ -264,9 +268,11 @@ class _Run:
     def _drop(self, temporary: list[str]) -> None:
         for name in filter(None, temporary):
             try:
-                document = self.cluster.topology().keyspace_documents.get(name)
+                topology = self.cluster.topology()
+                document = topology.keyspace_documents.get(name)
                 if document is not None and not document.dropped:
-                    self.keyspaces.drop(name, timeout=min(DROP_WAIT_S, self.cluster.timeout_s))
+                    wait_s = min(DROP_WAIT_S, self.cluster.timeout_s) if all_losses(topology) else None
+                    self.keyspaces.drop(name, timeout=wait_s)
             except DeadlineExceeded:  # the cluster continues to delete it
                 pass
             except ShardKVError as error:

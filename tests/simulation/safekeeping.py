@@ -4,7 +4,7 @@ It keeps a ledger of its own in `default`: keys whose values only rise. What it 
 *stored*, and no later value may be below that, whatever is lost.
 """
 
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from shardkv import Client, errors
 from shardkv.control.losses import losses_of
@@ -96,6 +96,18 @@ class Safekeeping:
         for key, value in self._read().items():
             if not self._is_at_least(key, value, before[key] or 0) and not self._cluster.history.is_void:
                 scheduler.found(f"The restore of the lost keys took {key} back from {before[key]} to {value}.")
+
+    def interrupt_restore_lost(self):
+        """Stop `backup restore --lost` when it turns to a second backup or moment."""
+        plans = []
+
+        def on_plan(plan):
+            plans.append(plan)
+            if len(plans) == 2:
+                raise KeyboardInterrupt
+
+        with suppress(KeyboardInterrupt), self._putting_back():
+            self._admin.restore_backup(LOCATION, lost=True, keyspace="default", on_plan=on_plan)
 
     @contextmanager
     def _putting_back(self):

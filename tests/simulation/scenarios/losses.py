@@ -58,6 +58,12 @@ def second_loss_takes_the_keys_that_were_put_back():
     return story
 
 
+def restore_of_lost_keys_is_interrupted_between_two_backups():
+    story = second_loss_takes_the_keys_that_were_put_back()
+    story.operations.safekeeping.interrupt_restore_lost()
+    return story
+
+
 def shard_continues_from_a_replica_that_was_behind():
     """It has stale values and deleted keys, which the backup must replace."""
     story, kept = _with_backups(Shape(shards=1), follows=rng.random() < 0.5)
