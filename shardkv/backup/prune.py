@@ -35,7 +35,8 @@ def prune_backups(
     """Delete incomplete backups, those in `ids`, and all but the newest `keep` of each cluster; then unused files.
     The stored changes before the oldest remaining backup go too. The backups that `follow` took do not count, and
     remain unless they are older than all of those `keep`. A backup of some keyspaces counts only among their backups,
-    and never displaces a whole one.
+    and never displaces a whole one. While the newest backup of a keyspace lacks lost keys, the last one before that
+    loss remains too.
 
     A backup that a restore or verify is reading is spared. `force`: continue although the location does not look as it
     was left, which destroys any backup that is out of sight.
@@ -56,7 +57,8 @@ def prune_backups(
         else:
             for problem, advice in doubts(repository, unwanted):
                 raise StorageError(problem, hint=f"Nothing was deleted. {advice}")
-        retained = _retained(repository, keep, unwanted)
+        retention = _Retention(keep)
+        retained = _retained(repository, retention, unwanted)
         expired = [id for id in repository.ids if id not in retained]
         spared = objects.being_read(expired)
         if not dry_run:
@@ -76,8 +78,10 @@ def prune_backups(
             _delete(repository, [*obsolete_ends(objects, kept), *changes], removed, unused, sorted(spared), check_lock)
         changes_bytes = sum(changes.values())
         freed_bytes = changes_bytes + sum(repository.sizes[name] for name in unused)
-        uncounted = [id for id in kept if keep is not None and id in retained and not _counts(repository.manifest(id))]
-        return Pruned(removed, kept, freed_bytes, sorted(spared), changes_bytes, uncounted)
+        before_loss = [id for id in kept if id in retention.before_loss]
+        regular = [id for id in kept if id in retained and id not in before_loss]
+        uncounted = [id for id in regular if keep is not None and not _counts(repository.manifest(id))]
+        return Pruned(removed, kept, freed_bytes, sorted(spared), changes_bytes, uncounted, before_loss)
 
 
 def _counts(manifest: Manifest) -> bool:
@@ -92,8 +96,33 @@ class _Retention:
         self._keep = keep
         self._whole = Counter[str]()
         self._partial = Counter[tuple[str, str]]()
+        self._loss_terms: dict[tuple[str, str], set[int]] = {}
+        """By cluster and keyspace: the terms of the losses for which no earlier backup has been found yet."""
+        self.before_loss: set[str] = set()
+        """The backups that were admitted only for their lost keys."""
 
     def admits(self, manifest: Manifest) -> bool:
+        is_recent = self._count(manifest)
+        has_lost_keys = self._trace_losses(manifest, is_recent=is_recent)
+        if has_lost_keys and not is_recent:
+            self.before_loss.add(manifest.id)
+        return is_recent or has_lost_keys
+
+    def _trace_losses(self, manifest: Manifest, *, is_recent: bool) -> bool:
+        """Return whether `restore --lost` needs this backup, as far as the newest one of each keyspace shows."""
+        is_needed = False
+        for saved in manifest.keyspaces:
+            keyspace = manifest.cluster_id, saved.name
+            own = {loss.term for loss in saved.losses}
+            if keyspace not in self._loss_terms:
+                self._loss_terms[keyspace] = own if is_recent else set()
+            elif later := {term for term in self._loss_terms[keyspace] if manifest.term < term}:
+                self._loss_terms[keyspace] = (self._loss_terms[keyspace] - later) | own
+                is_needed = True
+        return is_needed
+
+    def _count(self, manifest: Manifest) -> bool:
+        """Return whether it is among the newest `keep`."""
         keyspaces = [(manifest.cluster_id, each.name) for each in manifest.keyspaces]
         newer = self._whole[manifest.cluster_id]
         if _counts(manifest):
@@ -104,10 +133,9 @@ class _Retention:
         return self._keep is None or newer < self._keep
 
 
-def _retained(repository: Repository, keep: int | None, unwanted: set[str]) -> set[str]:
+def _retained(repository: Repository, retention: _Retention, unwanted: set[str]) -> set[str]:
     """Return the backups that the retention keeps. Raises StorageError if one of them may be unusable."""
     retained: set[str] = set()
-    retention = _Retention(keep)
     for id in [id for id in reversed(repository.finished) if id not in unwanted]:
         try:
             manifest = repository.manifest(id)

@@ -66,6 +66,8 @@ class Pruned(msgspec.Struct, frozen=True):
     """The part of `freed_bytes` that was changes before the oldest backup."""
     uncounted: list[str] = []
     """The backups in `kept` that do not count towards `keep`: `follow` took them, or they lack keyspaces."""
+    before_loss: list[str] = []
+    """The backups in `kept` that remain only because they have keys that the newest one lacks after a loss."""
 
 
 class Differences(msgspec.Struct, frozen=True):

@@ -307,6 +307,11 @@ def prune(location: str, quiet: bool, **options: Any) -> None:
     lines = [f"{verb} backup {id}." for id in result.removed]
     lines += [f"{verb} {size_text(result.changes_bytes)} of earlier changes."] if result.changes_bytes else []
     lines += [f"Spared backup {id}, which is being read." for id in result.spared]
+    lines += [
+        f"Kept backup {id}, the last one before a loss of data. Run `shardkv backup restore --lost`, or delete it "
+        "with --id."
+        for id in result.before_loss
+    ]
     if result.uncounted:
         lines.append(
             f"Kept {counted(len(result.uncounted), 'backup')} that --keep does not count: taken by `follow`, or of "

@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from shardkv.backup import Differences
+from shardkv.backup import Differences, prune_backups
 from shardkv.cli.main import main
 from shardkv.errors import InvalidArgument
 from shardkv.topology.tokens import TOKEN_OF
@@ -64,6 +64,28 @@ def test_only_the_lost_keys_are_put_back_and_later_writes_stay(tmp_path, capsys)
         assert 9000 < db.ttl(lost[0]) < 10_000
         assert not any("--lost" in text for text in admin.status().advice)
         assert {each.name for each in admin.keyspaces() if each.state == "serving"} == {"default", "intact", "before"}
+
+
+@pytest.mark.long
+def test_prune_keeps_the_last_backup_before_a_loss_until_its_keys_are_back(tmp_path, capsys):
+    location, stored = tmp_path / "backups", {b"key-%d" % number: b"stored" for number in range(100)}
+    with cluster(tmp_path, 2) as world, world.client(timeout=60) as db:
+        empty = world.admin.create_backup(location)
+        db.put_many(stored)
+        before = world.admin.create_backup(location)
+        lose(world, tmp_path, "node-2")
+        after = [world.admin.create_backup(location) for _ in range(2)]
+        assert before.id in prune_backups(location, keep=1, ids=[before.id], dry_run=True).removed
+
+        pruned = prune_backups(location, keep=1)
+        assert (pruned.removed, pruned.before_loss) == ([empty.id, after[0].id], [before.id])
+        assert main(["backup", "prune", str(location), "--keep", "1"]) == 0
+        assert f"Kept backup {before.id}, the last one before a loss" in capsys.readouterr().out
+        world.admin.restore_backup(location, lost=True)
+        assert dict(db.scan()) == stored
+
+        whole = world.admin.create_backup(location)
+        assert prune_backups(location, keep=1).kept == [whole.id]
 
 
 @pytest.mark.long
