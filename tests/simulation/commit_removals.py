@@ -212,5 +212,10 @@ COMMIT_REMOVALS = {
     "T26/cuts": (EARLIER, "in a snapshot", _returns(HeldCut._locks_on_overdue_rows, [])),
     "T27/patience": ("commits_on_a_slow_disk", "fails on a slow disk", _returns(SlowPeers.patience_s, 0)),
     "T27/behind": ("hung_participant_holds_no_key_of_the_home", "for a hung one", _returns(SlowPeers.is_behind, False)),
+    "T29": (
+        "callers_take_the_head_of_an_expiring_queue",
+        "fails while keys expire",
+        (ClusterBackend.reserve, "if self._open_scans:", "if False:"),
+    ),
     "T28": (IN_DOUBT, "that does not have it", _returns(ClaimTable.set_doubt, None)),
 }

@@ -217,6 +217,22 @@ def functions_count_keys_that_expire():
     return s.end()
 
 
+def callers_take_the_head_of_an_expiring_queue():
+    """Each head expires within 5 ms, which is less than a commit takes."""
+    s = Stage()
+    _expiring_keys(1600, 8)
+
+    async def take(tx):
+        [key] = [key async for key, _ in tx.scan(prefix="hold:", limit=1)]
+        await asyncio.sleep(0.01)
+        tx.delete(key)
+        return key
+
+    taken = _run_all(s.story, [lambda db: db.transact(take, timeout=4)] * 24)
+    expect(len({*taken}) == 24, "Two callers take the same entry.")
+    return s.end()
+
+
 def function_reads_expiring_keys_one_by_one():
     s, attempts = Stage(), []
     keys = _expiring_keys(100, 6)
