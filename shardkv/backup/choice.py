@@ -116,7 +116,8 @@ def _better_states(saved: SavedStates, backup: Manifest, keyspace: str | None) -
         if (last_ms := max((each.to_ms for each in stretches), default=0)) > backup.taken_ms:
             yield (
                 f"This backup is of {format_time(backup.taken_ms)}, but {saved.location} has later changes, up to "
-                f"{format_time(last_ms)}. To restore them too, repeat the command with `--at latest --replace`."
+                f"{format_time(last_ms)}. To restore them too, repeat the command with `--at latest --replace`. "
+                "To undo a mistake, pass `--at` with a time just before it."
             )
         for other in saved.clusters():
             is_replaced = other != backup.cluster_id and saved.has_ended_before(other, backup.cluster_id)
@@ -213,7 +214,8 @@ def choose_latest(cluster: Cluster, location: Location, id: str | None, keyspace
         for loss in state.saved.losses[-1:]:
             if earlier := saved.last(cluster_id, state.keyspace, before=loss):
                 warnings.append(
-                    f"Keyspace {state.keyspace} had lost data. If those keys were not put back, they are only in "
+                    f"Keyspace {state.keyspace} had lost data. Unless `restore --lost` has put those keys back, "
+                    "they are only in "
                     f"`{earlier.option} --keyspace {state.keyspace}`."
                 )
     return Choice(saved, states, warnings=warnings)

@@ -24,5 +24,5 @@ def backup_lines(cluster: dict[str, Any], now_s: float) -> list[str]:
             lines.append(f"`backup follow` is stalled or stopped. {stored}")
             lines.append("  See its output, or start it again. To end it permanently, run `shardkv backup unfollow`.")
         else:
-            lines.append(f"`backup follow` last reported a stored moment {time_text(age_s)} ago.")
+            lines.append(f"`backup follow` is running; its last report was {time_text(age_s)} ago.")
     return ["\n".join(lines)] if lines else []

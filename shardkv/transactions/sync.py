@@ -8,6 +8,7 @@ from typing import Any, Generic, Literal, Self, cast, overload
 
 from typing_extensions import TypeVar
 
+from shardkv.errors import InvalidArgument
 from shardkv.locks import Lock
 from shardkv.transactions import arguments
 from shardkv.transactions.arguments import Conversion
@@ -57,6 +58,7 @@ class Transaction(Generic[Out, Value, In]):
 
     def __init__(self, attempt: Attempt, send: Send, conversion: Conversion) -> None:
         self._attempt, self._send, self._conversion = attempt, send, conversion
+        self._locks: list[Lock] = []
 
     # Reads
 
@@ -168,8 +170,12 @@ class Transaction(Generic[Out, Value, In]):
         return len(drive(self._attempt.keys_in(to_bounds(start, stop, prefix, self._attempt.limits)), self._send))
 
     def require_lock(self, lock: Lock) -> None:
-        """Commit only while the caller holds `lock`, a lock in this keyspace. Raises LockLost if it does not."""
-        lock._confirm((self._row(lock.name)).version)
+        """Commit only while the caller holds `lock`, a lock in this keyspace. The commit raises LockLost otherwise."""
+        self._attempt.require_open()
+        if not hasattr(lock, "_confirm"):
+            message = f"require_lock needs a lock, not {type(lock).__name__}."
+            raise InvalidArgument(message, hint="Pass the object that db.lock() returns.")
+        self._locks.append(lock)
 
     # Writes that only buffer
 
@@ -238,6 +244,8 @@ class Transaction(Generic[Out, Value, In]):
 
     def commit(self) -> None:
         """Apply all writes, or none. After OutcomeUnknown it is not known which."""
+        for lock in self._locks:  # only now, or each extension of a lock would be a conflict
+            lock._confirm((self._row(lock.name)).version)
         drive(self._attempt.commit(), self._send)
 
     def abort(self) -> None:

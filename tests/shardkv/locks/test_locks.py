@@ -9,7 +9,7 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager
 
 import pytest
 
-from shardkv import AsyncClient, Client, LockHeld, LockLost
+from shardkv import AsyncClient, Client, InvalidArgument, LockHeld, LockLost
 from shardkv_node.engine import Engine
 from tests.worlds.cluster import until
 
@@ -180,6 +180,15 @@ def test_a_write_can_require_an_extended_lock(db):
             db.transact(save, lock, "late")
         db.put("l", "another holder", ttl=600)
     assert db.get("report") == b"first"
+
+
+def test_an_extension_during_the_function_is_no_conflict(db):
+    runs = []
+    with db.lock("l", ttl=600) as lock:
+        db.transact(lambda tx: runs.append((save(tx, lock, "text"), lock.extend())))
+        with pytest.raises(InvalidArgument, match="needs a lock"):
+            db.transact(save, "l", "text")
+    assert len(runs) == 1
 
 
 def test_a_lock_that_is_lost_before_the_commit_stops_it(db):
