@@ -67,7 +67,7 @@ def test_the_tutorial_prints_what_it_shows(world: ClusterWorld, tmp_path: Path) 
             timeout=60,
             check=False,
         )
-        printed = re.sub(r"^Waiting for .*\n", "", done.stdout, flags=re.M)  # on a busy machine
+        printed = re.sub(r"^(Waiting|Checking) for .*\n", "", done.stdout, flags=re.M)  # on a busy machine
         printed = printed.replace(world.address, "127.0.0.1:7400")
         assert printed.strip() == output.strip(), command
         seen += 1

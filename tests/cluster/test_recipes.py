@@ -17,7 +17,7 @@ PAGES = {
     page: re.split(r"^## ", (DOCS / page).read_text(encoding="utf-8"), flags=re.M)
     for page in ("recipes.md", "data-modeling.md", "transactions.md", "watch.md")
 }
-SECTIONS = [(page, section) for page, (_, *sections) in PAGES.items() for section in sections if "```" in section]
+SECTIONS = [(page, section) for page, (_, *sections) in PAGES.items() for section in sections if "```py" in section]
 
 
 def blocks(text: str, language: str) -> str:

@@ -29,6 +29,7 @@ class Caller:
 
     limits = DEFAULT_LIMITS
     closed = False
+    is_bulk = False
     peer = SimpleNamespace(role="router")
     handshake = SimpleNamespace(rights=None)
 

@@ -130,6 +130,7 @@ class SimConnection:
 
     limits = DEFAULT_LIMITS
     writable = True
+    is_bulk = False
     peer = Identity("router", "router-1").hello()
     handshake = SimpleNamespace(rights=None)
 

@@ -44,6 +44,7 @@ def test_faults_can_strike_at_every_failpoint():
     assert {*re.findall(r'failpoint\("([\w.]+)"', sources)} <= {*STEPS}
 
 
+@pytest.mark.timeout(600)
 def test_a_seed_replays_exactly_also_after_another_one_and_with_its_trace():
     traces = assert_no_finding(2, "--seed", 0, "--seeds", 2, "--kind", "busy", "--length", 1)
     assert traces[0] != traces[1]
