@@ -30,6 +30,14 @@ def crowd(method):
     return method
 
 
+def _overlapping_parts(prefix, keys):
+    """Return the bounds of scans that overlap, touch or contain each other, and together cover the keys."""
+    first, last, cuts = prefix, prefix + b"~", [prefix + b"!", prefix + b"#", *keys]
+    low, high = sorted(rng.choices(cuts, k=2))
+    parts = [(first, high), (low, last), *[sorted(rng.sample(cuts, 2))] * rng.choice([0, 1])]
+    return [{"start": start, "stop": stop} for start, stop in rng.sample(parts, len(parts))]
+
+
 class Crowds:
     """Create and use it in a task. `programs`: the clients that the callers share."""
 
@@ -201,8 +209,11 @@ class Crowds:
     @crowd
     async def go_on_duty(self):
         """Each caller writes its own key if all are absent, which invites write skew and phantoms."""
-        way, prefix = rng.choice(["get_many", "exists", "scan", "count"]), self._new_name(b"duty") + b"/"
-        is_range = way in ("scan", "count")
+        way, prefix = (
+            rng.choice(["get_many", "exists", "scan", "count", "parts", "parts"]),
+            self._new_name(b"duty") + b"/",
+        )
+        is_range = way in ("scan", "count", "parts")
         keys = [prefix + b"%d" % each if is_range else self._new_name(b"duty") for each in range(rng.choice([2, 3]))]
 
         async def volunteer(tx, own):
@@ -210,6 +221,8 @@ class Crowds:
                 is_taken = any((await tx.get_many(keys)).values())
             elif way == "exists":
                 is_taken = any([await tx.exists(key) for key in keys if key != own])
+            elif way == "parts":
+                is_taken = [row for part in _overlapping_parts(prefix, keys) async for row in tx.scan(**part)]
             else:
                 is_taken = (
                     await tx.count(prefix=prefix) if way == "count" else [_ async for _ in tx.scan(prefix=prefix)]
@@ -356,9 +369,10 @@ class Crowds:
                 called_at, lock = scheduler.peek(), db.lock(name, ttl=ttl_s / 3, wait=4)
                 fence = await lock.acquire()
                 holds.append([scheduler.peek(), called_at + lock.ttl - PRECISION_S, fence])
-                await asyncio.sleep(0.6)
+                await asyncio.sleep(lock.ttl + rng.uniform(0.02, 0.2))  # often until the next holder has it
                 with suppress(errors.LockLost):  # it must leave the lock of the next holder alone
                     await lock.release()
+                    self._expect(False, f"The release of {name} has succeeded after the lock expired.")
 
         await self._all(work, 3)
         self._expect_one_holder(name, holds)

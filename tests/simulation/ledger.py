@@ -30,7 +30,7 @@ class Keys:
         self.all = sorted({prefix + b"%d" % rng.randrange(size * 2) + rng.choice(endings) for _ in range(size)})
         self.counters = {*self.all[3::7]}
         self.rows = Rows()
-        self._has_ttls, self._recent = has_ttls, []
+        self.has_ttls, self._recent = has_ttls, []
 
     def some(self, number):
         """Return up to this many different keys: neighbors, or any. Recent ones are more likely."""
@@ -54,7 +54,7 @@ class Keys:
         return b"v%011d" % next(_serial) + rng.randbytes(LARGE_BYTES if rng.random() < 0.002 else rng.choice(PADDINGS))
 
     def ttl(self):
-        return rng.choice(TTLS_S) if self._has_ttls else None
+        return rng.choice(TTLS_S) if self.has_ttls else None
 
     def range(self, width=math.inf):
         """Return the arguments of a call on a range, and its keys."""
@@ -89,9 +89,9 @@ class Reader:
                 seen = _with_version(await self._db.get(key, with_version=True))
         self._rows.saw(key, self._span(started_at), **seen)
 
-    async def get_many(self, keys=None):
+    async def get_many(self, keys=None, *, with_version=False):
         keys, started_at = keys or self._keys.several(), scheduler.peek()
-        with_version = self._has_versions and rng.random() < 0.3
+        with_version = with_version or (self._has_versions and rng.random() < 0.3)
         found = await self._db.get_many(keys, with_version=with_version)
         require([*found] == keys, f"get_many of {keys} returns {[*found]}.")
         for key, each in found.items():
@@ -195,6 +195,9 @@ class Ledger(Owner):
             self._delete_range,
             self._transact,
             self._transact,
+            self._rewrite_a_counter,
+            self._batch_if,
+            self._scan_everything,
             self._scan_in_pieces,
             self._put_twice,
             *[self._read] * 8,
@@ -212,7 +215,7 @@ class Ledger(Owner):
         await self._close_snapshot()
 
     async def read_everything(self):
-        await self._reader().scan(everything=True)
+        await self._scan_everything()
         await self._reader().get_many(self.keys.all)
 
     def _reader(self):
@@ -220,6 +223,9 @@ class Ledger(Owner):
 
     async def _read(self):
         await self._reader().read()
+
+    async def _scan_everything(self):
+        await self._reader().scan(everything=True)
 
     async def _scan_in_pieces(self):
         await self._reader().scan(in_pieces=True)
@@ -242,6 +248,15 @@ class Ledger(Owner):
             with suppress(errors.OutcomeUnknown, errors.DeadlineExceeded, errors.UnavailableError):
                 await self._db.put(key, self.keys.value(key), timeout=rng.choice([0.002, 0.005, 0.2]))
             await self._put(key)
+
+    async def _put_as_batch(self, key):
+        """A write of several rows keeps a frame of its own, whereas those of one row are joined."""
+        batch, ttl = WriteBatch(), self.keys.ttl()
+        batch.delete(key)
+        batch.put(key, value := self.keys.value(key), ttl=ttl)
+        with self._writing([key]) as started_at:
+            version = await self._db.write(batch)
+        self.keys.rows.put(key, value, since(started_at), ttl=ttl, version=version)
 
     async def _condition(self, key):
         """Return a version for a condition, and a call that checks whether it has held during a span."""
@@ -298,13 +313,16 @@ class Ledger(Owner):
     async def _at_once(self):
         """Call on different keys at the same time, so that the calls share frames and groups."""
         calls, futures = [self._put] * 3 + [self._reader().get] * 2 + [self._put_if, self._delete, self._pop], []
-        calls = rng.choice([calls, calls[:1], [*calls, self._expire]])
-        for key in self.keys.some(rng.choice([3, 10])):
+        calls = rng.choice(
+            [calls, calls[:1], [*calls, self._expire], [self._put_as_batch], [self._put_as_batch, self._put]]
+        )
+        for key in (keys := self.keys.some(rng.choice([3, 10]))):
             call = self._incr if key in self.keys.counters and len(calls) > 1 else rng.choice(calls)
             futures.append(self._program.start(call(key)))
         for result in await asyncio.gather(*futures, return_exceptions=True):
             if result is not None:
                 raise result
+        await self._reader().get_many(keys, with_version=True)
 
     # Many keys
 
@@ -352,6 +370,32 @@ class Ledger(Owner):
             self.keys.rows.delete(key) if value is None else self.keys.rows.put(key, value, None, ttl=ttl)
         await self._start_ttls(keys, started_at, is_applied=not is_atomic)
 
+    async def _batch_if(self):
+        """Without `atomic`, a batch with a condition is refused unless all its keys are in one shard."""
+        cluster, rows, batch = self._story.cluster, self.keys.rows, WriteBatch()
+        if not cluster.progress.is_steady(scheduler.peek()):
+            await self._batch()
+            return
+        values = {key: self.keys.value(key) for key in self.keys.some(rng.choice([2, 3, 5]))}
+        for key, value in values.items():
+            batch.put(key, value)
+        expected, check = await self._condition(guard := rng.choice([*values, self._key(None)]))
+        with self._writing(values, is_atomic=False) as started_at:
+            try:
+                await self._db.write(batch, if_versions={guard: expected})
+                has_held = True
+            except errors.ConditionFailed:
+                has_held = False
+            except errors.InvalidArgument:
+                await self._reader().get_many([*values])
+                return
+        if cluster.progress.is_steady(started_at):
+            shards = {*cluster.topology.keyspace("default").positions([*values, guard])}
+            require(len(shards) == 1, f"A batch of {[*values]} with a condition on {guard} spans shards.")
+        check(since(started_at), has_held=has_held)
+        for key, value in values.items() if has_held else ():
+            rows.put(key, value, None)
+
     async def _start_ttls(self, keys, started_at, *, is_applied=False):
         """A commit may be applied after it has returned, but before the next read of its keys."""
         rows = self.keys.rows
@@ -375,14 +419,20 @@ class Ledger(Owner):
 
     # Transactions and snapshots
 
-    async def _transact(self):
-        """An attempt sees its own writes. If it fails, none of them is applied."""
+    async def _rewrite_a_counter(self):
+        """The writes of one key are combined before the commit, mostly without a look at its value."""
+        await self._transact(counter := rng.choice(sorted(self.keys.counters)[:4]))
+        await self._reader().get_many([counter])
+        await self._reader().get(counter)
+
+    async def _transact(self, counter=None):
+        """An attempt sees its own writes. If it fails, none of them is applied. `counter`: write only this key."""
         written, started_at, fails = set(), scheduler.peek(), rng.random() < 0.1
 
         async def function(tx):
             rows = self.keys.rows.copy()
-            for _ in range(rng.choice([1, 3, 6])):
-                await _transaction_step(tx, self.keys, rows, started_at)
+            for _ in range(rng.choice([2, 3] if counter else [1, 3, 6])):
+                await _transaction_step(tx, self.keys, rows, started_at, counter)
             written.update(rows.written)
             if fails:
                 raise _Abandoned
@@ -419,10 +469,13 @@ class _Abandoned(Exception):
     """The failure of a transaction's function."""
 
 
-async def _transaction_step(tx, keys, rows, started_at):
+async def _transaction_step(tx, keys, rows, started_at, counter):
     reader = Reader(tx, keys, rows, lambda _: since(started_at), has_versions=not rows.written)
-    [key], ttl = keys.some(1), keys.ttl()
-    match rng.choice(["read", "read", "read", "put", "put", "delete", "pop", "incr", "add", "expire", "range"]):
+    key, ttl = counter or keys.some(1)[0], keys.ttl()
+    steps = ["put", "put", "delete", "incr", "add", "expire"]
+    steps += ["put", "add", "add"] if counter else ["read", "read", "read", "pop", "range"]
+    counter = counter or rng.choice(sorted(keys.counters)[:4])
+    match rng.choice(steps):
         case "read":
             await reader.read()
         case "put":
@@ -434,9 +487,9 @@ async def _transaction_step(tx, keys, rows, started_at):
         case "pop":
             await _pop(tx, rows, key, started_at)
         case "incr":
-            await _incr(tx, keys, rows, rng.choice(sorted(keys.counters)[:4]), started_at, is_buffered=True)
+            await _incr(tx, keys, rows, counter, started_at, is_buffered=True)
         case "add":
-            key = rng.choice(sorted(keys.counters)[:4])
+            key = counter
             row = rows.rows.get(key)
             if key not in rows.unknown and (row is None or row.expiry[0] > started_at + 1000):
                 tx.add(key, 2)

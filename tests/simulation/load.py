@@ -56,5 +56,6 @@ class Load:
         self._readers.append(crowds.read_everything)
 
         while not self._is_over:
+            rng.shuffle(crowds.programs)  # so that each kind of client gets each role
             await crowds.run(rng.choice(names))
             await asyncio.sleep(rng.expovariate(1 / pause_s))

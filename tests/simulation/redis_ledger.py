@@ -28,10 +28,18 @@ class RedisLedger(Owner):
         await self._run([self._mget(self.keys.all)])
 
     def _commands(self):
+        if self.keys.has_ttls and rng.random() < 0.25:
+            return self._change_an_expiring_key()
         kinds = [self._set, self._set, self._set_if, self._get, self._get, self._getdel, self._append, self._incrby]
         kinds += [self._pexpire, self._pttl, self._mget, self._mset, self._del, self._exists, self._copy]
         kinds = rng.choice([kinds, kinds, rng.sample(kinds, 1)])  # commands of one kind run together
         return [rng.choice(kinds)() for _ in range(rng.choice([1, 3, 8]))]
+
+    def _change_an_expiring_key(self):
+        """Give a key a TTL, change its value, and ask for the TTL."""
+        change = rng.choice([self._append, self._append, self._incrby, self._set_if, self._copy])()
+        keys = change[1]
+        return [self._set(keys[0], ttl=3600), change, self._pttl(keys[-1])]
 
     async def _pipeline(self):
         await self._run(self._commands())
@@ -82,8 +90,8 @@ class RedisLedger(Owner):
             pass
         return key
 
-    def _set(self):
-        [key], ttl, rows = self.keys.some(1), self.keys.ttl(), self.keys.rows
+    def _set(self, key=None, ttl=None):
+        key, ttl, rows = key or self.keys.some(1)[0], ttl or self.keys.ttl(), self.keys.rows
         words = ("SET", key, value := self.keys.value(key), *(("PX", round(1000 * ttl)) if ttl else ()))
         return words, [key], lambda reply, span: rows.put(key, value, span, ttl=ttl)
 
@@ -135,8 +143,8 @@ class RedisLedger(Owner):
 
         return ("PEXPIRE", key, round(1000 * ttl)), [key], check
 
-    def _pttl(self):
-        [key] = self.keys.some(1)
+    def _pttl(self, key=None):
+        key = key or self.keys.some(1)[0]
 
         def check(reply, span):
             self.keys.rows.saw(key, span, ttl={-2: None, -1: math.inf}.get(reply, reply / 1000))

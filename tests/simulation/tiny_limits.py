@@ -34,6 +34,8 @@ CONSTANTS = {
     "shardkv.transport.open_requests": {"BULK_BYTES": 1000},
 }
 """By module: the small value of each."""
+MOSTLY_SMALL = {"NODE_PAGE_BYTES_MIN"}
+"""Otherwise each node fills a whole small page, and it does not matter where the others cut theirs."""
 
 
 def draw_engine_options():
@@ -54,7 +56,7 @@ def shrink_constants(chance):
     for module_name, constants in CONSTANTS.items():
         owner = importlib.import_module(module_name)
         for name, small in constants.items():
-            if rng.random() < chance:
+            if rng.random() < (0.8 if name in MOSTLY_SMALL else chance):
                 note(f"LIMIT {name} = {small}")
                 _replace(name, getattr(owner, name), small)
     # Snapshots may keep a few memtables, which would be next to nothing.
