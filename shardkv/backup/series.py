@@ -333,14 +333,6 @@ class StoredChanges:
                 return Moment(manifest, run[first - run[0].number :], mark, min(at_ms, last_ms))
         return None
 
-    def moments_at(
-        self, repository: Repository, stretches: Iterable[Stretch], at_ms: int, id: str | None = None
-    ) -> dict[str, Moment]:
-        """Return the moment of each keyspace that has this time. Requires: the stretches are of one cluster."""
-        fitting = [stretch for stretch in stretches if stretch.has(at_ms)]
-        moments = read_ahead(lambda stretch: self.moment(repository, stretch, at_ms, id), fitting)
-        return {name: moment for moment in moments if moment is not None for name in moment.mark.keyspaces}
-
     # What can be deleted
 
     def obsolete(self, kept: list[Manifest], removed_clusters: set[str]) -> dict[str, int]:
