@@ -16,6 +16,7 @@ from functools import cached_property
 from shardkv.control.keyspaces import desired_state
 from shardkv.control.node_report import NodeReport, ShardReport
 from shardkv.control.planner import ShardLoad, plan_rebalance
+from shardkv.control.sites import NodeSite, site_of
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import ControllerSettings, JobDocument, PlannedMove, ShardDocument
 from shardkv.topology.history import OUTDATED_HINT
@@ -81,6 +82,7 @@ class ClusterState:
     hosts: dict[str, str] = field(init=False)
     """The host of each node."""
     _held: set[int] | None = field(init=False, default=None)
+    _sites: dict[str, NodeSite] | None = field(init=False, default=None)
 
     def __post_init__(self) -> None:
         self.hosts = {name: node.host for name, node in self.topology.nodes.items()}
@@ -99,6 +101,14 @@ class ClusterState:
         return self.topology.settings
 
     # Nodes
+
+    @property
+    def sites(self) -> dict[str, NodeSite]:
+        """The zone, host and disk of each node."""
+        if self._sites is None:
+            reports = {name: last.report for name, last in self.last_reports.items()}
+            self._sites = {name: site_of(node, reports.get(name)) for name, node in self.topology.nodes.items()}
+        return self._sites
 
     def is_unreachable(self, node: str) -> bool:
         """Return whether a node has not reported for `away_ms`. A new controller first waits for that long."""

@@ -1,0 +1,29 @@
+"""`NodeSite`: what placement knows about a node. Everything in it is optional, since 0.3.0 reports little of it."""
+
+from __future__ import annotations
+
+import msgspec
+
+from shardkv.control.node_report import NodeReport
+from shardkv.topology.documents import NodeDocument
+
+
+class NodeSite(msgspec.Struct, frozen=True):
+    """Where a node is, and what its disk can hold."""
+
+    zone: str = ""
+    """Nodes without a zone count as one zone."""
+    host: str = ""
+    file_system: str = ""
+    """Nodes of a host with the same value share their space. Empty: it is not known to share it."""
+    disk_bytes: int | None = None
+    """Size of its file system, without the reserve."""
+    room_bytes: int | None = None
+    """Free space above the reserve. Negative once the reserve is in use."""
+
+
+def site_of(node: NodeDocument, report: NodeReport | None) -> NodeSite:
+    """Describe a node from its registration and its last report."""
+    if report is None:
+        return NodeSite(zone=node.zone, host=node.host)
+    return NodeSite(zone=node.zone, host=node.host, room_bytes=report.free_bytes)
