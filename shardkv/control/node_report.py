@@ -18,6 +18,17 @@ class ShardReport(msgspec.Struct, frozen=True, array_like=True):
     """Requested keys per second, averaged over the recent past."""
     middle: TopologyBound | None = None
     """A token that splits it in the middle by size; None: unknown."""
+    mean_ops_s: float | None = None
+    """`ops_s` over about the last 15 seconds. 0.3.0 sends neither this nor the next fields."""
+    load_middle: TopologyBound | None = None
+    """A token that divides its requests. Only known for the busiest shards of a busy node."""
+    split_obstacle: str = ""
+    """Why no token divides them: see `shardkv.control.load_split`."""
+
+    @property
+    def steady_ops_s(self) -> float:
+        """The load by which it is placed, in keys per second."""
+        return self.ops_s if self.mean_ops_s is None else self.mean_ops_s
 
 
 class TabletReport(msgspec.Struct, frozen=True, array_like=True):
@@ -131,3 +142,13 @@ class NodeReport(msgspec.Struct, frozen=True):
     locks_in_doubt: int = 0
     in_doubt_s: float = 0.0
     """Its locks of transactions whose commit is overdue, and the age of the oldest one."""
+    disk_bytes: int | None = None
+    """Size of its file system: what is used, and `free_bytes`. 0.3.0 sends neither this nor the next fields."""
+    reserve_bytes: int = 0
+    """It refuses writes while `free_bytes` is below this."""
+    file_system: str = ""
+    """Equal for the nodes of a host that share a file system."""
+    stored_bytes: int | None = None
+    """Size of its tables on disk, after compression."""
+    busy: float | None = None
+    """Share of about the last 15 seconds in which its event loop used a core, from 0 to 1."""

@@ -26,4 +26,10 @@ def site_of(node: NodeDocument, report: NodeReport | None) -> NodeSite:
     """Describe a node from its registration and its last report."""
     if report is None:
         return NodeSite(zone=node.zone, host=node.host)
-    return NodeSite(zone=node.zone, host=node.host, room_bytes=report.free_bytes)
+    return NodeSite(
+        zone=node.zone,
+        host=node.host,
+        file_system=report.file_system,
+        disk_bytes=None if report.disk_bytes is None else max(1, report.disk_bytes - report.reserve_bytes),
+        room_bytes=None if report.free_bytes is None else report.free_bytes - report.reserve_bytes,
+    )

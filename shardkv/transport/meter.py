@@ -72,6 +72,8 @@ class Meter:
 
     def __init__(self, name: Callable[[], str]) -> None:
         self.slow_log = SlowLog(name)
+        self.observer: Callable[[Request], None] | None = None
+        """Gets each answered request while it is set."""
         self._operations = {operation: OperationMetrics() for operation in (*KEY_OPERATIONS, *CALLS.values())}
         self._errors = Counter[str]()
         self._loop_lag = Histogram()
@@ -90,6 +92,8 @@ class Meter:
         Rows `apart` are separate calls of an application, so each counts as a request.
         """
         seconds = monotonic() - read_at + late_s
+        if self.observer is not None:
+            self.observer(request)
         if type(request) is Read:
             operation, rows = "get", len(request.keys)
             requests = rows if request.apart else 1

@@ -10,7 +10,7 @@ import os
 from contextlib import suppress
 from functools import partial
 
-from shardkv_node.engine.files.vfs import OsVfs, storage_error
+from shardkv_node.engine.files.vfs import FileSystem, OsVfs, storage_error
 from shardkv_node.engine.log.syncer import ThreadSyncer
 from tests.simulation import scheduler, threads
 from tests.simulation.program_threads import Event, Queue
@@ -183,6 +183,9 @@ class SimulatedVfs(OsVfs):
 
     def free_bytes(self, directory):
         return PLENTY_BYTES if self.disk.room is None else self.disk.room
+
+    def file_system(self, directory):
+        return FileSystem("disk", PLENTY_BYTES, self.free_bytes(directory))
 
     def takes_writes(self, directory):
         self.disk.wait_for_sync(directory)

@@ -10,23 +10,27 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass
-from time import monotonic, time_ns
+from dataclasses import dataclass, field
+from heapq import nlargest
+from time import monotonic, thread_time, time_ns
 from typing import Any
 
 from shardkv import __version__
+from shardkv.control.load_split import LoadSplit
 from shardkv.control.node_report import NodeReport, ShardReport
 from shardkv.errors import ShardKVError, StorageError
 from shardkv.metrics import Latency
 from shardkv.topology.documents import TopologyBound
+from shardkv.topology.view import KeyspaceView
 from shardkv.transport.loop import Tasks
+from shardkv.transport.meter import Meter
 from shardkv.transport.server import reply_with
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call, route_of
 from shardkv.wire.messages import ReportRequest
 from shardkv_node.changes.reconciler import Reconciler
+from shardkv_node.changes.request_sample import RequestSample
 from shardkv_node.claims.doubt import ages_in_doubt
-from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.runtime.node_context import NodeContext
 
 log = logging.getLogger(__name__)
@@ -38,6 +42,24 @@ MIDDLE_KEY_SHARD_BYTES_MIN = 16 * 1024 * 1024
 MIDDLE_KEY_AGE_MAX_S = 30.0
 WAIT_MS_MAX = 10_000
 """Maximum time that a request waits until a topology is carried out."""
+MEAN_S = 15.0
+"""About how far back the mean load reaches: long enough that a burst moves no shard."""
+SAMPLED_BUSY_MIN = 0.1
+"""Requests are only sampled while the node uses this share of a core."""
+JUDGED_SHARDS = 3
+"""The busiest shards, for which the report says whether a split would divide their load."""
+
+
+@dataclass(slots=True)
+class _Mean:
+    """A moving average of a rate. It starts with the first measurement, and not from zero."""
+
+    rate: float = 0.0
+    covered_s: float = 0.0
+
+    def add(self, amount: float, seconds: float) -> None:
+        self.covered_s = min(self.covered_s + seconds, max(MEAN_S, seconds))
+        self.rate += (amount - self.rate * seconds) / self.covered_s
 
 
 @dataclass(slots=True)
@@ -50,6 +72,7 @@ class _ShardStats:
     measured_at: float = 0.0
     middle: TopologyBound | None = None
     middle_at: float = 0.0
+    mean_ops: _Mean = field(default_factory=_Mean)
 
 
 class ShardReporter:
@@ -64,15 +87,49 @@ class ShardReporter:
         self._stats: dict[int, _ShardStats] = {}
         self._unmeasured: list[int] = []
         """Shards whose size is still to be measured in this pass."""
-        self.latency: Callable[[], Latency | None] = lambda: None
+        self._stored_bytes: int | None = None
+        self._busy = _Mean()
+        self._cpu_s = thread_time()
+        self._cpu_at = monotonic()
+        self._sample: RequestSample | None = None
+        self._load_splits: dict[int, LoadSplit] = {}
+        self._latency: Callable[[], Latency | None] = lambda: None
         """Returns the latency that the server of this node measures."""
         self.watches: Callable[[], dict[str, Any]] = dict
         """Returns the fields of the report that are about watches."""
         self._waiting = Tasks()
         """Requests that wait until a topology is carried out."""
 
+    def attach(self, meter: Meter) -> None:
+        """Use the meter of this node's server, for its latency and for samples of its requests."""
+        self._latency = meter.latency
+        self._sample = RequestSample(meter)
+
     def measure(self) -> None:
-        """Update the request rates of all shards, and the sizes of some."""
+        """Update the load of the node and of all shards, and the sizes of some."""
+        self._measure_shards()
+        self._measure_busy()
+        self._stored_bytes = sum(table.size for table in self._store.catalog.files.metas())
+
+    def _measure_busy(self) -> None:
+        now = monotonic()
+        cpu_s = thread_time()
+        if now > self._cpu_at:
+            self._busy.add(cpu_s - self._cpu_s, now - self._cpu_at)
+        self._cpu_s = cpu_s
+        self._cpu_at = now
+        self._load_splits = {}
+        if self._sample is None:
+            return
+        if self._busy.rate < SAMPLED_BUSY_MIN:
+            self._sample.stop()
+            return
+        for shard in nlargest(JUDGED_SHARDS, self._stats, key=lambda each: self._stats[each].mean_ops.rate):
+            if (keyspace := self._keyspace_of(shard)) is not None:
+                self._load_splits[shard] = self._sample.judge(shard, keyspace.token_of)
+        self._sample.start_round()
+
+    def _measure_shards(self) -> None:
         served = self._ownership.request_counts()
         now = monotonic()
         for shard in self._stats.keys() - served.keys():
@@ -83,7 +140,9 @@ class ShardReporter:
                 stats = self._stats[shard] = _ShardStats()
                 self._unmeasured.append(shard)
             elif now > stats.measured_at:
-                stats.ops_s = max(0, requests - stats.requests) / (now - stats.measured_at)
+                added = max(0, requests - stats.requests)
+                stats.ops_s = added / (now - stats.measured_at)
+                stats.mean_ops.add(added, now - stats.measured_at)
             stats.requests, stats.measured_at = requests, now
         self._measure_sizes(served, now + MEASURE_SLICE_S)
 
@@ -108,10 +167,13 @@ class ShardReporter:
                 log.warning("middle_key_not_found shard=%d reason=%r", shard, error.message)
 
     def _is_range_shard(self, shard: int) -> bool:
+        keyspace = self._keyspace_of(shard)
+        return keyspace is not None and keyspace.partition == "range"
+
+    def _keyspace_of(self, shard: int) -> KeyspaceView | None:
         topology = self._context.views.newest
         document = topology.shards.get(shard)
-        keyspace = topology.keyspaces.get(document.keyspace) if document is not None else None
-        return keyspace is not None and keyspace.partition == "range"
+        return topology.keyspaces.get(document.keyspace) if document is not None else None
 
     def answer(self, connection: ServerConnection, request: Call) -> None:
         """Answer a STATUS request that has a `ReportRequest`."""
@@ -127,7 +189,7 @@ class ShardReporter:
     def report(self, only: list[int] | None = None) -> NodeReport:
         """Return the report of this node, with the sizes of all shards or `only` of these."""
         if only is None and self._stats.keys() != self._ownership.shards.keys():
-            self.measure()
+            self._measure_shards()
         served = self._stats if only is None else [each for each in only if self._ownership.epoch_of(each) is not None]
         me, ages = self._context.me(), ages_in_doubt(self._context.committer.claims)
         return NodeReport(
@@ -139,20 +201,35 @@ class ShardReporter:
             kept=sorted(self._reconciler.kept),
             fenced=self._reconciler.fenced,
             missing=sorted(self._reconciler.missing),
-            free_bytes=_free_bytes(self._context.vfs, self._store.directory),
             wall_ms=time_ns() // 1_000_000,
             only=only,
             last_version=None if only is None else self._last_version(served),
             history=self._reconciler.history,
             tablets=self._reconciler.idle_tablets(),
-            latency=self.latency(),
+            latency=self._latency(),
             outdated=self._context.views.outdated,
             version=__version__,
             disk_full=self._refusal(),
             locks_in_doubt=len(ages),
             in_doubt_s=max(ages, default=0.0),
+            busy=min(1.0, self._busy.rate),
+            **self._disk(),
             **self.watches(),
         )
+
+    def _disk(self) -> dict[str, Any]:
+        """Return the fields of the report that are about its disk; none if that cannot be checked."""
+        try:
+            file_system = self._context.vfs.file_system(self._store.directory)
+        except StorageError:
+            return {}
+        return {
+            "free_bytes": file_system.free_bytes,
+            "disk_bytes": file_system.size_bytes,
+            "file_system": file_system.identity,
+            "reserve_bytes": self._store.options.disk_reserve_bytes,
+            "stored_bytes": self._stored_bytes,
+        }
 
     def _refusal(self) -> str:
         try:
@@ -163,7 +240,16 @@ class ShardReporter:
 
     def _describe(self, shard: int) -> ShardReport:
         stats = self._stats.get(shard) or _ShardStats()
-        return ShardReport(shard, stats.bytes, stats.ops_s, stats.middle)
+        split = self._load_splits.get(shard, LoadSplit())
+        return ShardReport(
+            shard=shard,
+            bytes=stats.bytes,
+            ops_s=stats.ops_s,
+            middle=stats.middle,
+            mean_ops_s=stats.mean_ops.rate,
+            load_middle=split.middle,
+            split_obstacle=split.obstacle,
+        )
 
     def _last_version(self, shards: Iterable[int]) -> int:
         tablets = (self._ownership.tablets[route_of(each, self._ownership.epoch_of(each) or 0)] for each in shards)
@@ -172,9 +258,3 @@ class ShardReporter:
     def status(self) -> dict[str, Any]:
         """Return the entries that this report adds to the node's status."""
         return {"report": self.report(), "missing": self._reconciler.missing, "replication": self._replication()}
-
-
-def _free_bytes(vfs: Vfs, directory: str) -> int | None:
-    with suppress(StorageError):
-        return vfs.free_bytes(directory)
-    return None
