@@ -19,6 +19,7 @@ TWINS = {
     "client/sync.py": ("Client", "async_runner.py", "aio.py"),
     "client/snapshot.py": ("Snapshot", "async_snapshot.py"),
     "transactions/sync.py": ("Transaction", "aio.py"),
+    "layers/sync.py": ("RawStore", "aio.py"),
 }
 """By generated file: its main class, and the sources beside it."""
 HEAD = """\"\"\"`{}`. Made of {} by `python -m tests.make_client`: change those.\"\"\"
@@ -38,8 +39,9 @@ CHANGES = [
     (r"\bawait ", ""),
     (r"\basync (?=def|for|with)", ""),
     (r"\bAwaitable\[(\w+)\]", r"\1"),
+    (r"\bOpening\[(\w+\[.*?\])\]", r"\1"),
     (r"arguments\.require_awaitable\((.*?\))\)", r"\1"),
-    (r"\btransactions\.aio\b", "transactions.sync"),
+    (r"\b(transactions|layers|tables|queues)\.aio\b", r"\1.sync"),
     (r"\bAsyncGenerator\[Page, None\]", "Iterator[Page]"),
     (r"\bAsyncGenerator, Awaitable, ", "Iterator, "),
     (r"\basync_(?=transport|runner|watch)", "blocking_"),
@@ -47,7 +49,7 @@ CHANGES = [
     (r"\basynccontextmanager\b", "contextmanager"),
     (r"\b__a(enter|exit|iter|next)__", r"__\1__"),
     (r"\bAn Async(?=Client|Lock)", "A "),
-    (r"(?:\b|(?<=Stop))Async(?=Client|Iterat|Lock|Scan|Watch|Transaction)", ""),
+    (r"(?:\b|(?<=Stop))Async(?=Client|Iterat|Lock|Scan|Watch|Transaction|Raw|Table|Queue|Job)", ""),
 ]
 
 
@@ -55,13 +57,15 @@ def made(name: str) -> str:
     """Return the text of a generated file."""
     title, *sources = TWINS[name]
     imports, bodies = list[str](), list[str]()
+    joined = [f"shardkv.{Path(name).parent}.{Path(source).stem}" for source in sources]
     for source in sources:
         text = (FOLDER / name).with_name(source).read_text()
         lines = text.splitlines(keepends=True)
         found = [node for node in ast.parse(text).body if isinstance(node, ast.Import | ast.ImportFrom)]
-        imports += ["".join(lines[node.lineno - 1 : node.end_lineno]) for node in found[1:]]
+        needed = [node for node in found[1:] if getattr(node, "module", None) not in joined]
+        imports += ["".join(lines[node.lineno - 1 : node.end_lineno]) for node in needed]
         bodies.append("".join(lines[found[-1].end_lineno or 0 :]))
-    text = re.sub(r"from shardkv\.client\.async_runner .*\n", "", "".join([*imports, *bodies]))
+    text = "".join([*imports, *bodies])
     for pattern, replacement in CHANGES:
         text = re.sub(pattern, replacement, text, flags=re.DOTALL)
     text = HEAD.format(title, " and ".join(sorted(sources))) + text

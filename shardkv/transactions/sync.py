@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from math import inf
 from typing import Any, Generic, Literal, Self, cast, overload
 
 from typing_extensions import TypeVar
 
 from shardkv.errors import InvalidArgument
+from shardkv.layers.sync import RawStore, RawTransaction
+from shardkv.layers.views import view_of
 from shardkv.locks import Lock
 from shardkv.transactions import arguments
 from shardkv.transactions.arguments import Conversion
@@ -56,9 +59,23 @@ class Transaction(Generic[Out, Value, In]):
     attempt is repeated. BatchTooLarge names a limit of transactions that the call would exceed.
     """
 
-    def __init__(self, attempt: Attempt, send: Send, conversion: Conversion) -> None:
+    def __init__(self, attempt: Attempt, send: Send, conversion: Conversion, owner: Any) -> None:
         self._attempt, self._send, self._conversion = attempt, send, conversion
+        self._owner = owner
+        self._layer_state: dict[Any, Any] = {}
+        self._is_retry = False
+        self._timeout_s = inf
+        self._late_conditions: dict[bytes, Callable[[], int | None]] = {}
         self._locks: list[Lock] = []
+
+    @property
+    def _raw(self) -> RawTransaction:
+        """This transaction, with bytes as keys and values."""
+        return cast(RawTransaction, view_of(self, _conversion=Conversion(bytes, bytes, None)))
+
+    @property
+    def _store(self) -> RawStore:
+        return cast(RawStore, self._owner._raw)
 
     # Reads
 
@@ -246,6 +263,9 @@ class Transaction(Generic[Out, Value, In]):
         """Apply all writes, or none. After OutcomeUnknown it is not known which."""
         for lock in self._locks:  # only now, or each extension of a lock would be a conflict
             lock._confirm((self._row(lock.name)).version)
+        for key, condition in self._late_conditions.items():
+            if (version := condition()) is not None and self._attempt.footprint.expected(key) is None:
+                self._attempt.footprint.add_reads({key: version})
         drive(self._attempt.commit(), self._send)
 
     def abort(self) -> None:
@@ -279,9 +299,11 @@ class TransactionLoop(Generic[Out, Value, In]):
         retries: Retries,
         send: Send,
         conversion: Conversion,
-        scope: object,
+        owner: Any,
     ) -> None:
-        self._inner_writes = InnerWrites(scope)
+        self._owner = owner
+        """The client or engine."""
+        self._inner_writes = InnerWrites(owner._scope)
         self._state: Literal["new", "offered", "running", "conflict", "done"] = "new"
         self._retries, self._send, self._conversion = retries, send, conversion
 
@@ -293,6 +315,7 @@ class TransactionLoop(Generic[Out, Value, In]):
             raise StopIteration
         if self._state not in ("new", "conflict"):
             raise arguments.misused_loop()
+        self._is_retry = self._state == "conflict"
         self._state = "offered"
         return self
 
@@ -302,7 +325,9 @@ class TransactionLoop(Generic[Out, Value, In]):
         self._state = "running"
         self._attempt = drive(self._retries.begin(), self._send)
         self._inner_writes.enter(self._attempt)
-        self._tx: Transaction[Out, Value, In] = Transaction(self._attempt, self._send, self._conversion)
+        self._tx: Transaction[Out, Value, In] = Transaction(self._attempt, self._send, self._conversion, self._owner)
+        self._tx._is_retry = self._is_retry
+        self._tx._timeout_s = self._retries._timeout_s
         return self._tx
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:

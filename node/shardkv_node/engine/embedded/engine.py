@@ -25,6 +25,8 @@ from shardkv.data_directory import real_directory
 from shardkv.errors import ConfigError, InvalidArgument, ShardKVError, StoreClosed
 from shardkv.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.git_ignore import STORE_NAMES, ignore_in_git
+from shardkv.layers.sync import RawStore
+from shardkv.layers.views import view_of
 from shardkv.limits import Limits
 from shardkv.locks import Lock
 from shardkv.transactions.arguments import Conversion, to_put_ttl_ms
@@ -136,6 +138,8 @@ class Engine(EngineReader[Value], Generic[Value, In]):
                 directory = real_directory(directory)
         self._scope = object()
         """Tells its transactions from those of other stores."""
+        self._layer_state: dict[Any, Any] = {}
+        self._is_embedded = True
         self._lock_waiters = LockWaiters()
         self._await_lock_turn = self._lock_waiters.pause
         self._on_lock_release = self._lock_waiters.on_release
@@ -186,6 +190,11 @@ class Engine(EngineReader[Value], Generic[Value, In]):
             with self._mutex, self._gate:
                 store.close()
             raise
+
+    @property
+    def _raw(self) -> RawStore:
+        """This engine, with bytes as values."""
+        return cast(RawStore, self if self._codec is None else view_of(self, _codec=None))
 
     def __repr__(self) -> str:
         return f"<Engine in {self.directory!r}{' closed' if self._closed else ''}>"
@@ -476,7 +485,7 @@ class Engine(EngineReader[Value], Generic[Value, In]):
 
     def _attempts(self, backend: EngineBackend, timeout: float | None) -> TransactionLoop[bytes, Value, In]:
         conversion = Conversion(bytes, self._decode, self._codec)
-        return TransactionLoop(self._retries(backend, timeout), send_nothing, conversion, self._scope)
+        return TransactionLoop(self._retries(backend, timeout), send_nothing, conversion, self)
 
     def _retries(self, backend: EngineBackend, timeout: float | None) -> Retries:
         self._check_usable()

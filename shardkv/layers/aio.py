@@ -1,0 +1,129 @@
+"""The methods that layers use, with bytes as values. `python -m tests.make_client` generates the blocking protocols.
+
+The attribute `_raw` of a client, an engine or a transaction implements its protocol. The methods are documented there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from typing import Any, Literal, Protocol, TypeVar, TypeVarTuple, overload
+
+from shardkv.units import Ttl
+from shardkv.write_batch import Text, WriteBatch
+
+Arguments = TypeVarTuple("Arguments")
+Result = TypeVar("Result")
+
+
+class AsyncRawReader(Protocol):
+    """The reads that clients, engines and transactions share."""
+
+    _layer_state: dict[Any, Any]
+    """What layers keep for as long as this client, engine or attempt lives. A key starts with the layer's name."""
+
+    @overload
+    async def get(self, key: Text) -> bytes | None: ...
+    @overload
+    async def get(self, key: Text, *, with_version: Literal[True]) -> tuple[bytes, int] | None: ...
+
+    async def get_many(self, keys: Iterable[bytes]) -> dict[bytes, bytes | None]: ...
+
+    async def ttl(self, key: Text) -> float | None: ...
+
+    async def count(self, start: Text = ..., stop: Text | None = ..., *, prefix: Text | None = ...) -> int: ...
+
+    @overload
+    def scan(
+        self,
+        start: Text = ...,
+        stop: Text | None = ...,
+        *,
+        prefix: Text | None = ...,
+        limit: int | None = ...,
+        reverse: bool = ...,
+    ) -> AsyncIterator[tuple[bytes, bytes]]: ...
+    @overload
+    def scan(
+        self,
+        start: Text = ...,
+        stop: Text | None = ...,
+        *,
+        prefix: Text | None = ...,
+        limit: int | None = ...,
+        reverse: bool = ...,
+        keys_only: Literal[True],
+    ) -> AsyncIterator[bytes]: ...
+    @overload
+    def scan(
+        self,
+        start: Text = ...,
+        stop: Text | None = ...,
+        *,
+        prefix: Text | None = ...,
+        limit: int | None = ...,
+        reverse: bool = ...,
+        with_version: Literal[True],
+    ) -> AsyncIterator[tuple[bytes, bytes, int]]: ...
+    @overload
+    def scan(
+        self,
+        start: Text = ...,
+        stop: Text | None = ...,
+        *,
+        prefix: Text | None = ...,
+        limit: int | None = ...,
+        reverse: bool = ...,
+        with_ttl: Literal[True],
+    ) -> AsyncIterator[tuple[bytes, bytes, float]]: ...
+
+    async def delete_range(
+        self, start: Text = ..., stop: Text | None = ..., *, prefix: Text | None = ..., limit: int | None = ...
+    ) -> int: ...
+
+
+class AsyncRawTransaction(AsyncRawReader, Protocol):
+    """One attempt of a transaction."""
+
+    _is_retry: bool
+    """Whether an earlier attempt has met a conflict."""
+    _timeout_s: float
+    """The timeout of its commit."""
+    _late_conditions: dict[bytes, Callable[[], int | None]]
+    """By key: a function that the commit calls. It returns the version that the key must have, or None for any."""
+
+    @property
+    def _store(self) -> AsyncRawStore:
+        """Its client or engine. Calls on that are not part of the transaction."""
+
+    def put(self, key: Text, value: Text, *, ttl: Ttl | None = ..., keep_ttl: bool = ...) -> None: ...
+
+    def delete(self, *keys: Text) -> None: ...
+
+    def add(self, key: Text, by: int = ...) -> None: ...
+
+
+class AsyncRawStore(AsyncRawReader, Protocol):
+    """A client or an engine."""
+
+    _is_embedded: bool
+    """True for an engine: no other process uses its keys."""
+
+    async def put(
+        self, key: Text, value: Text, *, ttl: Ttl | None = ..., if_version: int | None = ..., if_absent: bool = ...
+    ) -> int: ...
+
+    async def delete(self, key: Text, *, if_version: int | None = ...) -> bool: ...
+
+    async def write(
+        self, batch: WriteBatch, *, if_versions: Mapping[bytes, int] | None = ..., atomic: bool = ...
+    ) -> int | None: ...
+
+    async def transact(
+        self, function: Callable[[AsyncRawTransaction, *Arguments], Awaitable[Result]], /, *args: *Arguments
+    ) -> Result: ...
+
+
+class AsyncRawClient(AsyncRawStore, Protocol):
+    """A client."""
+
+    async def watch(self, key: Text | None = ..., **options: Any) -> Any: ...
