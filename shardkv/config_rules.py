@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from shardkv.errors import InvalidArgument
 from shardkv.limits import KIB, SHARDS_MAX
+from shardkv.names import check_zone
 
 if TYPE_CHECKING:
     from shardkv.config import Config
@@ -12,7 +14,18 @@ if TYPE_CHECKING:
 
 def broken_rules(config: Config) -> list[str]:
     """Return a sentence for each rule that the configuration breaks."""
-    return _inconsistencies(config) + _security_problems(config)
+    return _inconsistencies(config) + _security_problems(config) + _zone_problems(config)
+
+
+def _zone_problems(config: Config) -> list[str]:
+    zones = {f"[metadata] etcd_zones.{member}": zone for member, zone in config.metadata.etcd_zones.items()}
+    problems = []
+    for key, zone in {"[cluster] zone": config.cluster.zone, **zones}.items():
+        try:
+            check_zone(zone)
+        except InvalidArgument as error:
+            problems.append(f"{key}: {error}")
+    return problems
 
 
 def _inconsistencies(config: Config) -> list[str]:

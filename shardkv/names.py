@@ -24,6 +24,8 @@ HOST_BYTES_MAX = 253
 _NAME = re.compile(r"[._-]*[^\W_][\w.-]*")
 _HOST = re.compile(r"[A-Za-z0-9:][A-Za-z0-9._:-]*", re.ASCII)
 """Allows colons, for IPv6 addresses."""
+_ZONE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+"""Covers the values of Kubernetes labels, and needs no quotes in a systemd unit."""
 _RESERVED = {
     "node": re.compile(r"meta|run|logs|launcher|router-.*", re.IGNORECASE),
     "router": re.compile(r"meta|launcher|node-.*", re.IGNORECASE),
@@ -49,6 +51,16 @@ def check_name(name: str, kind: Kind) -> str:
         raise InvalidArgument(
             f"{name!r} cannot name a {kind}: the name is reserved for another part of the cluster.",
             hint=f"Use another name, for example {kind}-7.",
+        )
+    return name
+
+
+def check_zone(name: str) -> str:
+    """Check the name of a zone and return it; "" means no zone. Raises InvalidArgument."""
+    if name and not _ZONE.fullmatch(name):
+        raise InvalidArgument(
+            f"{name[:NAME_LENGTH_MAX]!r} cannot name a zone.",
+            hint="Use up to 63 ASCII letters, digits, -, _ and dots, a letter or digit first.",
         )
     return name
 

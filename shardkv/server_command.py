@@ -50,6 +50,12 @@ server_options = combined(
     click.option("--bind", metavar="HOST", help="Address to listen on.  [default: 127.0.0.1]"),
     click.option("--advertise", metavar="HOST[:PORT]", help="Address for other processes.  [default: the bound one]"),
     click.option(
+        "--zone",
+        metavar="NAME",
+        envvar="SHARDKV_ZONE",
+        help="Its zone, such as a data center; replicas go to different ones.  [default: $SHARDKV_ZONE, or none]",
+    ),
+    click.option(
         "--secret-file", metavar="FILE", help="File with the cluster's secret.  [default: trust every process]"
     ),
     click.option("--socket", metavar="PATH", help="Unix socket that processes of the same user connect to."),
@@ -96,7 +102,8 @@ def run_server(
     from shardkv.transport.loop import run_program
 
     def prepare_and_start() -> int:
-        options = {f"cluster.{key}": given[key] for key in ("bind", "advertise", "insecure", "secure", "secret_file")}
+        keys = ("bind", "advertise", "zone", "insecure", "secure", "secret_file")
+        options = {f"cluster.{key}": given[key] for key in keys}
         config = load_config(given["config_file"], options | more)
         cluster, name, socket, log_file = config.cluster, given["name"], given["socket"], given["log_file"]
         advertise = cluster.advertise or None
@@ -114,7 +121,12 @@ def run_server(
             raise ConfigError(["Users need the cluster's secret, by which processes know each other. Set secret_file."])
         port = cluster.port if given["port"] is None else given["port"]
         settings = {"name": name, "bind": cluster.bind, "port": port, "advertise": advertise, "socket": socket}
-        settings |= {"secret": secret, "tls": tls_of(config), "requires_users": config.requires_users}
+        settings |= {
+            "secret": secret,
+            "tls": tls_of(config),
+            "requires_users": config.requires_users,
+            "zone": cluster.zone,
+        }
         return run_program(create(config, settings))
 
     sys.exit(guarded(prepare_and_start))

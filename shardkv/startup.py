@@ -68,6 +68,7 @@ class ServerSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Secret of the cluster, for connections between machines."""
     tls: Tls | None = None
     requires_users: bool = False
+    zone: str = ""
     limits: Limits
 
     def __repr__(self) -> str:

@@ -123,7 +123,8 @@ class RouterProcess:
             own_port = await listen(0, reuse_port=False) if settings.reuse_port else 0
             port = await listen(settings.port, reuse_port=settings.reuse_port)
             own = advertised(settings.bind, own_port or port, settings.advertise)
-        self._registered = await register_router(self._meta, RouterDocument(settings.name, own, os.getpid(), FEATURES))
+        document = RouterDocument(settings.name, own, os.getpid(), FEATURES, zone=settings.zone)
+        self._registered = await register_router(self._meta, document)
         log.info("router_serving name=%s address=%s", settings.name, own)
 
     async def _sign_off(self) -> None:

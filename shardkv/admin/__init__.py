@@ -9,6 +9,7 @@ from shardkv.control.recovery import Recovered
 from shardkv.control.replica_status import Behind, ReplicaStatus
 from shardkv.control.status import Compaction, Job, Keyspace, Node, Process, Settings, Shard, Status
 from shardkv.control.users import User
+from shardkv.control.zone_status import Zone, ZoneSurvival
 from shardkv.metrics import Latency, SlowRequest, SlowRequests
 from shardkv.topology.documents import PlannedMove
 from shardkv.topology.remedies import Advice, Step, advice_of
@@ -41,5 +42,7 @@ __all__ = [
     "Status",
     "Step",
     "User",
+    "Zone",
+    "ZoneSurvival",
     "advice_of",
 ]

@@ -15,6 +15,11 @@ TIMEOUT_S = 6.0
 ROUTER_TIMEOUT_S = 5.0
 ROLES = {"meta", "router"}
 """A cluster needs at least one process of each role to serve."""
+ZONE_VERDICTS = {
+    "survived": "The cluster survives the loss of any one zone.",
+    "unknown": "It is not known whether the cluster survives the loss of any one zone:",
+    "not survived": "The loss of one zone can cause an outage:",
+}
 
 
 def seen_by_meta(address: str) -> dict[str, Any] | None:
@@ -138,8 +143,8 @@ def cluster_text(status: dict[str, Any]) -> str:
     if cluster is not None:
         shown = {process["name"] for process in status.get("processes", ())}
         parts += _others([process for process in cluster["processes"] if process["name"] not in shown])
-        parts += [_nodes(cluster), *_watches(cluster), *_replicas(cluster), *cluster.get("notes", ())]
-        parts += [*_jobs(cluster)]
+        parts += [_nodes(cluster), *_watches(cluster), *_replicas(cluster), *_zones(cluster)]
+        parts += [*cluster.get("notes", ()), *_jobs(cluster)]
         parts += [*backup_lines(cluster, time.time()), *_advice(cluster)]
     hung = [each["name"] for each in status.get("processes", ()) if each["state"] == "not answering"]
     if cluster is None and hung:  # no metadata process gives advice
@@ -307,6 +312,18 @@ def _replicas(cluster: dict[str, Any]) -> list[str]:
     ]
 
 
+def _zones(cluster: dict[str, Any]) -> list[str]:
+    survival = cluster.get("zone_survival")
+    if survival is None:
+        return []
+    rows = [
+        (zone["name"], zone["loss"], ", ".join(zone["nodes"]) or "-", ", ".join(zone["processes"]) or "-")
+        for zone in survival["zones"]
+    ]
+    lines = [ZONE_VERDICTS[survival["loss"]], *(f"  {reason['text']}" for reason in survival["reasons"])]
+    return [table(("zone", "its loss is", "nodes", "other processes"), rows), "\n".join(lines)]
+
+
 def _behind(behind: dict[str, Any]) -> str:
     batches = f", {behind['batches']:,} {'batch' if behind['batches'] == 1 else 'batches'}" if behind["batches"] else ""
     seconds = f", {time_text(behind['seconds'])}" if behind["seconds"] else ""
@@ -327,7 +344,8 @@ def _jobs(cluster: dict[str, Any]) -> list[str]:
         )
         for job in cluster["jobs"]
     ]
-    return [table(("job", "kind", "state", "shards", "moved", "rate"), rows)] if rows else []
+    reasons = [f"  Job {job['id']}: {job['reason']}" for job in cluster["jobs"] if job.get("reason")]
+    return ["\n".join([table(("job", "kind", "state", "shards", "moved", "rate"), rows), *reasons])] if rows else []
 
 
 def _advice(cluster: dict[str, Any]) -> list[str]:

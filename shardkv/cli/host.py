@@ -14,6 +14,7 @@ from shardkv.cli.main import USAGE
 from shardkv.cli.options import as_json, json_option, show
 from shardkv.cli.terminal import echo
 from shardkv.limits import SHARDS_MAX
+from shardkv.names import check_zone
 from shardkv.paths import expand_home
 
 if TYPE_CHECKING:
@@ -47,6 +48,11 @@ def host() -> None:
     "machine's former address, it keeps its data.",
 )
 @click.option("--shards", type=click.IntRange(1, SHARDS_MAX), help="Shards of a new cluster.  [default: 32]")
+@click.option(
+    "--zone",
+    metavar="NAME",
+    help="Zone of this machine, such as a data center; replicas go to different ones. It is remembered; '' removes it.",
+)
 @click.option("--dry-run", is_flag=True, help="Only check the machine, and list the changes.")
 @click.option("--timeout", default=600, type=click.IntRange(0), help="Seconds to wait for the cluster; 0: do not wait.")
 @json_option()
@@ -56,6 +62,7 @@ def up(
     join: str | None,
     replace: str | None,
     shards: int | None,
+    zone: str | None,
     dry_run: bool,
     timeout: int,
 ) -> int:
@@ -86,6 +93,7 @@ def up(
         replaces=None if replace is None else parse_host(address if replace == _OWN_ADDRESS else replace),
         dry_run=dry_run,
         timeout_s=timeout,
+        zone=None if zone is None else check_zone(zone),
     )
     if request.peers and request.address not in request.peers:
         raise click.UsageError(f"--peers must include this machine, {request.address}.")
@@ -104,7 +112,8 @@ def _summary(request: Request, result: Result) -> list[str]:
         return ["Nothing was changed. Correct this first:", *(f"- {problem}" for problem in result.problems)]
     if request.dry_run:
         return ["All checks have passed. Nothing was changed."]
-    lines = [f"{result.address} {'is' if result.changes else 'was already'} set up, with {result.node}."]
+    zone = f" in zone {result.zone}" if result.zone else ""
+    lines = [f"{result.address} {'is' if result.changes else 'was already'} set up{zone}, with {result.node}."]
     file = request.join_file or Path(JOIN_FILE)
     if result.missing:
         lines.append(f"Still missing: {', '.join(result.missing)}. Copy {file} there, and run:")

@@ -122,6 +122,7 @@ def run(store: str | None, data_dir: str | None, **given: Any) -> None:
             data_dir=Path(expand_home(data_dir)) if data_dir is not None else None,
             initial=initial,
             lease_s=config.metadata.lease_ms / 1000,
+            etcd_zones=config.metadata.etcd_zones,
             limits=share_open_files(config.limits)[0],
         )
         return lambda stop: run_meta(options, stop)

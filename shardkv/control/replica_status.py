@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from functools import partial
 
@@ -85,6 +86,20 @@ def describe_behind(cluster: ClusterState, shards: list[ShardDocument]) -> list[
 def hosts_of(cluster: ClusterState, shard: ShardDocument) -> int:
     """Return the number of hosts with a copy of a shard."""
     return len({cluster.hosts.get(node) for node in shard.holders})
+
+
+def zone_sizes(cluster: ClusterState) -> Counter[str]:
+    """Return the number of available nodes in each zone. As for placement, nodes without one count as one zone."""
+    return Counter(cluster.topology.nodes[name].zone for name in cluster.available_nodes())
+
+
+def shares_a_zone(cluster: ClusterState, shard: ShardDocument, sizes: Counter[str]) -> bool:
+    """Whether one zone has more copies of a shard than zones of these sizes make necessary."""
+    if len(sizes) < 2 or shard.change is not None:
+        return False
+    nodes = cluster.topology.nodes
+    most = max(Counter(nodes[name].zone for name in shard.holders if name in nodes).values(), default=1)
+    return sum(min(size, most - 1) for size in sizes.values()) >= copies_of(shard)
 
 
 def has_user_data(shard: ShardDocument) -> bool:
@@ -190,6 +205,7 @@ def _keyspace_advice(cluster: ClusterState) -> Iterator[Advice]:
     topology = cluster.topology
     changing = {job.args.get("keyspace") for job in topology.jobs.values() if job.state in ACTIVE}
     hosts = len({cluster.hosts[name] for name in cluster.available_nodes()})
+    sizes = zone_sizes(cluster)
     for name, view in sorted(topology.keyspaces.items()):
         replicas = topology.keyspace_documents[name].replicas
         if name not in changing and (wrong := [each.id for each in view.shards if copies_of(each) != replicas]):
@@ -197,7 +213,9 @@ def _keyspace_advice(cluster: ClusterState) -> Iterator[Advice]:
                 f"Keyspace {name} should have {counted(replicas, 'replica')}, but has another number of ",
                 (f"{listed(wrong)}. ", Step("set_replicas", keyspace=name, replicas=replicas), "."),
             )
-        if crowded := [each.id for each in view.shards if hosts_of(cluster, each) < min(hosts, copies_of(each))]:
+        if crowded := [each.id for each in view.shards if shares_a_zone(cluster, each, sizes)]:
+            yield advice(f"Replicas of {listed(crowded)} share a zone. ", Step("rebalance"), " to separate them.")
+        elif crowded := [each.id for each in view.shards if hosts_of(cluster, each) < min(hosts, copies_of(each))]:
             yield advice(f"Replicas of {listed(crowded)} share a host. ", Step("rebalance"), " to separate them.")
 
 

@@ -30,6 +30,7 @@ from shardkv.control.replica_status import (
 )
 from shardkv.control.replicas import copies_of
 from shardkv.control.slow_nodes import slow_links, slow_nodes
+from shardkv.control.zone_status import ZoneSurvival, describe_zones, with_zones
 from shardkv.metrics import Latency
 from shardkv.topology.documents import (
     SHARD_ID_COUNTER,
@@ -85,6 +86,8 @@ class Job(msgspec.Struct, frozen=True, omit_defaults=True):
     """Number of shards to move, or whose replicas change."""
     steps: list[Step] = []
     """The steps that `problem` advises."""
+    reason: str = ""
+    """Why the controller has created it; empty if a user has."""
 
     @property
     def title(self) -> str:
@@ -200,6 +203,8 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     """Locks of transactions that it has held for over a second. Their keys wait for the outcome of the commit."""
     in_doubt_s: float = 0.0
     """Age of the oldest of these locks."""
+    zone: str = ""
+    """Empty if it was started without one."""
 
 
 class Compaction(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -232,6 +237,12 @@ class Process(msgspec.Struct, frozen=True, omit_defaults=True):
     """Its version of shardkv, or of etcd; empty if it does not answer."""
     alarm: str = ""
     """Why a member of etcd refuses writes, and what to do."""
+    zone: str = ""
+    """Empty if it is not known."""
+    host: str = ""
+    """For a member of etcd: the host at which the other members reach it."""
+    is_learner: bool = False
+    """Whether it is a member of etcd without a vote."""
 
 
 class Status(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -269,6 +280,8 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     """The number of replicas of new keyspaces. None if the cluster runs 0.3.0 or earlier."""
     notes: list[str] = []
     """Facts that may be meant, and so are no problems, such as a keyspace with one copy beside replicated ones."""
+    zone_survival: ZoneSurvival | None = None
+    """The zones, and whether the loss of any one is survived. None if no process has a zone."""
 
 
 Settings = ControllerSettings
@@ -291,6 +304,7 @@ def describe_job(cluster: ClusterState, job: JobDocument) -> Job:
     return Job(
         asked=document.pop("args"),
         **document,
+        reason=job.args.get("reason", ""),
         changes=changes,
         bytes_done=bytes_done,
         bytes_total=bytes_total,
@@ -434,6 +448,7 @@ def _describe_node(cluster: ClusterState, name: str, held: list[ShardDocument]) 
         state=_node_state(up=report is not None, joined=registered is not None, wish=desired),
         wish=desired,  # type: ignore[arg-type]
         host=(registered.host if registered else "") or (wanted.host if wanted else ""),
+        zone=registered.zone if registered else "",
         address=registered.address if registered else "",
         started_by=starter_of(cluster.topology, name),
         incarnation=registered.incarnation if registered else 0,
@@ -476,6 +491,7 @@ def describe_status(
     """Return the status of the cluster. See `Status` for the arguments."""
     topology = cluster.topology
     nodes = describe_nodes(cluster)
+    processes = with_zones(topology, processes)
     jobs = [describe_job(cluster, job) for _, job in sorted(topology.jobs.items()) if job.state not in ENDED]
     cluster_id = topology.cluster.cluster_id if topology.cluster else ""
     status = Status(
@@ -490,6 +506,7 @@ def describe_status(
         store_problem=store_problem,
         default_replicas=topology.cluster.replicas if topology.cluster else None,
         notes=one_copy_notes(topology),
+        zone_survival=describe_zones(cluster, processes, store_problem),
     )
     return with_advice(status, advise(cluster, nodes, jobs, processes, store_problem))
 

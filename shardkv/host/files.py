@@ -128,7 +128,8 @@ def _arguments(host: Host, role: str, bind: str) -> str:
         "router": f"--name {host.name_of('router')} --meta {metas}",
     }
     listen = f"--bind {bind} --port {layout.PORTS[role][0]} --advertise {host.address}"
-    return f"{role} run {own[role]} {listen} --config {layout.CONFIG_FILE}"
+    zone = f" --zone {host.zone}" if host.zone else ""
+    return f"{role} run {own[role]} {listen}{zone} --config {layout.CONFIG_FILE}"
 
 
 def _quoted(program: str) -> str:

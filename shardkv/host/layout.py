@@ -44,6 +44,7 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     """Empty until the cluster has given it a name."""
     is_replacement: bool = False
     """Whether its etcd member was added to a running etcd."""
+    zone: str = ""
 
     @property
     def member(self) -> str | None:

@@ -44,6 +44,8 @@ class Request:
     dry_run: bool
     timeout_s: float
     """How long to wait for the cluster; 0: not at all."""
+    zone: str | None = None
+    """None: keep the machine's zone; "": remove it."""
 
 
 class Result(msgspec.Struct, kw_only=True):
@@ -57,6 +59,7 @@ class Result(msgspec.Struct, kw_only=True):
     """The founders that do not answer."""
     founders_changed: bool = False
     ready: bool = False
+    zone: str = ""
 
 
 def host_up(request: Request, report: Callable[[str], object]) -> Result:
@@ -99,6 +102,7 @@ class _Setup:
         result = Result(
             address=host.address,
             node=host.node,
+            zone=host.zone,
             routers=with_port(dict.fromkeys([*host.founders, host.address]), layout.ROUTER_PORT),
             changes=self._machine.changes,
             problems=problems,
@@ -250,6 +254,8 @@ def _starting_point(request: Request) -> tuple[Host, JoinFile | None]:
         founders = {address: f"etcd-{number}" for number, address in enumerate(join.peers, 1)}
         host = Host(cluster=join.cluster, shards=join.shards, address=request.address, founders=founders)
     _check_same(host, join, request)
+    if request.zone is not None:
+        host = msgspec.structs.replace(host, zone=request.zone)
     return host, join
 
 

@@ -100,6 +100,7 @@ class MemberReply(msgspec.Struct):
     """Empty if it has never started."""
     urls: list[str] = msgspec.field(name="clientURLs", default_factory=list)
     peers: list[str] = msgspec.field(name="peerURLs", default_factory=list)
+    is_learner: bool = msgspec.field(name="isLearner", default=False)
 
 
 class MembersReply(Reply):

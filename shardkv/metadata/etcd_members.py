@@ -45,7 +45,9 @@ async def _check_member(
     """Check that a member accepts writes. `endpoint`: where it has just answered, if it has."""
     url = endpoint or (member.urls[0] if member.urls else "")
     address = url.rpartition("://")[2] or ", ".join(member.peers)
-    result = partial(Process, member.name or "etcd", "etcd", address)
+    # Not the endpoint, which may be a forwarded port on another machine.
+    host = member.peers[0].rpartition("://")[2].rpartition(":")[0].strip("[]") if member.peers else ""
+    result = partial(Process, member.name or "etcd", "etcd", address, host=host, is_learner=member.is_learner)
     if not url:
         return result("not answering", "It has not started yet.")
     try:

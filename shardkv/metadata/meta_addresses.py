@@ -28,9 +28,10 @@ class MetaRegistration:
         self._key = f"{METAS}{name}"
         self._revision: int | None = None
 
-    async def register(self, address: str) -> None:
+    async def register(self, address: str, *, zone: str = "", etcd_zones: dict[str, str] | None = None) -> None:
         """Register the process; retry until the store is available. Raises StorageError."""
-        put = MetaPut(self._key, encode_document(MetaDocument(address, FEATURES, version=__version__)))
+        document = MetaDocument(address, FEATURES, version=__version__, zone=zone, etcd_zones=etcd_zones or {})
+        put = MetaPut(self._key, encode_document(document))
         backoff = Backoff()
         while self._revision is None:
             try:

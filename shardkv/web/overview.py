@@ -32,6 +32,7 @@ def overview(snapshot: Snapshot) -> bytes:
             "cluster_id": status.cluster_id if status else "",
             "health": health_of(snapshot),
             "advice": [*status.advice, *status.notes] if status and not snapshot.problem else [],
+            "zones": status.zone_survival if status and not snapshot.problem else None,  # an old verdict proves nothing
             "last_backup": status and status.last_backup,
             "processes": [_process(process, slow) for process in snapshot.processes],
             "shards": [_shard(shard, states[shard.id]) for shard in snapshot.shards],
@@ -75,7 +76,7 @@ def _bound(bound: TopologyBound) -> str:
 
 
 def _job(job: Job) -> dict[str, Any]:
-    names = ("id", "kind", "state", "problem", "bytes_done", "bytes_total", "bytes_s", "eta_s")
+    names = ("id", "kind", "state", "reason", "problem", "bytes_done", "bytes_total", "bytes_s", "eta_s")
     return {name: getattr(job, name) for name in names} | {
         "node": job.asked.get("node"),
         "shard": job.asked.get("shard"),

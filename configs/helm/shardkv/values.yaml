@@ -9,6 +9,8 @@ secretName: ""
 shards: 32
 # "required": two nodes, or two metadata pods, never share a machine. "preferred": they may, as on a test cluster.
 antiAffinity: required
+# How pods are spread over the zones of the machines. "required" needs the label topology.kubernetes.io/zone on them.
+zoneSpread: preferred
 # The address that pods listen on. Use "::" if their first address is IPv6.
 bind: 0.0.0.0
 # More sections of the configuration, such as [engine] and [limits]; see configs/one-machine.toml.

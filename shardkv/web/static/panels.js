@@ -1,4 +1,4 @@
-// The verdict, the headline figures, jobs, transactions, processes and slow requests.
+// The verdict, the headline figures, jobs, transactions, processes, zones and slow requests.
 
 import { byId, h, render, swatch, table } from "./dom.js";
 import { clock, counted, latency, percent, period, rate, size, sum } from "./format.js";
@@ -6,6 +6,12 @@ import { clock, counted, latency, percent, period, rate, size, sum } from "./for
 const OLD_LOCK_MS = 2000;
 const CAUSE_COLORS = {
   paused: "--bad", sync: "--series-3", stall: "--series-4", node: "--series-0", network: "--series-2", replicas: "--series-1",
+};
+
+const ZONE_LOSSES = {
+  "survived": ["ok", "The loss of any one zone is survived"],
+  "unknown": ["warn", "Not known whether the loss of a zone is survived"],
+  "not survived": ["warn", "The loss of one zone can cause an outage"],
 };
 
 /** Messages of the cluster put commands in backticks. */
@@ -34,6 +40,8 @@ export function showPanels(cluster) {
     commits + conflicts + locks + snapshots.open);
   render(byId("transactions"), transactionTable(homes));
   render(byId("processes"), processTable(cluster));
+  byId("zones-card").hidden = !cluster.zones;
+  if (cluster.zones) showZones(cluster.zones);
   render(byId("slow"), cluster.slow.length ? slowTable(cluster) : h("p", { class: "muted" }, "None so far."));
 }
 
@@ -66,6 +74,7 @@ function jobRow(job) {
     h("span", { class: "muted" }, progress.filter(Boolean).join(" · ")),
     h("div", { class: "bar", role: "progressbar", "aria-label": `Job ${job.id}`, "aria-valuenow": Math.round(share * 100) },
       h("span", { style: `width: ${percent(share)}` })),
+    job.reason && h("p", { class: "muted" }, withCode(job.reason)),
     job.problem && h("p", {}, withCode(job.problem)));
 }
 
@@ -94,6 +103,19 @@ function processTable({ processes, at_ms }) {
     ] : []),
     ["Uptime", "number", (each) => period(each.started_ms && (at_ms - each.started_ms) / 1000)],
   ], processes);
+}
+
+function showZones({ loss, zones, reasons }) {
+  const [level, verdict] = ZONE_LOSSES[loss];
+  render(byId("zones-verdict"), h("span", { class: `state ${level}` }, verdict));
+  render(byId("zones"),
+    table([
+      ["Zone", "", (each) => h("b", {}, each.name)],
+      ["Its loss is", "", (each) => h("span", { class: `state ${ZONE_LOSSES[each.loss][0]}` }, each.loss)],
+      ["Nodes", "", (each) => each.nodes.join(", ") || "–"],
+      ["Other processes", "", (each) => each.processes.join(", ") || "–"],
+    ], zones),
+    reasons.map((reason) => h("p", { class: "muted" }, withCode(reason.text))));
 }
 
 function transactionTable(nodes) {

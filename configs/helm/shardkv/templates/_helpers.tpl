@@ -72,6 +72,8 @@ env:
   - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
   - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
   - {name: MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+  # Kubernetes 1.35 copies this label from the machine to the pod. Without it, the variable is empty.
+  - {name: SHARDKV_ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
   {{- include "shardkv.ownerVariables" (first .) | nindent 2 }}
 ports:
   - {name: shardkv, containerPort: {{ last . }}}
@@ -141,6 +143,11 @@ spec:
       {{- else }}
       preferredDuringSchedulingIgnoredDuringExecution: [{weight: 100, podAffinityTerm: {{ $term }}}]
       {{- end }}
+  topologySpreadConstraints:
+    - topologyKey: topology.kubernetes.io/zone
+      maxSkew: 1
+      whenUnsatisfiable: {{ eq (toString $root.Values.zoneSpread) "required" | ternary "DoNotSchedule" "ScheduleAnyway" }}
+      labelSelector: {matchLabels: {{ $labels }}}
   {{- include "shardkv.pod" $root | nindent 2 }}
   containers:
     {{- include (printf "shardkv.%sContainers" (last .)) $root | nindent 4 }}

@@ -1,5 +1,6 @@
 {{- if lt (int .Values.nodes.count) 3 }}{{ fail "nodes.count must be at least 3, for three replicas." }}{{ end }}
 {{- if not (has .Values.antiAffinity (list "required" "preferred")) }}{{ fail "antiAffinity must be required or preferred." }}{{ end }}
+{{- if not (has (.Values.zoneSpread | default "preferred") (list "required" "preferred")) }}{{ fail "zoneSpread must be required or preferred." }}{{ end }}
 {{- if gt (len .Release.Name) 40 }}{{ fail "The name of the release can have at most 40 characters." }}{{ end }}
 apiVersion: v1
 kind: ConfigMap
