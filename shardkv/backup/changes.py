@@ -43,7 +43,7 @@ import zstandard
 from shardkv.backup.format import ID, Damage, SavedKeyspace
 from shardkv.errors import StorageError, UnsupportedFormat
 from shardkv.limits import DEFAULT_LIMITS, MIB, Limits
-from shardkv.topology.documents import Partition, TopologyBound
+from shardkv.topology.documents import Loss, Partition, TopologyBound
 from shardkv.wire.frames import encode
 
 FORMAT = 2
@@ -146,6 +146,8 @@ class Mark(msgspec.Struct, frozen=True):
     keyspaces: dict[str, Versions]
     existing: list[str] | None = None
     """All keyspaces that the cluster had, whether or not they were followed or available. None: format 1."""
+    losses: list[Loss] | None = None
+    """The accepted losses of its keyspace that were not put back. None: unknown."""
 
 
 class Header(msgspec.Struct, frozen=True):

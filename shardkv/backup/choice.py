@@ -40,6 +40,8 @@ class Choice:
     warnings: list[str] = field(default_factory=list)
     losses: dict[str, list[Loss]] = field(default_factory=dict)
     """By keyspace: the losses whose keys are to be put back."""
+    earlier: dict[str, list[tuple[State, list[Loss]]]] = field(default_factory=dict)
+    """By keyspace: the states that the next choices use for its earlier losses."""
 
     @property
     def backups(self) -> list[str]:
@@ -211,7 +213,7 @@ def choose_latest(cluster: Cluster, location: Location, id: str | None, keyspace
         )
     warnings += [f"Keyspace {name} is in no backup, and is not restored." for name in found if found[name] is None]
     for state in states:
-        for loss in state.saved.losses[-1:]:
+        for loss in state.losses[-1:]:
             if earlier := saved.last(cluster_id, state.keyspace, before=loss):
                 warnings.append(
                     f"Keyspace {state.keyspace} had lost data. Unless `restore --lost` has put those keys back, "

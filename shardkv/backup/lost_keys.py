@@ -9,6 +9,7 @@ Invariant: no key gets an older value than it has. Each write requires the versi
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -61,9 +62,14 @@ def choose_before(saved: SavedStates, topology: Topology, losses: Losses, *, who
     """
     warnings, unsaved = doubts_of(saved), []
     rounds: list[list[tuple[State, list[Loss]]]] = []
+    chains = {}
     for name, pending in losses.items():
         found, left = _states_before(saved, topology, name, pending)
-        unsaved += [name] if left else []
+        chains[name] = found
+        if any(loss in pending for loss in left):
+            unsaved.append(name)
+        elif left:
+            warnings.append(_lacks_earlier_keys(found[-1][0], f"{saved.location} has no state from before that loss."))
         for number, pair in enumerate(found[-1:] if whole else found):
             rounds += [[]] if number == len(rounds) else []
             rounds[number].append(pair)
@@ -80,6 +86,7 @@ def choose_before(saved: SavedStates, topology: Topology, losses: Losses, *, who
             [state for state, _ in pairs],
             warnings=[] if number else warnings,
             losses={} if whole else {state.keyspace: some for state, some in pairs},
+            earlier={} if whole else {name: found[number + 1 :] for name, found in chains.items()},
         )
         for number, pairs in enumerate(rounds)
     ]
@@ -101,10 +108,21 @@ def _states_before(
             left += together
             continue
         found.setdefault(state.option, (state, []))[1].extend(together)
-        if state.moment is None:  # the keys of an earlier loss may have been put back only after this backup
-            lacking = [old for old in state.saved.losses if old.term < term]
-            queue += [_within(old, new) for old in lacking for new in together if old.overlaps(new.start, new.stop)]
-    return [*found.values()], [loss for loss in left if loss in pending]
+        queue += _lacking(state, together)
+    return [*found.values()], left
+
+
+def _lacking(state: State, losses: list[Loss]) -> list[Loss]:
+    """Return the earlier losses within these. Their keys may have been put back after the state, and lost again."""
+    pairs = itertools.product(state.losses, losses)
+    return [_within(old, new) for old, new in pairs if old.term < new.term and old.overlaps(new.start, new.stop)]
+
+
+def _lacks_earlier_keys(state: State, remedy: str) -> str:
+    return (
+        f"At `{state.option}`, keyspace {state.keyspace} lacked the keys of an earlier loss, so they are not put back. "
+        f"{remedy}"
+    )
 
 
 def _within(loss: Loss, other: Loss) -> Loss:
@@ -137,7 +155,12 @@ def narrow_to_losses(choice: Choice, topology: Topology, losses: Losses, *, whol
         ]
         for state in states
     }
-    return dataclasses.replace(choice, states=states, backup=None, losses={} if whole else repaired)
+    warnings = choice.warnings + [
+        _lacks_earlier_keys(state, "See `shardkv backup list` for a state before that loss, and restore it with --as.")
+        for state in states
+        if any(loss not in losses[state.keyspace] for loss in state.losses) and _lacking(state, losses[state.keyspace])
+    ]
+    return dataclasses.replace(choice, states=states, backup=None, warnings=warnings, losses={} if whole else repaired)
 
 
 # Which keys
@@ -168,6 +191,8 @@ class LostKeys:
     versions: Versions
     """Of the state."""
     prefix: bytes
+    earlier: Sequence[LostKeys] = ()
+    """Those of earlier losses, which are put back next. This state may have stale values of them."""
 
     def put_back(
         self,
@@ -208,17 +233,24 @@ class LostKeys:
             key = (old or new or (b"",))[0]
             token: Any = token_of(key)
             version = new[2] if new else 0
-            terms = [
-                loss.term for loss in self.losses if loss.start <= token and (loss.stop is None or token < loss.stop)
-            ]
-            if not terms:
+            if not self._terms(token):
                 continue
+            if old is not None and any(each._replaces(token, old[3]) for each in self.earlier):
+                continue  # with a new version, a stale value would count as newer
             if old is not None and old[3] == version:
                 counts["unchanged"] += 1
-            elif version > self.versions.at(token) or version >> SEQNO_BITS >= min(terms):
+            elif not self._replaces(token, version):
                 counts["newer"] += 1
             else:
                 yield _Write(key, version) if old is None else _Write(key, version, old[1], old[2])
+
+    def _terms(self, token: Any) -> list[int]:
+        """Return the terms of the losses that have hit a token."""
+        return [loss.term for loss in self.losses if loss.start <= token and (loss.stop is None or token < loss.stop)]
+
+    def _replaces(self, token: Any, version: int) -> bool:
+        """Return whether a key was lost, and the state is at least as new as this version of it."""
+        return version <= self.versions.at(token) and version >> SEQNO_BITS < min(self._terms(token), default=0)
 
     def _rows_with_version(self, db: Client[bytes]) -> Iterator[tuple[bytes, bytes, int]]:
         return iter(db.scan(prefix=self.prefix, with_version=True))

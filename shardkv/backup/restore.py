@@ -241,7 +241,11 @@ class _Run:
                     wait_usable(current, self.cluster.timeout_s)
                 prefix, on_progress = self.request.prefix or b"", self.cluster.on_progress
                 if target.losses and target.state is not None and current is not None:
-                    lost = LostKeys(target.losses, target.state.versions, prefix)
+                    earlier = [
+                        LostKeys(losses, state.versions, prefix)
+                        for state, losses in self.choice.earlier.get(target.saved.name, ())
+                    ]
+                    lost = LostKeys(target.losses, target.state.versions, prefix, earlier)
                     found = lost.put_back(saved, prove, current, on_progress, dry_run=self.request.dry_run)
                 else:
                     found = put_back(saved, prove, current, prefix, on_progress, dry_run=self.request.dry_run)

@@ -26,6 +26,7 @@ from shardkv.backup.changes import (
 from shardkv.backup.cut import Cut, existing_keyspaces
 from shardkv.backup.ends import End
 from shardkv.backup.objects import Objects
+from shardkv.control.losses import losses_of
 from shardkv.errors import ShardUnavailable, StorageError
 from shardkv.limits import MIB
 from shardkv.topology.tokens import TOKEN_OF
@@ -139,6 +140,7 @@ class SeriesWriter:
             term=cut.term,
             keyspaces={self.keyspace: self._versions(cut)},
             existing=existing_keyspaces(cut.topology),
+            losses=losses_of(cut.topology, self.keyspace),
         )
         self._catch_up(mark.keyspaces[self.keyspace])
         before = self._mark

@@ -55,6 +55,12 @@ class State:
         return Versions.of_backup(self.saved) if self.moment is None else self.moment.mark.keyspaces[self.keyspace]
 
     @property
+    def losses(self) -> list[Loss]:
+        """The losses whose keys it lacks. A series starts after each loss, so its backups know of all."""
+        marked = None if self.moment is None else self.moment.mark.losses
+        return self.saved.losses if marked is None else marked
+
+    @property
     def option(self) -> str:
         """The option of `restore` that selects it."""
         return f"--id {self.backup.id}" if self.moment is None else f"--at {format_time(self.taken_ms)}"

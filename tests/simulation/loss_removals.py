@@ -1,6 +1,7 @@
 """The rules of `restore --lost` (F5), and of old copies: (scenario, finding, edits), as in removals.py."""
 
 from shardkv.backup.lost_keys import LostKeys, _states_before
+from shardkv.backup.series_writer import SeriesWriter
 from shardkv.backup.states import State
 from shardkv.control import changes
 
@@ -10,20 +11,25 @@ MISSING = "did not bring back"
 LOSS_REMOVALS = {
     "F5/before": (RESHAPED, MISSING, (State.is_before, "< loss.term", ">= 0")),
     "F5/passed-on": (RESHAPED, MISSING, (changes.outcome, "for loss in each.losses", "for loss in ()")),
-    "F5/newer": (
-        RESHAPED,
-        "back from",
-        (LostKeys._writes, "elif version >", "elif False and version >"),
-        (LostKeys._writes, " or version >>", " and version >>"),
-    ),
+    "F5/newer": (RESHAPED, "back from", (LostKeys._writes, "elif not self._replaces(token, version)", "elif False")),
     "F5/older": (
         "shard_continues_from_a_replica_that_was_behind",
         MISSING,
-        (LostKeys._writes, "elif version >", "elif version or version >"),
+        (LostKeys._writes, "elif not self", "elif version or not self"),
     ),
     "F5/earlier": (
         "second_loss_takes_the_keys_that_were_put_back",
         MISSING,
-        (_states_before, "if state.moment is None", "if False"),
+        (_states_before, "_lacking(state, together)", "[]"),
+    ),
+    "F5/moment": (
+        "second_loss_comes_before_the_next_moment",
+        MISSING,
+        (SeriesWriter.store_moment, "losses_of(cut.topology, self.keyspace)", "[]"),
+    ),
+    "F5/stale": (
+        "second_loss_takes_a_replica_that_was_behind",
+        MISSING,
+        (LostKeys._writes, "in self.earlier", "in ()"),
     ),
 }

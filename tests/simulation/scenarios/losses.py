@@ -46,7 +46,16 @@ def only_copies_are_lost_and_their_shards_reshaped():
 
 def second_loss_takes_the_keys_that_were_put_back():
     """The only backup since the first loss lacks its keys."""
-    story, kept = _with_backups(Shape(nodes=3, replicas=1, shards=1), follows=False)
+    return _lose_twice(follows=False)
+
+
+def second_loss_comes_before_the_next_moment():
+    """The last moment lacks the keys of the first loss."""
+    return _lose_twice(follows=True)
+
+
+def _lose_twice(*, follows):
+    story, kept = _with_backups(Shape(nodes=3, replicas=1, shards=1), follows=follows)
     for is_first in (True, False):
         story.faults.lose_machine(story.replicas_of_first_shard()[0], FOREVER_S)
         run(6)
@@ -75,6 +84,20 @@ def shard_continues_from_a_replica_that_was_behind():
     for name in ("node-1", "node-2"):
         story.faults.lose_disk(name, 1)
     story.cluster.bring_up("node-3")
+    return story
+
+
+def second_loss_takes_a_replica_that_was_behind():
+    """The last state before it has stale values, which must not hide those from before the first loss."""
+    story = shard_continues_from_a_replica_that_was_behind()
+    for lost in (["node-1", "node-2"], story.cluster.nodes):
+        if "node-3" in lost:
+            story.operations.safekeeping.store()
+            for name in lost:
+                story.faults.lose_disk(name, 1)
+        run(8)
+        story.operate("recover")
+        run(5)
     return story
 
 
