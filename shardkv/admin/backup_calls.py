@@ -89,7 +89,7 @@ class BackupCalls:
         """Free the history that the nodes keep for a `follow_backup` that has ended, and stop monitoring it.
 
         The stored changes remain. A later `follow_backup` starts over with a new backup, and so does a running one.
-        Other watches of a whole keyspace with the same `keep` may expire. Returns False if none has ever reported.
+        Other watches with the same `keep` may expire. Returns False if none has ever reported.
         """
         from shardkv.backup.history import unfollow
 

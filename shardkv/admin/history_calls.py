@@ -7,14 +7,17 @@ from typing import TYPE_CHECKING
 from shardkv.control.recorded_range import RecordedRange
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from shardkv.backup.cluster import Cluster
     from shardkv.backup.results import OnProgress
+    from shardkv.control.status import Status
 
 
 class HistoryCalls:
     """A part of `Admin`. This process must reach the nodes."""
+
+    status: Callable[..., Status]
 
     def _for_backup(self, rate_bytes_s: int, on_progress: OnProgress | None) -> Cluster:
         raise NotImplementedError
@@ -23,7 +26,7 @@ class HistoryCalls:
         """Return the ranges that are recorded for watches, largest first; by default those of all keyspaces."""
         from shardkv.backup.history import list_ranges
 
-        return list_ranges(self._for_backup(0, None), keyspace)
+        return list_ranges(self._for_backup(0, None), keyspace, self.status().followed)
 
     def free_history(self, ids: Iterable[str] | None, *, keyspace: str | None = None) -> list[RecordedRange]:
         """Stop recording these ranges of `history`, or all of them with None, and let the nodes free their changes.
@@ -31,6 +34,8 @@ class HistoryCalls:
         Their watches and cursors get CursorExpired, unless another range has their keys. Returns the ranges. Raises
         InvalidArgument, and frees nothing, if an id is not listed.
         """
-        from shardkv.backup.history import free_ranges
+        from shardkv.backup.history import chosen, free_ranges
 
-        return free_ranges(self._for_backup(0, None), ids, keyspace)
+        ranges = chosen(self.history(keyspace), ids)
+        free_ranges(self._for_backup(0, None), ranges)
+        return ranges

@@ -9,11 +9,13 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 
 import msgspec
+from msgspec.structs import replace
 
 from shardkv.backup.cluster import UPGRADE_HINT, Cluster, NodeLink
 from shardkv.backup.cut import connect, saved_keyspaces
 from shardkv.control.recorded_range import RecordedRange
 from shardkv.errors import InvalidArgument, UnknownOperation
+from shardkv.topology.documents import FollowedDocument
 from shardkv.wire.frames import route_of
 from shardkv.wire.history import EndHistory, ListedHistory, ListHistory, RangeName
 from shardkv.wire.messages import Op
@@ -21,8 +23,14 @@ from shardkv.wire.messages import Op
 RANGES_IN_A_CALL = 256
 
 
-def list_ranges(cluster: Cluster, keyspace: str | None) -> list[RecordedRange]:
-    return cluster.retrying(partial(_list_ranges, cluster, keyspace), lambda error: None)
+def list_ranges(cluster: Cluster, keyspace: str | None, followed: FollowedDocument | None) -> list[RecordedRange]:
+    ranges = cluster.retrying(partial(_list_ranges, cluster, keyspace), lambda error: None)
+    of_follow = None if followed is None else _range_of_follow(followed.keep_ms)
+    return [replace(each, is_followed=(each.start, each.stop, each.keep_ms) == of_follow) for each in ranges]
+
+
+def _range_of_follow(keep_ms: int) -> RangeName:
+    return b"", None, keep_ms
 
 
 def _list_ranges(cluster: Cluster, keyspace: str | None) -> list[RecordedRange]:
@@ -51,14 +59,11 @@ def _summed_up(keyspace: str, name: RangeName, of_shards: list[tuple[int, int]])
     )
 
 
-def free_ranges(cluster: Cluster, ids: Iterable[str] | None, keyspace: str | None) -> list[RecordedRange]:
-    """End the ranges with these ids, or all."""
-    ranges = chosen(list_ranges(cluster, keyspace), ids)
+def free_ranges(cluster: Cluster, ranges: list[RecordedRange]) -> None:
     by_keyspace: dict[str, list[RangeName]] = defaultdict(list)
     for each in ranges:
         by_keyspace[each.keyspace].append((each.start, each.stop, each.keep_ms))
     _end_ranges(cluster, by_keyspace)
-    return ranges
 
 
 def chosen(ranges: list[RecordedRange], ids: Iterable[str] | None) -> list[RecordedRange]:
@@ -76,7 +81,7 @@ def chosen(ranges: list[RecordedRange], ids: Iterable[str] | None) -> list[Recor
 
 def unfollow(cluster: Cluster, keep_ms: int) -> None:
     """`keep_ms`: that of its watches. The report goes last, so that a second run still finds it."""
-    _end_ranges(cluster, {name: [(b"", None, keep_ms)] for name in saved_keyspaces(cluster.topology())})
+    _end_ranges(cluster, {name: [_range_of_follow(keep_ms)] for name in saved_keyspaces(cluster.topology())})
     cluster.change("follow_ended")
 
 

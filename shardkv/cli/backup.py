@@ -206,8 +206,8 @@ def unfollow(admin: Admin, /, yes: bool) -> None:
       shardkv backup unfollow
     """
     message = (
-        "After this, `backup follow` cannot continue, and starts over with a new backup. Other watches of a whole "
-        "keyspace with the same `keep` may expire."
+        "After this, `backup follow` cannot continue, and starts over with a new backup. Other watches "
+        "with the same `keep` may expire."
     )
     confirm(message, yes=yes)
     ended = admin.unfollow_backup()

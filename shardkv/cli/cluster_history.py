@@ -62,10 +62,20 @@ def free_history(admin: Admin, ids: tuple[str, ...], keyspace: str | None, *, fr
     cancel_slow_message()
     if ranges:
         what = f"{counted(len(ranges), 'range')} at {selected_address()}"
-        confirm(f"The watches and saved cursors of {what} will expire.", yes=yes)
+        confirm(f"The watches and saved cursors of {what} will expire.{_effect_on_follow(ranges)}", yes=yes)
         ranges = admin.free_history(ids or None, keyspace=keyspace)
-    text = f"The nodes are freeing the history of {counted(len(ranges), 'range')}."
+    text = f"The nodes are freeing the history of {counted(len(ranges), 'range')}.{_effect_on_follow(ranges)}"
     show(plain({"freed": ranges}), text if ranges else "Nothing is recorded for watches.")
+
+
+def _effect_on_follow(ranges: list[RecordedRange]) -> str:
+    count = sum(each.is_followed for each in ranges)
+    if not count:
+        return ""
+    return (
+        f" `backup follow` loses the changes that it has not stored yet in {counted(count, 'keyspace')}, and starts "
+        "over with a new backup."
+    )
 
 
 def _table(ranges: list[RecordedRange]) -> str:
@@ -78,7 +88,8 @@ def _table(ranges: list[RecordedRange]) -> str:
             time_text(each.keep_ms / 1000),
             time_text(max(0, each.until_ms / 1000 - time.time())),
             size_text(each.bytes),
+            "backup follow" if each.is_followed else "watch",
         )
         for each in ranges
     ]
-    return table(("id", "keyspace", "from", "to", "keep", "ends in", "size"), rows)
+    return table(("id", "keyspace", "from", "to", "keep", "ends in", "size", "for"), rows)

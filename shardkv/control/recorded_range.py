@@ -24,3 +24,5 @@ class RecordedRange(msgspec.Struct, frozen=True):
     """Size of its changes in one replica, estimated if it is large. Overlapping ranges share changes."""
     shards: int
     """Number of shards that record it."""
+    is_followed: bool = False
+    """Whether `backup follow` uses it: it has all keys, and the `keep` that `follow` has last reported."""

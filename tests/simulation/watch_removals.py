@@ -195,4 +195,9 @@ WATCH_REMOVALS = {
         "returns nothing",
         (WatchState._has_news, "self._is_awaited and ", ""),
     ),
+    "W29": (
+        "watch_starts_beside_follow_and_outlives_it",
+        GAP,
+        (history_rows.Ranges.keeps, " and self._has_too_many_keeps", ""),
+    ),
 }

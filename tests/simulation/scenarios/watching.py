@@ -369,6 +369,20 @@ def operator_frees_one_range():
     return story
 
 
+def watch_starts_beside_follow_and_outlives_it():
+    story, db = _story(shards=2)
+    story.operations.following.run(1)
+    watched = Watched(story, b"a", b"b", keep=3600)
+    db.put("a", "before")
+    listed = {each.start: each.is_followed for each in story.admin.history()}
+    story.operate("unfollow_backup"), run(2)
+    db.put("a", "after")
+    expect(watched.read() == [("put", b"a")] * 2, "A watcher got a gap.")
+    expect(listed == {b"": True, b"a": False}, f"Wrong ranges beside follow: {listed}")
+    expect([each.start for each in story.admin.history()] == [b"a"], "The history of follow is not freed.")
+    return story
+
+
 def follower_of_two_primaries_has_too_much_history():
     story, db = _story(nodes=5, replicas=3, shards=5, history_bytes=60_000)
     for name in story.cluster.nodes[1:]:  # so only the first node sees a need to trim
