@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from shardkv.errors import FINAL_REFUSALS, ShardKVError, TransactionConflict
 from shardkv.limits import Limits
+from shardkv.topology.coverage import with_epochs
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.parts import Placed, by_node, by_shard
 from shardkv.topology.scatter import as_read
@@ -201,7 +202,7 @@ def _to_node(
         exclusive=[*chain.from_iterable(part.keys for part in parts)],
         ranges=[*dict.fromkeys(chain.from_iterable(part.ranges for part in parts))],
         lease_ms=lease_ms,
-        shards=[(shard.id, shard.epoch) for shard in shards],
+        shards=with_epochs(shards),
         writes=bool(request.exclusive),
         age_ms=request.age_ms,
         value_bytes=request.value_bytes,

@@ -18,7 +18,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from shardkv.errors import InvalidArgument, RemoteProtocolError, ShardKVError, ShardUnavailable
+from shardkv.errors import InvalidArgument, ShardKVError, ShardUnavailable
+from shardkv.topology.coverage import check_progress
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.scatter import DISPENSABLE, missing_shard
 from shardkv.topology.view import KeyspaceView
@@ -81,7 +82,7 @@ class Ranges:
                     problems.extend(reply.problems)
                     if reply.frontier is None:
                         return total
-                    _check_progress(frontier, reply.frontier, shard.id)
+                    check_progress(frontier, reply.frontier, shard.id)
                     frontier = reply.frontier
                     if is_due():
                         remaining.append((shard.id, frontier))
@@ -204,7 +205,7 @@ class _Deletion:
         )
         self.deleted += reply.deleted
         if reply.frontier is not None:
-            _check_progress(request.start, reply.frontier, shard.id)
+            check_progress(request.start, reply.frontier, shard.id)
         return reply.frontier
 
     def _step(self) -> DeleteRange:
@@ -216,8 +217,3 @@ class _Deletion:
         """Return a step that supersedes all earlier ones."""
         self._lost += 1
         return self._step()
-
-
-def _check_progress(start: bytes, frontier: bytes, shard_id: int) -> None:
-    if frontier <= start:
-        raise RemoteProtocolError(f"A step over shard {shard_id} covered nothing: it ended at {frontier[:40]!r}.")

@@ -24,7 +24,7 @@ from weakref import WeakSet
 import msgspec
 
 from shardkv.client.blocking_connection import CTX
-from shardkv.client.calls import ClientCall, State, complete
+from shardkv.client.calls import ClientCall, RowsCall, State, complete
 from shardkv.client.dialer import REFUSED_S, closed_error, no_router_error, nothing_runs, nothing_runs_error
 from shardkv.client.direct import (
     CALLS_BEFORE_DIRECT,
@@ -32,6 +32,7 @@ from shardkv.client.direct import (
     NodeDirectory,
     goes_direct,
     left_for_router,
+    request_to_one_node,
     scatter_direct,
 )
 from shardkv.client.outcome import Outcome
@@ -131,8 +132,10 @@ class AsyncTransport:
         for_router: list[ClientCall] = []
         unfinished: list[ClientCall] = []
         for call in calls:
-            if goes_direct(call):
+            if isinstance(call, RowsCall) and goes_direct(call):  # split by node after they were joined with others
                 direct_calls.append((call, self._outgoing.send(nodes, call.request(), deadline)))
+            elif (direct := nodes.request_to_one(call)) is not None:
+                direct_calls.append((call, self._outgoing.send(*direct, deadline)))
             else:
                 for_router.append(call)
         for call, pending_outcome in direct_calls:
@@ -320,6 +323,15 @@ class NodeChannels(NodeDirectory[Channel]):
         if refused:
             self._stale = True
         return refused
+
+    def request_to_one(self, call: ClientCall) -> tuple[Channel, Request] | None:
+        """Return the next request of a call for one node, with its channel. None: it must go through a router."""
+        direct = request_to_one_node(call, self._known[0]) if self._known is not None else None
+        if direct is None:
+            return None
+        node, request = direct
+        channel = self.channel_to(node)
+        return None if channel is None else (channel, request)
 
     # Used by the batcher
 

@@ -34,9 +34,8 @@ from shardkv.client.direct import (
     DirectRows,
     NodeDirectory,
     direct_rows,
-    goes_direct,
     left_for_router,
-    scatter_direct,
+    request_to_one_node,
 )
 from shardkv.client.green_turns import GreenTurns, threads_are_green
 from shardkv.client.outcome import Outcome
@@ -286,8 +285,8 @@ class NodePools(NodeDirectory[NodePool]):
             if self._calls > CALLS_BEFORE_DIRECT:
                 self._request_newer_routes()
             return calls
-        if len(calls) == 1 and isinstance(first := calls[0], RowsCall) and len(first.rows.keys) == 1:
-            return self._exchange_key(first, routes, pools, deadline)
+        if len(calls) == 1 and (not isinstance(first := calls[0], RowsCall) or len(first.rows.keys) == 1):
+            return self._exchange_one(first, routes, pools, deadline)
         for_router: list[ClientCall] = []
         requests: list[_NodeRequest] = []
         lent: dict[str, BlockingConnection] = {}
@@ -315,16 +314,19 @@ class NodePools(NodeDirectory[NodePool]):
             for_router += refused
         return for_router
 
-    def _exchange_key(self, call: RowsCall, routes: Routes, pools: Pools, deadline: float) -> Sequence[ClientCall]:
-        """Like `exchange`, for the most common case: one call with one key, so nothing is split or gathered."""
-        parts = scatter_direct(routes, call.request()) if goes_direct(call) else []  # type: ignore[arg-type]  # rows
-        connection = self._acquire(parts[0].node, pools) if parts else None
+    def _exchange_one(self, call: ClientCall, routes: Routes, pools: Pools, deadline: float) -> Sequence[ClientCall]:
+        """Like `exchange`, for the most common case: one call for one node, so nothing is split or gathered."""
+        direct = request_to_one_node(call, routes)
+        if direct is None:
+            return (call,)
+        node, request = direct
+        connection = self._acquire(node, pools)
         if connection is None:
             return (call,)
         try:
-            complete(call, connection.request(parts[0].rows, deadline))
+            complete(call, connection.request(request, deadline))
         finally:
-            pools[parts[0].node].give_back(connection)
+            pools[node].give_back(connection)
         if call.state is State.DONE or not left_for_router((call,)):
             return ()
         self._request_newer_routes()

@@ -29,6 +29,9 @@ from shardkv.errors import (
     ShardKVError,
     from_wire,
 )
+from shardkv.topology.coverage import check_page, check_progress, with_epochs
+from shardkv.topology.documents import ShardDocument
+from shardkv.topology.view import KeyspaceView
 from shardkv.wire import frames
 from shardkv.wire.frames import Message, Problem, RawAnswer, Read, Refused, Reply, Request, Rows, Values, Write, Written
 from shardkv.wire.messages import Count, CountReply, CountSoFar, Op, Page, ScanRequest
@@ -47,6 +50,9 @@ class State:
 
 Payload = Message | msgspec.Raw
 """The message of a call, either encoded or to be encoded together with its frame."""
+
+NodeRequest = tuple[str, Request]
+"""The name of a node, and a request for it."""
 
 
 class ClientCall:
@@ -72,7 +78,14 @@ class ClientCall:
 
     def request(self) -> Request:
         """Build the next request to send. The connection sets its id, clock, context and deadline."""
-        return frames.Call(0, 0, 0, None, self.op, self._message)  # type: ignore[arg-type]  # encoded with its frame
+        return call_frame(self.op, self._message)
+
+    def request_to_node(self, view: KeyspaceView) -> NodeRequest | None:
+        """Build the next request for the one node that can answer it, instead of `request`. None: there is none.
+
+        Not for rows, which `shardkv.topology.scatter` splits among any number of nodes.
+        """
+        return None
 
     def on_reply(self, reply: Reply) -> None:
         """Handle an answer. Raises RemoteProtocolError if it is of the wrong kind."""
@@ -233,35 +246,92 @@ class PartialReadCall(ReadCall):
             gathered.fail(problem.places, problem)
 
 
-class PageCall(ClientCall):
+class _RangeCall(ClientCall):
+    """A read of a range. If that is within one shard, as the keys of a {tag} are, its node can answer."""
+
+    _shard: ShardDocument | None = None
+    """The shard that the last request named. None: it went to a router."""
+
+    def request(self) -> Request:
+        self._shard = None
+        return super().request()
+
+    def _select_shard(self, view: KeyspaceView, start: bytes, stop: bytes | None) -> ShardDocument | None:
+        shards = view.shards_in(start, stop)
+        self._shard = shards[0] if len(shards) == 1 else None
+        return self._shard
+
+
+class PageCall(_RangeCall):
     """One page of a scan. If its values do not fit in a frame, the retry requests a single row."""
 
     _message: ScanRequest
 
     def __init__(self, scan: ScanRequest) -> None:
         super().__init__(Op.SCAN, scan, Page.decode)
+        self.may_go_direct = not scan.partial
+
+    def request_to_node(self, view: KeyspaceView) -> NodeRequest | None:
+        scan = self._message
+        shard = self._select_shard(view, scan.start, scan.stop)
+        if shard is None:
+            return None
+        return shard.node, call_frame(Op.SCAN, msgspec.structs.replace(scan, shards=with_epochs([shard])))
+
+    def on_result(self, result: Page) -> None:
+        if self._shard is not None:
+            check_page(result, self._message, [self._shard])
+        super().on_result(result)
 
     def on_refusal(self, error: ShardKVError) -> None:
-        if isinstance(error, BatchTooLarge) and self._message.limit > 1:
+        if isinstance(error, BatchTooLarge) and self._shard is not None:
+            self.may_go_direct = False  # a router knows the size of pages that the cluster's frames allow
+        elif isinstance(error, BatchTooLarge) and self._message.limit > 1:
             self._message = msgspec.structs.replace(self._message, limit=1)
         else:
             super().on_refusal(error)
 
 
-class CountCall(ClientCall):
-    """A count of the keys in [start, stop). The router answers after a second at most; the call then continues from
-    that answer. `result` is the last one."""
+class CountCall(_RangeCall):
+    """A count of the keys in [start, stop). `result` is the last answer, with the total.
+
+    A node answers after a few thousand keys, a router after a second at most; the call then continues from that answer.
+    A router takes over where a node has stopped, and then finishes the count.
+    """
+
+    _message: Count
 
     def __init__(self, start: bytes, stop: bytes | None, *, partial: bool) -> None:
         super().__init__(Op.COUNT, Count(start, stop, partial, CountSoFar(0, None)), CountReply.decode)
         self.range = start, stop
-        self._partial = partial
+        self.may_go_direct = not partial
+        self._counted_by_nodes = 0
+        """Keys before the start of the message. Not in its `so_far`, which a router resets after a split or merge."""
+
+    def request_to_node(self, view: KeyspaceView) -> NodeRequest | None:
+        start, stop = self._message.start, self._message.stop
+        shard = self._select_shard(view, start, stop)
+        if shard is None:
+            return None
+        return shard.node, call_frame(Op.COUNT, Count(start, stop), frames.route_of(shard.id, shard.epoch))
 
     def on_result(self, result: CountReply) -> None:
-        if result.left:
-            self._message, self.error = Count(*self.range, self._partial, CountSoFar.of(result)), None
+        self.error = None
+        if self._shard is not None and result.frontier is not None:
+            check_progress(self._message.start, result.frontier, self._shard.id)
+            self._counted_by_nodes += result.count
+            self._message = msgspec.structs.replace(self._message, start=result.frontier)
+        elif result.left:
+            self.may_go_direct = False
+            self._message = msgspec.structs.replace(self._message, so_far=CountSoFar.of(result))
         else:
+            result.count += self._counted_by_nodes
             super().on_result(result)
+
+
+def call_frame(op: Op, message: Payload, route: int | None = None) -> Request:
+    """Build the frame of a call. The connection sets its id, clock, context and deadline."""
+    return frames.Call(0, 0, 0, None, op, message, route)  # type: ignore[arg-type]  # encoded with its frame
 
 
 class Session(msgspec.Struct, eq=False):

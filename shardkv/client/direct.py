@@ -1,11 +1,12 @@
-"""Direct calls: reads and writes that a client sends directly to the nodes, with one request per node. Without I/O.
+"""Direct calls: those that a client sends directly to the nodes, with one request per node. Without I/O.
 
-A call goes to the nodes that own its keys according to the newest known routes. All other calls go through a router. So
-do retries after a node refused a shard that it does not own, or after a connection was lost: the router waits for
-shards that move and nodes that restart.
+Reads and writes go to the nodes that own their keys according to the newest known routes. So do the pages of a scan and
+the steps of a count within one shard, and the check of a transaction within one node. All other calls go through a
+router. So do retries after a node refused a shard that it does not own, or after a connection was lost: the router
+waits for shards that move and nodes that restart.
 
-Invariants: a call goes entirely to nodes or entirely through a router. `calls` interprets the combined outcome like the
-answer of a router; a write that may have been applied has an unknown outcome.
+Invariants: a request goes entirely to nodes or entirely through a router. `calls` interprets the combined outcome like
+the answer of a router; a write that may have been applied has an unknown outcome.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from typing import Generic, TypeVar, cast
 
 import msgspec
 
-from shardkv.client.calls import ClientCall, State
+from shardkv.client.calls import ClientCall, NodeRequest, RowsCall, State
 from shardkv.client.outcome import ConnectionLost, Outcome
 from shardkv.errors import (
     DeadlineExceeded,
@@ -87,11 +88,21 @@ def scatter_direct(routes: Routes, rows: Rows) -> list[NodeRows]:
 
 def direct_rows(call: ClientCall, routes: Routes) -> DirectRows | None:
     """Split the next request of a call by node. Returns None if it must go through a router."""
-    if not goes_direct(call):
+    if not (isinstance(call, RowsCall) and goes_direct(call)):
         return None
     rows = cast(Rows, call.request())
     parts = scatter_direct(routes, rows)
     return DirectRows(rows, parts) if parts else None
+
+
+def request_to_one_node(call: ClientCall, routes: Routes) -> NodeRequest | None:
+    """Build the next request of a call that has a single row, or none. Returns None if it must go through a router."""
+    if not goes_direct(call):
+        return None
+    if not isinstance(call, RowsCall):
+        return call.request_to_node(routes.view)
+    parts = scatter_direct(routes, call.request())  # type: ignore[arg-type]  # rows
+    return (parts[0].node, parts[0].rows) if parts else None
 
 
 def left_for_router(calls: Sequence[ClientCall]) -> list[ClientCall]:

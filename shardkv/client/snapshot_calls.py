@@ -85,6 +85,7 @@ class _SnapshotRead(ReadCall):
 class SnapshotPage(PageCall):
     def __init__(self, name: SnapshotName, scan: ScanRequest) -> None:
         super().__init__(scan)
+        self.may_go_direct = False
         self._name = name
 
     def request(self) -> Request:
@@ -94,6 +95,7 @@ class SnapshotPage(PageCall):
 class SnapshotCount(CountCall):
     def __init__(self, name: SnapshotName, start: bytes, stop: bytes | None) -> None:
         super().__init__(start, stop, partial=False)
+        self.may_go_direct = False
         self._name = name
 
     def request(self) -> Request:

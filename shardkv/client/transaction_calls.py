@@ -8,10 +8,15 @@ from __future__ import annotations
 import itertools
 import os
 
-from shardkv.client.calls import ClientCall, PageCall, ReadCall, State, WriteCall
+from msgspec.structs import replace
+
+from shardkv.client.calls import ClientCall, NodeRequest, PageCall, ReadCall, State, WriteCall, call_frame
 from shardkv.client.snapshot_calls import SnapshotPage, close_call, reads_in
 from shardkv.errors import ShardKVError, TransactionConflict
 from shardkv.forks import SAME_PROCESS, call_on_fork, notice_fork
+from shardkv.topology.coverage import with_epochs
+from shardkv.topology.parts import by_shard
+from shardkv.topology.view import KeyspaceView
 from shardkv.transactions.pinned_rows import PinnedRequest
 from shardkv.wire.checks import DELETE, INCR, PUT
 from shardkv.wire.frames import Message, Problem, Read, Write
@@ -48,6 +53,22 @@ class _EndsWithConflict(ClientCall):
             self.state = State.FAILED
 
 
+class CheckCall(_EndsWithConflict):
+    """A check of a transaction's reads (T16). If they are all on one node, it needs no lease, and so no router."""
+
+    may_go_direct = True
+    _message: ClaimRequest
+
+    def __init__(self, check: ClaimRequest) -> None:
+        super().__init__(Op.CLAIM, check, Claimed.decode)
+
+    def request_to_node(self, view: KeyspaceView) -> NodeRequest | None:
+        shards = [shard for shard, _ in by_shard(view, self._message.part())]
+        if len({shard.node for shard in shards}) != 1:
+            return None
+        return shards[0].node, call_frame(Op.CLAIM, replace(self._message, lease_ms=0, shards=with_epochs(shards)))
+
+
 class CommitCall(_EndsWithConflict, WriteCall):
     """The commit of a transaction. All its rows have one outcome."""
 
@@ -69,6 +90,8 @@ def call_for(request: Message) -> ClientCall:
     if isinstance(request, ScanRequest):
         return PageCall(request)
     if isinstance(request, ClaimRequest):
+        if request.kind is ClaimKind.CHECK:
+            return CheckCall(request)
         answer_type = ClaimedRows if request.kind is ClaimKind.READ else Claimed
         return _EndsWithConflict(Op.CLAIM, request, answer_type.decode)
     if isinstance(request, OpenSnapshot):

@@ -71,9 +71,9 @@ EACH_WAY = pytest.mark.parametrize(
 
 
 def through_router(db: Any) -> int:
-    """How many reads and writes the router was asked for."""
+    """How many reads, writes, pages, counts and claims the router was asked for."""
     requests = db.status()["router"]["requests"]
-    return requests["read"] + requests["write"]
+    return sum(requests[name] for name in ("read", "write", "scan", "count", "claim"))
 
 
 def goes_direct(db: Any, call: Callable[[], object]) -> bool:
@@ -106,6 +106,38 @@ def test_reads_and_writes_of_keys_reach_no_router(db: Any) -> None:
         assert db.delete_many([*KEYS, b"none", b"one"]) == len(KEYS) + 1
 
     assert goes_direct(db, use)
+
+
+@EACH_WAY
+def test_scans_and_counts_within_one_shard_reach_no_router(db: Any) -> None:
+    rows = [(b"m{tag}%d" % number, b"%d" % number) for number in range(5)]
+    db.put_many(dict(rows) | {b"m{other}": b"", b"m{tag": b""})
+    wait_direct(db)
+
+    def use() -> None:
+        assert list(db.scan(prefix="m{tag}")) == rows
+        assert list(db.get_range("m{tag}1", "m{tag}3", reverse=True)) == rows[3:0:-1]
+        scan = db.scan(prefix="m{tag}", limit=2)
+        assert list(scan) == rows[:2]
+        assert list(db.scan(cursor=scan.cursor)) == rows[2:]
+        assert db.count(prefix="m{tag}") == len(rows)
+
+    assert goes_direct(db, use)
+    db.delete_range(prefix="m{")
+
+
+def test_a_transaction_that_scans_within_a_tag_reaches_no_router(world: ClusterWorld) -> None:
+    def take_first(tx: Any) -> bytes:
+        [(key, value)] = tx.scan(prefix="{jobs}", limit=1)
+        tx.delete(key)
+        return value
+
+    with world.client(timeout=10) as db:
+        db.put_many({"{jobs}1": "first", "{jobs}2": "second"})
+        wait_direct(db)
+        taken = []
+        assert goes_direct(db, lambda: taken.extend(db.transact(take_first) for _ in range(2)))
+        assert taken == [b"first", b"second"]
 
 
 def test_a_client_finds_its_way_to_the_nodes_by_itself(world: ClusterWorld) -> None:

@@ -150,7 +150,10 @@ class Owner:
 
     def __init__(self, story, letter, *, size, has_ttls):
         self._story, self._history = story, story.cluster.history
-        self._new_keys = (Keys(b"%b%d/" % (letter, number), size, has_ttls=has_ttls) for number in count())
+        # With a tag, all keys are in one shard, so a direct client sends its scans and counts to the node.
+        has_tag = story.cluster.shape.partition == "hash" and rng.random() < 0.4
+        prefix = b"%b{%d}/" if has_tag else b"%b%d/"
+        self._new_keys = (Keys(prefix % (letter, number), size, has_ttls=has_ttls) for number in count())
         self._open()
 
     def _open(self):

@@ -46,7 +46,7 @@ WAITING_REMOVALS = {
         (Forwarder._send, "row_slices[0][0].is_shared", "False"),
     ),
     "T32/parked": ("row_of_a_shared_frame_is_for_a_dead_node", MATES, (Forwarder._check, "[*self._parked, ", "[")),
-    "T33/skip": (PARTIAL, "other rows", (scanner.Scanner._request_page, "shards=pairs", "shards=pairs, partial=False")),
+    "T33/skip": (PARTIAL, "other rows", (scanner.Scanner._request_page, "limit=limit", "limit=limit, partial=False")),
     "T33/hide": (PARTIAL, "other rows", (doubt._remove, "key not in keys", "True")),
     "T33/name": (PARTIAL, "other keys missing", (doubt.PartialWait._name, "self.problems.append(", "(")),
     "T34/overlap": (

@@ -1,0 +1,33 @@
+"""Checks that a node's answer to a scan or a step over a range covers what was requested. Pure.
+
+Routers and direct clients both use them, so a scan is never silently incomplete, whichever way it takes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from shardkv.errors import InvalidArgument, RemoteProtocolError
+from shardkv.topology.documents import ShardDocument
+from shardkv.wire.messages import Page, ScanRequest
+
+
+def with_epochs(shards: Sequence[ShardDocument]) -> list[tuple[int, int]]:
+    """Return the `shards` field of a request to their node."""
+    return [(shard.id, shard.epoch) for shard in shards]
+
+
+def check_page(page: Page, scan: ScanRequest, shards: Sequence[ShardDocument]) -> None:
+    """Check the page that the node of `shards` returned. Raises RemoteProtocolError, InvalidArgument."""
+    node = shards[0].node
+    if page.shards != [shard.id for shard in shards]:
+        requested = with_epochs(shards)
+        raise RemoteProtocolError(f"Node {node} was queried for shards {requested} but answered for {page.shards}.")
+    if scan.with_versions and len(page.versions or ()) < len(page.keys):
+        raise InvalidArgument(f"Node {node} cannot return versions in a scan.", hint="Upgrade it to 0.3.0 or later.")
+
+
+def check_progress(start: bytes, frontier: bytes, shard_id: int) -> None:
+    """Raise RemoteProtocolError if a step from `start` covered nothing, so that the next one would be the same."""
+    if frontier <= start:
+        raise RemoteProtocolError(f"A step over shard {shard_id} covered nothing: it ended at {frontier[:40]!r}.")
