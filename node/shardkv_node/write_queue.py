@@ -41,7 +41,7 @@ GROUP_REQUESTS_DIVISOR = 2
 slow."""
 GROUP_BYTES = 8 * 1024 * 1024
 """Approximate maximum size of a group. It bounds the duration of a sync, for which all later writes wait."""
-SHARED_GROUP_BYTES = 512 * 1024
+SHARED_GROUP_BYTES = 128 * 1024
 """The size up to which bulk writes fill a group, for SHARED_FOR_S after an ordinary write has met them. A single write
 may be larger."""
 SHARED_FOR_S = 10.0

@@ -1,11 +1,16 @@
 """The writes of bulk callers leave room for others on the connection to a node."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from shardkv.errors import DeadlineExceeded
 from shardkv.limits import KIB, Limits
+from shardkv.transport.server import Server
 from shardkv.wire.frames import WANT_TURN
+from shardkv.wire.hello import Identity
 from shardkv_router import bulk_window
+from shardkv_router.protocols.text_connection import TextConnection
 from tests.router.world import Node, hold, reply_ok, router_world, until, write
 
 LIMITS = Limits(bytes_in_flight_max=400 * KIB)
@@ -76,3 +81,12 @@ async def test_waiting_writes_follow_their_shard(event):
             await one.start()
         await until(lambda: all(each.answers for each in sent))
         assert not any(each.answers[0].problems for each in sent)
+
+
+@pytest.mark.parametrize(("size", "is_bulk"), [(KIB, False), (100 * KIB, True)])
+async def test_a_long_pipeline_is_bulk_before_its_first_turn(size, is_bulk):
+    session = SimpleNamespace(name="redis", contexts={}, buffer=bytearray())
+    connection = TextConnection(Server(None, me=lambda: Identity("router", "r")), None, session)
+    connection.is_queued = True
+    connection.data_received(bytes(size))
+    assert connection.is_bulk == is_bulk
