@@ -71,7 +71,7 @@ def run(name, seconds):
                     "at_s": time.monotonic() - started_at,
                     "turnovers": workload.written_bytes / LIVE_BYTES,
                     "calls": workload.calls,
-                    "disk_per_live": (_disk_bytes(world.data_dir / "node-1") - history) / LIVE_BYTES,
+                    "disk_per_live": _disk_bytes(world.data_dir / "node-1") / (LIVE_BYTES + history),
                     "history_mb": history / 1e6,
                     "memory_mb": memory / 1e6,
                     "cpu_ms_per_call": 1000 * (cpu_s - cpu_before_s) / workload.calls,

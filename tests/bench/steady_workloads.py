@@ -23,15 +23,18 @@ CONFIG = """
 memtable_bytes_max = "1M"
 table_bytes_max = "1M"
 block_cache_bytes = "2M"
+
+[node]
+history_bytes = "16M"
 """
-"""The engine, scaled down with the data."""
+"""The engine and the history of watches, scaled down with the data."""
 
 
 @contextmanager
-def following(world):
+def following(world, *options):
     """Run `shardkv backup follow`, from its first moment on."""
     location = world.directory / "backups"
-    command = shardkv("backup", "follow", str(location), "--quiet", "--router", world.address)
+    command = shardkv("backup", "follow", str(location), "--quiet", "--router", world.address, *options)
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL) as process:
         try:
             until(lambda: any(location.glob("changes/*/*")) or process.poll() is not None, timeout_s=TIMEOUT_S)
@@ -79,7 +82,7 @@ class Sessions(Workload):
     """Random keys with a TTL, and `backup follow`. Timed: a get."""
 
     def beside(self):
-        return following(self.world)
+        return following(self.world, "--every", "1")  # often enough for the small history
 
     def step(self, number):
         keys = [b"session:%032x" % random.getrandbits(128) for _ in range(self.rows_per_step)]

@@ -57,11 +57,20 @@ class Wires:
     def close(self) -> None:
         for proxy in self._proxies:
             self._await(proxy.close())
+        self._await(_cancel_other_tasks())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(10)
 
     def _await(self, coroutine: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(10)
+
+
+async def _cancel_other_tasks() -> None:
+    """End the links that still wait out a delay."""
+    tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 class WiredCluster:
