@@ -20,6 +20,7 @@ TWINS = {
     "client/snapshot.py": ("Snapshot", "async_snapshot.py"),
     "transactions/sync.py": ("Transaction", "aio.py"),
     "layers/sync.py": ("RawStore", "aio.py"),
+    "tables/sync.py": ("TableClient", "async_definitions.py", "async_writes.py", "async_upkeep.py", "aio.py"),
 }
 """By generated file: its main class, and the sources beside it."""
 HEAD = """\"\"\"`{}`. Made of {} by `python -m tests.make_client`: change those.\"\"\"
@@ -34,9 +35,11 @@ CHANGES = [
     (r"(?m)^[^\n]*  # asyncio only\n", ""),
     (r"\basync_(?=snapshot)|\bAsync(?=Snapshot)", ""),
     (r"\basyncio\.get_running_loop\(\)\.time\(\)", "time.monotonic()"),
+    (r"\basyncio\.Lock\(\)", "threading.Lock()"),
     (r"\basyncio\.sleep\b", "time.sleep"),
-    (r"(?m)^import asyncio\b", "import time"),
+    (r"(?m)^import asyncio\b", "import threading\nimport time"),
     (r"\bawait ", ""),
+    (r"\[(\w+) async for \1 in (?=[^\n]*\bscan\()([^\n]*\))\]", r"list(\2)"),
     (r"\basync (?=def|for|with)", ""),
     (r"\bAwaitable\[(\w+)\]", r"\1"),
     (r"\bOpening\[(\w+\[.*?\])\]", r"\1"),
@@ -68,7 +71,8 @@ def made(name: str) -> str:
     text = "".join([*imports, *bodies])
     for pattern, replacement in CHANGES:
         text = re.sub(pattern, replacement, text, flags=re.DOTALL)
-    text = HEAD.format(title, " and ".join(sorted(sources))) + text
+    origin = " and ".join(sorted(sources)) if len(sources) < 3 else "the asyncio files beside it"
+    text = HEAD.format(title, origin) + text
     ruff = [sys.executable, "-m", "ruff"]
     for command in (["check", "--fix", "--select", "I,F401,F811"], ["format"]):
         arguments = [*ruff, *command, "--quiet", "--stdin-filename", str(FOLDER / name), "-"]

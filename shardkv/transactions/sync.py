@@ -13,6 +13,9 @@ from shardkv.errors import InvalidArgument
 from shardkv.layers.sync import RawStore, RawTransaction
 from shardkv.layers.views import view_of
 from shardkv.locks import Lock
+from shardkv.tables.records import Record
+from shardkv.tables.sync import TransactionTable
+from shardkv.tables.table import Table
 from shardkv.transactions import arguments
 from shardkv.transactions.arguments import Conversion
 from shardkv.transactions.attempt import Attempt, RangeRead
@@ -256,6 +259,12 @@ class Transaction(Generic[Out, Value, In]):
         check_bounded(start, stop, prefix, open_wanted=all)
         span = to_bounds(start, stop, prefix, self._attempt.limits)
         return drive(self._attempt.delete_range(span, check_limit(limit)), self._send)
+
+    # Layers
+
+    def table(self, table: Table[Record]) -> TransactionTable[Record]:
+        """Return the records of a table, as this transaction reads and writes them."""
+        return TransactionTable(table, self._raw)
 
     # The end
 

@@ -29,6 +29,9 @@ from shardkv.layers.sync import RawStore
 from shardkv.layers.views import view_of
 from shardkv.limits import Limits
 from shardkv.locks import Lock
+from shardkv.tables.records import Record
+from shardkv.tables.sync import TableStore
+from shardkv.tables.table import Table
 from shardkv.transactions.arguments import Conversion, to_put_ttl_ms
 from shardkv.transactions.backend import Arguments, Result
 from shardkv.transactions.changes import Change
@@ -458,6 +461,12 @@ class Engine(EngineReader[Value], Generic[Value, In]):
                 self._submit(write)
                 removed += sum(write.existed or ())
         return removed
+
+    # --- layers ---
+
+    def table(self, table: Table[Record]) -> TableStore[Record]:
+        """Return the records of a table in this store; see `shardkv.Client.table`. It has no `watch`."""
+        return TableStore(table, self._raw)
 
     # --- transactions ---
 

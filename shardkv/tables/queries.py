@@ -1,0 +1,112 @@
+"""The range of keys that a query reads, and its page tokens. Pure.
+
+Invariant: a token can only narrow the range of the query that it is passed with. Its checksum catches mistakes, and is
+no secret: a forged token moves to another position of the same query.
+"""
+
+from __future__ import annotations
+
+import base64
+import zlib
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Generic, NamedTuple
+
+from shardkv.errors import InvalidArgument, InvalidRange
+from shardkv.limits import DEFAULT_LIMITS
+from shardkv.tables.keys import END
+from shardkv.tables.records import Record
+from shardkv.tables.table import Table
+from shardkv.wire.checks import next_prefix
+
+CHECKSUM_BYTES = 4
+TOKEN_LENGTH_MAX = DEFAULT_LIMITS.key_bytes_max * 4 // 3
+
+
+@dataclass(frozen=True)
+class TablePage(Generic[Record]):
+    """One page of a query."""
+
+    items: list[Record]
+    next: str | None
+    """Pass it as `after` to get the next page. None: this is the last page."""
+
+
+class TableQuery(NamedTuple):
+    """The keys in [start, stop), all of which begin with `prefix`."""
+
+    prefix: bytes
+    start: bytes
+    stop: bytes
+    reverse: bool
+
+    @property
+    def is_empty(self) -> bool:
+        return self.start >= self.stop
+
+    def after(self, key: bytes) -> TableQuery:
+        """Return the part of the query that follows a key."""
+        if self.reverse:
+            return self._replace(stop=min(self.stop, key))
+        return self._replace(start=max(self.start, key + b"\0"))
+
+    def token(self, key: bytes) -> str:
+        """Return the token for the page that follows a key."""
+        position = key[len(self.prefix) :]
+        checksum = zlib.crc32(bytes([self.reverse]) + self.prefix + b"\0" + position).to_bytes(CHECKSUM_BYTES)
+        return base64.urlsafe_b64encode(checksum + position).decode().rstrip("=")
+
+    def after_token(self, token: object) -> TableQuery:
+        """Return the part of the query that follows a token; all of it for None or "". Raises InvalidArgument."""
+        if token is None or token == "":
+            return self
+        if isinstance(token, str) and len(token) <= TOKEN_LENGTH_MAX:
+            try:
+                key = self.prefix + base64.urlsafe_b64decode(token + "==")[CHECKSUM_BYTES:]
+            except ValueError:
+                key = self.prefix
+            if self.token(key) == token:
+                return self.after(key)
+        raise InvalidArgument(
+            "This page token is damaged, or belongs to another query.",
+            hint="Pass the `next` of a page with the same values and direction, or start without a token.",
+        )
+
+
+def plan_query(
+    table: Table[Any], index: str | None, values: Sequence[object], start: object, stop: object, *, reverse: bool
+) -> TableQuery:
+    """Return the query for `values` in the leading fields of the key or an index, and [start, stop) in the next."""
+    keys = table._keys
+    if index is None:
+        base, names, fields = keys.prefix, table._key_names, table._declared.key
+    else:
+        base, names, fields = keys.index_prefix(index), table._index_names[index], table._index(index).fields
+    has_range = start is not None or stop is not None
+    if len(values) + has_range > len(names):
+        owner = "key" if index is None else f"index {index}"
+        raise InvalidArgument(
+            f"The {owner} of the table {table.name} is ({', '.join(names)}), but the query has {values!r:.80}"
+            f"{' and a range' if has_range else ''}.",
+            hint="Pass values for the leading fields. `start` and `stop` apply to the field after them.",
+        )
+
+    def key_for(*given: object) -> bytes:
+        return base + keys.join(fields, table._parts(names, [field.kind for field in fields], given))
+
+    prefix = low = key_for(*values)
+    high = next_prefix(prefix) or b""
+    if has_range or (index is None and not values):  # leave out None, and so the table's other keys
+        low += (("{" if not values and keys.is_tagged(fields) else "") + END).encode()
+    if start is not None:
+        low = key_for(*values, start)
+    if stop is not None:
+        high = key_for(*values, stop)
+    if high < low:
+        raise InvalidRange(
+            f"The range stops at {stop!r:.40}, before its start {start!r:.40}.",
+            hint="Give the smaller value first; use reverse to read backwards.",
+        )
+    if index is None:
+        low = max(low, keys.records[0])
+    return TableQuery(prefix, low, high, bool(reverse))

@@ -1,0 +1,177 @@
+"""The JSON of records: dataclasses, msgspec structs and pydantic models. Pure. It never imports pydantic.
+
+Invariant: a record is only stored if it comes back equal.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import types
+import typing
+from collections.abc import Callable
+from datetime import datetime
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar, Union
+
+import msgspec
+
+from shardkv.errors import InvalidArgument
+
+Record = TypeVar("Record")
+
+_PYDANTIC_MARKERS = {"AwareDatetime": datetime, "NaiveDatetime": datetime, "EmailStr": str}
+"""Annotations of pydantic that are not the types of their values."""
+
+
+class RecordField(NamedTuple):
+    """A field of a record type."""
+
+    json_name: str
+    type: type | None
+    """The type of its values other than None. None: they have several."""
+    is_optional: bool
+    default: object
+    """None if it has no constant default."""
+
+
+class RecordCodec(Generic[Record]):
+    """Converts the records of one type to JSON and back. Raises InvalidArgument for a type that it cannot convert."""
+
+    def __init__(self, record_type: type[Record]) -> None:
+        self._type = record_type
+        self._encode: Callable[[Any], bytes]
+        self._decode: Callable[[bytes], Record]
+        model: Any = record_type
+        try:
+            if isinstance(record_type, type) and hasattr(record_type, "model_validate_json"):
+                self.fields = _fields_of_model(model)
+                self._encode = _dump_model
+                self._decode = model.model_validate_json
+            else:
+                self.fields = _fields_of_class(record_type)
+                self._encode = msgspec.json.Encoder().encode
+                self._decode = msgspec.json.Decoder(record_type).decode
+        except (TypeError, NameError) as error:
+            raise InvalidArgument(f"{record_type!r} cannot be the record type of a table: {error}.") from None
+
+    def encode(self, record: Record) -> bytes:
+        """Return the JSON of a record. Raises InvalidArgument, with the name of a field that has a wrong value."""
+        name = self._type.__name__
+        if type(record) is not self._type:
+            raise InvalidArgument(f"Expected a record of the type {name}, got {type(record).__name__}.")
+        try:
+            data = self._encode(record)
+        except (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError) as error:
+            where = "".join(f"The field {field}: " for field in self.fields if not _has_json(getattr(record, field)))
+            raise InvalidArgument(f"This {name} cannot be stored as JSON. {where}{error!s:.300}.") from None
+        try:
+            copy = self._decode(data)
+        except (ValueError, msgspec.DecodeError) as error:
+            raise InvalidArgument(f"This {name} has a wrong value: {error!s:.500}.") from None
+        for field in self.fields:
+            given, returned = getattr(record, field), getattr(copy, field)
+            if not _is_same(given, returned):
+                raise InvalidArgument(
+                    f"The field {name}.{field} is {given!r:.80}, but would be read back as {returned!r:.80}.",
+                    hint="Give it a value of its declared type.",
+                )
+        return data
+
+    def decode(self, data: bytes, key: bytes | None = None) -> Record:
+        """Return the record that is stored under `key`. Raises InvalidArgument."""
+        try:
+            return self._decode(data)
+        except (ValueError, RecursionError, msgspec.DecodeError) as error:
+            what = f"The value {data[:60]!r}" if key is None else f"The value of {key.decode(errors='replace')!r:.100}"
+            raise InvalidArgument(
+                f"{what} is not a valid {self._type.__name__}: {error!s:.500}.",
+                detail={"key": key, "value": data},
+                hint="Give new fields a default, or replace or delete the record.",
+            ) from None
+
+
+def _dump_model(model: Any) -> bytes:
+    return str(model.model_dump_json(by_alias=True, round_trip=True, warnings=False)).encode()
+
+
+def _fields_of_model(model: Any) -> dict[str, RecordField]:
+    return {
+        name: _field(
+            info.serialization_alias or name,
+            info.annotation,
+            None if info.is_required() or info.default_factory else info.default,
+        )
+        for name, info in model.model_fields.items()
+    }
+
+
+def _fields_of_class(record_type: Any) -> dict[str, RecordField]:
+    if isinstance(record_type, type) and issubclass(record_type, msgspec.Struct):
+        if record_type.__struct_config__.array_like:
+            raise TypeError("it is array_like, and records are stored as JSON objects")
+        return {
+            info.name: _field(info.encode_name, info.type, None if info.default is msgspec.NODEFAULT else info.default)
+            for info in msgspec.structs.fields(record_type)
+        }
+    if not (isinstance(record_type, type) and dataclasses.is_dataclass(record_type)):
+        raise TypeError("it is not a dataclass, a msgspec struct or a pydantic model")
+    hints = typing.get_type_hints(record_type)
+    return {
+        info.name: _field(info.name, hints[info.name], None if info.default is dataclasses.MISSING else info.default)
+        for info in dataclasses.fields(record_type)
+    }
+
+
+def _field(json_name: str, annotation: object, default: object) -> RecordField:
+    found = _types_in(annotation)
+    others = found - {types.NoneType}
+    only = others.pop() if len(others) == 1 else None
+    return RecordField(json_name, only if isinstance(only, type) else None, types.NoneType in found, default)
+
+
+def _types_in(annotation: Any) -> set[Any]:
+    """Return the types of the values that an annotation allows."""
+    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    if origin is Annotated:
+        return _types_in(arguments[0])
+    if origin is Literal:
+        return set(map(type, arguments))
+    if origin in (Union, types.UnionType):
+        return set().union(*map(_types_in, arguments))
+    for attribute in ("__supertype__", "__value__"):  # of a NewType, and of a `type` statement
+        if origin is None and hasattr(annotation, attribute):
+            return _types_in(getattr(annotation, attribute))
+    if getattr(annotation, "__module__", "").startswith("pydantic."):
+        return {_PYDANTIC_MARKERS.get(getattr(annotation, "__name__", ""), object)}
+    return {origin or annotation}
+
+
+def _has_json(value: object) -> bool:
+    try:
+        msgspec.json.encode(value, enc_hook=_dump_nested_model)
+    except (TypeError, ValueError, OverflowError, RecursionError, AttributeError, msgspec.EncodeError):
+        return False
+    return True
+
+
+def _dump_nested_model(value: object) -> msgspec.Raw:
+    return msgspec.Raw(_dump_model(value))
+
+
+def _is_same(given: Any, returned: Any) -> bool:
+    """Like `==`, but also for classes that compare by identity, and for times in the hour that a clock repeats."""
+    if given == returned:
+        return True
+    if type(given) is not type(returned):
+        return False
+    if isinstance(given, datetime):
+        return bool(given.isoformat() == returned.isoformat())
+    if isinstance(given, list | tuple):
+        return len(given) == len(returned) and all(map(_is_same, given, returned))
+    if isinstance(given, dict):
+        return given.keys() == returned.keys() and all(_is_same(given[key], returned[key]) for key in given)
+    owner = type(given)
+    names = next(filter(None, (getattr(owner, listing, None) for listing in _FIELD_LISTINGS)), ())
+    return bool(names) and all(_is_same(getattr(given, name), getattr(returned, name)) for name in names)
+
+
+_FIELD_LISTINGS = ("__struct_fields__", "__dataclass_fields__", "model_fields")

@@ -1,0 +1,57 @@
+"""What `verify` and the other long operations on a table report. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Literal, NamedTuple, TypeAlias
+
+PROBLEMS_LISTED_MAX = 1000
+
+
+class TableProgress(NamedTuple):
+    """How far `add_index`, `drop_index` or `verify` has come."""
+
+    phase: Literal["waiting", "records", "entries"]
+    done: int
+    """Seconds while waiting for other programs, else keys."""
+    total: int
+    """As counted at the start of the phase. `done` can pass it while others write."""
+
+
+OnProgress: TypeAlias = Callable[[TableProgress], object]
+
+
+class TableProblem(NamedTuple):
+    """A difference between the records and the indexes of a table."""
+
+    kind: Literal["missing", "stale", "ttl", "duplicate", "invalid"]
+    """An entry is missing, names no matching record, or does not expire with its record. Or a record has the unique
+    values of another, or is not a valid record for its key. Only a put or delete of the record repairs those two."""
+    key: bytes
+    message: str
+    is_repaired: bool = False
+
+
+@dataclass
+class TableReport:
+    """The result of `verify`."""
+
+    records: int = 0
+    """Records that were checked."""
+    found: int = 0
+    repaired: int = 0
+    problems: list[TableProblem] = field(default_factory=list)
+    """The first 1,000 that were found."""
+
+    @property
+    def ok(self) -> bool:
+        """Whether no problem remains."""
+        return self.found == self.repaired
+
+    def _add(self, problems: Iterable[TableProblem]) -> None:
+        for problem in problems:
+            self.found += 1
+            self.repaired += problem.is_repaired
+            if len(self.problems) < PROBLEMS_LISTED_MAX:
+                self.problems.append(problem)

@@ -1,0 +1,50 @@
+"""The keys and values of format 1 stay readable, and are what this release writes. Never change the golden file."""
+
+import json
+from dataclasses import dataclass
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from pathlib import Path
+from uuid import UUID
+
+from shardkv import Table
+
+GOLDEN = Path(__file__).parent / "golden" / "format-1.json"
+
+
+@dataclass
+class Sale:
+    shop: str
+    id: UUID
+    total: Decimal
+    at: datetime
+    due: date | None = None
+    is_paid: bool = False
+    receipt: int | None = None
+
+
+DECLARED = {
+    "key": ("shop", "id"),
+    "indexes": {"by_total": ("shop", "total"), "unpaid": ("is_paid", "due", "at")},
+    "unique": {"receipt": "receipt"},
+}
+TABLES = [Table("sales", Sale, **DECLARED), Table("tagged", Sale, **DECLARED, tag=True)]
+SALES = [
+    Sale("Café {7}", UUID(int=1), Decimal("-1.25"), datetime(2027, 1, 31, 9, tzinfo=UTC)),
+    Sale("north", UUID(int=2), Decimal("120.50"), datetime(2027, 2, 1, tzinfo=UTC), date(2027, 3, 1), True, 17),
+]
+
+
+def test_format_1_is_read(engine):
+    engine.put_many(json.loads(GOLDEN.read_text(encoding="utf-8")))
+    for table in map(engine.table, TABLES):
+        assert list(table.scan()) == list(table.index("by_total").scan()) == list(table.index("unpaid").scan()) == SALES
+        assert table.index("receipt").get(17) == table.get("north", UUID(int=2)) == SALES[1]
+        assert table.verify().ok
+
+
+def test_format_1_is_written(engine):
+    for table in TABLES:
+        engine.table(table).put_many(SALES)
+    stored = {key.decode(): value.decode() for key, value in engine.scan()}
+    assert stored == json.loads(GOLDEN.read_text(encoding="utf-8"))

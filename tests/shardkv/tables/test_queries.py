@@ -1,0 +1,134 @@
+"""Scans and pages return what a sorted list would, and tokens stay within their query."""
+
+import re
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from random import Random
+
+import pytest
+
+from shardkv import InvalidArgument, InvalidRange, Table
+from shardkv.tables.queries import plan_query
+from tests.shardkv.tables.shop import ORDERS, Order, day, numbers
+
+
+@dataclass(frozen=True)
+class Row:
+    owner: str
+    number: int
+    rank: int | None
+    label: str | None
+
+
+POOLS = {"owner": ["", "a", "a b", "ab", "}"], "number": [-1, 0, 9, 10], "rank": [-5, 0, 7], "label": ["", "!", "x"]}
+FIELDS = {None: ("owner", "number"), "own": ("owner", "rank"), "other": ("label", "rank")}
+
+
+@pytest.mark.parametrize("tag", [False, True])
+def test_queries_agree_with_a_sorted_list(engine, tag):
+    rng, rows = Random(tag), {}
+    indexes = {name: fields for name, fields in FIELDS.items() if name}
+    table = engine.table(Table("rows", Row, key=FIELDS[None], indexes=indexes, tag=tag))
+    engine.put_many({"rows": "", "rows2:a#": "", "rows;": ""})
+    for _ in range(150):
+        row = Row(*(rng.choice(pool + [None] * (name in ("rank", "label"))) for name, pool in POOLS.items()))
+        if rng.random() < 0.8:
+            table.put(row)
+            rows[row.owner, row.number] = row
+        else:
+            assert table.delete(row.owner, row.number) == bool(rows.pop((row.owner, row.number), None))
+        index = rng.choice(list(FIELDS))
+        fields, reader = FIELDS[index], table if index is None else table.index(index)
+        values = [getattr(row, name) for name in fields[: rng.randint(0, 2)]]
+        query = {"reverse": rng.random() < 0.5}
+        wanted = [each for each in rows.values() if [getattr(each, name) for name in fields[: len(values)]] == values]
+        if len(values) < 2:
+            name = fields[len(values)]
+            low, high = sorted(rng.choices(POOLS[name], k=2))
+            if rng.random() < 0.4:
+                query["start"] = low
+                wanted = [each for each in wanted if getattr(each, name) is not None and getattr(each, name) >= low]
+            if rng.random() < 0.4:
+                query["stop"] = high
+                wanted = [each for each in wanted if getattr(each, name) is not None and getattr(each, name) < high]
+        wanted.sort(
+            key=lambda each: [(getattr(each, name) is not None, getattr(each, name)) for name in fields + FIELDS[None]],
+            reverse=query["reverse"],
+        )
+        assert list(reader.scan(*values, **query)) == wanted
+        assert list(reader.scan(*values, **query, limit=2)) == wanted[:2]
+        pages = [reader.page(*values, **query, limit=3)]
+        while pages[-1].next:
+            pages.append(reader.page(*values, **query, limit=3, after=pages[-1].next))
+        assert [page.items for page in pages] == [wanted[at : at + 3] for at in range(0, len(wanted) or 1, 3)]
+    assert table.verify().ok
+
+
+def test_long_scans_and_pages_continue_over_batches(engine):
+    orders = engine.table(ORDERS)
+    orders.put_many(Order("ann", number) for number in range(1100))
+    assert numbers(orders.scan()) == numbers(orders.index("by_state").page(limit=5000).items) == list(range(1100))
+    assert list(orders.scan(limit=0)) == []
+    with pytest.raises(InvalidRange):
+        orders.scan("ann", start=5, stop=4)
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_writes_between_pages_repeat_or_skip_no_other_record(engine, reverse):
+    orders, rng = engine.table(ORDERS), Random(0)
+    stable = list(range(0, 60, 2))
+    orders.put_many(Order("ann", number, placed=day(number // 7)) for number in stable)
+    seen, token = [], ""
+    while token is not None:
+        page = orders.index("by_state").page("open", limit=4, after=token, reverse=reverse)
+        seen, token = seen + numbers(page.items), page.next
+        orders.delete("ann", seen[-1])
+        for number in rng.sample(range(1, 60, 2), 2):
+            orders.put(Order("ann", number, placed=day(number // 7)))
+    assert [number for number in seen if number in stable] == sorted(stable, reverse=reverse)
+    assert len(seen) == len({*seen})
+
+
+def test_a_reader_skips_entries_whose_records_do_not_match(engine):
+    orders = engine.table(ORDERS)
+    orders.put_many(Order("ann", number, invoice=str(number)) for number in range(6))
+    engine.delete("orders:ann#a0#")
+    engine.put("orders:ann#a1#", ORDERS._codec.encode(replace(orders.get("ann", 1), state="sent", invoice=None)))
+    page = orders.index("by_state").page("open", limit=3)
+    assert numbers(page.items) == [2, 3, 4]
+    assert numbers(orders.index("by_state").page("open", after=page.next).items) == [5]
+    assert orders.index("invoice").get("1") is None
+
+
+def test_a_token_of_another_query_is_refused(engine):
+    orders = engine.table(ORDERS)
+    orders.put_many(Order(name, number) for name in ("ann", "bob") for number in range(3))
+    token = orders.page("ann", limit=1).next
+    assert re.fullmatch(r"[\w-]{1,12}", token)
+    for call in (
+        lambda: orders.page("bob", after=token),
+        lambda: orders.page(after=token),
+        lambda: orders.page("ann", after=token, reverse=True),
+        lambda: orders.index("by_state").page(after=token),
+        lambda: engine.table(Table("other", Order, key=("customer", "number"))).page("ann", after=token),
+        *(lambda bad=bad: orders.page("ann", after=bad) for bad in ("A" * 10**7, "é", "A", token + "=", token[1:], 5)),
+    ):
+        with pytest.raises(InvalidArgument, match="page token"):
+            call()
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_a_forged_or_damaged_token_stays_within_its_query(engine, reverse):
+    orders, rng = engine.table(ORDERS), Random(1)
+    orders.put_many(Order(name, number) for name in ("an", "ann", "anna") for number in range(9))
+    query = plan_query(ORDERS, None, ["ann"], 3, 6, reverse=reverse)
+    for _ in range(200):
+        position = rng.choice([b"", b"a0#", b"a4#", b"a8#", b"\xff" * 60_000, rng.randbytes(rng.randrange(5))])
+        forged = query.token(query.prefix + position)
+        page = orders.page("ann", start=3, stop=6, reverse=reverse, after=forged)
+        assert all(order.customer == "ann" and 3 <= order.number < 6 for order in page.items)
+        at = rng.randrange(min(len(forged), 20))
+        with suppress(InvalidArgument):
+            damaged = forged[:at] + rng.choice("Aa-_=%\0") + forged[at + 1 :]
+            orders.page("ann", start=3, stop=6, reverse=reverse, after=damaged)
+            assert damaged == forged
