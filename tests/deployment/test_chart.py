@@ -40,12 +40,14 @@ def add_user(world, name, right):
     return token
 
 
-def install(world):
+def install(world, values=VALUES):
     """Return the CA file for clients."""
     code, secret = forked_command("host", "kubernetes-secret", "kv", "--name", world.net.addresses["kv-router-0"])
     assert code == 0, secret
     world.api(f"{CORE}/secrets", secret)
-    world.helm("install", "kv", CHART, "--set", VALUES)
+    world.helm("install", "kv", CHART, "--set", values)
+    if "zoneSpread" in values:
+        until(lambda: all(map(world.zone_of, PODS)), timeout_s=120, what="the scheduler")
     world.net.add_name("kv.default.svc", "kv-router-0")
     for pod in METAS:
         world.net.add_name("{hostname}.{subdomain}.default.svc".format(**world.pod(pod)), pod)
@@ -166,6 +168,18 @@ def test_the_flag_for_addresses_of_peers_has_the_name_that_etcd_knows(tmp_path, 
     host = Host(cluster="c", shards=1, address="a", founders={"a": "etcd-1"})
     variables = etcd_variables(host, "::", tuple(map(int, version.split(".")[:2])))
     assert f"\nETCD_{stage.upper().replace('-', '_')}PEER_SKIP_CLIENT_SAN_VERIFICATION=true" in variables
+
+
+@pytest.mark.parametrize("spread", ["preferred", "required"])
+def test_pods_are_spread_over_zones_and_learn_theirs(tmp_path, spread):
+    with kubernetes_world(tmp_path, PODS) as world:
+        world.start_scheduler("aaaaaabc")
+        install(world, f"{VALUES},zoneSpread={spread}")
+        assert {world.zone_of(pod) for pod in METAS} == {world.zone_of(pod) for pod in PODS[:3]} == {"a", "b", "c"}
+        shardkv(world, "cluster wait --timeout 120")
+        status = json.loads(shardkv(world, "cluster status --json"))["cluster"]
+        assert all(each["zone"] == world.zone_of(each["name"]) for each in [*status["nodes"], *status["processes"]])
+        assert status["zone_survival"]["loss"] == "survived"
 
 
 def test_the_life_of_a_release(tmp_path):

@@ -25,6 +25,7 @@ from tests.worlds.cluster import until
 from tests.worlds.network import network
 
 CORE = "/api/v1/namespaces/default"
+ZONE_LABEL = "topology.kubernetes.io/zone"
 CONTROLLERS = "statefulset,deployment,replicaset,serviceaccount"
 
 
@@ -54,13 +55,39 @@ class Kubernetes:
         server = f"""kube-apiserver --etcd-servers=http://127.0.0.1:2379 --token-auth-file=tokens --cert-dir=.
             --tls-cert-file=api.pem --tls-private-key-file=api.key --advertise-address={self.net.addresses["desk"]}
             --service-account-key-file=api.pem --service-account-signing-key-file=api.key --watch-cache=false
-            --service-account-issuer=test --service-cluster-ip-range=10.90.0.0/24"""
+            --service-account-issuer=test --service-cluster-ip-range=10.90.0.0/24
+            --feature-gates=PodTopologyLabelsAdmission=true"""
         self._spawn("api", "desk", server.split())
         until(self._is_up, timeout_s=180, what="the API server")
         labels = {"pod-security.kubernetes.io/enforce": "restricted"}
         self.api(CORE, json.dumps({"metadata": {"name": "default", "labels": labels}}), method="PUT")
         manager = "kube-controller-manager --kubeconfig=kubeconfig --leader-elect=false --secure-port=0"
         self._spawn("controllers", "desk", [*manager.split(), f"--controllers={CONTROLLERS}"])
+
+    def start_scheduler(self, zones):
+        """Schedule pods on machines in these zones. The machines run nothing, and volumes are ignored."""
+        room = {"cpu": "8", "memory": "16Gi", "pods": "100"}
+        for number, zone in enumerate(zones):
+            name = f"machine-{number}"
+            metadata = {"name": name, "labels": {"kubernetes.io/hostname": name, ZONE_LABEL: zone}}
+            self.api("/api/v1/nodes", json.dumps({"metadata": metadata, "status": {"capacity": room}}))
+            self.api(f"/api/v1/nodes/{name}", json.dumps({"spec": {"taints": None}}), method="PATCH")  # "not ready"
+        config = {
+            "apiVersion": "kubescheduler.config.k8s.io/v1",
+            "kind": "KubeSchedulerConfiguration",
+            "clientConnection": {"kubeconfig": "kubeconfig"},
+            "leaderElection": {"leaderElect": False},
+            "profiles": [
+                {"plugins": {"multiPoint": {"disabled": [{"name": "VolumeBinding"}, {"name": "VolumeZone"}]}}}
+            ],
+        }
+        (self.directory / "scheduler.json").write_text(json.dumps(config))
+        self._spawn("scheduler", "desk", ["kube-scheduler", "--config=scheduler.json", "--secure-port=0"])
+
+    def zone_of(self, pod):
+        """Return the zone in the labels of a pod; empty if it has none or does not exist."""
+        labels = {each["metadata"]["name"]: each["metadata"]["labels"] for each in self.api(f"{CORE}/pods")["items"]}
+        return labels.get(pod, {}).get(ZONE_LABEL, "")
 
     def _is_up(self):
         assert self._processes["api"][0].poll() is None, "the API server has exited"
@@ -101,6 +128,7 @@ class Kubernetes:
         spec, address = spec or self.pod(name), self.net.addresses[host]
         volumes = {volume["name"]: self._volume(name, volume) for volume in spec["volumes"]}
         fields = {"metadata.name": name, "status.podIP": address, "spec.nodeName": f"machine-of-{host}"}
+        fields[f"metadata.labels['{ZONE_LABEL}']"] = self.zone_of(name)
         for container in spec["containers"]:
             self._run_container(name, host, container, volumes, fields)
         probes = [each["readinessProbe"]["httpGet"] for each in spec["containers"] if "readinessProbe" in each]
@@ -192,7 +220,7 @@ class Kubernetes:
 def kubernetes_world(directory, hosts):
     """The control plane and the test run on a further host, `desk`."""
     if not all(map(shutil.which, ("helm", "kube-apiserver", "kube-controller-manager", "etcd", "etcdctl"))):
-        pytest.skip("needs etcd, etcdctl, Helm and Kubernetes; on conda-forge: kubernetes-helm, kubernetes-server")
+        pytest.skip("needs etcd, etcdctl, Helm and Kubernetes 1.34; on conda-forge: kubernetes-helm, kubernetes-server")
     with network(directory, [*hosts, "desk"], subnet=89) as net, net.inside("desk"):
         world = Kubernetes(directory, net)
         try:
