@@ -113,6 +113,16 @@ def parse_size(text: str) -> int:
     return int(Decimal(found[1]) * base ** " KMGT".index(found[2].upper() or " "))
 
 
+def size_text(size: int | float | None) -> str:
+    """Format a number of bytes, in decimal units."""
+    if size is None:
+        return "-"
+    for unit, factor in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
+        if size >= factor:
+            return f"{size / factor:.1f} {unit}"
+    return f"{size:.0f} B"
+
+
 def counted(number: int, what: str) -> str:
     """Return a number with its noun: "1 row", "20,000 rows"."""
     return f"{number:,} {what}" if number == 1 else f"{number:,} {what}s"

@@ -162,7 +162,8 @@ def _unready(status: Status) -> Iterator[str]:
     if status.placing:
         yield "The first keyspace is not placed yet."
     for job in status.jobs:
-        if job.state != "paused":
+        is_balancing = job.kind == "rebalance" and "by" in job.asked  # in a growing cluster, that never ends
+        if job.state != "paused" and not is_balancing:
             yield f"Job {job.id} ({job.title}) is {job.state}. {job.problem}".rstrip()
     for each in status.keyspaces:
         if each.state != "serving":

@@ -274,7 +274,7 @@ def list_jobs(admin: Admin) -> None:
       shardkv job list
     """
     all_jobs = admin.jobs()
-    header = ("job", "kind", "state", "request", "shards", "size", "problem")
+    header = ("job", "kind", "state", "request", "shards", "size", "problem", "reason")
     show({"jobs": plain(all_jobs)}, table(header, [_job_row(job) for job in all_jobs]) if all_jobs else "No jobs.")
 
 
@@ -289,11 +289,13 @@ def _job_row(job: Job) -> tuple[str, ...]:
         shards,
         size_text(job.bytes_total),
         job.problem or "-",
+        job.asked.get("reason", "-"),
     )
 
 
 def _request_text(job: Job) -> str:
-    return " ".join(f"{name}={value}" for name, value in plain(job.asked).items()) or "-"
+    arguments = {name: value for name, value in plain(job.asked).items() if name not in ("reason", "gave_way")}
+    return " ".join(f"{name}={value}" for name, value in arguments.items()) or "-"
 
 
 @job.command("show")
@@ -314,6 +316,8 @@ def show_job(admin: Admin, job_id: int) -> None:
 def _text(job: Job) -> str:
     lines = [job_line(job), f"  request   {_request_text(job)}", f"  moved     {size_text(job.bytes_done)} of "]
     lines[-1] += size_text(job.bytes_total)
+    if "reason" in job.asked:
+        lines.insert(1, f"  reason    {job.asked['reason']}")
     if not job.ended and job.eta_s is not None:
         lines.append(f"  left      {about(job.eta_s)}")
     running = {change.shard: change for change in job.changes}

@@ -17,6 +17,7 @@ from shardkv.cli.options import json_option, printable, router_address, router_o
 from shardkv.cli.progress import ProgressBar, cancel_slow_message, message_when_slow
 from shardkv.server_command import combined
 from shardkv.units import counted, parse_size, table
+from shardkv.units import size_text as size_text
 
 if TYPE_CHECKING:
     from shardkv.admin import Admin, Job, Plan
@@ -113,16 +114,6 @@ def token_text(token: int | bytes | None) -> str | None:
     if token is None:
         return None
     return f"{token:016x}" if isinstance(token, int) else printable(token)
-
-
-def size_text(size: int | float | None) -> str:
-    """Format a number of bytes, in decimal units."""
-    if size is None:
-        return "-"
-    for unit, factor in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
-        if size >= factor:
-            return f"{size / factor:.1f} {unit}"
-    return f"{size:.0f} B"
 
 
 def time_text(seconds: float | None) -> str:

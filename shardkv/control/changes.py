@@ -228,6 +228,7 @@ def outcome(carrier_shards: list[ShardDocument], ready: Collection[str] = ()) ->
         successor,
         replicas=replicas.inherited(carrier_shards, ready, epoch),
         min_isr=max(each.min_isr for each in carrier_shards),
+        pinned_until=max(each.pinned_until for each in carrier_shards),
         term_min=max(each.term_min for each in carrier_shards),
         losses=[*dict.fromkeys(loss for each in carrier_shards for loss in each.losses)],
         parent_bounds={parent: bounds[parent] for parent in parents[:PARENT_BOUNDS_MAX] if parent in bounds},

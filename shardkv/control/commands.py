@@ -41,6 +41,10 @@ MAY_BE_ZERO = frozenset(
         "merge_quiet_ms",
         "split_busy_ms",
         "balance_slack",
+        "balance_after_ms",
+        "balance_hold_ms",
+        "balance_bytes_s",
+        "balance_min_bytes",
         "jobs_kept",
     )
 )
@@ -129,7 +133,7 @@ def change_settings(cluster: ClusterState, *, changed: dict[str, Any]) -> Comman
         raise InvalidArgument(f"Unknown setting {unknown[0]!r}. Valid: {', '.join(sorted(known))}.")
     settings = _convert(known | changed, ControllerSettings, "A setting has a value of the wrong type")
     for name, value in msgspec.structs.asdict(settings).items():
-        if not isinstance(value, bool) and (value < 0 or (value == 0 and name not in MAY_BE_ZERO)):
+        if not isinstance(value, bool | None) and (value < 0 or (value == 0 and name not in MAY_BE_ZERO)):
             raise InvalidArgument(f"Setting {name} cannot be {value}.")
     builder = TransactionBuilder(cluster.topology)
     builder.put(CONTROLLER_SETTINGS, settings)

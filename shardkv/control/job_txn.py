@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from shardkv.control.balance_holds import is_balancing
 from shardkv.control.changes import (
     TransactionBuilder,
     begin_move,
@@ -154,7 +155,7 @@ class JobTxn:
             self._builder.require_unchanged(f"{NODES}{survivors[0]}")
             self._builder.put_shard(appointed(shard, self._topology.nodes[survivors[0]]))
             cluster.reserve([shard])
-        elif not cluster.may_change(shard.node, target):
+        elif not cluster.may_change(shard.node, target) or self._waits_its_turn(shard.node, target):
             self._wait_for(shard, shard.node, target)
         elif problem := upgrade_problem(self._topology):
             self._explain(f"{problem} Shards move once they are upgraded. ", upgrade_hint(self._topology))
@@ -163,6 +164,10 @@ class JobTxn:
                 self._builder, shard, target, leaving=source, change=self._new_change_id(), **self._change_fields()
             )
             self._on_started([shard], shard.node, target)
+
+    def _waits_its_turn(self, *nodes: str) -> bool:
+        """Whether an automatic move waits for other changes of its nodes, which leaves the rest to callers and jobs."""
+        return is_balancing(self._job) and any(self._cluster.changes_by_node[name] for name in nodes)
 
     def _hand_over(self, shard: ShardDocument, follower: str) -> None:
         if shard.successor and len(self._cluster.in_sync(shard)) < shard.min_isr:

@@ -17,6 +17,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from shardkv.control.balance_holds import next_rebalance
 from shardkv.control.changes import TransactionBuilder, check_neighbors, check_split_at
 from shardkv.control.keyspaces import active_nodes, desired_state, starter_of
 from shardkv.control.replicas import copies_of
@@ -25,6 +26,7 @@ from shardkv.names import check_name
 from shardkv.topology.documents import (
     JOB_ID_COUNTER,
     JOBS,
+    REBALANCE_COUNTER,
     REPLICA_COUNTS,
     WANTED,
     CounterDocument,
@@ -93,6 +95,7 @@ def submit_add(
 ) -> MetaTxn:
     """Add a node and, with `rebalance`, move its share of the data to it once it has joined.
 
+    Without `rebalance`, it gets no shards automatically before the next rebalance.
     `name`: by default the next unused node-<number>.
     """
     node = check_name(name or next_node_name(topology), "node")
@@ -103,7 +106,8 @@ def submit_add(
             f"Node {node} already exists ({desired_state(topology, node)}); node names cannot be reused."
         )
     builder = TransactionBuilder(topology)
-    builder.put(f"{WANTED}{node}", DesiredNodeDocument(node, host, "active", started_by))
+    pinned_until = 0 if rebalance else next_rebalance(topology)
+    builder.put(f"{WANTED}{node}", DesiredNodeDocument(node, host, "active", started_by, pinned_until))
     if rebalance:
         new_job(builder, "add", {"node": node}, now_ms, rate_bytes_s)
     return builder.txn()
@@ -176,18 +180,27 @@ def submit_rebalance(
     rate_bytes_s: int = 0,
     moves: Sequence[PlannedMove] = (),
 ) -> MetaTxn:
-    """Move shards until the nodes are balanced. `moves`: the plan; by default the job plans when it starts."""
+    """Move shards until the nodes are balanced, and release what is pinned.
+
+    `moves`: the plan; by default the job plans when it starts.
+    """
     if moves_max is not None and moves_max < 1:
         raise InvalidArgument(f"moves_max must be at least 1, got {moves_max}.")
     if len({move.shard for move in moves}) < len(moves):
         raise InvalidArgument("The plan moves a shard twice.")
-    return submit_job(topology, "rebalance", {"moves_max": moves_max}, now_ms, rate_bytes_s, moves)
+    builder = TransactionBuilder(topology)
+    builder.put(REBALANCE_COUNTER, CounterDocument(next_rebalance(topology) + 1))
+    new_job(builder, "rebalance", {"moves_max": moves_max}, now_ms, rate_bytes_s, moves)
+    return builder.txn()
 
 
 def submit_move(
     topology: Topology, shard: int, node: str, now_ms: int, *, source: str | None = None, rate_bytes_s: int = 0
 ) -> MetaTxn:
-    """Move the copy on `source` to `node`. Without `source`, make `node` the primary: by a handover if it follows."""
+    """Move the copy on `source` to `node`. Without `source`, make `node` the primary: by a handover if it follows.
+
+    The shard is pinned until the next rebalance.
+    """
     document = _usable_shard(topology, shard)
     if source is not None and source not in document.holders:
         raise InvalidArgument(f"Shard {shard} is not on node {source}, but on {', '.join(document.holders)}.")
@@ -196,7 +209,10 @@ def submit_move(
         raise InvalidArgument(f"Node {node} takes no shards: it is {state}.")
     if node == document.node or (source is not None and node in document.holders):
         raise InvalidArgument(f"Shard {shard} is already on node {node}.")
-    return submit_job(topology, "move", {"shard": shard, "node": node, "source": source}, now_ms, rate_bytes_s)
+    builder = TransactionBuilder(topology)
+    builder.put_shard(msgspec.structs.replace(document, pinned_until=next_rebalance(topology)))
+    new_job(builder, "move", {"shard": shard, "node": node, "source": source}, now_ms, rate_bytes_s)
+    return builder.txn()
 
 
 def submit_split(
