@@ -21,6 +21,7 @@ TWINS = {
     "transactions/sync.py": ("Transaction", "aio.py"),
     "layers/sync.py": ("RawStore", "aio.py"),
     "tables/sync.py": ("TableClient", "async_definitions.py", "async_writes.py", "async_upkeep.py", "aio.py"),
+    "queues/sync.py": ("Queue", "async_store.py", "async_taker.py", "async_job.py", "aio.py"),
 }
 """By generated file: its main class, and the sources beside it."""
 HEAD = """\"\"\"`{}`. Made of {} by `python -m tests.make_client`: change those.\"\"\"
@@ -45,9 +46,10 @@ CHANGES = [
     (r"\bOpening\[(\w+\[.*?\])\]", r"\1"),
     (r"arguments\.require_awaitable\((.*?\))\)", r"\1"),
     (r"\b(transactions|layers|tables|queues)\.aio\b", r"\1.sync"),
+    (r"\bqueues\.async_store\b", "queues.sync"),
     (r"\bAsyncGenerator\[Page, None\]", "Iterator[Page]"),
     (r"\bAsyncGenerator, Awaitable, ", "Iterator, "),
-    (r"\basync_(?=transport|runner|watch)", "blocking_"),
+    (r"\basync_(?=transport|runner|watch|background)", "blocking_"),
     (r"\bAsync(?=Transport|Runner)", "Blocking"),
     (r"\basynccontextmanager\b", "contextmanager"),
     (r"\b__a(enter|exit|iter|next)__", r"__\1__"),
@@ -74,7 +76,7 @@ def made(name: str) -> str:
     origin = " and ".join(sorted(sources)) if len(sources) < 3 else "the asyncio files beside it"
     text = HEAD.format(title, origin) + text
     ruff = [sys.executable, "-m", "ruff"]
-    for command in (["check", "--fix", "--select", "I,F401,F811"], ["format"]):
+    for command in (["check", "--fix", "--unsafe-fixes", "--select", "I,F401,F811,C416"], ["format"]):
         arguments = [*ruff, *command, "--quiet", "--stdin-filename", str(FOLDER / name), "-"]
         text = subprocess.run(arguments, input=text, capture_output=True, text=True, check=True).stdout
     return text

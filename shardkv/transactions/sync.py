@@ -13,6 +13,8 @@ from shardkv.errors import InvalidArgument
 from shardkv.layers.sync import RawStore, RawTransaction
 from shardkv.layers.views import view_of
 from shardkv.locks import Lock
+from shardkv.queues.reports import Payload
+from shardkv.queues.sync import TransactionQueue
 from shardkv.tables.records import Record
 from shardkv.tables.sync import TransactionTable
 from shardkv.tables.table import Table
@@ -25,6 +27,7 @@ from shardkv.transactions.inner_writes import InnerWrites
 from shardkv.transactions.retries import Retries
 from shardkv.transactions.unfinished import refuse_lazy
 from shardkv.units import Ttl, format_number, ms_to_seconds, seconds_to_ms
+from shardkv.value_codec import Codec, CodecName
 from shardkv.wire.checks import INCR, check_bounded, check_limit, to_amount, to_bounds
 from shardkv.wire.frames import Message
 from shardkv.write_batch import In, Text, pack_text
@@ -265,6 +268,10 @@ class Transaction(Generic[Out, Value, In]):
     def table(self, table: Table[Record]) -> TransactionTable[Record]:
         """Return the records of a table, as this transaction reads and writes them."""
         return TransactionTable(table, self._raw)
+
+    def queue(self, name: str, *, codec: CodecName | Codec[Payload] | None = None) -> TransactionQueue[Payload]:
+        """Return a queue whose jobs are put and finished by the commit. `codec`: as for the client's `queue`."""
+        return TransactionQueue(self._raw, name, codec=codec)
 
     # The end
 

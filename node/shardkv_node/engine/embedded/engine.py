@@ -29,6 +29,8 @@ from shardkv.layers.sync import RawStore
 from shardkv.layers.views import view_of
 from shardkv.limits import Limits
 from shardkv.locks import Lock
+from shardkv.queues.reports import Payload
+from shardkv.queues.sync import Queue, names_of_queues
 from shardkv.tables.records import Record
 from shardkv.tables.sync import TableStore
 from shardkv.tables.table import Table
@@ -343,6 +345,22 @@ class Engine(EngineReader[Value], Generic[Value, In]):
     def lock(self, name: Text, *, ttl: Ttl, wait: float | None = None, auto_extend: bool = False) -> Lock:
         """Return a lock for the threads of this program, kept in the store; see `shardkv.Client.lock`."""
         return Lock(self, name, ttl=ttl, wait=wait, auto_extend=auto_extend)
+
+    def queue(
+        self,
+        name: str,
+        *,
+        max_attempts: int | None = 5,
+        backoff: Ttl = 1,
+        backoff_max: Ttl = 3600,
+        codec: CodecName | Codec[Payload] | None = None,
+    ) -> Queue[Payload]:
+        """Return a queue of jobs for the threads of this program, kept in the store; see `shardkv.Client.queue`."""
+        return Queue(self._raw, name, max_attempts=max_attempts, backoff=backoff, backoff_max=backoff_max, codec=codec)
+
+    def queue_names(self) -> list[str]:
+        """Return the names of the queues that have jobs or dead letters."""
+        return names_of_queues(self._raw)
 
     def _ask_lock_turn(self, key: bytes, waiter: bytes, waited_s: float | None) -> int:
         return self._lock_waiters.ask(key, waiter, waited_s, is_free=not self.exists(key))

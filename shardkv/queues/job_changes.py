@@ -1,0 +1,161 @@
+"""Each change of a job, as rows to write and the versions that they require. Pure.
+
+Invariant: every change of an existing job requires the version of its key. A change that moves the job deletes that key
+and creates the next one in the same atomic write. So of two rival changes one fails, and an unknown outcome leaves the
+job in one of two places, never in none.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from shardkv.queues.arguments import JOBS_PER_WRITE_MAX, RetryPolicy, to_delay_s, to_integer
+from shardkv.queues.format import FORMAT, PRIORITY_MAX, JobHeader, QueueKeys, StoredJob, encode_job, new_id
+from shardkv.queues.payloads import encode_payload
+from shardkv.units import Ttl
+from shardkv.value_codec import CheckedCodec
+
+INLINE_BYTES_MAX = 2048
+"""A larger payload gets its own key. That costs a take one more read, but the payload is written only once."""
+PUT_BYTES_MAX = 4 << 20
+"""Of one write of new jobs, unless it has only one."""
+LEASE_ENDED = "The lease ended before the job was finished. Its worker has died, or was too slow."
+
+
+class JobChange(NamedTuple):
+    """A change of one job."""
+
+    versions: dict[bytes, int]
+    """What it requires; 0: the key is absent."""
+    deletes: Sequence[bytes] = ()
+    puts: Sequence[tuple[bytes, bytes]] = ()
+    lease: tuple[bytes, float] | None = None
+    """The key of a lease to write, and its TTL."""
+
+
+def put_jobs(
+    keys: QueueKeys,
+    payloads: Iterable[object],
+    codec: CheckedCodec | None,
+    *,
+    delay: Ttl,
+    priority: int,
+    now_us: int,
+    random_bytes: bytes,
+) -> dict[str, JobChange]:
+    """Return the changes that create jobs, by id. Their times are a microsecond apart, which keeps their order."""
+    delay_us = round(to_delay_s(delay) * 1e6)
+    priority = to_integer(priority, "priority", least=0, most=PRIORITY_MAX)
+    key_of = keys.delayed_key if delay_us else keys.ready_key
+    changes = {}
+    for put_at_us, payload in enumerate(payloads, now_us):
+        kind, data = encode_payload(payload, codec)
+        id = new_id(put_at_us, random_bytes)
+        is_separate = len(data) > INLINE_BYTES_MAX
+        header = JobHeader(
+            format=FORMAT,
+            kind=kind,
+            priority=priority,
+            attempts=0,
+            since_us=put_at_us + delay_us,
+            is_separate=is_separate,
+            error="",
+        )
+        puts = [(key_of(header, id), encode_job(header, b"" if is_separate else data))]
+        if is_separate:
+            puts.append((keys.payloads + id, data))
+        changes[id.decode()] = JobChange(versions={}, puts=puts)
+    return changes
+
+
+def in_writes(changes: Iterable[JobChange]) -> Iterator[list[JobChange]]:
+    """Split changes into groups that each fit one request."""
+    group: list[JobChange] = []
+    group_bytes = 0
+    for change in changes:
+        size = sum(len(value) for _, value in change.puts)
+        if group and (len(group) == JOBS_PER_WRITE_MAX or group_bytes + size > PUT_BYTES_MAX):
+            yield group
+            group, group_bytes = [], 0
+        group.append(change)
+        group_bytes += size
+    if group:
+        yield group
+
+
+def take(keys: QueueKeys, job: StoredJob, token: bytes, lease_s: float) -> tuple[JobChange, StoredJob]:
+    """Lease a waiting job. Also returns the running job, which lacks its version."""
+    header = replace(job.header, attempts=job.header.attempts + 1)
+    key = keys.running_key(token, job.id)
+    change = JobChange(
+        versions={job.key: job.version},
+        deletes=[job.key],
+        puts=[(key, encode_job(header, job.inline))],
+        lease=(keys.lease_key(key), lease_s),
+    )
+    return change, StoredJob(key, 0, header, job.inline)
+
+
+def extend(keys: QueueKeys, job: StoredJob, lease_s: float) -> JobChange:
+    """Renew the lease of a running job, also if it has just ended: the job's key shows that no other worker has it."""
+    return JobChange(versions={job.key: job.version}, lease=(keys.lease_key(job.key), lease_s))
+
+
+def remove(keys: QueueKeys, job: StoredJob) -> JobChange:
+    """Finish or purge a job."""
+    deletes = _own_keys(keys, job)
+    if job.header.is_separate:
+        deletes.append(keys.payloads + job.id)
+    return JobChange(versions={job.key: job.version}, deletes=deletes)
+
+
+def release(keys: QueueKeys, job: StoredJob, delay_s: float, now_us: int) -> JobChange:
+    """Return a running job, and do not count its attempt."""
+    return _wait_again(keys, job, replace(job.header, attempts=job.header.attempts - 1), delay_s, now_us)
+
+
+def retry(keys: QueueKeys, job: StoredJob, delay_s: float, now_us: int) -> JobChange:
+    """Return a running job that has failed. It goes behind the jobs that are ready before it."""
+    return _wait_again(keys, job, replace(job.header, since_us=now_us), delay_s, now_us)
+
+
+def bury(keys: QueueKeys, job: StoredJob, error: str, now_us: int) -> JobChange:
+    """Turn a running job into a dead letter."""
+    return _move(keys, job, keys.dead + job.id, replace(job.header, since_us=now_us, error=error))
+
+
+def revive(keys: QueueKeys, job: StoredJob, now_us: int) -> JobChange:
+    """Make a dead letter ready, with all its attempts."""
+    return _wait_again(keys, job, replace(job.header, attempts=0, since_us=now_us, error=""), 0, now_us)
+
+
+def reclaim(keys: QueueKeys, job: StoredJob, policy: RetryPolicy, now_us: int) -> JobChange:
+    """Take a running job from its worker, if the node finds that the lease has ended."""
+    if policy.is_exhausted(job.header.attempts):
+        change = bury(keys, job, LEASE_ENDED, now_us)
+    else:
+        change = _wait_again(keys, job, job.header, 0, now_us)
+    change.versions[keys.lease_key(job.key)] = 0
+    return change
+
+
+def _wait_again(keys: QueueKeys, job: StoredJob, header: JobHeader, delay_s: float, now_us: int) -> JobChange:
+    if not delay_s:
+        return _move(keys, job, keys.ready_key(header, job.id), header)
+    header = replace(header, since_us=now_us + round(delay_s * 1e6))
+    return _move(keys, job, keys.delayed_key(header, job.id), header)
+
+
+def _move(keys: QueueKeys, job: StoredJob, key: bytes, header: JobHeader) -> JobChange:
+    return JobChange(
+        versions={job.key: job.version},
+        deletes=_own_keys(keys, job),
+        puts=[(key, encode_job(header, job.inline))],
+    )
+
+
+def _own_keys(keys: QueueKeys, job: StoredJob) -> list[bytes]:
+    return [job.key, keys.lease_key(job.key)] if job.key.startswith(keys.running) else [job.key]

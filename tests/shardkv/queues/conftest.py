@@ -1,0 +1,32 @@
+import pytest
+
+from shardkv_node.engine import Engine
+
+
+@pytest.fixture(scope="package")
+def keyspace(shared_cluster):
+    return shared_cluster.new_keyspace(shards=2)
+
+
+@pytest.fixture
+def connect(shared_cluster, keyspace):
+    """Returns new clients of an empty keyspace. Each stands for another process."""
+    clients = []
+
+    def connect(**options):
+        clients.append(shared_cluster.client(keyspace=keyspace, **{"timeout": 60} | options))
+        return clients[-1]
+
+    connect().delete_range(all=True)
+    yield connect
+    for client in clients:
+        client.close()
+
+
+@pytest.fixture(params=["client", "engine"])
+def db(request, tmp_path):
+    if request.param == "client":
+        yield request.getfixturevalue("connect")()
+    else:
+        with Engine.open(tmp_path / "store", durability="os", workers=0) as engine:
+            yield engine
