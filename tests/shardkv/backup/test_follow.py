@@ -263,6 +263,18 @@ def test_unfollow_frees_the_history_and_spares_other_watches(world, tmp_path):
 
 
 @pytest.mark.long
+def test_the_history_names_follow_before_it_is_freed(world, tmp_path, capsys):
+    router = ["--router", world.addresses[0]]
+    with following(world, tmp_path):
+        until(lambda: world.admin.status().followed)
+    assert main(["cluster", "history", *router]) == 0
+    assert capsys.readouterr().out.endswith("backup follow\n")
+    assert main(["cluster", "free-history", "--all", *router]) != 0
+    assert "`backup follow` loses the changes that it has not stored yet in 1 keyspace" in capsys.readouterr().err
+    assert [each.is_followed for each in world.admin.history()] == [True]
+
+
+@pytest.mark.long
 def test_it_stores_moments_during_a_check(world, tmp_path, monkeypatch):
     def sizes(self, prefix, real=Directory.sizes):
         if prefix == "changes" and not released.is_set():

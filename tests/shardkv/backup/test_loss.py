@@ -5,6 +5,8 @@ import shutil
 import pytest
 
 from shardkv.backup import Differences, prune_backups
+from shardkv.backup.changes import Stored
+from shardkv.backup.times import read_time
 from shardkv.cli.main import main
 from shardkv.errors import InvalidArgument
 from shardkv.topology.tokens import TOKEN_OF
@@ -104,6 +106,32 @@ def test_the_affected_keyspace_goes_back_as_a_whole_or_continues_without_its_key
         assert main(["cluster", "forget-loss", "default", "--yes", "--router", world.addresses[0]]) == 0
         with pytest.raises(InvalidArgument, match="no lost keys"):
             world.admin.restore_backup(location, lost=True)
+
+
+@pytest.mark.long
+def test_a_state_that_lacks_the_keys_of_an_earlier_loss_is_not_a_plain_success(tmp_path):
+    location, elsewhere = tmp_path / "backups", tmp_path / "elsewhere"
+    with cluster(tmp_path, 3) as world, world.client(timeout=60) as db:
+        admin = world.admin
+        db.put_many({f"key-{number}": "stored" for number in range(100)})
+        admin.create_backup(elsewhere)
+        shard = admin.shards("default")[0]
+        lose(world, tmp_path, shard.node)
+        with following(world, location) as moment:
+            lacking = moment()
+            assert not admin.restore_backup(elsewhere, lost=True).remedies
+            whole = moment()
+        lose(world, tmp_path, admin.shards("default")[0].node)
+
+        def warnings(**options):
+            return [each.text for each in admin.restore_backup(location, lost=True, dry_run=True, **options).remedies]
+
+        assert not warnings() and not warnings(at=whole)
+        assert "lacked the keys of an earlier loss" in warnings(at=lacking)[0]
+        for name in sorted(location.glob("changes/*/*")):
+            if Stored.parse(str(name.relative_to(location))).taken_ms > read_time(lacking, 0)[0]:
+                name.unlink()
+        assert "has no state from before that loss" in warnings()[-1]
 
 
 def test_a_plain_restore_names_later_changes_and_latest_takes_them(world, tmp_path):
