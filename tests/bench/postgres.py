@@ -1,4 +1,4 @@
-"""A PostgreSQL primary with two synchronous standbys, from the programs of Debian's package `postgresql`."""
+"""A PostgreSQL primary with synchronous standbys, from the programs of Debian's package `postgresql`."""
 
 import os
 import shutil
@@ -20,7 +20,7 @@ def programs():
 
 
 @contextmanager
-def postgres():
+def postgres(standbys=STANDBYS):
     """Yield the connection string of the primary. Its transactions are SERIALIZABLE."""
     user = "postgres" if os.geteuid() == 0 else None  # the server refuses to run as root
 
@@ -38,10 +38,9 @@ def postgres():
             shutil.chown(directory, user)
         port = free_port()
         run("initdb", "-D", "primary", "-U", "bench", "-A", "trust", "--no-sync")
-        start(
-            "primary", port, "default_transaction_isolation=serializable", f"synchronous_standby_names='{STANDBYS}(*)'"
-        )
-        for name in (f"standby-{number}" for number in range(STANDBYS)):
+        synchronous = [f"synchronous_standby_names='{standbys}(*)'"] if standbys else []
+        start("primary", port, "default_transaction_isolation=serializable", *synchronous)
+        for name in (f"standby-{number}" for number in range(standbys)):
             run("pg_basebackup", "-D", name, "-h", HOST, "-p", port, "-U", "bench", "-R", "-N", "-c", "fast")
             start(name, free_port())
         yield f"host={HOST} port={port} user=bench dbname=postgres"
