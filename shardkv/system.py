@@ -118,6 +118,25 @@ def unlock(descriptor: int) -> None:
         fcntl.flock(descriptor, fcntl.LOCK_UN)
 
 
+def has_spare_descriptors() -> bool:
+    """Return whether the next descriptor of this process lies in the lower half of those that it may open.
+
+    The system hands out the lowest free one. So callers that ask first leave the upper half to the rest of the process.
+    """
+    if sys.platform == "win32":
+        return True
+    else:
+        import resource
+
+        try:
+            lowest = os.open(os.devnull, os.O_RDONLY)
+        except OSError:
+            return False
+        os.close(lowest)
+        limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        return limit == resource.RLIM_INFINITY or lowest < limit // 2
+
+
 def raise_open_files_limit() -> int:
     """Raise the limit on open files and sockets as far as allowed, also for child processes, and return it."""
     if sys.platform == "win32":

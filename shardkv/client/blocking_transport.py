@@ -7,8 +7,8 @@ Calls to nodes use only the routes and connections that exist already. A backgro
 connections that are missing; until then, calls go through a router.
 
 Invariants: there is at most one such thread, and only while something is missing; the retry interval of an unreachable
-node grows with the time it has been unreachable; all nodes together have at most `size` connections; a forked child
-opens its own.
+node grows with the time it has been unreachable; all nodes together have at most `size` connections, or by default each
+has at most CONNECTIONS_DEFAULT; a forked child opens its own.
 """
 
 from __future__ import annotations
@@ -43,10 +43,14 @@ from shardkv.client.shared_connection import SharedConnection
 from shardkv.errors import DeadlineExceeded, Draining, InvalidArgument, ShardKVError
 from shardkv.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.limits import Limits
+from shardkv.system import has_spare_descriptors
 from shardkv.topology.scatter import NodeRows, Routes
 from shardkv.transport.address import Address, format_address, parse_address
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op, RoutesReply
+
+CONNECTIONS_DEFAULT = 32
+"""Without `connections_max`: the limit for the routers together, and for each node."""
 
 
 class BlockingTransport:
@@ -58,18 +62,19 @@ class BlockingTransport:
         *,
         me: Identity,
         keyspace: str,
-        connections_max: int,
+        connections_max: int | None,
         limits: Limits,
         retry_writes: bool,
         direct: bool,
     ) -> None:
-        if isinstance(connections_max, bool) or not isinstance(connections_max, int) or connections_max < 1:
+        to_routers = CONNECTIONS_DEFAULT if connections_max is None else connections_max
+        if isinstance(to_routers, bool) or not isinstance(to_routers, int) or to_routers < 1:
             raise InvalidArgument(f"connections_max must be an integer > 0, got {connections_max!r}.")
         self.addresses = ",".join(format_address(*address) for address in addresses)
         """Addresses of the routers, separated by commas."""
         dialer = Dialer(addresses, me=me, keyspace=keyspace, limits=limits, patient=not retry_writes)
-        self._turns = GreenTurns(connections_max) if threads_are_green() else None
-        pooled = connections_max if self._turns else max(1, connections_max - 1)  # the last one is shared
+        self._turns = GreenTurns(to_routers) if threads_are_green() else None
+        pooled = to_routers if self._turns else max(1, to_routers - 1)  # the last one is shared
         self._routers = Pool(dialer, size=pooled)
         self._shared = SharedConnection(dialer)
         self._nodes = NodePools(self._routers, size=connections_max) if direct else None
@@ -252,7 +257,8 @@ Pools = dict[str, NodePool]
 class NodePools(NodeDirectory[NodePool]):
     """Sends calls to nodes, over pooled connections."""
 
-    def __init__(self, routers: Pool, *, size: int) -> None:
+    def __init__(self, routers: Pool, *, size: int | None) -> None:
+        """`size`: the limit on connections to all nodes together. None: each node has a limit of its own."""
         super().__init__(routers.keyspace)
         self._size = size
         self._routers = routers
@@ -333,14 +339,19 @@ class NodePools(NodeDirectory[NodePool]):
         return (call,)
 
     def _acquire_all(self, parts: Iterable[NodeRows], pools: Pools, lent: dict[str, BlockingConnection]) -> bool:
-        """Take a connection for each node that has none in `lent` yet. Returns False if a node has none available."""
+        """Take a connection for each node that has none in `lent` yet. Returns False if a node has none available.
+
+        It tries all nodes even then, so that the background thread opens all missing connections after one call.
+        """
+        has_all = True
         for part in parts:
             if part.node not in lent:
                 connection = self._acquire(part.node, pools)
                 if connection is None:
-                    return False
-                lent[part.node] = connection
-        return True
+                    has_all = False
+                else:
+                    lent[part.node] = connection
+        return has_all
 
     def _acquire(self, node: str, pools: Pools) -> BlockingConnection | None:
         """Take a connection to a node. None: none is available, and the background thread will open one."""
@@ -401,17 +412,23 @@ class NodePools(NodeDirectory[NodePool]):
     def _create_peer(self, node: str, address: str, cluster_id: str) -> NodePool:
         return NodePool(node, parse_address(address))
 
-    def _has_room(self, pools: Pools) -> bool:
-        """Return whether another connection may be opened, after closing an idle one if necessary."""
-        if sum(not one.closed for one in self._connections) < self._size:
+    def _has_room(self, pool: NodePool, pools: Pools) -> bool:
+        """Return whether another connection to a node may be opened, after closing an idle one if necessary."""
+        addresses = [one.address for one in self._connections if not one.closed]
+        if len(addresses) < (self._size or CONNECTIONS_DEFAULT):
             return True
+        if self._size is None:  # a call of many keys needs a connection to each node, in each thread
+            if addresses.count(pool.address) >= CONNECTIONS_DEFAULT:
+                return False
+            if has_spare_descriptors():
+                return True
         since = time.monotonic() - IDLE_S
         return any(pool.close_least_recent(since) for pool in pools.values())
 
     def _connect(self, pool: NodePool, pools: Pools, cluster_id: str) -> None:
         """Add a connection to the pool, if the limit allows."""
         pool.needed = False
-        if not self._has_room(pools):
+        if not self._has_room(pool, pools):
             pool.pause.begin()
             return
         try:
