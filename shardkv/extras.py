@@ -21,6 +21,8 @@ EXTRAS = {
     "etcd": ("aiohttp",),
     "s3": ("obstore",),
     "lua": ("lupa",),
+    "celery": ("celery",),
+    "django": ("django",),
 }
 """The modules of each extra."""
 

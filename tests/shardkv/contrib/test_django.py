@@ -1,0 +1,168 @@
+"""The cache backend for Django."""
+
+import asyncio
+import itertools
+import math
+import os
+import pickle
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from decimal import Decimal
+from pathlib import Path
+
+import pytest
+from django.core.exceptions import ImproperlyConfigured
+
+from shardkv import Client
+from shardkv.contrib.django import ShardKVCache
+from tests.worlds.cluster import until
+
+PAGE = Path(__file__).parents[3] / "docs" / "django.md"
+RUN_PAGE = r"""
+import doctest, re, sys
+from django.conf import settings
+
+page = sys.stdin.read()
+names = {}
+exec("".join(re.findall(r"(?ms)^```python\n(.*?)^```", page)), names)
+settings.configure(SECRET_KEY="test", **{name: value for name, value in names.items() if name.isupper()})
+outcome = doctest.DocTestRunner().run(doctest.DocTestParser().get_doctest(page, {}, "django.md", None, 0))
+sys.exit(outcome.failed or not outcome.attempted)
+"""
+_numbers = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def url(shared_cluster):
+    return f"shardkv://{shared_cluster.address}/{shared_cluster.new_keyspace(shards=3)}"
+
+
+@pytest.fixture
+def prefix():
+    return f"cache-{next(_numbers)}:"
+
+
+@pytest.fixture
+def cache(url, prefix):
+    return ShardKVCache(url, {"OPTIONS": {"prefix": prefix, "timeout": 60}})
+
+
+@pytest.fixture
+def db(url):
+    with Client(url) as client:
+        yield client
+
+
+def test_the_manual_shows_what_happens(url):
+    page = PAGE.read_text(encoding="utf-8").replace("shardkv://127.0.0.1:7400", url)
+    done = subprocess.run([sys.executable, "-c", RUN_PAGE], input=page, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_values_keep_their_types(cache):
+    values = [None, True, 7, -(2**63), 2**63, 1.5, "7", b"7", "", {"a": [1]}]
+    assert cache.set_many({f"key-{number}": value for number, value in enumerate(values)}) == []
+    found = cache.get_many([*(f"key-{number}" for number in range(len(values))), "missing"])
+    assert [(type(value), value) for value in found.values()] == [(type(value), value) for value in values]
+    assert (cache.get("key-0", "default"), cache.get("missing", "default")) == (None, "default")
+
+
+def test_format_1_is_read_and_written(url, db):
+    cache = ShardKVCache(url, {"KEY_PREFIX": "shop"})
+    db.put_many({"django:shop:1:n": b"-7", "django:shop:1:s": b"\x80\x05\x95\x06\0\0\0\0\0\0\0\x8c\x02hi\x94."})
+    assert cache.get_many(["n", "s"]) == {"n": -7, "s": "hi"}
+    cache.set_many({"n": 8, "s": "ho"})
+    assert (db.get("django:shop:1:n"), pickle.loads(db.get("django:shop:1:s"))) == (b"8", "ho")
+
+
+def test_timeouts(cache, db, prefix):
+    def ttl():
+        return db.ttl(f"{prefix}:1:key")
+
+    cache.set("key", 1)
+    assert 200 < ttl() <= 300
+    assert cache.touch("key", None)
+    assert ttl() == math.inf
+    assert cache.touch("key", 1000)
+    assert 900 < ttl() <= 1000
+    assert not cache.add("key", 2, timeout=0)
+    assert cache.touch("key", 0)
+    assert not cache.touch("key")
+    assert cache.add("key", 2, timeout=0)
+    assert ttl() is None
+    for expire in (lambda: cache.set("key", 3, timeout=-1), lambda: cache.set_many({"key": 3}, timeout=0)):
+        assert cache.add("key", 2)
+        assert not cache.add("key", 4)
+        expire()
+        assert not cache.has_key("key")
+
+
+def test_incr_keeps_the_expiry_and_creates_no_key(cache, db, prefix):
+    cache.set("price", Decimal("1.5"), timeout=1000)
+    assert cache.incr("price") == asyncio.run(cache.aincr("price", 0)) == Decimal("2.5")
+    assert 900 < db.ttl(f"{prefix}:1:price") <= 1000
+    cache.set("brief", 1, timeout=0.01)
+    until(lambda: not cache.has_key("brief"))
+    with pytest.raises(ValueError, match="no key 'brief'"):
+        cache.incr("brief")
+    assert not cache.has_key("brief")
+
+
+def test_threads_and_event_loops_lose_no_increment(cache):
+    async def count():
+        return await asyncio.gather(*(cache.aincr("visits") for _ in range(10)))
+
+    cache.set("visits", 0)
+    with ThreadPoolExecutor(4) as pool:
+        loops = [pool.submit(asyncio.run, count()) for _ in range(2)]
+        threads = [pool.submit(lambda: [cache.incr("visits") for _ in range(10)]) for _ in range(2)]
+        assert sorted(total for each in loops + threads for total in each.result()) == list(range(1, 41))
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_a_forked_child_counts_beside_its_parent(cache):
+    cache.set("visits", 0)
+    child = os.fork()
+    try:
+        for _ in range(10):
+            cache.incr("visits")
+    finally:
+        if child == 0:
+            os._exit(0)
+    os.waitpid(child, 0)
+    assert cache.get("visits") == 20
+
+
+async def test_the_async_calls_with_many_keys(cache):
+    await cache.aset_many({"a": 1, "b": None, "c": 3}, version=2)
+    await cache.adelete_many(["c"], version=2)
+    assert await cache.aget_many(["a", "b", "c"], version=2) == {"a": 1, "b": None}
+    assert (await cache.ahas_key("b", version=2), await cache.ahas_key("b")) == (True, False)
+
+
+def test_backends_share_their_client(url):
+    assert ShardKVCache(url, {})._db is ShardKVCache(url, {"KEY_PREFIX": "other"})._db
+
+
+def test_with_json_a_planted_pickle_is_not_loaded(url, db, prefix):
+    cache = ShardKVCache(url, {"OPTIONS": {"prefix": prefix, "serializer": "django.core.signing.JSONSerializer"}})
+    cache.set("visits", 1)
+    assert cache.incr("visits") == 2
+    db.put(f"{prefix}:1:planted", pickle.dumps("text"))
+    with pytest.raises(ValueError, match="Expecting value"):
+        cache.get("planted")
+
+
+@pytest.mark.parametrize(
+    ("location", "options", "message"),
+    [
+        ("", {"prefix": ""}, "not empty"),
+        ("", {"CLIENT_CLASS": "x"}, "no 'CLIENT_CLASS'"),
+        ("redis://ann:secret@127.0.0.1:1", {}, "not an address of shardkv"),
+    ],
+)
+def test_wrong_settings_are_named(location, options, message):
+    with pytest.raises(ImproperlyConfigured, match=message) as raised:
+        ShardKVCache(location, {"OPTIONS": options})
+    assert "secret" not in str(raised.value)
