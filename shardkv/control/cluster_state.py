@@ -188,19 +188,25 @@ class ClusterState:
         change = shard.change
         target = change.target if change is not None else ""
         followers = tuple([each.node for each in shard.replicas if each.node not in (shard.node, target)])
-        load = ShardLoad(shard.id, shard.node, report.bytes, report.ops_s, followers)
+        load = ShardLoad(shard.id, shard.node, report.bytes, report.steady_ops_s, followers)
         return load.moved(change.leaving or shard.node, target) if change is not None and target else load
 
     def loads(self, *, planned: bool = False) -> list[ShardLoad]:
         """Return `load_of` every shard. `planned`: as it will be after the moves of the running jobs."""
         loads = {shard.id: self.load_of(shard) for shard in self.topology.shards.values() if not shard.dropped}
-        available = {*self.available_nodes()}
-        for _, job in sorted(self.topology.jobs.items()) if planned else ():
-            finished = {*job.done, *job.skipped}
-            for move in job.moves if job.state == "running" else ():
-                if move.shard in loads and move.shard not in finished and move.target in available:
-                    loads[move.shard] = loads[move.shard].moved(move.source, move.target)
+        for move in self.pending_moves() if planned else ():
+            if move.shard in loads:
+                loads[move.shard] = loads[move.shard].moved(move.source, move.target)
         return [*loads.values()]
+
+    def pending_moves(self) -> list[PlannedMove]:
+        """Return the moves to available nodes that the running jobs have yet to finish."""
+        available, moves = {*self.available_nodes()}, list[PlannedMove]()
+        for _, job in sorted(self.topology.jobs.items()):
+            if job.state == "running":
+                finished = {*job.done, *job.skipped}
+                moves += [move for move in job.moves if move.shard not in finished and move.target in available]
+        return moves
 
     def plan_rebalance(self, *, only_to: str | None = None, moves_max: int | None = None) -> list[PlannedMove]:
         """Plan the moves that balance the available nodes. `only_to`: move shards only to this node."""
@@ -211,7 +217,8 @@ class ClusterState:
             moves_max=moves_max,
             only_to=only_to,
             leave_out=self.reserved,
-            hosts=self.hosts,
+            sites=self.sites,
+            pending=self.pending_moves() if only_to is not None else (),
         )
 
     def plan_move(self, shard: ShardDocument, target: str, source: str | None = None) -> PlannedMove:

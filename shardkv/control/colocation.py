@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.replicas import copies_of
+from shardkv.control.spread import Spread
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import PlannedMove, ShardDocument
 
@@ -25,13 +26,13 @@ def plan_colocation(cluster: ClusterState, left: ShardDocument, right: ShardDocu
 
 
 def _follow(cluster: ClusterState, shard: ShardDocument, other: ShardDocument) -> list[PlannedMove]:
-    """Move each copy within its host where possible, so that the hosts stay different in between."""
-    load, goal, hosts = cluster.load_of(shard), cluster.load_of(other), cluster.hosts
+    """Move each copy within its zone and host where possible, so that these stay different in between."""
+    load, goal, spread = cluster.load_of(shard), cluster.load_of(other), Spread(cluster.sites, ())
     moves = []
     while pairs := [
         (a, b) for a in load.holders for b in goal.holders if a not in goal.holders and b not in load.holders
     ]:
-        source, target = min(pairs, key=lambda pair: hosts.get(pair[0]) != hosts.get(pair[1]))
+        source, target = max(pairs, key=spread.crowding)
         moves.append(PlannedMove(shard.id, source, target, load.bytes))
         load = load.moved(source, target)
     return moves if load.node == goal.node else [*moves, PlannedMove(shard.id, load.node, goal.node, 0)]

@@ -7,6 +7,7 @@ that plan the jobs later.
 from __future__ import annotations
 
 import inspect
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, Literal, TypeVar, get_type_hints
 
@@ -20,6 +21,7 @@ from shardkv.control.colocation import plan_colocation
 from shardkv.control.jobs import next_node_name
 from shardkv.control.planner import Plan, after_moves, plan_drain, plan_rebalance, preview
 from shardkv.control.replica_status import has_user_data
+from shardkv.control.sites import NodeSite
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import CONTROLLER_SETTINGS, ControllerSettings, Partition, PlannedMove
 from shardkv.topology.remedies import Step, refusal
@@ -119,7 +121,14 @@ def create_keyspace(
     cluster.require_current()
     topology, running = cluster.topology, cluster.available_nodes()
     return keyspaces.create_keyspace(
-        topology, name, partition, shards=shards, split_at=split_at, replicas=replicas, running=running
+        topology,
+        name,
+        partition,
+        shards=shards,
+        split_at=split_at,
+        replicas=replicas,
+        running=running,
+        sites=cluster.sites,
     )
 
 
@@ -163,7 +172,7 @@ def _planned_moves(cluster: ClusterState, args: Preview) -> list[PlannedMove]:
         case "remove":
             jobs.check_removable(cluster.topology, args.node)
             available = [name for name in cluster.available_nodes() if name != args.node]
-            return plan_drain(cluster.loads(), args.node, available, leave_out=cluster.reserved, hosts=cluster.hosts)
+            return plan_drain(cluster.loads(), args.node, available, leave_out=cluster.reserved, sites=cluster.sites)
         case "replicas":
             return replica_count.plan_replicas(cluster, args.keyspace, args.replicas)
         case "resize":
@@ -192,7 +201,8 @@ def _moves_of_add(cluster: ClusterState, count: int) -> list[PlannedMove]:
             nodes,
             only_to=name,
             leave_out=cluster.reserved,
-            hosts=_hosts(cluster, nodes),
+            sites=_sites(cluster, nodes),
+            pending=moves,
             slack=cluster.settings.balance_slack,
         )
         moves += planned
@@ -209,21 +219,32 @@ def _moves_of_resize(cluster: ClusterState, added: int, removed: list[str]) -> l
     for _ in range(added):
         nodes.append(next_node_name(cluster.topology, nodes))
         moves += plan_rebalance(
-            after_moves(loads, moves), nodes, only_to=nodes[-1], slack=slack, hosts=_hosts(cluster, nodes)
+            after_moves(loads, moves),
+            nodes,
+            only_to=nodes[-1],
+            slack=slack,
+            sites=_sites(cluster, nodes),
+            pending=moves,
         )
     for place, name in enumerate(removed):
         jobs.check_removable(cluster.topology, name, added=added, removed=removed[:place])
         nodes = [other for other in nodes if other != name]
         if not nodes:
             raise InvalidArgument(f"No available node could take the shards of {name}.", hint="Remove fewer nodes.")
-        moves += plan_drain(after_moves(loads, moves), name, nodes, hosts=_hosts(cluster, nodes))
-    return moves + plan_rebalance(after_moves(loads, moves), nodes, slack=slack, hosts=_hosts(cluster, nodes))
+        moves += plan_drain(after_moves(loads, moves), name, nodes, sites=_sites(cluster, nodes), pending=moves)
+    return moves + plan_rebalance(
+        after_moves(loads, moves), nodes, slack=slack, sites=_sites(cluster, nodes), pending=moves
+    )
 
 
-def _hosts(cluster: ClusterState, nodes: list[str]) -> dict[str, str]:
-    """The host of each node. A new node is expected on a new host, unless the cluster has only one."""
-    known = {*cluster.hosts.values()}
-    return {name: min(known) if len(known) == 1 else name for name in nodes} | cluster.hosts
+def _sites(cluster: ClusterState, nodes: list[str]) -> dict[str, NodeSite]:
+    """Expect a new node in the zone with the fewest nodes, and on a new host unless the cluster has only one."""
+    sites, hosts = dict(cluster.sites), {*cluster.hosts.values()}
+    for name in (name for name in nodes if name not in sites):
+        zones = Counter(sites[each].zone for each in nodes if each in sites)
+        zone = min(zones, key=zones.__getitem__, default="")
+        sites[name] = NodeSite(zone=zone, host=min(hosts) if len(hosts) == 1 else name)
+    return sites
 
 
 # Arguments

@@ -130,12 +130,12 @@ def plan_repair(cluster: ClusterState, node: str) -> list[PlannedMove]:
     """Plan the moves that replace the replicas on a node, as far as the other nodes have room."""
     held = cluster.topology.shards.held_by(node)
     leave_out = cluster.reserved | {shard.id for shard in held if not needs_repair(cluster, shard, node)}
-    reports = (last.report for last in cluster.last_reports.values() if last.report is not None)
-    taken = _repaired_bytes(cluster, node)
-    free = {report.name: report.free_bytes for report in reports if report.free_bytes is not None}
-    room = {name: (size - taken[name]) // 2 for name, size in free.items()}  # the rest is to compact
+    taken, sites = _repaired_bytes(cluster, node), dict(cluster.sites)
+    for name, site in cluster.sites.items():
+        if site.room_bytes is not None:
+            sites[name] = replace(site, room_bytes=(site.room_bytes - taken[name]) // 2)  # the rest is to compact
     loads, nodes = cluster.loads(planned=True), cluster.available_nodes()
-    return plan_drain(loads, node, nodes, leave_out=leave_out, hosts=cluster.hosts, room=room)
+    return plan_drain(loads, node, nodes, leave_out=leave_out, sites=sites, pending=cluster.pending_moves())
 
 
 def _repaired_bytes(cluster: ClusterState, node: str) -> Counter[str]:

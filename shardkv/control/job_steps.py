@@ -7,6 +7,7 @@ and a cancelled job starts nothing. Results are derived from the shards; memory 
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Iterable
 from itertools import accumulate
 
 import msgspec
@@ -246,13 +247,18 @@ class JobRun(JobTxn):
         unplanned = {number for number, shard in owned.items() if not shard.dropped} - covered
         if unplanned and len(pending) <= LIST_MAX // 2:  # else the list has too little room
             loads = after_moves(self._cluster.loads(), pending)
-            moves = plan_drain(loads, node, available, leave_out=covered, hosts=self._cluster.hosts)
+            moves = plan_drain(loads, node, available, leave_out=covered, sites=self._cluster.sites, pending=pending)
             finished = [move for move in self._job.moves if move.shard not in owned]
             kept = [move for move in self._job.moves if move.shard in owned and move.shard not in unplanned]
             self._set(moves=[*finished, *kept, *moves[: LIST_MAX - len(kept)]][-LIST_MAX:])
             if not moves:
-                problem = f"Every other running node already has a copy of shard {min(unplanned)}. "
-                self._explain(problem, more_nodes(self._cluster))
+                shard = owned[min(unplanned)]
+                if full := [name for name in available if name not in shard.holders]:
+                    problem = f"No other running node has room for shard {shard.id}. "
+                    self._explain(problem, Step("free_disk", full[:1]), ", or ", Step("add_node"), ".")
+                else:
+                    problem = f"Every other running node already has a copy of shard {shard.id}. "
+                    self._explain(problem, more_nodes(self._cluster))
         for move in filter(usable, self._job.moves):
             self._start_move(owned[move.shard], node, move.target)
 
@@ -362,7 +368,7 @@ class JobRun(JobTxn):
     def _run_moves(self, *, alone: bool = False) -> None:
         """Run the planned moves. `alone`: the job is a single move, and fails if that is skipped."""
         finished, skipped = {*self._job.done}, {*self._job.skipped}
-        for move in self._job.moves:
+        for move in self._current_moves():
             if move.shard in finished or move.shard in skipped or self._job.state != "running":
                 continue
             shard = self._topology.shards.get(move.shard)
@@ -382,13 +388,22 @@ class JobRun(JobTxn):
         if finished != {*self._job.done} or skipped != {*self._job.skipped}:
             attempts = {s: each for s, each in self._job.attempts.items() if s not in finished | skipped}
             self._set(done=_in_order(self._job, finished), skipped=_in_order(self._job, skipped), attempts=attempts)
-        if len(finished) + len(skipped) == len(self._job.moves):
+        if all(move.shard in finished or move.shard in skipped for move in self._job.moves):
             if alone and skipped:
                 self._end("failed", f"Shard {self._job.moves[0].shard} was split, merged, dropped or moved meanwhile.")
             elif "moves_left" in self._job.args:
                 self._set(state="planned", moves=[], done=[], skipped=[], started_ms=0)
             else:
                 self._end("done")
+
+    def _current_moves(self) -> Iterable[PlannedMove]:
+        """One move per shard. Of several, it is the first that has not arrived, or else the last."""
+        current: dict[int, PlannedMove] = {}
+        for move in self._job.moves:
+            earlier, shard = current.get(move.shard), self._topology.shards.get(move.shard)
+            if earlier is None or (shard is not None and _has_arrived(shard, earlier)):
+                current[move.shard] = move
+        return current.values()
 
     def _step(self, shard: ShardDocument, move: PlannedMove) -> None:
         if move.target in shard.holders:

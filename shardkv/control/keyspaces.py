@@ -6,7 +6,7 @@ so one that arrives late, after shards were split, merged or dropped, changes no
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import Literal
 
@@ -15,6 +15,7 @@ import msgspec
 from shardkv.control.changes import TransactionBuilder, carriers, next_shard_id
 from shardkv.control.deletion import retire
 from shardkv.control.placement import check_replicas, missing_shards, running_first, upgrade_problem
+from shardkv.control.sites import NodeSite
 from shardkv.errors import InvalidArgument
 from shardkv.limits import SHARDS_MAX
 from shardkv.names import check_name
@@ -48,6 +49,7 @@ def create_keyspace(
     split_at: Sequence[bytes] = (),
     replicas: int | None = None,
     running: Collection[str] | None = None,
+    sites: Mapping[str, NodeSite] | None = None,
 ) -> MetaTxn:
     """Return the first transaction of a new keyspace; `place_piece` returns the others.
 
@@ -69,7 +71,7 @@ def create_keyspace(
         replicas = topology.cluster.replicas if topology.cluster is not None else 1
     check_replicas(topology, replicas, len(active_nodes(topology)))
     nodes = active_nodes(topology) if running is None else running_first(active_nodes(topology), running, replicas)
-    return _first_piece(topology, name, partition, shards, split_at, replicas, nodes)
+    return _first_piece(topology, name, partition, shards, split_at, replicas, nodes, sites)
 
 
 def active_nodes(topology: Topology) -> list[str]:
@@ -100,6 +102,7 @@ def _first_piece(
     split_at: Sequence[bytes],
     replicas: int,
     nodes: list[str],
+    sites: Mapping[str, NodeSite] | None,
 ) -> MetaTxn:
     """Reserve shard ids, and place the first shards."""
     split_keys = sorted(set(split_at) - {b""})
@@ -112,13 +115,18 @@ def _first_piece(
         name, partition, shards=count, placing=placing, replicas=replicas, first_id=placing.first_id
     )
     builder.put(f"{KEYSPACES}{name}", keyspace)
-    return _place_some(builder, keyspace, placing)
+    return _place_some(builder, keyspace, placing, sites)
 
 
-def _place_some(builder: TransactionBuilder, keyspace: KeyspaceDocument, placing: PendingPlacement) -> MetaTxn:
+def _place_some(
+    builder: TransactionBuilder,
+    keyspace: KeyspaceDocument,
+    placing: PendingPlacement,
+    sites: Mapping[str, NodeSite] | None,
+) -> MetaTxn:
     """Place the next shards, provided that their nodes are not removed in the meantime. The last ones make the
     keyspace usable."""
-    missing = missing_shards(builder.topology, keyspace, placing, PUTS_MAX + 1)
+    missing = missing_shards(builder.topology, keyspace, placing, PUTS_MAX + 1, sites)
     builder.require_unchanged(f"{KEYSPACES}{keyspace.name}")
     for count, shard in enumerate(missing):
         if count == PUTS_MAX or builder.is_full:
@@ -145,7 +153,7 @@ def drop_keyspace(topology: Topology, name: str) -> MetaTxn:
     return builder.txn()
 
 
-def place_default(topology: Topology) -> MetaTxn | None:
+def place_default(topology: Topology, sites: Mapping[str, NodeSite] | None = None) -> MetaTxn | None:
     """Create the default keyspace once the initial number of nodes has registered. None: nothing to do, or not yet."""
     cluster = topology.cluster
     if cluster is None or DEFAULT_KEYSPACE in topology.keyspace_documents or len(topology.nodes) < cluster.nodes_wanted:
@@ -163,10 +171,11 @@ def place_default(topology: Topology) -> MetaTxn | None:
         split_keys,
         cluster.replicas,
         active_nodes(topology),
+        sites,
     )
 
 
-def place_piece(topology: Topology) -> MetaTxn | None:
+def place_piece(topology: Topology, sites: Mapping[str, NodeSite] | None = None) -> MetaTxn | None:
     """Place the next shards of an incomplete keyspace; the last piece makes it usable."""
     for keyspace in topology.unfinished_keyspaces.values():
         placing = keyspace.placing
@@ -176,7 +185,8 @@ def place_piece(topology: Topology) -> MetaTxn | None:
         if len(nodes) < keyspace.replicas:
             nodes = active_nodes(topology)
         if len(nodes) >= keyspace.replicas:
-            return _place_some(TransactionBuilder(topology), keyspace, msgspec.structs.replace(placing, nodes=nodes))
+            placing = msgspec.structs.replace(placing, nodes=nodes)
+            return _place_some(TransactionBuilder(topology), keyspace, placing, sites)
     return None
 
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import chain, islice
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
+from shardkv.control.layout import Layout, ShardLoad
 from shardkv.control.replicas import majority, placed
+from shardkv.control.sites import NodeSite, site_of
 from shardkv.errors import InvalidArgument, ShardUnavailable
 from shardkv.topology.documents import REPLICA_COUNTS, KeyspaceDocument, PendingPlacement, ShardDocument
 from shardkv.topology.remedies import Advice, Step, advice, refusal
@@ -16,6 +19,11 @@ from shardkv.topology.tokens import place_keyspace
 from shardkv.topology.view import Topology
 from shardkv.units import counted
 from shardkv.wire.features import REPLICATION
+
+ROUNDS = 8
+"""Rounds of a cycle of owners, and so the steps in which it tells the shares of nodes apart."""
+SAMPLED_SHARDS = 32
+"""Shards per node from which its peers are learned, so that placing a shard costs the same in any cluster."""
 
 
 def upgrade_problem(topology: Topology) -> str:
@@ -68,39 +76,76 @@ def running_first(active: list[str], running: Collection[str], copies: int) -> l
 
 
 def missing_shards(
-    topology: Topology, keyspace: KeyspaceDocument, placing: PendingPlacement, limit: int
+    topology: Topology,
+    keyspace: KeyspaceDocument,
+    placing: PendingPlacement,
+    limit: int,
+    sites: Mapping[str, NodeSite] | None = None,
 ) -> Iterator[ShardDocument]:
     """Yield the next `limit` shards of a new keyspace, with their followers. Shards are created in order.
 
-    A follower goes to the host with the fewest copies of the shard, and there to the node with the fewest of the
-    keyspace. Followers rotate, so that the shards of a failed primary spread over the other nodes.
+    Each node gets its share of the keyspace. The first follower rotates, so that the shards of a failed primary spread
+    over its peers. `sites`: with the disks of the nodes, if they are known.
     """
-    nodes, ids = placing.nodes, range(placing.first_id, placing.first_id + placing.shards)
+    ids = range(placing.first_id, placing.first_id + placing.shards)
     existing = bisect_left(ids, x=True, key=lambda number: number not in topology.shards)
-    shards = place_keyspace(keyspace.name, keyspace.partition, **asdict(placing), skip=existing, limit=limit)
+    layout = _layout_for(topology, keyspace, placing, sites)
+    owners = owner_cycle(layout)
+    shards = place_keyspace(
+        keyspace.name, keyspace.partition, **asdict(replace(placing, nodes=owners)), skip=existing, limit=limit
+    )
     if keyspace.replicas == 1:
         yield from shards
         return
-    held = Counter({node: len(numbers) for node, numbers in topology.shards.copies.get(keyspace.name, {}).items()})
-    for offset, node in enumerate(_rotated(nodes, existing)):
-        held[node] += len(ids[existing + offset :: len(nodes)])  # the primaries that it will get
-    hosts = {name: topology.nodes[name].host for name in nodes}
+    for node, numbers in topology.shards.copies.get(keyspace.name, {}).items():
+        layout.held[node] += len(numbers)
+    for offset, node in enumerate(_rotated(owners, existing)):
+        layout.held[node] += len(ids[existing + offset :: len(owners)])  # the primaries that it will get
     for number, shard in enumerate(shards, existing):
-        turn = number // len(nodes) + (placing.first_id - 1) // len(nodes)  # each keyspace continues the rotation
-        others = _rotated(_rotated(nodes, number)[1:], turn)
-        followers = _followers(shard.node, others, keyspace.replicas - 1, hosts, held)
-        held.update(followers)
-        yield placed(shard, [topology.nodes[name] for name in (shard.node, *sorted(followers, key=others.index))])
+        load = ShardLoad(shard.id, shard.node, 0)
+        for _ in range(keyspace.replicas - 1):
+            follower = layout.best_node(load, beside=load.holders)
+            assert follower is not None  # enough nodes have room, or room is disregarded
+            layout.held[follower] += 1
+            load = load.placed([*load.holders, follower])
+        layout.copysets.add(load.copyset, shard.id, 0)
+        turn = (number + placing.first_id - 1) // len(placing.nodes)  # each keyspace continues the rotation
+        followers = _rotated(sorted(load.followers), turn)
+        yield placed(shard, [topology.nodes[name] for name in (shard.node, *followers)])
 
 
-def _followers(primary: str, others: list[str], count: int, hosts: dict[str, str], held: Counter[str]) -> list[str]:
-    free, taken = sorted(others, key=held.__getitem__), [hosts[primary]]
-    followers = []
-    for _ in range(count):
-        sharing = [*map(taken.count, map(hosts.__getitem__, free))]
-        followers.append(free.pop(sharing.index(min(sharing))))
-        taken.append(hosts[followers[-1]])
-    return followers
+def _layout_for(
+    topology: Topology, keyspace: KeyspaceDocument, placing: PendingPlacement, sites: Mapping[str, NodeSite] | None
+) -> Layout:
+    """An empty layout with each node's share of a new keyspace, and with the peers that the nodes have."""
+    sites = sites or {name: site_of(node, None) for name, node in topology.nodes.items()}
+    layout = empty_layout(placing.nodes, sites, shards=placing.shards, replicas=keyspace.replicas)
+    sampled = set[int]()
+    for node in placing.nodes if keyspace.replicas > 1 else ():
+        by_keyspace = (by_node.get(node, ()) for by_node in reversed(topology.shards.copies.values()))
+        sampled.update(islice(chain.from_iterable(by_keyspace), SAMPLED_SHARDS))
+    for number in sorted(sampled):
+        layout.copysets.add(tuple(sorted(topology.shards[number].holders)), number, 0)
+    return layout
+
+
+def empty_layout(nodes: Sequence[str], sites: Mapping[str, NodeSite], *, shards: int, replicas: int) -> Layout:
+    """Return a layout with the share of these nodes in some empty shards. If too few have room, that is disregarded."""
+    layout = Layout()
+    layout.survey(nodes, sites)
+    if sum(layout.disks.takes(name, 0) for name in nodes) < replicas:
+        layout.survey(nodes, {name: replace(site, room_bytes=None) for name, site in sites.items()})
+    weight = shards * layout.unit
+    layout.share_out(Counter({replicas: weight}), replicas * weight)
+    return layout
+
+
+def owner_cycle(layout: Layout) -> list[str]:
+    """Return the nodes in the order in which they get new shards. One with a smaller share sits out some rounds."""
+    shares = {name: share for name, share in layout.shares.items() if layout.disks.takes(name, 0)}
+    largest = max(shares.values())
+    turns = {name: round(ROUNDS * share / largest) for name, share in shares.items()}
+    return [name for turn in range(ROUNDS) for name, count in turns.items() if turn * count % ROUNDS < count]
 
 
 def _rotated(names: Sequence[str], by: int) -> list[str]:

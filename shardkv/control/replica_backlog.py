@@ -9,7 +9,7 @@ from itertools import chain, islice
 
 from shardkv.control.changes import FULL_COMPARES
 from shardkv.control.cluster_state import ClusterState
-from shardkv.control.planner import Layout
+from shardkv.control.layout import Layout
 from shardkv.control.replica_count import is_complete, layout_of
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.shard_map import ShardMap
@@ -61,7 +61,7 @@ class ReplicaBacklog:
     def layout(self, cluster: ClusterState) -> Layout:
         """Return a recent layout, which includes the copies that the job has added or removed since."""
         is_recent = cluster.now_ms < self._layout_until_ms
-        if self._layout is None or not is_recent or [*self._layout.weights] != cluster.available_nodes():
-            self._layout = layout_of(cluster)
+        if self._layout is None or not is_recent or [*self._layout.shares] != cluster.available_nodes():
+            self._layout = layout_of(cluster, self._keyspace, self._replicas)
             self._layout_until_ms = cluster.now_ms + LAYOUT_MS_PER_SHARD * len(cluster.topology.shards)
         return self._layout

@@ -14,8 +14,8 @@ from shardkv.control.changes import TransactionBuilder
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.jobs import ACTIVE, new_job
 from shardkv.control.keyspaces import active_nodes
+from shardkv.control.layout import Layout
 from shardkv.control.placement import check_replicas, upgrade_hint, upgrade_problem
-from shardkv.control.planner import Layout
 from shardkv.control.replica_status import more_nodes, room_problem, waiting_for
 from shardkv.control.replicas import appointed, copies_of, majority, with_learners, without_followers
 from shardkv.errors import InvalidArgument
@@ -80,7 +80,7 @@ def ttl_cut_ms(cluster: ClusterState, keyspace: str, replicas: int) -> int:
 def plan_replicas(cluster: ClusterState, keyspace: str, replicas: int) -> list[PlannedMove]:
     """Preview the job. A new copy has no source, and a removed one has no target."""
     _check(cluster.topology, keyspace, replicas)
-    layout, moves = layout_of(cluster), []
+    layout, moves = layout_of(cluster, keyspace, replicas), []
     for shard in cluster.topology.keyspace(keyspace).shards:
         size = cluster.bytes_of(shard.id)
         moves += [PlannedMove(shard.id, "", node, size) for node in _additions(cluster, layout, shard, replicas)]
@@ -107,7 +107,7 @@ def adjust_replicas(
     """
     if replicas > 1 and (outdated := upgrade_problem(cluster.topology)):
         return advice(f"{outdated} ", upgrade_hint(cluster.topology))
-    layout, problem, unchecked = layout or layout_of(cluster), None, None
+    layout, problem, unchecked = layout or layout_of(cluster, shards[0].keyspace, replicas), None, None
     filling = Counter(shard.node for shard in shards if any(map(cluster.is_up, {*shard.holders} - {*shard.isr})))
     for shard in shards:
         if shard.id in cluster.reserved or (shard.successor and len(cluster.in_sync(shard)) >= shard.min_isr):
@@ -116,14 +116,17 @@ def adjust_replicas(
             removed = _removals(cluster, layout, shard, replicas)
             waiting = _shrink(cluster, builder, shard, removed, since_ms)
             unchecked = unchecked or waiting
-            for node in removed if shard.id not in cluster.reserved else ():  # they stay for now
-                layout.count(cluster.load_of(shard), node, 1)
+            if shard.id not in cluster.reserved:  # they stay for now
+                layout.change(cluster.load_of(shard))
         elif len(shard.holders) < replicas and filling[shard.node] < cluster.settings.changes_per_node:
-            if len({*layout.weights, *shard.holders}) < replicas:
+            if len({*layout.shares, *shard.holders}) < replicas:
                 return advice(f"Waiting for {replicas} nodes that can take shards. ", more_nodes(cluster))
             filling[shard.node] += 1
             if shard.node in cluster.in_sync(shard):
-                _grow(cluster, builder, shard, _additions(cluster, layout, shard, replicas))
+                if added := _additions(cluster, layout, shard, replicas):
+                    _grow(cluster, builder, shard, added)
+                else:
+                    problem = problem or _no_room(layout, shard)
         if shard.id in cluster.reserved:
             if builder.is_full:
                 break
@@ -132,35 +135,47 @@ def adjust_replicas(
     return problem or unchecked or room_problem(cluster, shards)
 
 
-def layout_of(cluster: ClusterState) -> Layout:
-    """Return the weights of the available nodes. This looks at every shard."""
-    return Layout(cluster.loads(), cluster.available_nodes(), (), cluster.hosts)
+def layout_of(cluster: ClusterState, keyspace: str, replicas: int) -> Layout:
+    """Return the layout with the shares that the nodes have once a keyspace has these replicas. Reads every shard."""
+    layout = Layout(cluster.loads())
+    layout.survey(cluster.available_nodes(), cluster.sites)
+    numbers = cluster.topology.shards.by_keyspace.get(keyspace, {})
+    layout.expect((layout.shards[number] for number in numbers if number in layout.shards), replicas)
+    return layout
 
 
 def _additions(cluster: ClusterState, layout: Layout, shard: ShardDocument, replicas: int) -> list[str]:
-    load = cluster.load_of(shard)
-    added: list[str] = []
+    """The nodes for all copies that a shard lacks; none if too few have room."""
+    before = load = cluster.load_of(shard)
     for _ in range(replicas - copies_of(shard)):
-        node = layout.emptiest(layout.weights, beside=[*load.holders, *added])
-        if node is not None:
-            layout.count(load, node, 1)
-            added.append(node)
-    return added
+        node = layout.best_node(load, beside=load.holders)
+        if node is None:
+            layout.change(before)
+            return []
+        load = load.placed([*load.holders, node])
+        layout.change(load)
+    return [*load.holders[len(before.holders) :]]
+
+
+def _no_room(layout: Layout, shard: ShardDocument) -> Advice:
+    node = min((name for name in layout.shares if name not in shard.holders), key=lambda n: layout.disks.spare(n, 0))
+    problem = f"Node {node} may have no room for its replica of shard {shard.id}. "
+    return advice(problem, Step("free_disk", [node]), ", or ", Step("add_node"), ".")
 
 
 def _removals(cluster: ClusterState, layout: Layout, shard: ShardDocument, replicas: int) -> list[str]:
-    """The followers to remove. Those that stay are in sync and on different hosts, as far as possible."""
+    """The followers to remove. Those that stay are in sync, and in different zones and hosts, as far as possible."""
     load = cluster.load_of(shard)
     in_sync = [node for node in cluster.in_sync(shard) if not _is_damaged(cluster, shard, node)]
     kept = [load.node]
     while len(kept) < min(replicas, len(load.holders)):
         others = [node for node in load.holders if node not in kept]
-        best = layout.emptiest((node for node in others if node in in_sync and node in layout.weights), beside=kept)
+        usable = (node for node in others if node in in_sync and node in layout.shares)
+        best = min(usable, key=lambda node: (layout.spread.sharing(node, kept), layout.fill(node)), default=None)
         kept.append(best or max(others, key=in_sync.__contains__))
-    removed = [node for node in load.holders if node not in kept]
-    for node in removed:
-        layout.count(load, node, -1)
-    return removed
+    if len(kept) < len(load.holders):
+        layout.change(load.placed(kept))
+    return [node for node in load.holders if node not in kept]
 
 
 def _grow(cluster: ClusterState, builder: TransactionBuilder, shard: ShardDocument, added: list[str]) -> None:

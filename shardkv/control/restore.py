@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from shardkv.control.changes import TransactionBuilder, carriers, next_shard_id
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.keyspaces import active_nodes
-from shardkv.control.placement import check_replicas, upgrade_hint, upgrade_problem
+from shardkv.control.placement import check_replicas, empty_layout, owner_cycle, upgrade_hint, upgrade_problem
 from shardkv.control.replica_count import adjust_replicas, is_complete
 from shardkv.control.replicas import next_epoch
 from shardkv.control.terms import TERM_GAP_MIN, grant_term, granted_term, highest_term, reported_terms, safe_term
@@ -127,15 +127,21 @@ def place(cluster: ClusterState, *, staging: str, bounds: list[tuple[TopologyBou
         raise ShardUnavailable("No running node can take shards.")
     builder, number, existing = TransactionBuilder(topology), next_shard_id(topology), shards_of(topology, staging)
     held, starts = Counter(shard.node for shard in existing), {shard.start for shard in existing}
+    turns = _turns(cluster, keyspace.replicas)
     for start, stop in dict(bounds).items():
         if start not in starts:
-            node = min(nodes, key=lambda name: (held[name], topology.shards.per_node[name]))
+            node = min(turns, key=lambda name: (held[name] / turns[name], topology.shards.per_node[name]))
             held[node] += 1
             builder.require_unchanged(f"{KEYSPACES}{staging}", f"{WANTED}{node}")
             builder.put_shard(ShardDocument(number, staging, start, stop, FIRST_EPOCH, node, restoring=True))
             number += 1
     builder.put(SHARD_ID_COUNTER, CounterDocument(number))
     return builder.txn()
+
+
+def _turns(cluster: ClusterState, replicas: int) -> Counter[str]:
+    """The nodes that get restored shards, and in which proportions. Requires an available node."""
+    return Counter(owner_cycle(empty_layout(cluster.available_nodes(), cluster.sites, shards=1, replicas=replicas)))
 
 
 def loaded(topology: Topology, *, staging: str, shards: list[tuple[int, str]]) -> MetaTxn:
@@ -224,7 +230,8 @@ def _place_lost(cluster: ClusterState, builder: TransactionBuilder, staging: str
     held = Counter(shard.node for shard in shards)
     for shard in shards:
         if nodes and not builder.is_full and _is_lost(cluster, shard):
-            node, epoch = min(nodes, key=held.__getitem__), shard.epoch + 1
+            turns = _turns(cluster, cluster.topology.keyspace_documents[staging].replicas)
+            node, epoch = min(turns, key=lambda name: held[name] / turns[name]), shard.epoch + 1
             held[node] += 1
             builder.require_unchanged(f"{KEYSPACES}{staging}", f"{WANTED}{node}")
             fresh = ShardDocument(shard.id, staging, shard.start, shard.stop, epoch, node, epoch, restoring=True)

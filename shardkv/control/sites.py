@@ -12,7 +12,7 @@ class NodeSite(msgspec.Struct, frozen=True):
     """Where a node is, and what its disk can hold."""
 
     zone: str = ""
-    """Nodes without a zone count as one zone."""
+    """Empty: none was given."""
     host: str = ""
     file_system: str = ""
     """Nodes of a host with the same value share their space. Empty: it is not known to share it."""
@@ -20,6 +20,8 @@ class NodeSite(msgspec.Struct, frozen=True):
     """Size of its file system, without the reserve."""
     room_bytes: int | None = None
     """Free space above the reserve. Negative once the reserve is in use."""
+    stored_bytes: int | None = None
+    """What its own data takes on the disk."""
 
 
 def site_of(node: NodeDocument, report: NodeReport | None) -> NodeSite:
@@ -32,4 +34,5 @@ def site_of(node: NodeDocument, report: NodeReport | None) -> NodeSite:
         file_system=report.file_system,
         disk_bytes=None if report.disk_bytes is None else max(1, report.disk_bytes - report.reserve_bytes),
         room_bytes=None if report.free_bytes is None else report.free_bytes - report.reserve_bytes,
+        stored_bytes=report.stored_bytes,
     )

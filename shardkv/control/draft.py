@@ -1,0 +1,165 @@
+"""`Draft`: a plan in the making. It changes a layout move by move, and checks what every goal must respect.
+
+Invariant: a shard is planned at most once, which may take a move for each of its copies. None of these moves makes it
+more crowded, or goes to a node without room.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass, field
+from itertools import chain, product
+from typing import Literal
+
+import msgspec
+
+from shardkv.control.copysets import Copyset
+from shardkv.control.layout import Layout, ShardLoad
+from shardkv.topology.documents import PlannedMove
+
+Reason = Literal["zone", "host", "room", "size", "load", "peers"]
+REASONS: dict[Reason, str] = {
+    "zone": "replicas share a zone",
+    "host": "replicas share a host",
+    "room": "a disk is nearly full",
+    "size": "sizes are uneven",
+    "load": "load is uneven",
+    "peers": "a node shares shards with too many others",
+}
+NODE_OPS_MIN = 2_000
+"""Keys per second. Load is only balanced if a node has at least this much."""
+
+
+class Move(msgspec.Struct, frozen=True):
+    """A planned move with its reason. One to a follower is a handover, and has no bytes."""
+
+    shard: int
+    source: str
+    target: str
+    bytes: int
+    reason: Reason
+
+    @property
+    def planned(self) -> PlannedMove:
+        return PlannedMove(self.shard, self.source, self.target, self.bytes)
+
+
+@dataclass(slots=True)
+class Progress:
+    """What one plan of a few moves tells the next."""
+
+    begun: set[Reason] = field(default_factory=set)
+    """The goals that were missed by more than the slack, and are not yet met by half of it."""
+    tidying: set[str] = field(default_factory=set)
+    """The nodes that had too many peers, and still have shards outside the backbone."""
+    backbone: set[Copyset] | None = None
+    given_up: set[tuple[Reason, object]] = field(default_factory=set)
+    """The nodes and copysets for which a search found no move."""
+
+
+@dataclass(slots=True)
+class Draft:
+    layout: Layout
+    slack: float
+    moves_max: float = float("inf")
+    searches_max: float = float("inf")
+    """Searches without a result, after which planning ends for now."""
+    only_to: str | None = None
+    leave_out: Collection[int] = ()
+    goals: Collection[str] = tuple(REASONS)
+    is_busy: bool = False
+    """Whether load matters even with few keys per second, as for scans or large values."""
+    progress: Progress = field(default_factory=Progress)
+    moves: list[Move] = field(default_factory=list)
+    before: dict[int, ShardLoad] = field(default_factory=dict)
+    """The planned shards as they were."""
+    ops_mean: float = field(init=False)
+    """The mean load of a node; 0 if the load is too low to matter."""
+
+    def __post_init__(self) -> None:
+        loads = [self.layout.ops[name] for name in self.layout.shares]
+        matters = max(loads, default=0) >= (1 if self.is_busy else NODE_OPS_MIN)
+        self.ops_mean = sum(loads) / len(loads) if matters else 0.0
+
+    @property
+    def is_over(self) -> bool:
+        return len(self.moves) >= self.moves_max or self.searches_max <= 0
+
+    def give_up(self, reason: Reason, subject: object, *, effort: float = 1) -> None:
+        self.progress.given_up.add((reason, subject))
+        self.searches_max -= effort
+
+    def has_given_up(self, reason: Reason, subject: object) -> bool:
+        return (reason, subject) in self.progress.given_up
+
+    def is_available(self, copyset: Copyset) -> bool:
+        """A shard with a copy on an unavailable node is left for the job that replaces that copy."""
+        return all(map(self.layout.shares.__contains__, copyset))
+
+    def is_free(self, number: int) -> bool:
+        return number not in self.before and number not in self.leave_out
+
+    def shards_in(self, copyset: Copyset, fit: float = float("inf"), most: float = float("inf")) -> Iterator[ShardLoad]:
+        """Yield movable shards up to the weight `most`: the largest up to `fit` first, then the smallest above it."""
+        layout = self.layout
+        entries = layout.copysets.shards.get(copyset, []) if self.is_available(copyset) else []
+        fitting = bisect_right(entries, (min(fit, most) - layout.unit, 0))
+        allowed = bisect_right(entries, (most - layout.unit, 0))
+        numbers = (-entries[at][1] for at in chain(reversed(range(fitting)), range(fitting, allowed)))
+        return (layout.shards[number] for number in numbers if self.is_free(number))
+
+    def pairs(self, shard: ShardLoad, destination: Copyset, *, primary: str = "") -> list[tuple[str, str]]:
+        """Return the moves that bring a shard to these nodes, in an order that keeps its copies spread.
+
+        Where that leaves a choice, the primary goes to `primary`, or else to the least busy node.
+        """
+        layout, holders, pairs = self.layout, [*shard.holders], []
+        sources = [name for name in holders if name not in destination]
+        targets = [name for name in destination if name not in holders]
+        targets.sort(key=lambda name: (name != primary, layout.ops[name]))
+        while len(sources) > 1:
+            source, target = min(
+                product(sources, targets), key=lambda pair: layout.spread.crowding(replaced(holders, *pair))
+            )
+            sources.remove(source)
+            targets.remove(target)
+            holders = [*replaced(holders, source, target)]
+            pairs.append((source, target))
+        return [*pairs, *zip(sources, targets, strict=True)]
+
+    def has_room(self, shard: ShardLoad, pairs: list[tuple[str, str]], part: float) -> bool:
+        """Whether each target of these moves takes the shard, and keeps this part of its space free."""
+        disks = self.layout.disks
+        systems = [disks.of[target] for _, target in pairs]
+        return all(
+            disks.takes(target, shard.bytes * sum(each is system for each in systems), part, source=source)
+            for (source, target), system in zip(pairs, systems, strict=True)
+        )
+
+    def overloads(self, shard: ShardLoad, pairs: list[tuple[str, str]]) -> bool:
+        """Whether these moves put the primary on a node that would have to give load away again."""
+        target, ops = dict(pairs).get(shard.node), self.layout.ops
+        limit = max(self.ops_mean * (1 + 2 * self.slack), ops[shard.node])
+        return bool(self.ops_mean and target and shard.ops_s and ops[target] + shard.ops_s > limit)
+
+    def move(self, shard: ShardLoad, pairs: list[tuple[str, str]], reason: Reason) -> None:
+        self.before.setdefault(shard.shard, shard)
+        for source, target in pairs:
+            self.moves.append(Move(shard.shard, source, target, shard.bytes, reason))
+            shard = shard.moved(source, target)
+        self.layout.change(shard)
+
+    def hand_over(self, shard: ShardLoad, follower: str) -> None:
+        self.before[shard.shard] = shard
+        self.moves.append(Move(shard.shard, shard.node, follower, 0, "load"))
+        self.layout.change(shard.moved(shard.node, follower))
+
+    def undo(self) -> None:
+        """Leave the layout as it was."""
+        for shard in self.before.values():
+            self.layout.change(shard)
+
+
+def replaced(nodes: Collection[str], source: str, target: str) -> Copyset:
+    return tuple(sorted(target if name == source else name for name in nodes))

@@ -1,0 +1,100 @@
+"""`LiveLayout`: a layout that lasts from one step of the controller to the next, so that a step stays short.
+
+Invariant: it is only a cache. Where a shard is, is current; its size and load can be a few steps old.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from itertools import islice
+
+from shardkv.control.cluster_state import ClusterState
+from shardkv.control.draft import REASONS, Draft, Move, Progress
+from shardkv.control.layout import Layout
+from shardkv.control.planner import pursue_goals
+from shardkv.topology.documents import PlannedMove
+from shardkv.topology.shard_map import ShardMap
+
+SHARDS_PER_STEP = 500
+"""Shards that one step reads again."""
+SEARCHES_MAX = 8
+"""Searches without a result in one step. The next step continues with other nodes."""
+PLANS_PER_ROUND = 100
+"""Plans after which the searches that failed are tried again, even if others are still due."""
+
+
+class LiveLayout:
+    def __init__(self) -> None:
+        self.layout = Layout()
+        self.has_searched_all = False
+        """Whether no moves from the last `next_moves` mean that there are none, and not that the search goes on."""
+        self._seen = ShardMap()
+        self._changed: set[int] = set()
+        """Shards that are known to differ from the layout."""
+        self._unread: list[int] = []
+        """The rest of the current round through all shards."""
+        self._pending: list[PlannedMove] = []
+        self._progress = Progress()
+        self._plans = 0
+
+    def update(self, cluster: ClusterState) -> bool:
+        """Read the changed shards and some others. Return whether the layout has every shard where it is."""
+        shards, pending = cluster.topology.shards, cluster.pending_moves()
+        self._changed |= shards.changed_since(self._seen)
+        self._changed |= {move.shard for move in {*pending}.symmetric_difference(self._pending)}
+        self._seen, self._pending = shards, pending
+        numbers = [*islice(self._changed, SHARDS_PER_STEP)]
+        self._changed.difference_update(numbers)
+        self._unread = self._unread or [*shards]
+        while self._unread and len(numbers) < SHARDS_PER_STEP:
+            numbers.append(self._unread.pop())
+        moves: dict[int, list[PlannedMove]] = {}
+        for move in pending:
+            moves.setdefault(move.shard, []).append(move)
+        for number in numbers:
+            shard = shards.get(number)
+            if shard is None or shard.dropped:
+                self.layout.remove(number)
+                continue
+            load = cluster.load_of(shard)
+            for move in moves.get(number, ()):
+                load = load.moved(move.source, move.target)
+            self.layout.put(load)
+        return not self._changed
+
+    def next_moves(
+        self,
+        cluster: ClusterState,
+        *,
+        moves_max: int,
+        leave_out: Collection[int] = (),
+        resting: Collection[str] = (),
+        goals: Collection[str] = tuple(REASONS),
+        is_busy: bool = False,
+    ) -> list[Move]:
+        """Return the next few moves, the most urgent first. Call `update` first; the layout stays as it is.
+
+        There can be more than `moves_max` to complete a shard or a swap. `resting`: nodes that neither give nor take.
+        """
+        nodes = [name for name in cluster.available_nodes() if name not in resting]
+        self._plans += "size" in goals
+        if self.layout.survey(nodes, cluster.sites, self._pending) or self._plans == PLANS_PER_ROUND:
+            self._plans, self._progress = 0, Progress(begun=self._progress.begun, tidying=self._progress.tidying)
+        draft = Draft(
+            self.layout,
+            cluster.settings.balance_slack,
+            moves_max=moves_max,
+            searches_max=SEARCHES_MAX,
+            leave_out=cluster.reserved.union(leave_out, (move.shard for move in self._pending)),
+            goals=goals,
+            is_busy=is_busy,
+            progress=self._progress,
+        )
+        try:
+            pursue_goals(draft)
+        finally:
+            draft.undo()
+        self.has_searched_all = draft.searches_max > 0
+        if not draft.is_over:
+            self._progress.given_up = {each for each in self._progress.given_up if each[0] not in goals}
+        return draft.moves

@@ -1,0 +1,100 @@
+"""`Spread`: how well a set of copies is spread over zones and hosts, and each node's fair share under that rule."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import combinations
+
+from shardkv.control.sites import NodeSite
+
+Crowding = tuple[int, int]
+"""Pairs of copies in one zone, and on one host. Less is better, zones first."""
+
+
+class Spread:
+    """The zones and hosts of a cluster. `nodes`: those that can take copies.
+
+    A host without a zone counts as a zone of its own. Otherwise the first node that is given a zone would attract a
+    copy of every shard.
+    """
+
+    def __init__(self, sites: Mapping[str, NodeSite], nodes: Iterable[str]) -> None:
+        self.nodes = [*nodes]
+        known = dict.fromkeys(self.nodes, NodeSite()) | dict(sites)
+        self.host = {name: site.host for name, site in known.items()}
+        self.zone = {name: (site.zone, "" if site.zone else site.host) for name, site in known.items()}
+        self._least: dict[int, Crowding] = {}
+
+    def crowding(self, holders: Iterable[str]) -> Crowding:
+        zones = hosts = 0
+        for one, other in combinations(holders, 2):
+            zones += self.zone.get(one) == self.zone.get(other)
+            hosts += self.host.get(one) == self.host.get(other)
+        return zones, hosts
+
+    def sharing(self, node: str, beside: Iterable[str]) -> Crowding:
+        """Return the crowding that a copy on `node` adds to those on the nodes `beside`."""
+        zone, host = self.zone.get(node), self.host.get(node)
+        zones = hosts = 0
+        for other in beside:
+            zones += self.zone.get(other) == zone
+            hosts += self.host.get(other) == host
+        return zones, hosts
+
+    def is_crowded(self, holders: Collection[str]) -> bool:
+        """Whether these copies share more zones or hosts than the nodes make necessary."""
+        crowding = self.crowding(holders)
+        return crowding > (0, 0) and crowding > self._least_crowding(len(holders))
+
+    def _least_crowding(self, copies: int) -> Crowding:
+        if copies not in self._least:
+            chosen: list[str] = []
+            for _ in self.nodes[:copies]:
+                others = (name for name in self.nodes if name not in chosen)
+                chosen.append(min(others, key=lambda name: self.sharing(name, chosen)))
+            self._least[copies] = self.crowding(chosen)
+        return self._least[copies]
+
+    def shares(
+        self, total: float, by_copies: Mapping[int, float], capacity: Mapping[str, float], most: Mapping[str, float]
+    ) -> dict[str, float]:
+        """Divide `total` among the nodes by `capacity`, as far as spread copies allow it.
+
+        `by_copies`: the weight of the shards with each number of copies. `most`: what a node has room for, if known.
+        With three zones and three copies, each zone gets a third, however few nodes it has.
+        """
+        zones: dict[object, dict[str, list[str]]] = {}
+        for name in self.nodes:
+            zones.setdefault(self.zone[name], {}).setdefault(self.host[name], []).append(name)
+        hosts = len({self.host[name] for name in self.nodes})
+        zone_most, host_most, node_most = (
+            sum(weight * -(-copies // (count or 1)) for copies, weight in by_copies.items())
+            for count in (len(zones), hosts, len(self.nodes))
+        )
+
+        def on_node(name: str) -> tuple[float, float]:
+            return capacity[name], min(node_most, most.get(name, node_most))
+
+        def together(parts: list[tuple[float, float]], limit: float) -> tuple[float, float]:
+            return sum(part[0] for part in parts), min(limit, sum(part[1] for part in parts))
+
+        nodes = [[[*map(on_node, names)] for names in zone.values()] for zone in zones.values()]
+        on_hosts = [[together(parts, host_most) for parts in zone] for zone in nodes]
+        zone_shares = _divide(total, [together(parts, zone_most) for parts in on_hosts])
+        shares: dict[str, float] = {}
+        for zone, zone_share, host_parts, node_parts in zip(zones.values(), zone_shares, on_hosts, nodes, strict=True):
+            for names, share, parts in zip(zone.values(), _divide(zone_share, host_parts), node_parts, strict=True):
+                shares.update(zip(names, _divide(share, parts), strict=True))
+        return shares
+
+
+def _divide(total: float, parts: Sequence[tuple[float, float]]) -> list[float]:
+    """Divide `total` among parts of (capacity, limit) by capacity. Limits are exceeded only if all are reached."""
+    shares, capacity_left = [0.0] * len(parts), sum(capacity for capacity, _ in parts)
+    for at in sorted(range(len(parts)), key=lambda at: parts[at][1] / parts[at][0]):
+        capacity, limit = parts[at]
+        shares[at] = min(limit, total * capacity / max(capacity, capacity_left))
+        total -= shares[at]
+        capacity_left -= capacity
+    capacities = sum(capacity for capacity, _ in parts)
+    return [share + total * capacity / capacities for share, (capacity, _) in zip(shares, parts, strict=True)]
