@@ -22,6 +22,7 @@ DOCUMENTS = [
     *sorted((ROOT / "docs").glob("*.md")),
     ROOT / "shardkv/wire/PROTOCOL.md",
     ROOT / "shardkv/control/SHARD_CHANGES.md",
+    ROOT / "shardkv/tables/TABLES.md",
 ]
 
 TUTORIAL = ROOT / "docs" / "tutorial"

@@ -28,11 +28,12 @@ def output(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 def test_a_strictly_typed_program_has_no_errors(output: str) -> None:
     assert "wrong.py" in output
-    assert "right.py" not in output
+    assert not re.findall(r"right\w*\.py.*", output)
 
 
-def test_every_mistake_is_found(output: str) -> None:
-    lines = (PROGRAMS / "wrong.py").read_text().splitlines()
+@pytest.mark.parametrize("name", sorted(program.name for program in PROGRAMS.glob("wrong*.py")))
+def test_every_mistake_is_found(output: str, name: str) -> None:
+    lines = (PROGRAMS / name).read_text().splitlines()
     marked = {number for number, line in enumerate(lines, 1) if line.endswith("# wrong")}
-    found = {int(number) for number in re.findall(r"wrong\.py:(\d+): error:", output)}
+    found = {int(number) for number in re.findall(rf"{name}:(\d+): error:", output)}
     assert found == marked, output

@@ -1,4 +1,4 @@
-"""A client's copy of the stored definition of a table, and when it is read again (TABLES.md, rules D1 to D3)."""
+"""A client's copy of the stored definition of a table, and when it is read again (TABLES.md: recheck, late-commit)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Adding, dropping and verifying the indexes of a live table (TABLES.md, rules U1 to U4).
+"""Adding, dropping and verifying the indexes of a live table (TABLES.md: wait, sweep, drop).
 
 Each step is one transaction that also reads the definition. So any number of programs may run these at once, and an
 operation that was interrupted is resumed by calling it again.

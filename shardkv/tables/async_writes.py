@@ -1,4 +1,4 @@
-"""A put or delete of a record together with its index entries, in a transaction (TABLES.md, rules W1 to W3).
+"""A put or delete of a record together with its index entries, in a transaction (TABLES.md has the rules).
 
 Invariant: every check comes before the first write, so a program that catches an error can still commit.
 """

@@ -52,13 +52,18 @@ class KeyField(msgspec.Struct, frozen=True, omit_defaults=True):
 class IndexDefinition(msgspec.Struct, frozen=True):
     fields: tuple[KeyField, ...]
     unique: bool
+    tag: bool
+    """Whether the first field is the {tag} of the entries."""
     state: IndexState = "ready"
     added: int = 0
     """The revision that added it. It tells the index from a dropped one of the same name."""
 
+    def describe(self) -> str:
+        return "unique " * self.unique + describe(self.fields, tag=self.tag)
+
     def is_like(self, other: IndexDefinition) -> bool:
         """Return whether both index the same fields in the same way."""
-        return self.unique == other.unique and describe(self.fields) == describe(other.fields)
+        return self.describe() == other.describe()
 
 
 class TableDefinition(msgspec.Struct, frozen=True):
@@ -101,16 +106,15 @@ def parse_definition(data: bytes, key: bytes) -> TableDefinition:
     )
 
 
-def describe(fields: Sequence[KeyField]) -> str:
+def describe(fields: Sequence[KeyField], *, tag: bool) -> str:
     """Return the names and kinds of fields, which is what two definitions must agree on."""
-    return "(" + ", ".join(f"{field.name}: {field.kind}" for field in fields) + ")"
+    return "(" + ", ".join(f"{field.name}: {field.kind}" for field in fields) + ")" + " with a tag" * tag
 
 
 class TableKeys:
-    """The keys of one table. `tag`: the JSON name of the field that is the {tag}, if there is one."""
+    """The keys of one table."""
 
-    def __init__(self, name: str, tag: str | None) -> None:
-        self._tag = tag
+    def __init__(self, name: str) -> None:
         self.prefix = f"{name}:".encode()
         self.definition = self.prefix + b"!definition"
         self.records = (self.prefix + END.encode(), f"{name};".encode())
@@ -130,20 +134,9 @@ class TableKeys:
         name, colon, _ = entry[len(self.entries[0]) :].partition(b":")
         return name.decode(errors="replace") if colon else None
 
-    def is_tagged(self, fields: Sequence[KeyField]) -> bool:
-        return fields[0].name == self._tag
-
-    def join(self, fields: Sequence[KeyField], parts: Sequence[str]) -> bytes:
-        """Join the parts for the first of these fields. For all fields of the key, that is the id of a record."""
-        if not parts:
-            return b""
-        if fields[0].name == self._tag:
-            return ("{" + parts[0] + END + "}" + END.join([*parts[1:], ""])).encode()
-        return (END.join(parts) + END).encode()
-
     def entry(self, name: str, index: IndexDefinition, parts: Sequence[str], record_id: bytes) -> bytes:
         """Return the key of a record's entry. In a unique index, equal values have the same key, unless one is None."""
-        key = self.index_prefix(name) + self.join(index.fields, parts)
+        key = self.index_prefix(name) + join_parts(parts, tag=index.tag)
         return key if index.unique and NONE not in parts else key + untagged(record_id)
 
     def entries_for(self, indexes: dict[str, IndexDefinition], record_id: bytes, data: bytes) -> dict[str, bytes]:
@@ -166,6 +159,13 @@ class TableKeys:
             with suppress(InvalidArgument):
                 entries.update(self.entries_for({name: index}, record_id, data or b"").values())
         return entries
+
+
+def join_parts(parts: Sequence[str], *, tag: bool) -> bytes:
+    """Join the parts of leading fields. For all fields of the key, that is the id of a record."""
+    if tag and parts:
+        return ("{" + parts[0] + END + "}" + END.join([*parts[1:], ""])).encode()
+    return END.join([*parts, ""]).encode()
 
 
 def untagged(record_id: bytes) -> bytes:

@@ -14,6 +14,7 @@ from typing import Any, Generic, NamedTuple
 
 from shardkv.errors import InvalidArgument, InvalidRange
 from shardkv.limits import DEFAULT_LIMITS
+from shardkv.tables.definition import join_parts
 from shardkv.tables.keys import END
 from shardkv.tables.records import Record
 from shardkv.tables.table import Table
@@ -79,9 +80,11 @@ def plan_query(
     """Return the query for `values` in the leading fields of the key or an index, and [start, stop) in the next."""
     keys = table._keys
     if index is None:
-        base, names, fields = keys.prefix, table._key_names, table._declared.key
+        base, names = keys.prefix, table._key_names
+        fields, tag = table._declared.key, table._declared.tag
     else:
-        base, names, fields = keys.index_prefix(index), table._index_names[index], table._index(index).fields
+        base, names = keys.index_prefix(index), table._index_names[index]
+        fields, tag = table._index(index).fields, table._index(index).tag
     has_range = start is not None or stop is not None
     if len(values) + has_range > len(names):
         owner = "key" if index is None else f"index {index}"
@@ -92,12 +95,12 @@ def plan_query(
         )
 
     def key_for(*given: object) -> bytes:
-        return base + keys.join(fields, table._parts(names, [field.kind for field in fields], given))
+        return base + join_parts(table._parts(names, [field.kind for field in fields], given), tag=tag)
 
     prefix = low = key_for(*values)
     high = next_prefix(prefix) or b""
     if has_range or (index is None and not values):  # leave out None, and so the table's other keys
-        low += (("{" if not values and keys.is_tagged(fields) else "") + END).encode()
+        low += (("{" if tag and not values else "") + END).encode()
     if start is not None:
         low = key_for(*values, start)
     if stop is not None:

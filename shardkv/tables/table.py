@@ -9,7 +9,16 @@ from typing import Any, Generic
 from msgspec.structs import replace
 
 from shardkv.errors import InvalidArgument
-from shardkv.tables.definition import FORMAT, IndexDefinition, KeyField, TableDefinition, TableKeys, describe, untagged
+from shardkv.tables.definition import (
+    FORMAT,
+    IndexDefinition,
+    KeyField,
+    TableDefinition,
+    TableKeys,
+    describe,
+    join_parts,
+    untagged,
+)
 from shardkv.tables.keys import NONE, decode_key, encode_part, kind_of
 from shardkv.tables.records import Record, RecordCodec
 
@@ -26,7 +35,8 @@ class Table(Generic[Record]):
     `name`: all keys of the table start with it and a colon. `record_type`: a dataclass, a msgspec struct or a pydantic
     model. `key`: the field or fields that identify a record. `indexes`, `unique`: the fields of each index, by its
     name. In a unique index, no two records have the same values, unless one of the values is None.
-    `tag`: make the first field of the key the {tag}, so that records with the same value in it share a shard.
+    `tag`: make the first field of the key the {tag}, so that records with the same value in it share a shard, with
+    their entries in indexes that start with that field. `tag_indexes`: other indexes whose first field is the {tag}.
 
     Raises InvalidArgument.
     """
@@ -40,6 +50,7 @@ class Table(Generic[Record]):
         indexes: Mapping[str, FieldNames] | None = None,
         unique: Mapping[str, FieldNames] | None = None,
         tag: bool = False,
+        tag_indexes: str | Sequence[str] = (),
     ) -> None:
         self.name = check_name(name, "a table")
         self.record_type = record_type
@@ -48,6 +59,7 @@ class Table(Generic[Record]):
         for field in self._key_names:
             if self._codec.fields[field].is_optional:
                 raise InvalidArgument(f"The key field {field} of the table {name} must not allow None.")
+        tagged = [tag_indexes] if isinstance(tag_indexes, str) else list(tag_indexes)
         self._index_names: dict[str, tuple[str, ...]] = {}
         declared: dict[str, IndexDefinition] = {}
         for argument, given in (("indexes", indexes or {}), ("unique", unique or {})):
@@ -57,10 +69,16 @@ class Table(Generic[Record]):
                 if check_name(index, "an index") in declared:
                     raise InvalidArgument(f"The index {index} is in both `indexes` and `unique`.")
                 names = self._index_names[index] = self._to_names(fields, f"The index {index}")
-                declared[index] = IndexDefinition(tuple(map(self._key_field, names)), unique=argument == "unique")
+                declared[index] = IndexDefinition(
+                    fields=tuple(map(self._key_field, names)),
+                    unique=argument == "unique",
+                    tag=index in tagged or (bool(tag) and names[0] == self._key_names[0]),
+                )
         key_fields = tuple(replace(self._key_field(field), default=NONE) for field in self._key_names)
         self._declared = TableDefinition(format=FORMAT, key=key_fields, tag=bool(tag), indexes=declared)
-        self._keys = TableKeys(name, tag=key_fields[0].name if tag else None)
+        self._keys = TableKeys(name)
+        for index in tagged:
+            self._index(index)
 
     def __repr__(self) -> str:
         return f"<Table {self.name} of {self.record_type.__name__}>"
@@ -110,7 +128,7 @@ class Table(Generic[Record]):
         if NONE in parts:
             field = self._key_names[parts.index(NONE)]
             raise InvalidArgument(f"The key field {field} of the table {self.name} must not be None.")
-        return self._keys.join(fields, parts)
+        return join_parts(parts, tag=self._declared.tag)
 
     def _id_of(self, record: Record) -> bytes:
         return self._id([getattr(record, name) for name in self._key_names])
@@ -137,7 +155,7 @@ class Table(Generic[Record]):
 
     def _require_key(self, stored: TableDefinition) -> None:
         """Raise InvalidArgument if the table is stored with another key."""
-        found, wanted = (describe(each.key) + " with a tag" * each.tag for each in (stored, self._declared))
+        found, wanted = (describe(each.key, tag=each.tag) for each in (stored, self._declared))
         if found != wanted:
             raise InvalidArgument(
                 f"The table {self.name} is stored with the key {found}, but this program declares {wanted}.",
@@ -148,7 +166,7 @@ class Table(Generic[Record]):
         """Raise InvalidArgument if an index is stored with other fields."""
         declared = self._index(name)
         if not stored.is_like(declared):
-            found, wanted = ("unique " * each.unique + describe(each.fields) for each in (stored, declared))
+            found, wanted = stored.describe(), declared.describe()
             raise InvalidArgument(
                 f"The index {name} of the table {self.name} is stored as {found}, but this program declares {wanted}.",
                 hint="Give the new index another name, and call add_index.",

@@ -15,7 +15,7 @@ from tests.worlds.cluster import ClusterWorld
 DOCS = Path(__file__).parents[2] / "docs"
 PAGES = {
     page: re.split(r"^## ", (DOCS / page).read_text(encoding="utf-8"), flags=re.M)
-    for page in ("recipes.md", "data-modeling.md", "transactions.md", "watch.md")
+    for page in ("recipes.md", "data-modeling.md", "transactions.md", "watch.md", "tables.md")
 }
 SECTIONS = [(page, section) for page, (_, *sections) in PAGES.items() for section in sections if "```py" in section]
 
@@ -34,7 +34,8 @@ def names(shared_cluster: ClusterWorld, keyspace: str, page: str) -> Iterator[di
     """What the introduction defines."""
     here = f'"{shared_cluster.address}", keyspace="{keyspace}"'
     found: dict[str, Any] = {}
-    exec(blocks(PAGES[page][0], "python").replace('"127.0.0.1:7400"', here), found)
+    code = blocks(PAGES[page][0], "python").replace('"127.0.0.1:7400"', here)
+    exec(compile(code, page, "exec", dont_inherit=True), found)  # without this file's postponed annotations
     yield found
     found["db"].close()
 

@@ -8,9 +8,11 @@ from tests.simulation.ledger import TIMEOUT_S, Ledger
 from tests.simulation.programs import Program
 from tests.simulation.redis_ledger import RedisLedger
 from tests.simulation.scheduler import rng
+from tests.simulation.tables import TableUsers
 
 SPLIT_KEYS = [b"e0/3", b"e0/61", b"m", b"q0/4", b"v0/5"]
 """Bounds of range shards, most of them inside the keys of a ledger."""
+TABLE_CHANCE = 0.3
 
 
 class Load:
@@ -26,9 +28,14 @@ class Load:
             self._loop.create_task(self._keep_ledger(letter, kind, pause_s, has_ttls=has_ttls))
         if crowds:
             self._loop.create_task(self._gather_crowds(crowds, 6 * pause_s))
+        self._table_users = None
+        if rng.random() < TABLE_CHANCE:
+            self._loop.create_task(self._use_a_table(3 * pause_s, has_ttls=has_ttls))
 
     def stop(self):
         self._is_over = True
+        if self._table_users:
+            self._table_users.is_over = True
 
     def read_everything(self):
         """Requires: the calls have ended, and the cluster is ready."""
@@ -50,6 +57,13 @@ class Load:
 
         self._readers.append(read_everything)
         await start(ledger.run(pause_s, lambda: self._is_over))
+
+    async def _use_a_table(self, pause_s, *, has_ttls):
+        """With so long a timeout, every commit requires its definition, so an index needs no long wait."""
+        users = TableUsers(self._story, timeout_s=TIMEOUT_S, has_ttls=has_ttls, is_blocking=rng.random() < 0.5)
+        self._table_users = users
+        self._readers.append(lambda: users.attempt(users.check))
+        await asyncio.gather(users.work(pause_s), users.migrate(wait_s=0.1))
 
     async def _gather_crowds(self, names, pause_s):
         crowds = Crowds(self._story)

@@ -12,7 +12,7 @@ from tests.simulation.cluster import ROUTERS
 from tests.simulation.program_threads import Event
 from tests.simulation.scheduler import rng
 
-_RETURN_OBJECTS = {"scan", "get_range", "lock", "transaction", "snapshot"}
+_RETURN_OBJECTS = {"scan", "get_range", "lock", "transaction", "snapshot", "table", "index"}
 _BUFFERED = {"put", "put_many", "delete", "add", "abort"}
 
 

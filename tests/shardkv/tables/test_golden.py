@@ -28,7 +28,7 @@ DECLARED = {
     "indexes": {"by_total": ("shop", "total"), "unpaid": ("is_paid", "due", "at")},
     "unique": {"receipt": "receipt"},
 }
-TABLES = [Table("sales", Sale, **DECLARED), Table("tagged", Sale, **DECLARED, tag=True)]
+TABLES = [Table("sales", Sale, **DECLARED), Table("tagged", Sale, **DECLARED, tag=True, tag_indexes="receipt")]
 SALES = [
     Sale("Café {7}", UUID(int=1), Decimal("-1.25"), datetime(2027, 1, 31, 9, tzinfo=UTC)),
     Sale("north", UUID(int=2), Decimal("120.50"), datetime(2027, 2, 1, tzinfo=UTC), date(2027, 3, 1), True, 17),

@@ -28,7 +28,7 @@ FIELDS = {None: ("owner", "number"), "own": ("owner", "rank"), "other": ("label"
 def test_queries_agree_with_a_sorted_list(engine, tag):
     rng, rows = Random(tag), {}
     indexes = {name: fields for name, fields in FIELDS.items() if name}
-    table = engine.table(Table("rows", Row, key=FIELDS[None], indexes=indexes, tag=tag))
+    table = engine.table(Table("rows", Row, key=FIELDS[None], indexes=indexes, tag=tag, tag_indexes=["other"] * tag))
     engine.put_many({"rows": "", "rows2:a#": "", "rows;": ""})
     for _ in range(150):
         row = Row(*(rng.choice(pool + [None] * (name in ("rank", "label"))) for name, pool in POOLS.items()))

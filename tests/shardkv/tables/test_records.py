@@ -122,6 +122,7 @@ def test_a_new_field_with_a_default_reads_old_records_and_one_without_names_the_
         ({"key": ()}, "needs the name of a field"),
         ({"key": "seen"}, "seen .* must not allow None"),
         ({"indexes": {"t": "tags"}}, "Plain.tags cannot be used"),
+        ({"tag_indexes": "c"}, "declares no index 'c'"),
         ({"indexes": ["code"]}, "maps names to fields"),
         ({"indexes": {"c": "code"}, "unique": {"c": "code"}}, "in both"),
     ],

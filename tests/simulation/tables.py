@@ -1,0 +1,155 @@
+"""`TableUsers`: older and newer programs on one table, and the check that its indexes match its records."""
+
+import asyncio
+import json
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from math import inf
+
+from shardkv import Table, encode_key, errors
+from tests.simulation import scheduler
+from tests.simulation.programs import Program
+from tests.simulation.scheduler import note, rng
+
+PREFIX = "items:"
+STATES = ["new", "open", "done"]
+CODES = [None, None, *"abcdefgh"]
+FIELDS = {"by_state": "state", "code": "code", "by_rank": "rank"}
+DEFAULT_RANK = 0
+
+
+@dataclass
+class Item:
+    owner: str
+    number: int
+    state: str
+    code: str | None
+
+
+@dataclass
+class RankedItem(Item):
+    rank: int = DEFAULT_RANK
+
+
+class TableUsers:
+    """Create and use it in a task. `timeout_s`: of the clients. `size`: the number of keys of each owner."""
+
+    def __init__(self, story, *, timeout_s, has_ttls, size=5, is_blocking=False):
+        shared = {"key": ("owner", "number"), "unique": {"code": "code"}, "tag": rng.random() < 0.5}
+        self.older = Table("items", Item, indexes={"by_state": "state"}, **shared)
+        self.newer = Table("items", RankedItem, indexes={"by_state": "state", "by_rank": "rank"}, **shared)
+        self.programs = [Program(is_blocking=each, timeout=timeout_s) for each in (is_blocking, False, False)]
+        self.is_over = False
+        self._story, self._history = story, story.cluster.history
+        self._has_ttls, self._size = has_ttls, size
+        self._started_at = scheduler.peek()
+
+    async def attempt(self, call, *arguments):
+        async def checked():
+            try:
+                with suppress(errors.UniqueViolation):
+                    await call(*arguments)
+            except errors.InvalidArgument as error:  # after a loss of data, the definition may be gone
+                self._expect(False, f"{call.__name__} is refused: {error}")
+
+        await self._story.clients.attempt(checked(), what=f"{call.__name__} of a table")
+
+    def _expect(self, condition, finding):
+        self._history.checked_calls += 1
+        if not condition:
+            self._history.suspect(finding, since=self._started_at)
+
+    async def work(self, pause_s):
+        """Run one program with older code, and one with newer code."""
+
+        async def run(db, table):
+            calls = [self.put] * 5 + [self.delete, self.swap_codes, self.read_pages]
+            while not self.is_over:
+                await self.attempt(rng.choice(calls), db, table)
+                await asyncio.sleep(rng.expovariate(1 / pause_s))
+
+        pairs = zip(self.programs, (self.older, self.newer), strict=False)
+        await asyncio.gather(*(program.start(run(program.db, table)) for program, table in pairs))
+
+    async def migrate(self, wait_s):
+        """Add and drop an index again and again, and check the table after each change."""
+        db = self.programs[2].db
+
+        async def add_index():
+            if await db.table(self.newer).drop_index("by_rank", wait=wait_s):
+                await self.check()
+            await db.table(self.newer).add_index("by_rank", wait=wait_s)
+
+        while not self.is_over:
+            await asyncio.sleep(rng.uniform(0.2, 1))
+            await self.attempt(add_index)
+            await self.attempt(self.check)
+
+    # Calls
+
+    def _key(self):
+        return rng.choice(["ann", "bob", "cy d"]), rng.randrange(self._size)
+
+    async def put(self, db, table):
+        ranks = [rng.randrange(3)] if table is self.newer else []
+        item = table.record_type(*self._key(), rng.choice(STATES), rng.choice(CODES), *ranks)
+        options = rng.choice([{}, {}, {"keep_ttl": True}, {"ttl": rng.choice([0.3, 3600])} if self._has_ttls else {}])
+        await db.table(table).put(item, **options)
+
+    async def delete(self, db, table):
+        await db.table(table).delete(*self._key())
+
+    async def swap_codes(self, db, table):
+        async def swap(tx, keys):
+            items = tx.table(table)
+            first, second = [await items.get(*key) for key in keys]
+            if first and second and first != second:
+                await items.put(replace(first, code=None))
+                await items.put(replace(second, code=first.code))
+                await items.put(replace(first, code=second.code))
+
+        await db.transact(swap, [self._key(), self._key()])
+
+    async def read_pages(self, db, table):
+        state, token, keys = rng.choice(STATES), "", []
+        while token is not None:
+            page = await db.table(table).index("by_state").page(state, limit=max(2, self._size // 2), after=token)
+            self._expect(all(item.state == state for item in page.items), f"A page of {state} has {page.items}.")
+            keys, token = keys + [(item.owner, item.number) for item in page.items], page.next
+        self._expect(keys == sorted({*keys}), f"Pages repeat records, or are out of order: {keys}.")
+
+    # The check
+
+    async def check(self):
+        """Compare all keys of the table at one moment. It follows TABLES.md, and shares no code with `verify`."""
+
+        async def read(tx):
+            return [row async for row in tx.scan(prefix=PREFIX, with_ttl=True)]
+
+        rows = await self.programs[2].db.transact(read)
+        values = {key.decode().removeprefix(PREFIX): value.decode() for key, value, _ in rows}
+        expiring = {key.decode().removeprefix(PREFIX) for key, _, ttl in rows if ttl != inf}
+        indexes = json.loads(values.pop("!definition", '{"indexes": {}}'))["indexes"]
+        records = {key: json.loads(value) for key, value in values.items() if not key.startswith("!")}
+        note(f"TABLE of {len(records)} records, with {[(name, each['state']) for name, each in indexes.items()]}")
+        codes = [record["code"] for record in records.values() if record["code"]]
+        self._expect(len(codes) == len({*codes}), f"A unique index has duplicates: {sorted(codes)}.")
+        for name, field in FIELDS.items():
+            found = {key: value for key, value in values.items() if key.startswith(f"!{name}:")}
+            if name not in indexes:
+                self._expect(not found, f"The dropped index {name} has entries: {found}.")
+            elif indexes[name]["state"] == "ready":
+                wanted = {_entry(name, record.get(field, DEFAULT_RANK), key): key for key, record in records.items()}
+                missing = sorted(wanted.items() - found.items())
+                stale = sorted(found.keys() - wanted.keys() - expiring)
+                unequal = [
+                    entry for entry in found.keys() & wanted if (entry in expiring) != (wanted[entry] in expiring)
+                ]
+                self._expect(not missing, f"The index {name} lacks entries: {missing}.")
+                self._expect(not stale, f"The index {name} has stale entries: {stale}.")
+                self._expect(not unequal, f"The index {name} has entries with wrong TTLs: {sorted(unequal)}.")
+
+
+def _entry(index, value, record_id):
+    is_unique = index == "code" and value is not None
+    return f"!{index}:{encode_key(value)}" + ("" if is_unique else record_id.replace("{", "").replace("}", ""))
