@@ -1,7 +1,7 @@
 """Direct calls: those that a client sends directly to the nodes, with one request per node. Without I/O.
 
 Reads and writes go to the nodes that own their keys according to the newest known routes. So do the pages of a scan and
-the steps of a count within one shard, and the check of a transaction within one node. All other calls go through a
+the steps of a count within one shard, and a transaction's checks within one node. All other calls go through a
 router. So do retries after a node refused a shard that it does not own, or after a connection was lost: the router
 waits for shards that move and nodes that restart.
 

@@ -53,20 +53,27 @@ class _EndsWithConflict(ClientCall):
             self.state = State.FAILED
 
 
-class CheckCall(_EndsWithConflict):
-    """A check of a transaction's reads (T16). If they are all on one node, it needs no lease, and so no router."""
+class ClaimCall(_EndsWithConflict):
+    """A CLAIM. A check (T16), or the read of a reservation (T23), needs no router if it concerns only one node.
 
-    may_go_direct = True
+    A reservation always goes through a router: it may wait long, and must not hold a connection to a node (T30).
+    """
+
     _message: ClaimRequest
 
-    def __init__(self, check: ClaimRequest) -> None:
-        super().__init__(Op.CLAIM, check, Claimed.decode)
+    def __init__(self, claim: ClaimRequest) -> None:
+        super().__init__(Op.CLAIM, claim, (ClaimedRows if claim.kind is ClaimKind.READ else Claimed).decode)
+        self.may_go_direct = claim.kind is not ClaimKind.RESERVATION
 
     def request_to_node(self, view: KeyspaceView) -> NodeRequest | None:
-        shards = [shard for shard, _ in by_shard(view, self._message.part())]
+        claim = self._message
+        parts = by_shard(view, claim.part())
+        shards = [shard for shard, _ in parts]
         if len({shard.node for shard in shards}) != 1:
             return None
-        return shards[0].node, call_frame(Op.CLAIM, replace(self._message, lease_ms=0, shards=with_epochs(shards)))
+        if not {route for route, _ in claim.tickets} <= {part.route for _, part in parts}:
+            return None  # the leases of other shards must start again too
+        return shards[0].node, call_frame(Op.CLAIM, replace(claim, shards=with_epochs(shards)))
 
 
 class CommitCall(_EndsWithConflict, WriteCall):
@@ -90,10 +97,7 @@ def call_for(request: Message) -> ClientCall:
     if isinstance(request, ScanRequest):
         return PageCall(request)
     if isinstance(request, ClaimRequest):
-        if request.kind is ClaimKind.CHECK:
-            return CheckCall(request)
-        answer_type = ClaimedRows if request.kind is ClaimKind.READ else Claimed
-        return _EndsWithConflict(Op.CLAIM, request, answer_type.decode)
+        return ClaimCall(request)
     if isinstance(request, OpenSnapshot):
         return ClientCall(Op.OPEN_SNAPSHOT, request, SnapshotName.decode)
     if isinstance(request, PinnedRequest):

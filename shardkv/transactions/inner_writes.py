@@ -42,11 +42,11 @@ class InnerWrites:
 
     def enter(self, attempt: Attempt) -> None:
         """Attribute the writes of this context to an attempt, until it ends."""
-        RUNNING.set(tuple((call, ref(each)) for call, each in [*_open_attempts(), (self, attempt)]))
+        RUNNING.set((*_still_running(), (self, ref(attempt))))
 
     def leave(self) -> None:
         """Forget the attempts that have ended."""
-        RUNNING.set(tuple((call, ref(each)) for call, each in _open_attempts()))
+        RUNNING.set(_still_running())
 
     def check(self, attempt: Attempt, write: InnerWrite) -> None:
         """Raise InvalidArgument if a write outdates this attempt as it did an earlier one."""
@@ -63,12 +63,23 @@ class InnerWrites:
             )
 
 
+def _still_running() -> tuple[tuple[InnerWrites, ref[Attempt]], ...]:
+    """Return `RUNNING` without the attempts that have ended. A plain loop, since each transaction runs it twice."""
+    running: tuple[tuple[InnerWrites, ref[Attempt]], ...] = ()
+    for call, weak in RUNNING.get():
+        if (attempt := weak()) and not attempt.has_ended:
+            running += ((call, weak),)
+    return running
+
+
 def _open_attempts() -> list[tuple[InnerWrites, Attempt]]:
     return [(call, attempt) for call, weak in RUNNING.get() if (attempt := weak()) and not attempt.has_ended]
 
 
 def check_inner_writes(scope: object, writes: Iterable[InnerWrite]) -> None:
     """Call this before a write, if `RUNNING` is not empty. Raises InvalidArgument; see `InnerWrites.check`."""
+    if not _still_running():
+        return  # as for the commit of a transaction that is inside no other
     around = [(call, attempt) for call, attempt in _open_attempts() if call.scope == scope]
     for write in writes if around else ():
         for call, attempt in around:

@@ -8,8 +8,8 @@ import sys
 import types
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator
-from contextlib import AbstractAsyncContextManager, nullcontext
-from functools import partial, wraps
+from contextlib import AbstractAsyncContextManager
+from functools import cached_property, partial, wraps
 from typing import Any, TypeVar, cast
 
 from shardkv.errors import InvalidArgument
@@ -28,20 +28,33 @@ Method = TypeVar("Method", bound=Callable[..., Coroutine[Any, Any, Any]])
 class Awaits:
     """The calls of an `AsyncTransaction` that its function may not have awaited."""
 
+    semaphore: Semaphore
+    """Set before the first call."""
+
     def __init__(self, attempt: Attempt) -> None:
         self._attempt = attempt
-        self.slots: AbstractAsyncContextManager[None] = nullcontext()
+        self.is_first_slot_taken = False
+        """Most functions make one call at a time, and so need no semaphore."""
         self._calls: list[tuple[Coroutine[Any, Any, Any], bool]] = []
         """Each coroutine, and whether it writes."""
 
+    @cached_property
+    def further_slots(self) -> AbstractAsyncContextManager[None]:
+        """Limits the calls that overlap with the one in the first slot."""
+        return self.semaphore(OVERLAPPING_CALLS_MAX - 1)
+
     def add(self, call: Coroutine[Any, Any, Any], *, writes: bool) -> None:
+        self._forget_finished()
+        self._calls.append((call, writes))
+
+    def _forget_finished(self) -> None:
         while self._calls and inspect.getcoroutinestate(self._calls[-1][0]) == inspect.CORO_CLOSED:
             self._calls.pop()
-        self._calls.append((call, writes))
 
     async def require_all(self) -> None:
         """Raise InvalidArgument for a call that has not started, or a write that has not finished."""
-        if not self._missing():
+        self._forget_finished()
+        if not (self._calls and self._missing()):
             return
         await _next_tick()  # a task that was just created or cancelled has not run yet
         if missing := self._missing():
@@ -74,8 +87,15 @@ def awaited(*, writes: bool) -> Callable[[Method], Method]:
     def decorate(method: Method) -> Method:
         @wraps(method)
         async def in_a_slot(tx: Any, /, *args: Any, **kwargs: Any) -> Any:
-            async with tx._awaits.slots:
+            awaits: Awaits = tx._awaits
+            if awaits.is_first_slot_taken:
+                async with awaits.further_slots:
+                    return await method(tx, *args, **kwargs)
+            awaits.is_first_slot_taken = True
+            try:
                 return await method(tx, *args, **kwargs)
+            finally:
+                awaits.is_first_slot_taken = False
 
         @wraps(method)
         def call(tx: Any, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
@@ -95,7 +115,7 @@ def refuse_lazy(result: object, tx: object) -> None:
 
     Other iterators, such as a `zip` of lists, work after the commit. To run it would not tell, since it may be endless.
     """
-    if not isinstance(result, Iterator | AsyncIterator):
+    if result is None or not isinstance(result, (Iterator, AsyncIterator)):
         return
     seen = {id(result)}
     queue = deque[object]([result])

@@ -12,7 +12,7 @@ from shardkv.wire.frames import RawAnswer
 from shardkv.wire.messages import CountReply, CountSoFar, Page, ScanRequest, raw
 from shardkv.wire.snapshot import SnapshotName
 from shardkv.wire.transactions import ClaimKind, ClaimRequest
-from tests.shardkv.client.test_direct import ROUTES, SECOND
+from tests.shardkv.client.test_direct import FIRST, ROUTES, SECOND
 
 
 def scan_of(start, stop, **options):
@@ -111,3 +111,12 @@ def test_a_check_goes_to_the_node_of_all_its_shards_and_ends_with_a_conflict():
     complete(call, TransactionConflict("Locked."))
     assert left_for_router([call]) == []
     assert call.state is State.FAILED
+
+
+def test_a_reservation_is_read_from_its_node_only_if_that_has_all_its_tickets():
+    read = claim_of(ClaimKind.READ, [b"a"], [])
+    read.tickets = [(FIRST, b"ticket-1")]
+    node, request = request_to_one_node(call_for(read), ROUTES)
+    assert (node, request.payload.shards, request.payload.tickets) == ("node-1", [(1, 4)], read.tickets)
+    read.tickets.append((SECOND, b"ticket-2"))
+    assert request_to_one_node(call_for(read), ROUTES) is None
