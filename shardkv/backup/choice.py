@@ -42,6 +42,8 @@ class Choice:
     """By keyspace: the losses whose keys are to be put back."""
     earlier: dict[str, list[tuple[State, list[Loss]]]] = field(default_factory=dict)
     """By keyspace: the states that the next choices use for its earlier losses."""
+    still_lost: list[str] = field(default_factory=list)
+    """The keyspaces with lost keys that no choice puts back."""
 
     @property
     def backups(self) -> list[str]:

@@ -63,9 +63,11 @@ def choose_before(saved: SavedStates, topology: Topology, losses: Losses, *, who
     warnings, unsaved = doubts_of(saved), []
     rounds: list[list[tuple[State, list[Loss]]]] = []
     chains = {}
+    still_lost = []
     for name, pending in losses.items():
         found, left = _states_before(saved, topology, name, pending)
         chains[name] = found
+        still_lost += [name] if left else []
         if any(loss in pending for loss in left):
             unsaved.append(name)
         elif left:
@@ -87,6 +89,7 @@ def choose_before(saved: SavedStates, topology: Topology, losses: Losses, *, who
             warnings=[] if number else warnings,
             losses={} if whole else {state.keyspace: some for state, some in pairs},
             earlier={} if whole else {name: found[number + 1 :] for name, found in chains.items()},
+            still_lost=still_lost,
         )
         for number, pairs in enumerate(rounds)
     ]
@@ -155,12 +158,24 @@ def narrow_to_losses(choice: Choice, topology: Topology, losses: Losses, *, whol
         ]
         for state in states
     }
-    warnings = choice.warnings + [
-        _lacks_earlier_keys(state, "See `shardkv backup list` for a state before that loss, and restore it with --as.")
+    lacking = [
+        state
         for state in states
-        if any(loss not in losses[state.keyspace] for loss in state.losses) and _lacking(state, losses[state.keyspace])
+        if repaired[state.keyspace] != losses[state.keyspace] or _lacking(state, losses[state.keyspace])
     ]
-    return dataclasses.replace(choice, states=states, backup=None, warnings=warnings, losses={} if whole else repaired)
+    absent = [name for name in losses if name not in repaired]
+    warnings = [
+        *choice.warnings,
+        *(_lacks_earlier_keys(state, "See `shardkv backup list` for an earlier state.") for state in lacking),
+        *(f"That backup or moment lacks keyspace {name}, whose keys are still lost." for name in absent),
+    ]
+    return Choice(
+        choice.saved,
+        states,
+        warnings=warnings,
+        losses={} if whole else repaired,
+        still_lost=sorted([*absent, *(state.keyspace for state in lacking)]),
+    )
 
 
 # Which keys

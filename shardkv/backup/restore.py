@@ -134,6 +134,7 @@ def restore(cluster: Cluster, location: Location, request: Request, keyspaces: K
         first,
         keyspaces=[each for restored in (first, *others) for each in restored.keyspaces],
         at_ms=at[0] if at is not None else first.taken_ms if is_moment else None,
+        still_lost=choices[0].still_lost,
     )
 
 

@@ -127,6 +127,8 @@ class Restored(msgspec.Struct, frozen=True):
     """What the operator should know or do now."""
     at_ms: int | None = None
     """The time that `at` was read as. If the restore has chosen a moment itself, that of the moment."""
+    still_lost: list[str] = []
+    """With `lost`: the keyspaces whose lost keys were not all put back. `remedies` says why."""
 
 
 class Progress(msgspec.Struct, frozen=True):

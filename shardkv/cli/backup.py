@@ -344,10 +344,11 @@ def prune(location: str, quiet: bool, **options: Any) -> None:
 @quiet_option
 @json_option()
 @with_admin
-def restore(admin: Admin, /, location: str, keyspace: str | None, yes: bool, quiet: bool, **options: Any) -> None:
+def restore(admin: Admin, /, location: str, keyspace: str | None, yes: bool, quiet: bool, **options: Any) -> int:
     """Restore a backup into a running cluster of any size. If it is interrupted, run it again.
 
     With --replace, --prefix or --lost, it first names the cluster, backup and keyspaces, and asks on a terminal.
+    --lost exits with 1 if some keys stay lost.
 
     \b
     Example:
@@ -359,7 +360,7 @@ def restore(admin: Admin, /, location: str, keyspace: str | None, yes: bool, qui
     """
     if keyspace is None:
         keyspace = (click.get_current_context().find_root().obj or {}).get("keyspace")
-    run_restore(admin, location, _running(quiet=quiet), keyspace=keyspace, yes=yes, quiet=quiet, **options)
+    return run_restore(admin, location, _running(quiet=quiet), keyspace=keyspace, yes=yes, quiet=quiet, **options)
 
 
 @backup.command(short_help="Remove the lock of a command that was killed.")

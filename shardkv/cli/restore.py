@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from shardkv.cli.admin_options import plain, selected_address, size_text
+from shardkv.cli.main import NOT_FOUND
 from shardkv.cli.options import confirm, printable, show
 from shardkv.cli.terminal import escaped
 from shardkv.errors import InvalidArgument
@@ -30,8 +31,8 @@ def run_restore(
     yes: bool,
     quiet: bool,
     **options: Any,
-) -> None:
-    """`options`: the arguments of `Admin.restore_backup`."""
+) -> int:
+    """Return the exit code. `options`: the arguments of `Admin.restore_backup`."""
     from shardkv.backup.times import format_time, is_latest, read_time
 
     read_as = ""
@@ -59,6 +60,7 @@ def run_restore(
                 f"enough nodes, run `shardkv keyspace set {each.name} --replicas {each.saved_replicas}`.",
                 err=True,
             )
+    return NOT_FOUND if result.still_lost else 0
 
 
 def _source(id: str, taken_ms: int, *, is_moment: bool) -> str:

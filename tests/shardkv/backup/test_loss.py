@@ -124,7 +124,9 @@ def test_a_state_that_lacks_the_keys_of_an_earlier_loss_is_not_a_plain_success(t
         lose(world, tmp_path, admin.shards("default")[0].node)
 
         def warnings(**options):
-            return [each.text for each in admin.restore_backup(location, lost=True, dry_run=True, **options).remedies]
+            restored = admin.restore_backup(location, lost=True, dry_run=True, **options)
+            assert restored.still_lost == (["default"] if restored.remedies else [])
+            return [each.text for each in restored.remedies]
 
         assert not warnings() and not warnings(at=whole)
         assert "lacked the keys of an earlier loss" in warnings(at=lacking)[0]
@@ -132,6 +134,7 @@ def test_a_state_that_lacks_the_keys_of_an_earlier_loss_is_not_a_plain_success(t
             if Stored.parse(str(name.relative_to(location))).taken_ms > read_time(lacking, 0)[0]:
                 name.unlink()
         assert "has no state from before that loss" in warnings()[-1]
+        assert main(["backup", "restore", str(location), "--lost", "--router", world.addresses[0]]) == 1
 
 
 def test_a_plain_restore_names_later_changes_and_latest_takes_them(world, tmp_path):
