@@ -131,7 +131,10 @@ class AsyncRunner:
         try:
             while not plan.finished:
                 call = prefetched or plan.call()
-                await self._run([call], timeout, first=ahead.complete if prefetched is not None else None)
+                if prefetched is None:
+                    await self._run_one(call, timeout)
+                else:
+                    await self._run([call], timeout, first=ahead.complete)
                 page: Page = call.result
                 plan.take(page)
                 prefetched = None

@@ -100,6 +100,10 @@ STARTS: dict[str, dict[str, Start]] = {
         OURS: lambda place: ours(place, "interval", nodes=2, routers=2),
         PEER: lambda place: ours(place, "interval", nodes=2),
     },
+    "tags": {
+        OURS: lambda place: ours(place, "interval", nodes=3),
+        PEER: lambda place: ours(place, "interval", nodes=3),
+    },
     "scan": {
         OURS: lambda place: ours(place, "interval", nodes=3),
         PEER: lambda place: redis(place, "everysec"),
@@ -157,8 +161,8 @@ class Bench:
                     self._written_at = time.monotonic()
 
     def _fill(self, contender: Contender, group: str, value_bytes: int) -> None:
-        if group == "scan":
-            with self._client(Row("load", "", group, None, client="load"), contender, value_bytes) as turn:
+        if group in ("scan", "tags"):
+            with self._client(Row("load", "", group, None), f"load_{group}", contender, value_bytes) as turn:
                 figures = turn()
         else:
             load = self._load("set", FILL_DEPTH, contender, value_bytes)
@@ -177,7 +181,11 @@ class Bench:
                 yield name, run_load(self._load(*row.load, contender, value_bytes))
             return
         with contextlib.ExitStack() as stack:
-            turns = {name: stack.enter_context(self._client(row, one, value_bytes)) for name, one in contenders.items()}
+            works = {name: row.peer_client if name == PEER and row.peer_client else row.client for name in contenders}
+            turns = {
+                name: stack.enter_context(self._client(row, works[name], one, value_bytes))
+                for name, one in contenders.items()
+            }
             _settle(contenders)
             for _ in range(1 if row.client in ONCE else max(1, round(self.options.seconds / TURN_S))):
                 for name, turn in turns.items():
@@ -197,15 +205,15 @@ class Bench:
         )
 
     @contextlib.contextmanager
-    def _client(self, row: Row, contender: Contender, value_bytes: int) -> Iterator[Callable[[], Figures]]:
-        """Start a client and warm it up. Yields the function that lets it work for one turn."""
+    def _client(self, row: Row, name: str, contender: Contender, value_bytes: int) -> Iterator[Callable[[], Figures]]:
+        """Start a client of the work `name`, and warm it up. Yields the function that lets it work for one turn."""
         pinned = row.group not in UNPINNED
         contender.pin(self._cores if not pinned else self._client_core if row.together else self._server_cores)
         work = ClientWork(
-            work=row.client,
+            work=name,
             server=contender.server,
             seconds=TURN_S,
-            keys=self.options.rows if row.client in ONCE else self.options.keys,
+            keys=self.options.rows if row.group == "scan" else self.options.keys,
             value_bytes=value_bytes,
             cores=self._client_core if pinned else self._cores,
             watch=contender.pids,
@@ -219,7 +227,7 @@ class Bench:
                 line = client.stdout.readline()
                 return msgspec.json.decode(line, type=Figures) if line else Figures(problem="The client failed.")
 
-            if row.client not in ONCE:
+            if name not in ONCE:
                 turn()
             yield turn
 

@@ -57,6 +57,25 @@ def test_changes_of_rights_reach_open_connections(world, face):
             db.get_many(KEYS)
 
 
+@pytest.mark.parametrize("face", ["sync direct", *long_only("async direct")])
+def test_a_node_checks_the_rights_of_scans_and_counts(world, face):
+    def routed():
+        with Client(world.reach(world.addresses[0])) as owner:
+            counts = owner.status()["router"]["requests"]
+        return counts["scan"] + counts["count"]
+
+    with open_face(face, world.addresses, timeout=30, **world.new_user("write", prefix="k")) as db:
+        db.put("k{tag}1", "v")
+        go_direct(world, db)
+        before = routed()
+        assert list(db.scan(prefix="k{tag}")) == [(b"k{tag}1", b"v")]
+        assert db.count(prefix="k{tag}") == 1
+        for denied in (lambda: list(db.scan(prefix="j{tag}")), lambda: db.count(prefix="j{tag}")):
+            with pytest.raises(AuthError, match="only keys that start with 'k'"):
+                denied()
+        assert routed() == before
+
+
 async def test_a_denied_row_fails_alone_in_a_joined_frame(world):
     async with AsyncClient(world.addresses, timeout=30, **world.new_user("write", prefix="k")) as db:
         await db.ping()

@@ -180,6 +180,7 @@ COMMIT_REMOVALS = {
     "T20/expiring": (COUNTING, "do not take turns", _returns(Locker.keys_expiring_soon, "set()")),
     "T21/lingers": (LINGERS, "groups on a participant", _returns(Parts._is_awaited, True)),
     "T21/awaited": (LINGERS, "FINISH that lingers", _returns(ClaimTable.note_waiter, None)),
+    "T22/used": ("old_keys_are_read_in_one_round", "2 rounds instead of 1", _returns(OldKeys.cover, False)),
     "T22": (
         "audits_meet_transfers",
         "The total is",

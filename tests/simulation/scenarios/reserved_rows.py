@@ -12,6 +12,7 @@ from shardkv.wire.snapshot import OpenSnapshot
 from shardkv.wire.transactions import ClaimedRows, ClaimKind, ClaimRequest, Release
 from tests.simulation import scheduler
 from tests.simulation.cluster import ROUTERS
+from tests.simulation.redis_connection import RedisConnection
 from tests.simulation.scheduler import peek, rng, run
 from tests.simulation.stage import Stage, put
 from tests.simulation.story import FOREVER_S, expect
@@ -312,4 +313,36 @@ def long_function_meets_transfers():
             with Client(ROUTERS, timeout=30) as db:
                 db.transact(audit)
         expect(sum(checked) < 10_000, f"The checks cover {sum(checked)} keys, which is quadratic.")
+    return s.end()
+
+
+def old_keys_are_read_in_one_round():
+    """By a client, and by a router for Redis. Keys that were written since the last read take two rounds."""
+    s = Stage(replicas=3)
+    keys = [s.a + b"old", s.b + b"old"]
+
+    def reads_on_nodes():
+        return sum(s.cluster.machines[name].process._service.counts["read"] for name in s.cluster.nodes)
+
+    async def expect_rounds(who, read, rounds):
+        before = reads_on_nodes()
+        await read()
+        taken = (reads_on_nodes() - before) / len(keys)
+        expect(taken == rounds, f"A read of two keys by {who} takes {taken:g} rounds instead of {rounds}.")
+
+    async def program(db):
+        redis = RedisConnection(routers=["router-1"])
+        readers = {
+            "a client": lambda: db.transact(lambda tx: tx.get_many(keys)),
+            "MGET": lambda: redis.call("MGET", *keys),
+            "MULTI": lambda: redis.multi([("GET", key) for key in keys]),
+        }
+        for who, read in readers.items():
+            await db.put_many(dict.fromkeys(keys, b"1"))
+            await expect_rounds(who, read, 2)
+            await read()  # a client asks for a confirmed read only after one that has found old keys
+            await expect_rounds(who, read, 1)
+        redis.close()
+
+    _run_all(s.story, [program])
     return s.end()
