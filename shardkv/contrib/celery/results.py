@@ -1,0 +1,226 @@
+"""Celery's result backend. Results have Celery's usual keys and encoding; `chords.py` keeps the progress of chords.
+
+Invariant: a stored SUCCESS is never replaced, even by a second run of the task at the same moment.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import Any
+
+from celery import states
+from celery.backends.base import KeyValueStoreBackend
+from celery.canvas import maybe_signature
+from celery.exceptions import ChordError, ImproperlyConfigured
+from celery.result import GroupResult, allow_join_result, result_from_tuple
+from celery.utils.functional import _regen
+
+from shardkv.contrib.celery.chords import ChordProgress
+from shardkv.contrib.celery.urls import split_password, with_password
+from shardkv.contrib.clients import shared_client
+from shardkv.errors import ConditionFailed, OutcomeUnknown, TryAgain
+from shardkv.logs import event
+from shardkv.units import counted
+
+log = logging.getLogger(__name__)
+
+DEFAULT_TIMEOUT_S = 30.0
+"""Longer than a failover: Celery fails a task whose result it cannot store."""
+POLL_INTERVAL_MIN_S = 0.002
+POLL_SHARE = 0.1
+"""A waiter pauses for this share of the time that it has waited, so polling adds at most that much to its wait."""
+POLL_TIMEOUT_S = 2.0
+"""Of each read of a waiter. During an outage, it notices its own timeout at most this late."""
+
+Meta = dict[str, Any]
+"""Celery's record of a task: its `status`, `result` and more."""
+
+
+class ShardKVResultBackend(KeyValueStoreBackend):
+    """Celery creates one for each thread; they share one client."""
+
+    chord_keyprefix: Any = "celery-chord-"  # Celery adds `global_keyprefix`, and encodes it
+    supports_autoexpire = True
+    supports_native_join = True
+    supports_result_compression = True
+    supports_failure_expires = True
+
+    def __init__(self, app: Any, url: str | None = None, **options: Any) -> None:
+        super().__init__(app=app, url=url, **options)
+        if url is None:
+            raise ImproperlyConfigured("The result backend needs a URL, such as shardkv://127.0.0.1:7400.")
+        settings = app.conf.result_backend_transport_options or {}
+        self._db = shared_client(url, timeout=settings.get("timeout", DEFAULT_TIMEOUT_S))
+
+    def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
+        return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
+
+    def as_uri(self, include_password: bool = False) -> str:
+        url, password = split_password(self.url)
+        return str(self.url) if include_password or password is None else with_password(url, "**")
+
+    def exception_safe_to_retry(self, exc: BaseException) -> bool:
+        return isinstance(exc, TryAgain | OutcomeUnknown)
+
+    # Keys and values
+
+    def get(self, key: bytes) -> bytes | None:
+        return self._db.get(key)
+
+    def mget(self, keys: list[bytes]) -> list[bytes | None]:
+        found = self._db.get_many(keys)
+        return [found[key] for key in keys]
+
+    def set(self, key: bytes, value: bytes | str) -> None:
+        self._db.put(key, value, ttl=self._ttl())
+
+    def delete(self, key: bytes) -> None:
+        self._db.delete(key)
+
+    def _ttl(self, setting: str | None = None) -> float | None:
+        """Return the seconds in `setting`, by default those in `result_expires`. None: never."""
+        seconds = self.app.conf.get(setting) if setting else None
+        return (self.expires if seconds is None else self.prepare_expires(seconds)) or None
+
+    def _store_result(
+        self, task_id: str, result: Any, state: str, traceback: str | None = None, request: Any = None, **_: Any
+    ) -> Any:
+        meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
+        meta["task_id"] = task_id.decode() if isinstance(task_id, bytes) else task_id
+        key = self.get_key_for_task(task_id)
+        data = self.encode(meta)
+        ttl = self._ttl("result_failure_expires" if state == states.FAILURE else None)
+        version = 0  # most tasks store one state, so try without a read
+        while True:
+            try:
+                self._db.put(key, data, ttl=ttl, if_version=version)
+                return result
+            except ConditionFailed:
+                stored, version = self._db.get(key, (None, 0), with_version=True)
+            if stored is not None and self.decode(stored)["status"] == states.SUCCESS:
+                return result
+
+    # Waiting
+
+    def wait_for_pending(self, result: Any, callback: Any = None, propagate: bool = True, **options: Any) -> Any:
+        self._ensure_not_eager()
+        for _, meta in self.get_many([result.id], **options):
+            result._maybe_set_cache(meta)
+        return result.maybe_throw(propagate=propagate, callback=callback)
+
+    def get_many(
+        self,
+        task_ids: Iterable[str],
+        timeout: float | None = None,
+        interval: float | None = 0.5,
+        on_message: Callable[[Meta], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        max_iterations: int | None = None,
+        READY_STATES: frozenset[str] = states.READY_STATES,
+        **_: Any,
+    ) -> Iterator[tuple[str, Meta]]:
+        """Yield the id and record of each task once it is ready. Polls quickly at first, and at last every `interval`.
+
+        An outage raises no error before `timeout`, unless `max_iterations` limits the polls.
+        """
+        waiting: dict[str, bytes | None] = dict.fromkeys(task_ids)
+        started = time.monotonic()
+        for iteration in itertools.count(1):
+            outage = None
+            try:
+                changes = self._read_changes(waiting, None if max_iterations else POLL_TIMEOUT_S)
+            except TryAgain as error:
+                if max_iterations:
+                    raise
+                changes = []
+                outage = error
+            for task_id, meta in changes:
+                if on_message is not None:
+                    on_message(meta)
+                if meta["status"] in READY_STATES:
+                    del waiting[task_id]
+                    yield task_id, meta
+            if not waiting or iteration == max_iterations:
+                return
+            if on_interval is not None:
+                on_interval()
+            waited_s = time.monotonic() - started
+            left_s = math.inf if timeout is None else timeout - waited_s
+            if left_s <= 0:
+                raise self.TimeoutError(f"{counted(len(waiting), 'task')} not ready after {timeout} s.") from outage
+            time.sleep(min(max(waited_s * POLL_SHARE, POLL_INTERVAL_MIN_S), interval or 0.5, left_s))
+
+    def _read_changes(self, seen: dict[str, bytes | None], timeout: float | None) -> list[tuple[str, Meta]]:
+        """Return the tasks whose stored record differs from that in `seen`, and update it."""
+        ids = {self.get_key_for_task(task_id): task_id for task_id in seen}
+        changes = []
+        for key, data in self._db.get_many(ids, timeout=timeout).items():
+            if data is not None and data != seen[ids[key]]:
+                seen[ids[key]] = data
+                changes.append((ids[key], self.decode_result(data)))
+        return changes
+
+    # Chords
+
+    def _chord(self, group_id: str) -> ChordProgress:
+        return ChordProgress(self._db, self.chord_keyprefix.decode(), group_id, self._ttl("result_chord_expires"))
+
+    def apply_chord(self, header_result_args: tuple[str, Any], body: Any, **_: Any) -> None:
+        group_id, results = header_result_args[:2]
+        # The header of a generator must stay lazy, and its results stay flat, as with Celery's Redis backend.
+        is_nested = not isinstance(results, _regen) and any(isinstance(result, GroupResult) for result in results)
+        header = self.encode(self.app.GroupResult(*header_result_args).as_tuple()) if is_nested else None
+        self._chord(group_id).start(header)
+
+    def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        self._chord(group_id).set_size(chord_size)
+
+    def add_to_chord(self, chord_id: str, result: Any) -> None:
+        self._chord(chord_id).add_task()
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
+        if not (request.group and request.id):
+            return
+        chord = self._chord(request.group)
+        outcome = self.encode([request.group_index, request.id, state, self.encode_result(result, state)])
+        self._ensure_retryable(chord.record, request.id, request.group_index, outcome)
+        self._ensure_retryable(chord.send_if_complete, partial(self._send_body, chord, request))
+
+    def _send_body(self, chord: ChordProgress, request: Any, size: int) -> None:
+        """Send the body with the results of the header. If one has failed, or sending does, fail the body."""
+        body = maybe_signature(request.chord, app=self.app)
+        try:
+            body.delay(self._header_results(chord, size))
+        except Exception as error:
+            log.exception(event("chord_failed", group=request.group))
+            failure = error if isinstance(error, ChordError) else _chord_error(f"Callback error: {error!r}", error)
+            self.chord_error_from_stack(body, failure)
+
+    def _header_results(self, chord: ChordProgress, size: int) -> list[Any]:
+        outcomes = [self.decode(outcome) for outcome in chord.outcomes()]
+        if len(outcomes) < size:
+            raise ChordError(
+                f"{size - len(outcomes)} of {size} results expired before the header had finished. "
+                "Raise result_expires or result_chord_expires."
+            )
+        outcomes.sort(key=lambda outcome: math.inf if outcome[0] is None else outcome[0])
+        for _, task_id, state, value in outcomes:
+            if state in states.PROPAGATE_STATES:
+                cause = self.exception_to_python(value)
+                raise _chord_error(f"Dependency {task_id} raised {cause!r}", cause)
+        if (header := chord.header()) is None:
+            return [value for _, _, _, value in outcomes]
+        with allow_join_result():
+            nested = result_from_tuple(self.decode(header), self.app)
+            return list(nested.join_native(timeout=self.app.conf.result_chord_join_timeout))
+
+
+def _chord_error(message: str, cause: BaseException) -> Exception:
+    error: Exception = ChordError(message)
+    error.__cause__ = cause
+    return error

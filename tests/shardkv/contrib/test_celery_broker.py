@@ -1,0 +1,181 @@
+"""Celery's broker, through kombu and without workers."""
+
+import os
+from contextlib import ExitStack
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from kombu import Connection, Exchange, Queue
+from kombu.exceptions import OperationalError
+
+from shardkv import Client, InvalidArgument
+from shardkv.contrib.celery import register
+from tests.worlds.cluster import until
+from tests.worlds.ports import free_port
+
+WAIT_S = 60
+TASKS = Queue("tasks")
+
+
+@pytest.fixture
+def db(url):
+    with Client(url) as client:
+        yield client
+
+
+@pytest.fixture
+def connect(url):
+    register()
+    with ExitStack() as stack:
+        yield lambda **options: stack.enter_context(Connection(url, transport_options={"timeout": WAIT_S, **options}))
+
+
+def publish(connection, body, routing_key="tasks", **options):
+    connection.Producer().publish(body, routing_key=routing_key, **options)
+
+
+def consume(connection, *queues, **options):
+    """Start a consumer, and return a function that waits for its next message."""
+    messages = []
+    connection.Consumer(queues, on_message=messages.append, **options).consume()
+
+    def receive():
+        connection.drain_events(timeout=WAIT_S)
+        return messages.pop()
+
+    return receive
+
+
+def counts(db, queue="tasks"):
+    found = db.queue(queue).counts()
+    return found.ready, found.delayed, found.running, found.dead
+
+
+def test_higher_priorities_come_first_and_the_queue_keeps_an_eta(connect, db):
+    connection = connect()
+    in_an_hour = datetime.now(UTC) + timedelta(hours=1)
+    for eta in (in_an_hour, in_an_hour.replace(tzinfo=None)):
+        publish(connection, "later", priority=9, headers={"eta": eta.isoformat()})
+    for body, priority in [("low", None), ("high", 9), ("middle", 5), ("low too", 0)]:
+        publish(connection, body, priority=priority)
+    assert TASKS(connection).queue_declare(passive=True).message_count == 4
+    assert [TASKS(connection).get(no_ack=True).payload for _ in range(4)] == ["high", "middle", "low", "low too"]
+    assert TASKS(connection).get() is None
+    assert counts(db) == (0, 2, 0, 0)
+    assert TASKS(connection).purge() == 2
+
+
+def test_a_consumer_holds_its_prefetch_count_and_returns_the_rest_when_it_closes(connect, db):
+    connection = connect()
+    for number in range(5):
+        publish(connection, number)
+    receive = consume(connection, TASKS, prefetch_count=2)
+    first, second = receive(), receive()
+    assert counts(db) == (3, 0, 2, 0)
+    first.ack()
+    assert (first.payload, second.payload, receive().payload) == (0, 1, 2)
+    connection.close()
+    assert counts(db) == (4, 0, 0, 0)
+
+
+def test_rejected_messages_and_other_payloads_become_dead_letters(connect, db):
+    connection = connect()
+    db.queue("tasks").put(b"not JSON")
+    db.queue("tasks").put({"not": "bytes"})
+    publish(connection, "task")
+    TASKS(connection).get().requeue()
+    TASKS(connection).get().reject()
+    assert TASKS(connection).get() is None
+    errors = [letter.error.split(":")[0] for letter in db.queue("tasks").dead_letters()]
+    assert errors == [*["The payload is not a Celery message"] * 2, "The worker rejected the message."]
+
+
+def test_bindings_route_the_messages_of_other_connections(connect, db):
+    topics, everyone = Exchange("topics", "topic"), Exchange("everyone", "fanout")
+    queues = [
+        Queue("eu", topics, "order.eu.*"),
+        Queue("orders {all}", topics, "order.#"),
+        Queue("orders {all}", everyone),
+        Queue("audit", everyone),
+    ]
+    for queue in queues:
+        queue(connect()).declare()
+    publisher = connect()
+    for exchange, key in [("topics", "order.eu.1"), ("topics", "order.us.1"), ("topics", "other"), ("everyone", "")]:
+        publish(publisher, key, key, exchange=exchange)
+    queues[0](publisher).unbind_from(topics, "order.eu.*")
+    publish(publisher, "unbound", "order.eu.2", exchange="topics")
+    assert [counts(db, name)[0] for name in ("eu", "orders {all}", "audit")] == [1, 4, 1]
+
+
+def test_all_keys_of_a_temporary_queue_expire(connect, db):
+    replies = Queue("replies", Exchange("replies"), "me", auto_delete=True, durable=False, message_ttl=50)
+    reader = connect()
+    replies(reader).declare()
+    publish(connect(), "bound", "me", exchange="replies")
+    publish(connect(), "by name", "replies")
+    assert [ttl <= 60 for _, _, ttl in db.scan(with_ttl=True)] == [True] * 4
+    receive = consume(reader, replies, no_ack=True)
+    assert [receive().payload, receive().payload] == ["bound", "by name"]
+    publish(connect(), "watched", "replies")
+    assert receive().payload == "watched"
+    assert db.count(prefix="celery-mail:") == 0
+
+
+def test_a_consumer_renews_its_bindings_and_gets_no_mail_of_its_predecessor(connect, db, monkeypatch):
+    monkeypatch.setattr("shardkv.contrib.celery.routes.BINDING_TTL_MIN_S", 0.3)
+    commands = Queue("worker", Exchange("commands", "fanout"), exclusive=True, durable=False, message_ttl=WAIT_S)
+    commands(connect()).declare()
+    publish(connect(), "shutdown", exchange="commands")
+    successor = connect()
+    receive = consume(successor, commands, no_ack=True)
+    publish(successor, "ping", "worker")
+    assert receive().payload == "ping"
+    db.delete_range(prefix="celery-binding:")
+    until(lambda: db.count(prefix="celery-binding:") == 2)
+
+
+def test_format_1_is_read(connect, db):
+    binding = '{"exchange":"e/1","exchange_type":"topic","routing_key":"a.#","queue":"box","mailbox":%s}'
+    terms = '{"binding_ttl":60.0,"message_ttl":60.0}'
+    db.put("celery-binding:{e/1}:box:a.%23", binding % terms)
+    envelope = '{"body":"Nw==","content-type":"application/json","content-encoding":"utf-8","headers":{},%s}'
+    db.put("celery-mail:{box}:0:0", envelope % '"properties":{"body_encoding":"base64","delivery_info":{}}')
+    connection = connect()
+    publish(connection, 8, "a.b", exchange="e/1")
+    box = Queue("box", auto_delete=True)(connection)
+    box.declare()
+    assert [box.get().payload, box.get().payload] == [7, 8]
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_a_forked_child_leaves_the_messages_of_its_parent_alone(connect, db):
+    connection = connect()
+    publish(connection, "task")
+    message = TASKS(connection).get()
+    if (child := os.fork()) == 0:
+        try:
+            connection.close()
+        finally:
+            os._exit(0)
+    os.waitpid(child, 0)
+    assert counts(db) == (0, 0, 1, 0)
+    message.ack()
+    until(lambda: db.count() == 0)
+
+
+def test_the_password_is_not_shown():
+    register()
+    url = "shardkvs://ann:top%40secret@127.0.0.1:1,127.0.0.1:2/jobs?ca_file=ca.pem"
+    for connection in (Connection(url), Connection(url).clone()):
+        assert connection.as_uri() == url.replace("top%40secret", "**")
+        assert connection.as_uri(include_password=True) == url
+        assert [name for name, value in connection.info().items() if "secret" in str(value)] == ["password"]
+    with pytest.raises(InvalidArgument, match="commas"):
+        Connection("shardkv://127.0.0.1:1;shardkv://127.0.0.1:2").connect()
+
+
+def test_an_outage_is_an_error_of_kombu():
+    register()
+    with pytest.raises(OperationalError, match="router"):
+        Connection(f"shardkv://127.0.0.1:{free_port()}", connect_timeout=0.01).ensure_connection(max_retries=0)
