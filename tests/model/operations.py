@@ -13,6 +13,8 @@ from tests.model.caller import signature
 OPERATIONS = {}
 NOT_DATA = {"close", "ping", "status", "open", "on_fork", "stats"}
 """Public methods that neither read nor write keys."""
+LAYERS = {"table", "queue", "queue_names"}
+"""They are built on the other methods. tests/simulation checks them under faults."""
 
 
 def operation(function):
@@ -27,7 +29,7 @@ def operations_of(kind):
 
 def unused(kind, used):
     """Return the (method, parameter) pairs of a class's public data methods that are not in `used`."""
-    methods = {name for name, _ in inspect.getmembers(kind, callable) if not name.startswith("_")} - NOT_DATA
+    methods = {name for name, _ in inspect.getmembers(kind, callable) if not name.startswith("_")} - NOT_DATA - LAYERS
     return {(method, name) for method in methods for name in signature(kind, method).parameters} - used
 
 

@@ -1,0 +1,160 @@
+"""A small shop: products and orders in tables, shipping through a queue, and a live feed. See README.md."""
+
+import asyncio
+import logging
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime
+from decimal import Decimal
+from typing import Annotated, Literal
+
+from fastapi import FastAPI, HTTPException, Query, Request, WebSocket
+from fastapi.responses import JSONResponse
+from pydantic import BaseModel, Field
+
+from shardkv import (
+    AsyncClient,
+    AsyncQueueJob,
+    AsyncTransaction,
+    InvalidArgument,
+    ShardKVError,
+    Table,
+    TablePage,
+    TryAgain,
+    UniqueViolation,
+)
+
+State = Literal["open", "shipped"]
+Limit = Annotated[int, Query(ge=1, le=100)]
+
+
+class Product(BaseModel):
+    sku: str
+    name: str
+    price: Decimal = Field(ge=0)
+    stock: int = Field(ge=0)
+
+
+class Purchase(BaseModel):
+    sku: str
+    quantity: int = Field(ge=1)
+
+
+class Order(Purchase):
+    customer: str
+    number: int
+    total: Decimal
+    placed: datetime
+    state: State = "open"
+
+
+PRODUCTS = Table("products", Product, key="sku", unique={"name": "name"})
+ORDERS = Table("orders", Order, key=("customer", "number"), indexes={"by_state": ("state", "placed")}, tag=True)
+
+
+async def place_order(tx: AsyncTransaction, customer: str, purchase: Purchase) -> Order:
+    """The stock, the order and its job change together, or not at all."""
+    products, orders = tx.table(PRODUCTS), tx.table(ORDERS)
+    product = await products.get(purchase.sku)
+    if product is None:
+        raise HTTPException(404, f"There is no product {purchase.sku}.")
+    if product.stock < purchase.quantity:
+        raise HTTPException(409, f"Only {product.stock} left.")
+    product.stock -= purchase.quantity
+    latest = await anext(orders.scan(customer, reverse=True, limit=1), None)
+    order = Order(
+        **purchase.model_dump(),
+        customer=customer,
+        number=1 if latest is None else latest.number + 1,
+        total=product.price * purchase.quantity,
+        placed=datetime.now(UTC),
+    )
+    await products.put(product)
+    await orders.put(order)
+    tx.queue("shipping").put({"customer": customer, "number": order.number})
+    return order
+
+
+async def ship(tx: AsyncTransaction, job: AsyncQueueJob) -> None:
+    """The job finishes with the commit, so an order is shipped once, even if a worker crashes."""
+    orders = tx.table(ORDERS)
+    if order := await orders.get(job.payload["customer"], job.payload["number"]):
+        order.state = "shipped"
+        await orders.put(order)
+    await tx.queue("shipping").finish(job)
+
+
+async def work(db: AsyncClient) -> None:
+    while True:
+        try:
+            if job := await db.queue("shipping").take(wait=None):
+                async with job:
+                    await db.transact(ship, job)
+        except Exception:  # the queue retries the job
+            logging.exception("Shipping failed")
+            await asyncio.sleep(1)
+
+
+@asynccontextmanager
+async def lifespan(app: FastAPI) -> AsyncIterator[None]:
+    async with AsyncClient(os.environ.get("SHOP_DATABASE", "127.0.0.1:7400")) as db:
+        app.state.db = db
+        worker = asyncio.create_task(work(db))
+        yield
+        worker.cancel()
+        await asyncio.wait([worker])
+
+
+app = FastAPI(lifespan=lifespan)
+
+
+@app.exception_handler(ShardKVError)
+async def on_error(request: Request, error: ShardKVError) -> JSONResponse:
+    statuses = {InvalidArgument: 400, UniqueViolation: 409, TryAgain: 503}
+    for kind, status in statuses.items():
+        if isinstance(error, kind):
+            return JSONResponse({"detail": error.message}, status)
+    raise error
+
+
+@app.put("/products")
+async def put_product(product: Product) -> None:
+    await app.state.db.table(PRODUCTS).put(product)
+
+
+@app.get("/products")
+async def list_products(limit: Limit = 20, after: str | None = None) -> TablePage[Product]:
+    return await app.state.db.table(PRODUCTS).page(limit=limit, after=after)
+
+
+@app.post("/customers/{customer}/orders", status_code=201)
+async def post_order(customer: str, purchase: Purchase) -> Order:
+    return await app.state.db.transact(place_order, customer, purchase)
+
+
+@app.get("/customers/{customer}/orders")
+async def list_orders_of(customer: str, limit: Limit = 20, after: str | None = None) -> TablePage[Order]:
+    return await app.state.db.table(ORDERS).page(customer, reverse=True, limit=limit, after=after)
+
+
+@app.get("/orders")
+async def list_orders(state: State, limit: Limit = 20, after: str | None = None) -> TablePage[Order]:
+    return await app.state.db.table(ORDERS).index("by_state").page(state, limit=limit, after=after)
+
+
+@app.websocket("/customers/{customer}/feed")
+async def feed(socket: WebSocket, customer: str) -> None:
+    """Send each new or changed order of a customer, until the browser leaves."""
+
+    async def forward() -> None:
+        async for event in watch:
+            if event.kind == "put":
+                await socket.send_text(event.value.model_dump_json())
+
+    async with app.state.db.table(ORDERS).watch(customer) as watch, asyncio.TaskGroup() as tasks:
+        await socket.accept()
+        forwarding = tasks.create_task(forward())
+        async for _ in socket.iter_text():
+            pass
+        forwarding.cancel()

@@ -1,0 +1,49 @@
+"""The shop on a real cluster. The fixture `shardkv_cluster` comes with shardkv."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from fastapi.testclient import TestClient
+from shop import app
+
+TEA = {"sku": "tea", "name": "Green tea", "price": "4.50", "stock": 5}
+
+
+@pytest.fixture
+def web(shardkv_cluster, monkeypatch):
+    monkeypatch.setenv("SHOP_DATABASE", f"shardkv://{shardkv_cluster.address}/{shardkv_cluster.keyspace}")
+    with TestClient(app) as client:
+        client.put("/products", json=TEA).raise_for_status()
+        yield client
+
+
+def buy(web, customer, quantity=1):
+    return web.post(f"/customers/{customer}/orders", json={"sku": "tea", "quantity": quantity})
+
+
+def test_an_order_is_shipped_and_shows_in_the_feed_of_its_customer(web):
+    with web.websocket_connect("/customers/ann/feed") as feed:
+        assert buy(web, "ann", 2).json()["total"] == "9.00"
+        assert [feed.receive_json()["state"] for _ in range(2)] == ["open", "shipped"]
+    assert [order["customer"] for order in web.get("/orders?state=shipped").json()["items"]] == ["ann"]
+    assert web.get("/orders?state=open").json() == {"items": [], "next": None}
+
+
+def test_racing_customers_get_no_more_than_the_stock(web):
+    with ThreadPoolExecutor(3) as pool:
+        statuses = pool.map(lambda customer: buy(web, customer, 2).status_code, ["ann", "bob", "cy"])
+    assert sorted(statuses) == [201, 201, 409]
+    assert web.get("/products").json()["items"][0]["stock"] == 1
+
+
+def test_a_page_token_works_only_for_its_customer(web):
+    for _ in range(3):
+        buy(web, "ann")
+    first = web.get("/customers/ann/orders", params={"limit": 2}).json()
+    second = web.get("/customers/ann/orders", params={"after": first["next"]}).json()
+    assert [order["number"] for order in first["items"] + second["items"]] == [3, 2, 1]
+    assert web.get("/customers/bob/orders", params={"after": first["next"]}).status_code == 400
+
+
+def test_two_products_cannot_have_one_name(web):
+    assert web.put("/products", json=TEA | {"sku": "other"}).status_code == 409
