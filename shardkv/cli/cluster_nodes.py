@@ -225,7 +225,7 @@ def rebalance(admin: Admin, *, dry_run: bool, max_moves: int | None, rate_bytes_
 
     plan = admin.rebalance(dry_run=True, moves_max=max_moves, rate_bytes_s=rate_bytes_s)
     show_plan(plan)
-    if dry_run or not plan.moves:
+    if dry_run or not (plan.moves or _has_pins(admin)):
         show(plain({"plan": plan, "job": None}))
         return 0
     if first_stage(plan.moves) == plan.moves:
@@ -233,6 +233,12 @@ def rebalance(admin: Admin, *, dry_run: bool, max_moves: int | None, rate_bytes_
     else:  # too large to store: the job plans its stages itself
         job = admin.rebalance(moves_max=len(plan.moves), rate_bytes_s=rate_bytes_s)
     return follow_job(admin, job, no_wait=no_wait, plan=plan)
+
+
+def _has_pins(admin: Admin) -> bool:
+    """Whether a rebalance has something to release, even if it has nothing to move."""
+    status = admin.status()
+    return bool(status.pinned_shards or status.pinned_nodes)
 
 
 @click.command(short_help="Show or change settings for splits, merges and moves.")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from shardkv.control.balance_advice import balance_advice
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.copy_advice import copy_advice
 from shardkv.control.doubts import doubt_advice
@@ -39,6 +40,7 @@ def advise(
         *_restore_advice(cluster),
         *(each for node in nodes for each in _node_advice(cluster, node)),
         *_job_advice(jobs),
+        *balance_advice(cluster),
     ]
 
 

@@ -186,8 +186,8 @@ def submit_rebalance(
     """
     if moves_max is not None and moves_max < 1:
         raise InvalidArgument(f"moves_max must be at least 1, got {moves_max}.")
-    if len({move.shard for move in moves}) < len(moves):
-        raise InvalidArgument("The plan moves a shard twice.")
+    if len({(move.shard, move.source, move.target) for move in moves}) < len(moves):
+        raise InvalidArgument("The plan moves a shard twice between the same nodes.")
     builder = TransactionBuilder(topology)
     builder.put(REBALANCE_COUNTER, CounterDocument(next_rebalance(topology) + 1))
     new_job(builder, "rebalance", {"moves_max": moves_max}, now_ms, rate_bytes_s, moves)

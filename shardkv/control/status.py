@@ -12,6 +12,8 @@ from typing import Any, Literal
 import msgspec
 
 from shardkv.control.advice import advise
+from shardkv.control.balance_advice import balance_notes
+from shardkv.control.balance_holds import pinned_nodes, pinned_shards
 from shardkv.control.cluster_replicas import one_copy_notes
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.copy_advice import disk_problem
@@ -282,6 +284,10 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     """Facts that may be meant, and so are no problems, such as a keyspace with one copy beside replicated ones."""
     zone_survival: ZoneSurvival | None = None
     """The zones, and whether the loss of any one is survived. None if no process has a zone."""
+    pinned_shards: list[int] = []
+    """Shards that were moved by hand. Automatic balance leaves them alone until the next rebalance."""
+    pinned_nodes: list[str] = []
+    """The same for nodes that were added without their share."""
 
 
 Settings = ControllerSettings
@@ -505,7 +511,9 @@ def describe_status(
         placing=not topology.shards and SHARD_ID_COUNTER not in topology.counters,
         store_problem=store_problem,
         default_replicas=topology.cluster.replicas if topology.cluster else None,
-        notes=one_copy_notes(topology),
+        notes=[*one_copy_notes(topology), *balance_notes(cluster)],
+        pinned_shards=sorted(pinned_shards(topology)),
+        pinned_nodes=sorted(pinned_nodes(topology)),
         zone_survival=describe_zones(cluster, processes, store_problem),
     )
     return with_advice(status, advise(cluster, nodes, jobs, processes, store_problem))

@@ -52,7 +52,7 @@ JUDGED_SHARDS = 3
 
 @dataclass(slots=True)
 class _Mean:
-    """A moving average of a rate. It starts with the first measurement, and not from zero."""
+    """A moving average of a rate. Unless `covered_s` is given, it starts with the first measurement."""
 
     rate: float = 0.0
     covered_s: float = 0.0
@@ -88,7 +88,7 @@ class ShardReporter:
         self._unmeasured: list[int] = []
         """Shards whose size is still to be measured in this pass."""
         self._stored_bytes: int | None = None
-        self._busy = _Mean()
+        self._busy = _Mean(covered_s=MEAN_S)  # the work of starting is no load
         self._cpu_s = thread_time()
         self._cpu_at = monotonic()
         self._sample: RequestSample | None = None

@@ -1,0 +1,68 @@
+"""What the status says about automatic balance: where it cannot help, is not turned on, or rests."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from shardkv.control.balance_holds import pinned_nodes, pinned_shards
+from shardkv.control.balance_rest import RestCheck, is_upgrading
+from shardkv.control.balancer import has_much_data
+from shardkv.control.busy_shards import BusyShard, busy_shards
+from shardkv.control.cluster_state import ClusterState
+from shardkv.control.load_split import ONE_KEY
+from shardkv.control.replica_status import listed
+from shardkv.topology.remedies import Advice, Step, advice
+
+
+def balance_advice(cluster: ClusterState) -> Iterator[Advice]:
+    if _is_undecided(cluster) and has_much_data(cluster):
+        yield _setting_advice()
+    for shard in busy_shards(cluster, cluster.settings.split_busy_share):
+        if shard.report.split_obstacle:
+            yield _hot_shard_advice(cluster, shard)
+
+
+def balance_notes(cluster: ClusterState) -> list[str]:
+    """Return what keeps automatic balance from acting, though it is no problem by itself."""
+    topology, notes = cluster.topology, []
+    if _is_undecided(cluster) and not has_much_data(cluster):
+        notes.append(_setting_advice().text)
+    if not cluster.settings.auto_balance:
+        return notes
+    if has_much_data(cluster) and (reason := RestCheck().reason(cluster)):
+        notes.append(f"Automatic balance rests while {reason}.")
+    shards = sorted(pinned_shards(topology))
+    pinned = [listed(shards)] * bool(shards) + sorted(pinned_nodes(topology))
+    if pinned:
+        notes.append(f"Automatic balance leaves alone {' and '.join(pinned)} until you {Step('rebalance')}.")
+    return notes
+
+
+def _is_undecided(cluster: ClusterState) -> bool:
+    """Whether the cluster is from before the setting, and could use it."""
+    return cluster.settings.auto_balance is None and len(cluster.available_nodes()) > 1 and not is_upgrading(cluster)
+
+
+def _setting_advice() -> Advice:
+    return advice(
+        "Shards only move when you rebalance, since this cluster is older than the setting auto_balance. To let it ",
+        ("even out size and load by itself, ", Step("enable_balance"), ". With auto_balance=false, it stays as it is."),
+    )
+
+
+def _hot_shard_advice(cluster: ClusterState, busy: BusyShard) -> Advice:
+    shard = cluster.topology.shards[busy.report.shard]
+    keyspace = cluster.topology.keyspace_documents.get(shard.keyspace)
+    if busy.report.split_obstacle != ONE_KEY:
+        cause = "its requests are for ascending or descending keys, which would all go to one half"
+        remedy = "Use a hash keyspace for these keys, or start them with something that varies, such as a user id."
+    elif keyspace is not None and keyspace.partition == "hash":
+        cause = "most of its requests are for one key, or for keys with one {tag}"
+        remedy = "Divide the data over several keys or tags, or cache it in the application."
+    else:
+        cause = "most of its requests are for one key"
+        remedy = "Divide the value over several keys, or cache it in the application."
+    return Advice(
+        f"Shard {shard.id} of keyspace {shard.keyspace} keeps node {busy.node} busy ({busy.busy:.0%} of a core), and "
+        f"no split would help: {cause}. {remedy}"
+    )

@@ -1,0 +1,241 @@
+"""`Balancer`: decides when shards move automatically. The planner decides which ones, and where to. Pure.
+
+Invariants: at most one job of automatic moves exists at a time. It has one reason, a few moves and a limited rate, and
+gives way to the jobs of an operator. The balancer only remembers since when a condition has held, so a new controller
+decides the same, a little later.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from msgspec.structs import replace
+
+from shardkv.control.balance_holds import (
+    is_automatic,
+    is_balancing,
+    is_recent,
+    pinned_nodes,
+    pinned_shards,
+    recent_moves,
+    shards_of,
+)
+from shardkv.control.balance_rest import RestCheck
+from shardkv.control.busy_shards import has_busy_node
+from shardkv.control.changes import TransactionBuilder
+from shardkv.control.cluster_state import ClusterState
+from shardkv.control.draft import REASONS, Move
+from shardkv.control.jobs import ENDED, submit_job
+from shardkv.control.live_layout import LiveLayout
+from shardkv.topology.documents import JOBS, JobDocument
+from shardkv.units import size_text
+from shardkv.wire.messages import MetaTxn
+
+CHECK_INTERVAL_MS = 1_000
+MOVES_MIN = 4
+NODES_PER_MOVE = 2
+"""A job has up to one move for this many nodes, so that a large cluster does not take longer to settle."""
+LOAD_WAIT_FACTOR = 3
+"""Uneven load must last this many times `balance_after_ms`: unlike uneven size, it often ends by itself."""
+DISTURBANCE_GRACE_MS = 10_000
+"""Time for which transfers continue in a degraded cluster. After a split, replicas can be behind for a moment."""
+ROOM = "room"
+GOALS_OF_LARGE_CLUSTERS = frozenset(("size", "peers"))
+"""Goals that are not worth a move until a node has `balance_min_bytes`."""
+
+
+class Balancer:
+    """Creates and cancels the jobs of automatic moves. Call `txn` in each tick, before the jobs take their steps."""
+
+    def __init__(self) -> None:
+        self._layout = LiveLayout()
+        self._rest_check = RestCheck()
+        self._check_at_ms: int | None = None
+        self._uneven_since: dict[str, int] = {}
+        """By reason: since when the planner has had moves for it."""
+        self._disturbed_since_ms: int | None = None
+        self.waiting: set[int] = set()
+        """The jobs that must take no step in this tick."""
+
+    def txn(self, cluster: ClusterState, wall_ms: int) -> MetaTxn | None:
+        """Return the transaction that creates or cancels a job, if one is due."""
+        unfinished = [job for job in cluster.topology.jobs.values() if job.state not in ENDED]
+        own = next(filter(is_balancing, unfinished), None)
+        others = [job for job in unfinished if not is_automatic(job)]
+        self.waiting = set()
+        if own is not None:
+            return self._supervise(cluster, own, others, wall_ms)
+        self._disturbed_since_ms = None
+        if not cluster.settings.auto_balance:
+            self._uneven_since = {}
+            return None
+        if not self._check(cluster) or self._rest_check.reason(cluster):
+            return None
+        moves = self._room_moves(cluster, wall_ms) or self._due_moves(cluster, others, wall_ms)
+        return _submit(cluster, moves, wall_ms) if moves else None
+
+    def _check(self, cluster: ClusterState) -> bool:
+        """Update the layout if that is due. Return whether it was, and is complete."""
+        if self._check_at_ms is not None and cluster.now_ms < self._check_at_ms:
+            return False
+        self._check_at_ms = cluster.now_ms + CHECK_INTERVAL_MS
+        return self._layout.update(cluster)
+
+    # Choosing moves
+
+    def _next_moves(self, cluster: ClusterState, goals: Collection[str], leave_out: set[int]) -> list[Move]:
+        topology = cluster.topology
+        return self._layout.next_moves(
+            cluster,
+            moves_max=max(MOVES_MIN, len(topology.nodes) // NODES_PER_MOVE),
+            goals=goals,
+            leave_out=leave_out | pinned_shards(topology) | _shards_in_use(cluster),
+            resting=pinned_nodes(topology),
+            is_busy=has_busy_node(cluster),
+        )
+
+    def _room_moves(self, cluster: ClusterState, wall_ms: int) -> list[Move]:
+        """The moves that relieve a nearly full disk. They wait for nothing, but take back no recent move to it."""
+        moves = self._next_moves(cluster, [ROOM], set())
+        if not moves:
+            return []
+        recent = [*recent_moves(cluster.topology, wall_ms)]
+        left = {(move.shard, move.source) for move in recent}
+        failed = {move.shard for move in recent if move.target not in cluster.topology.shards[move.shard].holders}
+        unfit = {move.shard for move in moves if (move.shard, move.target) in left or move.shard in failed}
+        fit = [move for move in moves if move.shard not in unfit]
+        return fit or self._next_moves(cluster, [ROOM], {move.shard for move in recent})
+
+    def _due_moves(self, cluster: ClusterState, others: list[JobDocument], wall_ms: int) -> list[Move]:
+        """The next moves for the most urgent goal, once it has been missed for long enough."""
+        topology, settings = cluster.topology, cluster.settings
+        if others or was_cancelled(cluster, wall_ms):
+            self._uneven_since = {}
+            return []
+        goals = {*REASONS} - {ROOM} - (set() if has_much_data(cluster) else GOALS_OF_LARGE_CLUSTERS)
+        moves = self._next_moves(cluster, goals, {move.shard for move in recent_moves(topology, wall_ms)})
+        reasons: set[str] = {move.reason for move in moves}
+        if not self._layout.has_searched_all:
+            reasons |= self._uneven_since.keys()
+        self._uneven_since = {reason: self._uneven_since.get(reason, cluster.now_ms) for reason in reasons}
+        if not moves:
+            return []
+        reason = moves[0].reason
+        wait_ms = settings.balance_after_ms * (LOAD_WAIT_FACTOR if reason == "load" else 1)
+        if cluster.now_ms - self._uneven_since[reason] < wait_ms:
+            return []
+        shards = {move.shard for move in moves if move.reason == reason}
+        return [move for move in moves if move.shard in shards]
+
+    # The job in progress
+
+    def _supervise(
+        self, cluster: ClusterState, job: JobDocument, others: list[JobDocument], wall_ms: int
+    ) -> MetaTxn | None:
+        """Cancel the job if it should not continue."""
+        overtaking = [other for other in others if _gives_way(job, other)]
+        # They plan once its changes have ended. Else a move that commits at the last moment would spoil their plan.
+        self.waiting = {other.id for other in overtaking if other.state == "planned"}
+        if job.state == "cancelling":
+            return None
+        if overtaking:
+            cause = f"It gave way to job {overtaking[0].id}."
+        elif not cluster.settings.auto_balance:
+            cause = "auto_balance was turned off."
+        else:
+            cause = "" if job.state == "paused" else self._obstacle(cluster, job, wall_ms)
+        if not cause:
+            return None
+        self.waiting.add(job.id)
+        builder = TransactionBuilder(cluster.topology)
+        cancelling = replace(job, state="cancelling", args=job.args | {"gave_way": True}, problem=cause, steps=[])
+        builder.put(f"{JOBS}{job.id}", cancelling)
+        return builder.txn()
+
+    def _obstacle(self, cluster: ClusterState, job: JobDocument, wall_ms: int) -> str:
+        """Return what in the state of the cluster ends a job; empty if nothing does."""
+        if disturbance := self._rest_check.reason(cluster):
+            self.waiting.add(job.id)
+            if self._disturbed_since_ms is None:
+                self._disturbed_since_ms = cluster.now_ms
+            has_lasted = cluster.now_ms - self._disturbed_since_ms >= DISTURBANCE_GRACE_MS
+            return f"Automatic balance rests while {disturbance}." if has_lasted else ""
+        self._disturbed_since_ms = None
+        for move in job.moves:
+            last = cluster.last_reports.get(move.target)
+            if move.shard not in job.done and last is not None and last.report is not None and last.report.disk_full:
+                return f"The disk of node {move.target} is full."
+        if self._check(cluster) and job.args["by"] != ROOM and (urgent := self._room_moves(cluster, wall_ms)):
+            return f"Node {urgent[0].source} needs room first."
+        return ""
+
+
+def _gives_way(job: JobDocument, other: JobDocument) -> bool:
+    """Whether automatic moves must stop for another job. Those that make room only do so if it needs their shards."""
+    if job.args["by"] != ROOM or job.state == "paused":
+        return True
+    needed = {*shards_of(other), *(move.shard for move in other.moves)} - {*other.done, *other.skipped}
+    return any(move.shard in needed and move.shard not in job.done for move in job.moves)
+
+
+def _shards_in_use(cluster: ClusterState) -> set[int]:
+    """The shards of unfinished jobs, and of keyspaces that are being created, restored or dropped."""
+    topology, shards = cluster.topology, set(cluster.reserved)
+    for job in topology.jobs.values():
+        if job.state not in ENDED:
+            shards.update(shards_of(job), {move.shard for move in job.moves} - {*job.done, *job.skipped})
+    for name in topology.unfinished_keyspaces:
+        shards.update(topology.shards.by_keyspace.get(name, ()))
+    return shards
+
+
+def was_cancelled(cluster: ClusterState, wall_ms: int) -> bool:
+    """Whether an operator has recently cancelled a rebalance, and so wants no such moves now."""
+    return any(
+        job.state == "cancelled"
+        and job.kind in ("add", "rebalance")
+        and job.moves
+        and "gave_way" not in job.args
+        and is_recent(cluster.topology, job, wall_ms)
+        for job in cluster.topology.jobs.values()
+    )
+
+
+def has_much_data(cluster: ClusterState) -> bool:
+    """Whether a node has `balance_min_bytes`, counting every copy."""
+    bytes_min = cluster.settings.balance_min_bytes
+    return any(_bytes_on(cluster, name) >= bytes_min for name in cluster.topology.members)
+
+
+def _bytes_on(cluster: ClusterState, node: str) -> int:
+    return sum(cluster.bytes_of(shard.id) for shard in cluster.topology.shards.held_by(node))
+
+
+def _submit(cluster: ClusterState, moves: list[Move], wall_ms: int) -> MetaTxn:
+    settings = cluster.settings
+    rate = min(filter(None, (settings.balance_bytes_s, settings.rate_bytes_s)), default=0)
+    args = {"by": moves[0].reason, "reason": _explain(cluster, moves[0])}
+    return submit_job(cluster.topology, "rebalance", args, wall_ms, rate, [move.planned for move in moves])
+
+
+def _explain(cluster: ClusterState, move: Move) -> str:
+    """Return the reason of a job, with the figures behind its first move."""
+    source, target = move.source, move.target
+    match move.reason:
+        case "room":
+            room = size_text(max(0, cluster.sites[source].room_bytes or 0))
+            return f"The disk of {source} is nearly full: it has room for {room}."
+        case "size":
+            return f"Size is uneven: {source} has {_fill(cluster, source)}, and {target} has {_fill(cluster, target)}."
+        case "load":
+            source_ops, target_ops = (
+                sum(shard.steady_ops_s for shard in cluster.last_reports[name].shards.values())
+                for name in (source, target)
+            )
+            return f"Load is uneven: {source} serves {source_ops:,.0f} keys per second, and {target} {target_ops:,.0f}."
+    return f"Shard {move.shard} leaves {source}: {REASONS[move.reason]}."
+
+
+def _fill(cluster: ClusterState, node: str) -> str:
+    disk_bytes = cluster.sites[node].disk_bytes
+    return size_text(_bytes_on(cluster, node)) + (f" on a disk of {size_text(disk_bytes)}" if disk_bytes else "")

@@ -1,0 +1,226 @@
+"""`AutoSplitMerge`: decides which shards are split and merged automatically. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from itertools import pairwise
+from operator import attrgetter
+from typing import Any
+
+from shardkv.control.balance_holds import is_automatic, is_balancing, is_pinned, pinned_nodes, recent_moves, shards_of
+from shardkv.control.balance_rest import RestCheck
+from shardkv.control.busy_shards import BusyShard, busy_shards, relievable_shards
+from shardkv.control.cluster_state import ClusterState
+from shardkv.control.jobs import ENDED, submit_job
+from shardkv.control.node_report import ShardReport
+from shardkv.control.replica_count import is_complete
+from shardkv.topology.documents import HASH_TOKENS, ShardDocument, TopologyBound
+from shardkv.topology.view import KeyspaceView
+from shardkv.units import size_text
+from shardkv.wire.messages import MetaTxn
+
+JOBS_MAX = 2
+"""Automatic splits and merges at the same time."""
+DENSITY_MAX = 20
+"""A shard is not split in the middle if it has more than this many times the average bytes, or load, per token."""
+RETRY_MS = 600_000
+"""Pause after a failed split or merge of a shard."""
+CHECK_INTERVAL_MS = 1_000
+"""Minimum time between two checks of the sizes and loads of all shards. Nodes do not measure them more often."""
+PAIRS_PER_CHECK = 2_000
+"""Neighbors that one check considers for a merge. In a larger cluster, the next checks continue with the others."""
+
+
+@dataclass(slots=True)
+class AutoSplitMerge:
+    """Splits large or busy shards, and merges small and quiet neighbors. Remembers only since when they have been so.
+
+    A split is not undone by a merge: neighbors merge only if both together have stayed, for a long time, at a fraction
+    of the size and load that cause a split, and a keyspace keeps at least its initial number of shards. Each decision
+    becomes a job like those of a user. At most one job is created per tick, so that shard ids and reports are current.
+    """
+
+    _quiet_since: dict[tuple[int, int], int] = field(default_factory=dict)
+    """By pair of neighbors: since when they have been small enough to merge."""
+    _busy_since: dict[int, int] = field(default_factory=dict)
+    """By shard: since when its load has been high enough to split it."""
+    _checked_ms: int | None = None
+    _unchecked: list[tuple[KeyspaceView, int]] = field(default_factory=list)
+    """The keyspaces that this pass has yet to search for merges, each with the position at which to continue."""
+    _found_quiet: dict[tuple[int, int], int] = field(default_factory=dict)
+    """What `_quiet_since` will be after this pass."""
+    _rest_check: RestCheck = field(default_factory=RestCheck)
+
+    def txn(self, cluster: ClusterState, wall_ms: int) -> MetaTxn | None:
+        """Return the transaction that creates the next split or merge job, if one is due."""
+        if self._checked_ms is not None and cluster.now_ms - self._checked_ms < CHECK_INTERVAL_MS:
+            return None
+        self._checked_ms = cluster.now_ms
+        heavy, busy = _heavy_shards(cluster), self._busy_shards(cluster)
+        quiet, overloaded = self._update_quiet(cluster), self._update_busy(cluster, heavy, busy)
+        jobs = [job for job in cluster.topology.jobs.values() if job.state not in ENDED]
+        if sum(is_automatic(job) and not is_balancing(job) for job in jobs) >= JOBS_MAX:
+            return None
+        reserved = _reserved_shards(cluster, wall_ms)
+        large = {report.shard for report in heavy if report.bytes >= cluster.settings.split_bytes}
+        for number in sorted((large | overloaded) - reserved, key=lambda each: (-cluster.bytes_of(each), each)):
+            if args := _split_args(
+                cluster, cluster.topology.shards[number], busy.get(number), is_large=number in large
+            ):
+                return submit_job(cluster.topology, "split", args, wall_ms)
+        for left, right in quiet:
+            if left not in reserved and right not in reserved and self._may_merge(cluster, left, right, wall_ms):
+                size = size_text(cluster.bytes_of(left) + cluster.bytes_of(right))
+                reason = f"Shards {left} and {right} are quiet, and have only {size} together."
+                args = {"left": left, "right": right, "by": "size", "reason": reason}
+                return submit_job(cluster.topology, "merge", args, wall_ms)
+        return None
+
+    def _busy_shards(self, cluster: ClusterState) -> dict[int, BusyShard]:
+        """The shards that keep their node busy. A split only helps them if a half then moves to another node."""
+        if not cluster.settings.auto_balance:
+            return {}
+        pinned = pinned_nodes(cluster.topology)
+        found = relievable_shards(cluster, [name for name in cluster.available_nodes() if name not in pinned])
+        if not found or self._rest_check.reason(cluster):
+            return {}
+        topology = cluster.topology
+        return {
+            each.report.shard: each for each in found if not is_pinned(topology, topology.shards[each.report.shard])
+        }
+
+    def _update_busy(self, cluster: ClusterState, heavy: list[ShardReport], busy: dict[int, BusyShard]) -> set[int]:
+        """Update `_busy_since`; return the shards that have been busy for long enough to split."""
+        settings, now_ms = cluster.settings, cluster.now_ms
+        shards = [*busy, *(report.shard for report in heavy if report.ops_s >= settings.split_ops_s)]
+        self._busy_since = {shard: self._busy_since.get(shard, now_ms) for shard in shards}
+        return {shard for shard, since_ms in self._busy_since.items() if now_ms - since_ms >= settings.split_busy_ms}
+
+    def _update_quiet(self, cluster: ClusterState) -> list[tuple[int, int]]:
+        """Update `_quiet_since`; return the neighbors that have been small for long enough to merge."""
+        topology, now_ms = cluster.topology, cluster.now_ms
+        if not self._unchecked and cluster.settings.auto_merge:
+            self._unchecked = [(view, 0) for view in topology.keyspaces.values() if _may_shrink(cluster, view.name)]
+        busy, budget = _shards_too_busy_to_merge(cluster), PAIRS_PER_CHECK
+        while self._unchecked and budget > 0:
+            view, start = self._unchecked.pop()
+            stop = min(start + budget, len(view.shards) - 1)
+            for left, right in pairwise(view.shards[start : stop + 1]):
+                if _are_quiet(cluster, left, right, busy):
+                    self._found_quiet[left.id, right.id] = self._quiet_since.get((left.id, right.id), now_ms)
+            budget -= stop - start
+            if stop < len(view.shards) - 1:
+                self._unchecked.append((view, stop))
+        if not self._unchecked:
+            self._quiet_since, self._found_quiet = self._found_quiet, {}
+        quiet_ms = cluster.settings.merge_quiet_ms
+        return sorted(pair for pair, since_ms in self._quiet_since.items() if now_ms - since_ms >= quiet_ms)
+
+    def _may_merge(self, cluster: ClusterState, left_id: int, right_id: int, wall_ms: int) -> bool:
+        """Whether neighbors that the last pass found quiet still are, and may be brought to the same nodes."""
+        topology = cluster.topology
+        left, right = topology.shards.get(left_id), topology.shards.get(right_id)
+        if left is None or right is None or not cluster.settings.auto_merge or not _may_shrink(cluster, left.keyspace):
+            return False
+        if not _are_quiet(cluster, left, right, _shards_too_busy_to_merge(cluster)):
+            return False
+        if not cluster.settings.auto_balance or (left.node, {*left.holders}) == (right.node, {*right.holders}):
+            return True
+        if is_pinned(topology, left) or is_pinned(topology, right) or self._rest_check.reason(cluster):
+            return False
+        return all(move.shard not in (left_id, right_id) for move in recent_moves(topology, wall_ms))
+
+
+def _reserved_shards(cluster: ClusterState, wall_ms: int) -> set[int]:
+    """Shards that are in a change, in an active job, or in a job that failed recently."""
+    reserved = set(cluster.reserved)
+    for job in cluster.topology.jobs.values():
+        recent = job.state == "failed" and 0 <= wall_ms - job.ended_ms < RETRY_MS
+        if job.state not in ENDED or recent:
+            reserved.update(shards_of(job))
+        if job.state not in ENDED and is_balancing(job):
+            reserved.update(move.shard for move in job.moves if move.shard not in job.done)
+    return reserved
+
+
+def _heavy_shards(cluster: ClusterState) -> list[ShardReport]:
+    """The reports of shards whose size or load is above the limit for a split."""
+    bytes_min, ops_min, shards = cluster.settings.split_bytes, cluster.settings.split_ops_s, cluster.topology.shards
+    return [
+        report
+        for name, last in cluster.last_reports.items()
+        for report in last.shards.values()
+        if (report.bytes >= bytes_min or report.ops_s >= ops_min)
+        and report.shard in shards
+        and shards[report.shard].node == name
+    ]
+
+
+def _split_args(
+    cluster: ClusterState, shard: ShardDocument, busy: BusyShard | None, *, is_large: bool
+) -> dict[str, Any] | None:
+    """Return the arguments of the job that splits a large or busy shard.
+
+    None if a split would not help: a shard with all of its data or load under one token would be split forever.
+    """
+    report, view = cluster.report_of(shard), cluster.topology.keyspaces.get(shard.keyspace)
+    if not cluster.settings.auto_split or report is None or view is None or shard.dropped:
+        return None
+    if any(cluster.is_up(each.node) for each in shard.replicas if not each.in_sync):
+        return None  # its catch-up would start over
+    if is_large:
+        if not _helps(cluster, view, shard, report, "size"):
+            return None
+        return {"shard": shard.id, "by": "size", "reason": f"Shard {shard.id} has grown to {size_text(report.bytes)}."}
+    if report.split_obstacle:
+        return None
+    at = report.load_middle if report.load_middle is not None and _is_inside(shard, report.load_middle) else None
+    if at is None and not _helps(cluster, view, shard, report, "load"):
+        return None
+    reason = f"Shard {shard.id} serves {report.steady_ops_s:,.0f} keys per second"
+    reason += f", which keeps {busy.node} busy ({busy.busy:.0%} of a core)." if busy else "."
+    return {"shard": shard.id, "at": at, "by": "load", "reason": reason}
+
+
+def _is_inside(shard: ShardDocument, token: TopologyBound) -> bool:
+    return shard.start < token and (shard.stop is None or token < shard.stop)  # type: ignore[operator]
+
+
+def _helps(cluster: ClusterState, view: KeyspaceView, shard: ShardDocument, report: ShardReport, by: str) -> bool:
+    """Return whether a split of the shard in its middle is likely to help.
+
+    The hashes of a keyspace are evenly distributed. So a shard with many times the average bytes, or load, per token
+    has most of it under one token.
+    """
+    start, stop = shard.start, shard.stop
+    if report.middle is not None:
+        return _is_inside(shard, report.middle)
+    if view.partition != "hash" or not isinstance(start, int):
+        return False
+    width = (stop if isinstance(stop, int) else HASH_TOKENS) - start
+    amount_of = attrgetter("bytes" if by == "size" else "ops_s")
+    total = sum(amount_of(other) for each in view.shards if (other := cluster.report_of(each)))
+    return width > 1 and bool(amount_of(report) * HASH_TOKENS <= DENSITY_MAX * total * width)
+
+
+def _may_shrink(cluster: ClusterState, keyspace: str) -> bool:
+    view = cluster.topology.keyspaces.get(keyspace)
+    return view is not None and 0 < cluster.topology.keyspace_documents[keyspace].shards < len(view.shards)
+
+
+def _shards_too_busy_to_merge(cluster: ClusterState) -> set[int]:
+    """A few dear requests can keep a node busy, so the number of keys does not tell."""
+    return {each.report.shard for each in busy_shards(cluster, cluster.settings.split_busy_share / 4)}
+
+
+def _are_quiet(cluster: ClusterState, left: ShardDocument, right: ShardDocument, busy: set[int]) -> bool:
+    """Whether neighbors have, together, at most a quarter of the size and load that cause a split."""
+    settings, one, other = cluster.settings, cluster.report_of(left), cluster.report_of(right)
+    if one is None or other is None or left.id in busy or right.id in busy:
+        return False
+    if one.bytes + other.bytes > min(settings.merge_bytes, settings.split_bytes / 4):
+        return False
+    if one.ops_s + other.ops_s > min(settings.merge_ops_s, settings.split_ops_s / 4):
+        return False
+    keyspace = cluster.topology.keyspace_documents.get(left.keyspace)
+    return keyspace is not None and is_complete(left, keyspace.replicas) and is_complete(right, keyspace.replicas)
