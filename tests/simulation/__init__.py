@@ -11,6 +11,7 @@ Left out: TLS, Lua, full socket buffers, worker processes, failed reads, and rac
     ledger, redis_ledger, rows                  callers with keys of their own, and the model of each result
     crowds                                      many callers on the same keys or locks; `load` runs them and the ledgers
     watchers                                    programs that watch keys, and the check of their events
+    balance                                     zones, unequal disks, automatic moves, and the check of the placement
     operator                                    follows the advice of the cluster until it is ready
     history, copies, checks                     what must hold
     progress, node_checks                       no call fails on a calm cluster; a write is synced, and applied once

@@ -42,6 +42,7 @@ def parse():
     parser.add_argument("--length", type=float, default=0, help="the simulated seconds of a schedule, until faults end")
     parser.add_argument("--transactions", action="store_true", help="only schedules with transactions")
     parser.add_argument("--watchers", action="store_true", help="only schedules with watchers")
+    parser.add_argument("--balance", action="store_true", help="only schedules with automatic moves")
     return parser, parser.parse_args()
 
 
@@ -62,6 +63,7 @@ def main():
                 chosen = {each: getattr(options, each) for each in _REPEATED} | {"scenario": name}
                 arguments = "".join(f" --{option} {value}" for option, value in chosen.items() if value)
                 arguments += " --transactions" * options.transactions + " --watchers" * options.watchers
+                arguments += " --balance" * options.balance
                 print(f"  To replay it: {COMMAND} --seed {seed} --seeds 1{arguments} --trace")
         if (failures and not options.keep_going) or (not seeds and seams.real_monotonic() >= end):
             break
@@ -92,6 +94,7 @@ def _stories(parser, options):
         options.kind or "",
         names("crowds", crowds.CROWDS),
         options.length,
+        options.balance,
     )
     return {"": partial(schedule.run_schedule, mix)}
 

@@ -18,10 +18,15 @@ from tests.simulation.scheduler import rng
 
 SECTOR_BYTES = 512
 PLENTY_BYTES = 1 << 40
+DISK_RESERVE_BYTES = 8 << 20
 
 
 class Disk:
     def __init__(self, trash, sync_s):
+        self.size_bytes = PLENTY_BYTES
+        self.is_crowded = False
+        """Whether its node reports no room above the reserve. It still takes writes: a story has too little data to
+        bring a disk close to its reserve and keep it there."""
         self.sync_s = sync_s
         """The usual time of a sync, at most."""
         self.slow_s = 0.0
@@ -182,10 +187,13 @@ class SimulatedVfs(OsVfs):
         self.disk.sync_names(directory)
 
     def free_bytes(self, directory):
-        return PLENTY_BYTES if self.disk.room is None else self.disk.room
+        return self.disk.size_bytes if self.disk.room is None else self.disk.room
 
     def file_system(self, directory):
-        return FileSystem("disk", PLENTY_BYTES, self.free_bytes(directory))
+        free_bytes = self.free_bytes(directory)
+        return FileSystem(
+            "disk", self.disk.size_bytes, min(free_bytes, DISK_RESERVE_BYTES) if self.disk.is_crowded else free_bytes
+        )
 
     def takes_writes(self, directory):
         self.disk.wait_for_sync(directory)
