@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Iterator
 from functools import partial
 
@@ -12,6 +11,7 @@ from shardkv.control.cluster_state import ClusterState
 from shardkv.control.jobs import ACTIVE
 from shardkv.control.keyspaces import active_nodes
 from shardkv.control.replicas import copies_of
+from shardkv.control.spread import Spread
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.remedies import Advice, Part, Step, advice
 from shardkv.units import counted
@@ -88,18 +88,9 @@ def hosts_of(cluster: ClusterState, shard: ShardDocument) -> int:
     return len({cluster.hosts.get(node) for node in shard.holders})
 
 
-def zone_sizes(cluster: ClusterState) -> Counter[str]:
-    """Return the number of available nodes in each zone. As for placement, nodes without one count as one zone."""
-    return Counter(cluster.topology.nodes[name].zone for name in cluster.available_nodes())
-
-
-def shares_a_zone(cluster: ClusterState, shard: ShardDocument, sizes: Counter[str]) -> bool:
-    """Whether one zone has more copies of a shard than zones of these sizes make necessary."""
-    if len(sizes) < 2 or shard.change is not None:
-        return False
-    nodes = cluster.topology.nodes
-    most = max(Counter(nodes[name].zone for name in shard.holders if name in nodes).values(), default=1)
-    return sum(min(size, most - 1) for size in sizes.values()) >= copies_of(shard)
+def can_be_spread(spread: Spread, shard: ShardDocument) -> bool:
+    """Whether a rebalance would put the copies of a shard into more zones, or on more hosts."""
+    return shard.change is None and len(shard.holders) <= len(spread.nodes) and spread.is_crowded(shard.holders)
 
 
 def has_user_data(shard: ShardDocument) -> bool:
@@ -204,8 +195,7 @@ def _clock_remedy(cluster: ClusterState, node: str) -> Part:
 def _keyspace_advice(cluster: ClusterState) -> Iterator[Advice]:
     topology = cluster.topology
     changing = {job.args.get("keyspace") for job in topology.jobs.values() if job.state in ACTIVE}
-    hosts = len({cluster.hosts[name] for name in cluster.available_nodes()})
-    sizes = zone_sizes(cluster)
+    spread = Spread(cluster.sites, cluster.available_nodes())
     for name, view in sorted(topology.keyspaces.items()):
         replicas = topology.keyspace_documents[name].replicas
         if name not in changing and (wrong := [each.id for each in view.shards if copies_of(each) != replicas]):
@@ -213,10 +203,10 @@ def _keyspace_advice(cluster: ClusterState) -> Iterator[Advice]:
                 f"Keyspace {name} should have {counted(replicas, 'replica')}, but has another number of ",
                 (f"{listed(wrong)}. ", Step("set_replicas", keyspace=name, replicas=replicas), "."),
             )
-        if crowded := [each.id for each in view.shards if shares_a_zone(cluster, each, sizes)]:
-            yield advice(f"Replicas of {listed(crowded)} share a zone. ", Step("rebalance"), " to separate them.")
-        elif crowded := [each.id for each in view.shards if hosts_of(cluster, each) < min(hosts, copies_of(each))]:
-            yield advice(f"Replicas of {listed(crowded)} share a host. ", Step("rebalance"), " to separate them.")
+        if crowded := [each for each in view.shards if can_be_spread(spread, each)]:
+            shared = "host" if all(hosts_of(cluster, each) < copies_of(each) for each in crowded) else "zone"
+            problem = f"Replicas of {listed([each.id for each in crowded])} share a {shared}. "
+            yield advice(problem, Step("rebalance"), " to separate them.")
 
 
 def listed(shards: list[int]) -> str:

@@ -315,7 +315,7 @@ def describe_job(cluster: ClusterState, job: JobDocument) -> Job:
         bytes_done=bytes_done,
         bytes_total=bytes_total,
         bytes_s=bytes_s,
-        shards_total=len(_resized(cluster, job) or job.moves),
+        shards_total=len(_resized(cluster, job) or {move.shard for move in job.moves}),
         eta_s=_eta_s(cluster, job, bytes_total - bytes_done, bytes_s),
     )
 
@@ -330,19 +330,26 @@ def _bytes_of(cluster: ClusterState, job: JobDocument, changes: list[ChangeRepor
     """(bytes moved, bytes to move) of the whole job, including the progress of current changes."""
     finished = {*job.done, *job.skipped}
     in_progress = {change.shard: change for change in changes}
-    planned = {move.shard: move.bytes for move in job.moves}
-    planned |= {shard.id: cluster.bytes_of(shard.id) for shard in _resized(cluster, job)}
-    for shard, change in in_progress.items():
-        planned[shard] = max(planned.get(shard, 0), change.bytes_total, cluster.bytes_of(shard))
+    sizes: dict[int, list[int]] = {}  # by shard: the copies that are still to come, in order
     done = 0
-    for shard, size in planned.items():
-        if shard in finished:
+    for move in job.moves:
+        shard = cluster.topology.shards.get(move.shard)
+        if move.shard in finished or (shard and move.target in shard.isr and move.source not in shard.holders):
+            done += move.bytes
+        else:
+            sizes.setdefault(move.shard, []).append(move.bytes)
+    sizes |= {shard.id: [cluster.bytes_of(shard.id)] for shard in _resized(cluster, job)}
+    total = done
+    for number in sizes.keys() | in_progress.keys():
+        size, *later = sizes.get(number, [0])
+        if number in finished:
             done += size
-        elif shard in in_progress:
-            change = in_progress[shard]
+        elif change := in_progress.get(number):
+            size = max(size, change.bytes_total, cluster.bytes_of(number))
             fraction = change.bytes_done / change.bytes_total if change.bytes_total else 0.0
             done += min(size, int(size * fraction) or change.bytes_done)
-    return done, sum(planned.values())
+        total += size + sum(later)
+    return done, total
 
 
 def _eta_s(cluster: ClusterState, job: JobDocument, left: int, bytes_s: float) -> float | None:

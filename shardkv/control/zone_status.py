@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 
 from shardkv.control.cluster_state import ClusterState
-from shardkv.control.replica_status import has_user_data, is_available, listed, shares_a_zone, zone_sizes
+from shardkv.control.replica_status import can_be_spread, has_user_data, listed
 from shardkv.control.replicas import copies_of
+from shardkv.control.spread import Spread
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.remedies import Advice, Step, advice
 from shardkv.topology.view import Topology
@@ -143,15 +144,14 @@ def describe_zones(cluster: ClusterState, processes: Sequence[Process], store_pr
 def _shards_by_quorum(cluster: ClusterState) -> dict[_Quorum, list[ShardDocument]]:
     found = defaultdict(list)
     for shard in filter(has_user_data, cluster.topology.shards.values()):
-        working = cluster.in_sync(shard)
-        if shard.node in working and not is_available(cluster, shard):  # its primary has no data
-            working = [node for node in working if node != shard.node]
-        found[_copies(cluster, shard, working)].append(shard)
+        zones = sorted(_zone_of(cluster, node) for node in _working_copies(cluster, shard))
+        found[_Quorum(tuple(zones), shard.min_isr)].append(shard)
     return found
 
 
-def _copies(cluster: ClusterState, shard: ShardDocument, nodes: Iterable[str]) -> _Quorum:
-    return _Quorum(tuple(sorted(_zone_of(cluster, node) for node in nodes)), shard.min_isr)
+def _working_copies(cluster: ClusterState, shard: ShardDocument) -> list[str]:
+    reports = {node: cluster.last_reports[node].report for node in cluster.in_sync(shard)}
+    return [node for node, report in reports.items() if report is not None and shard.id not in report.missing]
 
 
 def _zone_of(cluster: ClusterState, node: str) -> str:
@@ -165,24 +165,28 @@ def _shard_reasons(cluster: ClusterState, at_risk: list[ShardDocument]) -> Itera
     unzoned: set[str] = set()
     missing: set[str] = set()
     lacking: list[int] = []
+    changing: list[int] = []
     crowded: list[int] = []
     confined: list[int] = []
-    sizes = zone_sizes(cluster)
+    spread = Spread(cluster.sites, cluster.available_nodes())
+    has_three_zones = len({spread.zone[name] for name in spread.nodes}) >= 3
     for shard in at_risk:
         if copies_of(shard) < 3:
             single.add(shard.keyspace)
-        elif absent := {*shard.holders} - {*cluster.in_sync(shard)} or _primary_without_data(cluster, shard):
+        elif absent := {*shard.holders} - {*_working_copies(cluster, shard)}:
             missing |= absent
             lacking.append(shard.id)
         elif nodes := {node for node in shard.holders if not _zone_of(cluster, node)}:
             unzoned |= nodes
-        elif len(sizes) >= 3 and shares_a_zone(cluster, shard, sizes):
+        elif has_three_zones and shard.change is not None:
+            changing.append(shard.id)
+        elif has_three_zones and can_be_spread(spread, shard):
             crowded.append(shard.id)
         else:
             confined.append(shard.id)
     for name in sorted(single)[:NAMES_SHOWN_MAX]:
         step = Step("set_replicas", keyspace=name, replicas=3)
-        step = step if sizes.total() >= 3 else Step("add_node", then=step)
+        step = step if len(spread.nodes) >= 3 else Step("add_node", then=step)
         yield advice(f"Keyspace {name} has no spare copy. ", step, ".")
     if len(single) > NAMES_SHOWN_MAX:
         yield advice(f"{len(single) - NAMES_SHOWN_MAX:,} more keyspaces have no spare copy.")
@@ -192,6 +196,10 @@ def _shard_reasons(cluster: ClusterState, at_risk: list[ShardDocument]) -> Itera
         yield advice(f"Copies of {listed(lacking)} are not in sync on {_shown(missing)}. ", step, ".")
     if unzoned:
         yield _zone_unknown(sorted(unzoned))
+    if changing:
+        yield advice(
+            f"One zone has too many copies of {listed(changing)}, which a job is changing. ", Step("wait"), "."
+        )
     if crowded:
         yield advice(f"One zone has too many copies of {listed(crowded)}. ", Step("rebalance"), ".")
     if confined:
@@ -200,10 +208,6 @@ def _shard_reasons(cluster: ClusterState, at_risk: list[ShardDocument]) -> Itera
             "Three zones are needed, and none may have more than half of a shard's copies. ",
             (Step("add_node"), ", start the node in another zone, and ", Step("rebalance"), "."),
         )
-
-
-def _primary_without_data(cluster: ClusterState, shard: ShardDocument) -> set[str]:
-    return set() if is_available(cluster, shard) else {shard.node}
 
 
 # Other processes

@@ -80,6 +80,6 @@ def _job(job: Job) -> dict[str, Any]:
     return {name: getattr(job, name) for name in names} | {
         "node": job.asked.get("node"),
         "shard": job.asked.get("shard"),
-        "moves": len(job.moves),
+        "moves": job.shards_total or len(job.moves),
         "moves_done": len(job.done) + len(job.skipped),
     }

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from shardkv.cli.admin_options import plain
 from shardkv.cli.cluster_status import cluster_text
-from shardkv.control.status import Process, describe_status
+from shardkv.control.status import Process, describe_job, describe_status
 from shardkv.topology.documents import FEATURES, MetaDocument, RouterDocument
 from shardkv.topology.remedies import Step
 from tests.shardkv.control.replica_world import ReplicaWorld
@@ -100,6 +100,28 @@ def test_a_keyspace_with_one_copy_is_at_risk_until_the_advice_is_taken():
     world.ask("set_replicas", keyspace="default", replicas=3)
     world.finish()
     assert status_of(world).zone_survival.loss == "survived"
+
+
+@pytest.mark.parametrize(("zones", "replicas"), [("aabbcc", 3), ("aaaabc", 3), ("aaabbcc", 5)])
+def test_the_advised_rebalance_makes_the_loss_of_a_zone_survivable(zones, replicas):
+    world = zoned_world(zones, replicas=replicas)
+    status = status_of(world)
+    assert status.zone_survival.loss == "not survived"
+    assert [each.steps for each in [*status.zone_survival.reasons, *status.remedies]] == [[Step("rebalance")]] * 2
+    assert "share a zone" in status.advice[0]
+    world.ask("rebalance")
+    world.finish()
+    job = describe_job(world.state(), world.jobs[0])
+    assert job.bytes_done == job.bytes_total == sum(move.bytes for move in job.moves) > 0
+    assert job.shards_total == len(job.done)
+    status = status_of(world)
+    assert (status.zone_survival.loss, status.advice) == ("survived", [])
+
+
+def test_no_rebalance_is_advised_on_one_host_while_a_node_is_down():
+    world = ReplicaWorld("aaa")
+    world.fail("n2")
+    assert not [each for each in describe_status(world.state()).remedies if Step("rebalance") in each.steps]
 
 
 def test_only_the_zone_of_a_failed_node_can_still_be_lost():
