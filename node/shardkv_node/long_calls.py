@@ -21,7 +21,7 @@ from functools import partial
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.limits import Limits
 from shardkv.topology.view import Topology
-from shardkv.transport.loop import Tasks
+from shardkv.transport.loop import Tasks, tick_of
 from shardkv.transport.server import internal_error
 from shardkv.transport.server_connection import CALL_ROWS, ServerConnection
 from shardkv.transport.turns import Turns
@@ -44,6 +44,8 @@ log = logging.getLogger(__name__)
 STEP_ROWS = 1000
 STEP_BYTES = 256 * 1024
 """Limits of a step of a scan. It takes about a millisecond."""
+SHORT_CALL_ROWS = 128
+"""A call for fewer rows starts in the tick of its request. A longer step lets the replies of that tick leave first."""
 SHARE_TIME_S = 0.1
 """Time after the last read or write of rows for which steps use only half of the time."""
 
@@ -63,6 +65,7 @@ class Steps:
         self._share_time_until = 0.0
         self._calls = Turns[_Waiting]()
         self._is_running = False
+        self._tick = tick_of(asyncio.get_running_loop())
 
     def start(
         self,
@@ -82,8 +85,11 @@ class Steps:
         if self._is_running:
             shared_by = id(call) if caller is None else (connection, caller)
             self._calls.add(shared_by, CALL_ROWS + min(rows, STEP_ROWS), waiting)
+            return
+        self._is_running = True
+        if rows < SHORT_CALL_ROWS:
+            self._tick.defer(partial(self._step, waiting))
         else:
-            self._is_running = True
             asyncio.get_running_loop().call_soon(self._step, waiting)
 
     def _step(self, waiting: _Waiting | None = None) -> None:

@@ -66,6 +66,7 @@ class ScanPlan:
         self._request = request
         self._keyspace = keyspace
         self._remaining_rows = limit
+        self._page_bytes = request.page_bytes
         self.new_call: Callable[[ScanRequest], PageCall] = PageCall
         self.with_ttl = request.with_ttls
         """Whether pages have TTLs. Such pages are not prefetched, because their TTLs would be outdated."""
@@ -116,15 +117,15 @@ class ScanPlan:
         assert self._unread_after_page is not None
         start, stop = self._unread_after_page
         rows = PAGE_ROWS if self._remaining_rows is None else min(self._remaining_rows, PAGE_ROWS)
-        return self.new_call(msgspec.structs.replace(self._request, start=start, stop=stop, limit=rows))
+        scan = msgspec.structs.replace(self._request, start=start, stop=stop, limit=rows, page_bytes=self._page_bytes)
+        return self.new_call(scan)
 
     def take(self, page: Page) -> None:
         """Record what `page` covered. `unread` then has its keys, cut to the limit.
 
         Raises RemoteProtocolError if the page covered nothing.
         """
-        page_bytes = min(self._request.page_bytes * 4, PAGE_BYTES_MAX)
-        self._request = msgspec.structs.replace(self._request, page_bytes=page_bytes)
+        self._page_bytes = min(self._page_bytes * 4, PAGE_BYTES_MAX)
         if not self._request.keys_only and (page.values is None or len(page.values) < len(page.keys)):
             raise RemoteProtocolError("A page of a scan has keys without values.")
         if self.with_ttl and len(page.ttls or ()) < len(page.keys):

@@ -11,7 +11,7 @@ from typing import Any
 
 from shardkv.errors import WrongShard
 from shardkv.topology.documents import ShardDocument
-from shardkv.topology.tokens import are_within, hash_token, hash_tokens
+from shardkv.topology.tokens import are_within, has_one_tag, hash_token, hash_tokens
 from shardkv.topology.view import Topology
 from shardkv.wire.frames import EPOCH_BITS
 
@@ -56,6 +56,11 @@ def clip(shard: ShardDocument, start: bytes, stop: bytes | None) -> tuple[bytes,
     if isinstance(shard.stop, bytes):
         stop = shard.stop if stop is None else min(stop, shard.stop)
     return start, stop
+
+
+def owns_tag(shard: ShardDocument, start: bytes, stop: bytes | None) -> bool:
+    """Return whether all keys in [start, stop) have one {tag}, which is in this hash shard. Then none is stray."""
+    return has_one_tag(start, stop) and _contains(shard, start)
 
 
 def own_rows(shards: Sequence[Any], runs: Sequence[Sequence[bytes]]) -> dict[int, list[int]]:

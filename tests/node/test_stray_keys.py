@@ -67,6 +67,10 @@ async def test_stored_strays_and_their_deletes_hide_and_change_nothing(tmp_path)
                     break
                 setattr(scan, "stop" if reverse else "start", page.frontier)
             assert rows == [(key, b"real") for key in sorted(real, reverse=reverse)]
+        for shard in view.shards:  # only the shard of a tag may skip the check of each key
+            scan = ScanRequest(b"x{1}", b"x{1~", False, False, 7, 9999, [(shard.id, 1)])
+            page = Page.decode((await world.ask(call(Op.SCAN, scan))).payload)
+            assert page.values == ([b"real"] if shard.id == real[b"x{1}"] else [])
         in_first = list(real.values()).count(1)
         assert await ask(world, Op.COUNT, Count(b"", None), CountReply.decode) == CountReply(in_first, None)
         assert (
