@@ -6,6 +6,7 @@ import logging
 import time
 from contextlib import suppress
 from typing import Any, NamedTuple
+from weakref import WeakSet
 
 import msgspec
 from msgspec.structs import replace
@@ -32,7 +33,7 @@ class DefinitionCopy(NamedTuple):
     """0: it is not stored yet."""
     read_at: float
     """Monotonic time before the request that read it."""
-    accepted: set[Table[Any]]
+    accepted: WeakSet[Table[Any]]
     """The declarations that were compared with it."""
 
 
@@ -67,10 +68,10 @@ async def read_copy(store: AsyncRawStore, table: Table[Any]) -> DefinitionCopy:
         row = await store.get(key, with_version=True) if has_records else None  # the first write may have come between
     if row is None:
         definition = _without_definition(table, earlier) if has_records else table._declared
-        return keep_copy(store, table, DefinitionCopy(definition, 0, now, set()))
+        return keep_copy(store, table, DefinitionCopy(definition, 0, now, WeakSet()))
     if earlier is not None and earlier.version == row[1]:
         return keep_copy(store, table, earlier._replace(read_at=now))
-    return keep_copy(store, table, DefinitionCopy(parse_definition(row[0], key), row[1], now, set()))
+    return keep_copy(store, table, DefinitionCopy(parse_definition(row[0], key), row[1], now, WeakSet()))
 
 
 def _without_definition(table: Table[Any], earlier: DefinitionCopy | None) -> TableDefinition:

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from shardkv.errors import InvalidArgument, UniqueViolation
 from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
 from shardkv.tables.async_definitions import WAIT_S, read_copy, stored_copy
-from shardkv.tables.async_writes import ENTRY_GRACE_S, entry_ttl, other_holder, unique_violation
+from shardkv.tables.async_writes import GRACE_S_MAX, entry_ttl, other_holder, unique_violation
 from shardkv.tables.definition import IndexDefinition, IndexState, TableDefinition, parse_definition
 from shardkv.tables.reports import OnProgress, TableProblem, TableProgress, TableReport
 from shardkv.tables.table import Table, check_name
@@ -28,7 +28,7 @@ from shardkv.wire.checks import next_prefix
 STEP_KEYS = 200
 """Keys that one transaction checks. Writers of these keys wait for it after a conflict."""
 TTL_TOLERANCE_S = 10.0
-"""A record and its entry are read at different moments, so their TTLs differ by more than ENTRY_GRACE_S."""
+"""A record and its entry are read at different moments."""
 
 
 class AsyncTableUpkeep:
@@ -75,8 +75,10 @@ class AsyncTableUpkeep:
         return True
 
     async def verify(self, *, repair: bool) -> TableReport:
-        await (stored_copy if repair else read_copy)(self._store, self._table)
-        report = TableReport()
+        copy = await (stored_copy if repair else read_copy)(self._store, self._table)
+        report = TableReport(
+            unchecked=[name for name, each in copy.definition.indexes.items() if each.state != "ready"]
+        )
         async for keys in self._steps("records", *self._keys.records):
             report._add(await self._store.transact(partial(self._check_records, repair=repair), keys))
             report.records += len(keys)
@@ -207,7 +209,7 @@ class AsyncTableUpkeep:
         record_ttl_s, entry_ttl_s = await tx.ttl(key) or inf, await tx.ttl(entry) or inf
         if await tx.get(entry) != record_id:
             problem = TableProblem("missing", entry, f"The index {name} lacks the record {key!r:.200}.", repair)
-        elif record_ttl_s != entry_ttl_s and abs(record_ttl_s - entry_ttl_s) > TTL_TOLERANCE_S:
+        elif not record_ttl_s - TTL_TOLERANCE_S <= entry_ttl_s <= record_ttl_s + GRACE_S_MAX + TTL_TOLERANCE_S:
             problem = TableProblem("ttl", entry, f"The entry of {key!r:.200} in {name} has another TTL.", repair)
         else:
             return None
@@ -230,8 +232,8 @@ class AsyncTableUpkeep:
             name, data = self._keys.index_of(entry) or "", records[self._keys.prefix + holder]
             if name in indexes and entry in self._keys.entries_if_any({name: indexes[name]}, holder, data):
                 continue
-            if (await tx.ttl(entry) or inf) <= ENTRY_GRACE_S + TTL_TOLERANCE_S:
-                continue  # its record has expired
+            if (await tx.ttl(entry) or inf) <= GRACE_S_MAX + TTL_TOLERANCE_S:
+                continue  # its record may have expired
             problems.append(TableProblem("stale", entry, f"An entry in {name} names no matching record.", repair))
             if repair:
                 tx.delete(entry)

@@ -19,8 +19,11 @@ from shardkv.tables.records import Record
 from shardkv.tables.table import Table
 from shardkv.units import TTL_MS_MAX, Ttl, ms_to_seconds, to_ttl_ms
 
-ENTRY_GRACE_S = 1.0
-"""An entry outlives its record by this long, because the shards of a commit do not start their TTLs at one moment."""
+GRACE_S_MIN = 1.0
+GRACE_S_MAX = 600.0
+GRACE_SHARE = 0.1
+"""An entry outlives its record by this share of the TTL. Each shard starts a TTL when it applies its part of a commit,
+and a failure can delay the part with the record. The share bounds how many entries readers have to skip."""
 
 
 class RecordPut(NamedTuple):
@@ -46,7 +49,8 @@ def plan_put(
 
 def entry_ttl(record_ttl_s: float) -> float | None:
     """Return the TTL for the entries of a record."""
-    return None if record_ttl_s == inf else min(record_ttl_s + ENTRY_GRACE_S, TTL_MS_MAX / 1000)
+    grace_s = min(max(GRACE_S_MIN, GRACE_SHARE * record_ttl_s), GRACE_S_MAX)
+    return None if record_ttl_s == inf else min(record_ttl_s + grace_s, TTL_MS_MAX / 1000)
 
 
 def _turn(tx: AsyncRawTransaction) -> Any:

@@ -43,6 +43,8 @@ class TableReport:
     repaired: int = 0
     problems: list[TableProblem] = field(default_factory=list)
     """The first 1,000 that were found."""
+    unchecked: list[str] = field(default_factory=list)
+    """The indexes that are being added or dropped."""
 
     @property
     def ok(self) -> bool:

@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import partial
 from math import ceil, inf
 from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, cast
+from weakref import WeakSet
 
 import msgspec
 from msgspec.structs import replace
@@ -42,7 +43,7 @@ class DefinitionCopy(NamedTuple):
     """0: it is not stored yet."""
     read_at: float
     """Monotonic time before the request that read it."""
-    accepted: set[Table[Any]]
+    accepted: WeakSet[Table[Any]]
     """The declarations that were compared with it."""
 
 
@@ -77,10 +78,10 @@ def read_copy(store: RawStore, table: Table[Any]) -> DefinitionCopy:
         row = store.get(key, with_version=True) if has_records else None  # the first write may have come between
     if row is None:
         definition = _without_definition(table, earlier) if has_records else table._declared
-        return keep_copy(store, table, DefinitionCopy(definition, 0, now, set()))
+        return keep_copy(store, table, DefinitionCopy(definition, 0, now, WeakSet()))
     if earlier is not None and earlier.version == row[1]:
         return keep_copy(store, table, earlier._replace(read_at=now))
-    return keep_copy(store, table, DefinitionCopy(parse_definition(row[0], key), row[1], now, set()))
+    return keep_copy(store, table, DefinitionCopy(parse_definition(row[0], key), row[1], now, WeakSet()))
 
 
 def _without_definition(table: Table[Any], earlier: DefinitionCopy | None) -> TableDefinition:
@@ -134,8 +135,11 @@ def _warn_of_unenforced(store: RawStore, table: Table[Any], stored: TableDefinit
                 log.warning("The unique index %s of the table %s is not enforced: see add_index.", name, table.name)
 
 
-ENTRY_GRACE_S = 1.0
-"""An entry outlives its record by this long, because the shards of a commit do not start their TTLs at one moment."""
+GRACE_S_MIN = 1.0
+GRACE_S_MAX = 600.0
+GRACE_SHARE = 0.1
+"""An entry outlives its record by this share of the TTL. Each shard starts a TTL when it applies its part of a commit,
+and a failure can delay the part with the record. The share bounds how many entries readers have to skip."""
 
 
 class RecordPut(NamedTuple):
@@ -161,7 +165,8 @@ def plan_put(
 
 def entry_ttl(record_ttl_s: float) -> float | None:
     """Return the TTL for the entries of a record."""
-    return None if record_ttl_s == inf else min(record_ttl_s + ENTRY_GRACE_S, TTL_MS_MAX / 1000)
+    grace_s = min(max(GRACE_S_MIN, GRACE_SHARE * record_ttl_s), GRACE_S_MAX)
+    return None if record_ttl_s == inf else min(record_ttl_s + grace_s, TTL_MS_MAX / 1000)
 
 
 def _turn(tx: RawTransaction) -> Any:
@@ -268,7 +273,7 @@ def unique_violation(table: Table[Any], index: str, record_id: bytes, holder: by
 STEP_KEYS = 200
 """Keys that one transaction checks. Writers of these keys wait for it after a conflict."""
 TTL_TOLERANCE_S = 10.0
-"""A record and its entry are read at different moments, so their TTLs differ by more than ENTRY_GRACE_S."""
+"""A record and its entry are read at different moments."""
 
 
 class TableUpkeep:
@@ -315,8 +320,10 @@ class TableUpkeep:
         return True
 
     def verify(self, *, repair: bool) -> TableReport:
-        (stored_copy if repair else read_copy)(self._store, self._table)
-        report = TableReport()
+        copy = (stored_copy if repair else read_copy)(self._store, self._table)
+        report = TableReport(
+            unchecked=[name for name, each in copy.definition.indexes.items() if each.state != "ready"]
+        )
         for keys in self._steps("records", *self._keys.records):
             report._add(self._store.transact(partial(self._check_records, repair=repair), keys))
             report.records += len(keys)
@@ -443,7 +450,7 @@ class TableUpkeep:
         record_ttl_s, entry_ttl_s = tx.ttl(key) or inf, tx.ttl(entry) or inf
         if tx.get(entry) != record_id:
             problem = TableProblem("missing", entry, f"The index {name} lacks the record {key!r:.200}.", repair)
-        elif record_ttl_s != entry_ttl_s and abs(record_ttl_s - entry_ttl_s) > TTL_TOLERANCE_S:
+        elif not record_ttl_s - TTL_TOLERANCE_S <= entry_ttl_s <= record_ttl_s + GRACE_S_MAX + TTL_TOLERANCE_S:
             problem = TableProblem("ttl", entry, f"The entry of {key!r:.200} in {name} has another TTL.", repair)
         else:
             return None
@@ -466,8 +473,8 @@ class TableUpkeep:
             name, data = self._keys.index_of(entry) or "", records[self._keys.prefix + holder]
             if name in indexes and entry in self._keys.entries_if_any({name: indexes[name]}, holder, data):
                 continue
-            if (tx.ttl(entry) or inf) <= ENTRY_GRACE_S + TTL_TOLERANCE_S:
-                continue  # its record has expired
+            if (tx.ttl(entry) or inf) <= GRACE_S_MAX + TTL_TOLERANCE_S:
+                continue  # its record may have expired
             problems.append(TableProblem("stale", entry, f"An entry in {name} names no matching record.", repair))
             if repair:
                 tx.delete(entry)

@@ -16,6 +16,8 @@ STATES = ["new", "open", "done"]
 CODES = [None, None, *"abcdefgh"]
 FIELDS = {"by_state": "state", "code": "code", "by_rank": "rank"}
 DEFAULT_RANK = 0
+SHORT_TTL_S = 0.3
+"""A fault can outlast the margin by which the entries of such a record outlive it."""
 
 
 @dataclass
@@ -93,7 +95,9 @@ class TableUsers:
     async def put(self, db, table):
         ranks = [rng.randrange(3)] if table is self.newer else []
         item = table.record_type(*self._key(), rng.choice(STATES), rng.choice(CODES), *ranks)
-        options = rng.choice([{}, {}, {"keep_ttl": True}, {"ttl": rng.choice([0.3, 3600])} if self._has_ttls else {}])
+        options = rng.choice(
+            [{}, {}, {"keep_ttl": True}, {"ttl": rng.choice([SHORT_TTL_S, 3600])} if self._has_ttls else {}]
+        )
         await db.table(table).put(item, **options)
 
     async def delete(self, db, table):
@@ -129,10 +133,11 @@ class TableUsers:
         rows = await self.programs[2].db.transact(read)
         values = {key.decode().removeprefix(PREFIX): value.decode() for key, value, _ in rows}
         expiring = {key.decode().removeprefix(PREFIX) for key, _, ttl in rows if ttl != inf}
+        lasting = {key.decode().removeprefix(PREFIX) for key, _, ttl in rows if ttl > SHORT_TTL_S}
         indexes = json.loads(values.pop("!definition", '{"indexes": {}}'))["indexes"]
         records = {key: json.loads(value) for key, value in values.items() if not key.startswith("!")}
         note(f"TABLE of {len(records)} records, with {[(name, each['state']) for name, each in indexes.items()]}")
-        codes = [record["code"] for record in records.values() if record["code"]]
+        codes = [record["code"] for key, record in records.items() if record["code"] and key in lasting]
         self._expect(len(codes) == len({*codes}), f"A unique index has duplicates: {sorted(codes)}.")
         for name, field in FIELDS.items():
             found = {key: value for key, value in values.items() if key.startswith(f"!{name}:")}
@@ -140,7 +145,7 @@ class TableUsers:
                 self._expect(not found, f"The dropped index {name} has entries: {found}.")
             elif indexes[name]["state"] == "ready":
                 wanted = {_entry(name, record.get(field, DEFAULT_RANK), key): key for key, record in records.items()}
-                missing = sorted(wanted.items() - found.items())
+                missing = sorted(entry for entry, key in wanted.items() - found.items() if key in lasting)
                 stale = sorted(found.keys() - wanted.keys() - expiring)
                 unequal = [
                     entry for entry in found.keys() & wanted if (entry in expiring) != (wanted[entry] in expiring)

@@ -65,6 +65,7 @@ def test_an_interrupted_index_resumes_without_waiting_again(engine):
     orders, steps = engine.table(ORDERS), []
     with pytest.raises(Interrupted):
         orders.add_index("by_state", progress=stop_in("records", 8))
+    assert orders.verify().unchecked == ["by_state"]
     orders.add_index("by_state", progress=steps.append, wait=600)
     assert steps[0] == ("records", 8, 10)
     assert numbers(orders.index("by_state").scan("open")) == list(range(10))

@@ -72,9 +72,9 @@ def test_entries_expire_with_their_record(engine):
 
     orders.put(Order("ann", 1))
     orders.put(Order("ann", 1), ttl=1000)
-    assert ttls() == pytest.approx([1000] * 3, abs=100)
+    assert ttls() == pytest.approx([1000, 1100, 1100], abs=40)
     orders.put(Order("ann", 1, "sent"), keep_ttl=True)
-    assert ttls() == pytest.approx([1000] * 3, abs=100)
+    assert ttls() == pytest.approx([1000, 1100, 1100], abs=40)
     orders.put(Order("ann", 1, "sent"))
     assert ttls() == [math.inf] * 3
     orders.put(Order("ann", 1, invoice="A"), ttl=0.001)
