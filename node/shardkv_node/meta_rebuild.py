@@ -76,7 +76,7 @@ class Report:
     kept: str = ""
     """Path of the previous metadata store."""
     damaged: dict[str, str] = field(default_factory=dict)
-    """By node with a damaged log, whose data counts as missing: the damage."""
+    """By node whose data counts as missing: the damage to its log, or the shard id that was used twice."""
     old_copies: list[str] = field(default_factory=list)
     """Nodes that cannot start, because they have run on a later state of their directory."""
     kept_is_unreadable: bool = False
@@ -154,8 +154,8 @@ def rebuild(
         newest = _newest(root, nodes)
         assert newest.cluster is not None
         report = Report(newest.cluster.cluster_id, [node.name for node in nodes], newest.revision)
-        report.damaged = {node.name: node.damage for node in nodes if node.damage}
         topology = _rebuilt(newest, nodes, _replaced_store(root, newest, report), {*accepted}, report)
+        report.damaged = {node.name: node.damage for node in nodes if node.damage}
         puts = [MetaPut(key, encode_document(each)) for key, each in topology.changed_since(Topology()).items() if each]
         seen = [newest.revision, *(node.revision for node in nodes)]
         seen += [tablet.since for node in nodes for tablet in node.tablets if tablet.change]
@@ -239,6 +239,9 @@ def _refuted(nodes: list[_Node]) -> set[int]:
 def _rebuilt(newest: Topology, nodes: list[_Node], replaced: Topology, accepted: set[str], report: Report) -> Topology:
     """Return the new metadata, and add the shards that need attention to the report."""
     topology = _merged(newest, nodes)
+    for node in nodes:
+        if node.saved is not None and (problem := rebuilding.reused_id(topology, node.saved, node.name)):
+            node.store, node.damage = None, problem  # it cannot start, so it counts as absent
     topology = _with(topology, _later_registrations(topology, replaced, nodes))
     nodes = [node for node in nodes if desired_state(topology, node.name) != "removed"] or nodes
     usable = [node for node in nodes if _is_usable(node, topology)]

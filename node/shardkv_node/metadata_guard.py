@@ -54,7 +54,7 @@ class MetadataGuard:
         if not self._is_registered(topology):
             self._unregistered.set()
             return
-        self._news = rebuilding.news_txn(topology, self._known)
+        self._news = rebuilding.news_txn(topology, self._known, self._context.me().name)
         if self._news is not None:
             self._has_news.set()
             return

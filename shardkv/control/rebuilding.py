@@ -91,6 +91,22 @@ def refuted_shards(saved: Mapping[str, Topology]) -> set[int]:
     return {each.id for each in children if sum(not has_gone_on(node, each) for node in each.holders) < each.min_isr}
 
 
+def reused_id(current: Topology, saved: Topology, node: str) -> str:
+    """Describe a shard of a node whose id means other keys in the rebuilt metadata. Empty: it has none.
+
+    Outdated metadata gives ids out again while all nodes that know better are down. The node would take its tablet for
+    an old copy of the other shard.
+    """
+    bounds = {number: each for shard in current.shards.values() for number, each in shard.parent_bounds.items()}
+    bounds |= {number: (shard.start, shard.stop) for number, shard in current.shards.items()}
+    for shard in (each for each in saved.shards.held_by(node) if each.id in bounds and not each.dropped):
+        other = current.shards.get(shard.id, shard)
+        may_be_renamed = shard.restoring or other.restoring or other.dropped
+        if bounds[shard.id] != (shard.start, shard.stop) or (other.keyspace != shard.keyspace and not may_be_renamed):
+            return f"Outdated metadata has given the id of its shard {shard.id} to two different shards."
+    return ""
+
+
 def news(current: Topology, saved: Topology, refuted: Collection[int] = ()) -> Iterator[Documents]:
     """Yield what a saved topology adds to rebuilt metadata, in parts that must each be applied as a whole.
 
@@ -108,14 +124,21 @@ def news(current: Topology, saved: Topology, refuted: Collection[int] = ()) -> I
     return filter(None, [_counters(current, saved, obsolete), *parts])
 
 
-def news_txn(current: Topology, saved: Topology) -> MetaTxn | None:
+def news_txn(current: Topology, saved: Topology, node: str) -> MetaTxn | None:
     """Return the transaction with the next news of a node that has missed a rebuild. None: it has no more.
 
     It is counted, since other nodes would take its shards for outdated ones. Raises StoreMismatch if a part does not
-    fit into a transaction.
+    fit into a transaction, or the node has a `reused_id`.
     """
     if saved.cluster is None or rebuilds(current) <= rebuilds(saved):
         return None
+    if problem := reused_id(current, saved, node):
+        raise refusal(
+            StoreMismatch,
+            f"The directory of {node} does not fit the rebuilt metadata. {problem}",
+            "Move the directory away, and ",
+            (Step("wipe_directory", [node], destroys_only_copy=True), "."),
+        )
     builder = TransactionBuilder(current)
     for part in news(current, saved):
         if builder.is_full or len(builder) + len(part) > FULL_COMPARES:

@@ -3,12 +3,17 @@
 from shardkv.backup.lost_keys import LostKeys, _states_before
 from shardkv.backup.series_writer import SeriesWriter
 from shardkv.backup.states import State
-from shardkv.control import changes
+from shardkv.control import changes, rebuilding
 
 RESHAPED = "only_copies_are_lost_and_their_shards_reshaped"
 MISSING = "did not bring back"
 
 LOSS_REMOVALS = {
+    "reused-id": (
+        "outdated_metadata_gives_out_shard_ids_without_a_witness",
+        "deleted the last copy",
+        (rebuilding.reused_id, "if each.id in bounds and", "if False and"),
+    ),
     "F5/before": (RESHAPED, MISSING, (State.is_before, "< loss.term", ">= 0")),
     "F5/passed-on": (RESHAPED, MISSING, (changes.outcome, "for loss in each.losses", "for loss in ()")),
     "F5/newer": (RESHAPED, "back from", (LostKeys._writes, "elif not self._replaces(token, version)", "elif False")),

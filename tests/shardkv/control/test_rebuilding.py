@@ -39,7 +39,7 @@ def rebuild(world, saved):
 
 
 def bring_back(world, saved):
-    while txn := rebuilding.news_txn(world.book.topology, saved):
+    while txn := rebuilding.news_txn(world.book.topology, saved, "node-1"):
         before = world.book.topology
         assert world.apply(txn) and not lost_change(before, world.book.topology)
     for keyspace in world.book.topology.keyspaces.values():
