@@ -27,6 +27,8 @@ from shardkv.wire.messages import Op, ReportRequest, raw
 
 ANSWER_TIMEOUT_S = 2.0
 POLL_INTERVAL_S = 0.3
+POLLS_PER_S_MAX = 40
+"""For all nodes together. In a cluster that is too large for POLL_INTERVAL_S, a command asks for what has grown old."""
 REPORT_TIMEOUT_S = 1.0
 """A polled node that has not reported for this long counts as not answering."""
 REPORTS_IDLE_S = 30.0
@@ -166,8 +168,9 @@ class NodeReports:
         if self._idle_timer is not None:
             self._idle_timer.cancel()
         self._idle_timer = loop.call_later(REPORTS_IDLE_S, self.stop)
-        self._poller.poll(topology, POLL_INTERVAL_S)
-        if fresh:
+        interval_s = max(POLL_INTERVAL_S, len(topology.members) / POLLS_PER_S_MAX)
+        self._poller.poll(topology, interval_s)
+        if fresh or (interval_s > POLL_INTERVAL_S and self._has_old_report(topology)):
             self._poller.hurry()
         started = loop.time()
         while missing := {name for name in topology.members if not self._is_fresh(topology, name, since_ms)}:
@@ -192,6 +195,10 @@ class NodeReports:
     def _on_report(self, report: NodeReport) -> None:
         self._last_reports[report.name] = LastReport(report, steady_ms())
         self._arrived.set()
+
+    def _has_old_report(self, topology: Topology) -> bool:
+        answering = (name for name, last in self._last_reports.items() if last.report and name in topology.members)
+        return not all(self._is_fresh(topology, name, None) for name in answering)
 
     def _is_fresh(self, topology: Topology, name: str, since_ms: int | None) -> bool:
         last = self._last_reports.get(name)
