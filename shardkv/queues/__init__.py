@@ -10,5 +10,5 @@
     aio                     the public queue; `python -m tests.make_client` generates `sync` from these four
     async_background, blocking_background       tasks or threads
 
-The first six are pure. QUEUES.md has the rules.
+The first six are pure.
 """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Generic
 from weakref import WeakValueDictionary
 
@@ -15,12 +15,12 @@ from shardkv.queues import job_changes
 from shardkv.queues.arguments import (
     DEFAULT_LEASE_S,
     JOBS_PER_WRITE_MAX,
+    WantedJobs,
     to_id,
     to_integer,
-    to_lease_s,
     to_list,
     to_policy,
-    to_wait_s,
+    to_wanted,
 )
 from shardkv.queues.async_background import Wakeup, current_owner
 from shardkv.queues.async_job import AsyncQueueJob, AsyncQueueWorkers
@@ -87,21 +87,36 @@ class AsyncQueue(Generic[Payload]):
 
     # Workers
 
-    async def take(self, *, wait: Ttl | None = 0, lease: Ttl = DEFAULT_LEASE_S) -> AsyncQueueJob[Payload] | None:
+    async def take(
+        self, *, wait: Ttl | None = 0, lease: Ttl = DEFAULT_LEASE_S, finish: AsyncQueueJob[Any] | None = None
+    ) -> AsyncQueueJob[Payload] | None:
         """Take the next ready job, or return None.
 
         `wait`: sleep for up to this many seconds until there is one; None: without a limit. `lease`: the job goes back
         to the queue unless it is finished or extended within this many seconds. That also happens to a job that a
-        failed or cancelled call has taken.
+        failed or cancelled call has taken. `finish`: first finish this job, in the same write if one is ready. If that
+        raises LeaseLost, nothing is taken.
         """
-        jobs = await self.take_any([self], wait=wait, lease=lease)
+        jobs = await self.take_many(1, wait=wait, lease=lease, finish=[] if finish is None else [finish])
         return jobs[0] if jobs else None
 
     async def take_many(
-        self, count: int, *, wait: Ttl | None = 0, lease: Ttl = DEFAULT_LEASE_S
+        self,
+        count: int,
+        *,
+        wait: Ttl | None = 0,
+        lease: Ttl = DEFAULT_LEASE_S,
+        finish: Iterable[AsyncQueueJob[Any]] = (),
     ) -> list[AsyncQueueJob[Payload]]:
         """Take up to `count` ready jobs in one write, at most 1,000. It waits only for the first; see `take`."""
-        return await self.take_any([self], count, wait=wait, lease=lease)
+        wanted = to_wanted(count, wait=wait, lease=lease)
+        if done := self._own_jobs(finish):
+            workers = self._workers()
+            can_share = all(job._workers is workers and job._state == "held" for job in done)
+            if can_share and len(done) <= JOBS_PER_WRITE_MAX and (jobs := await self._take_now(wanted, finish=done)):
+                return jobs
+            await self.finish_many(done)
+        return await _take_first([self], wanted)
 
     @staticmethod
     async def take_any(
@@ -111,13 +126,7 @@ class AsyncQueue(Generic[Payload]):
         sources = to_list(queues, "queues")
         if not sources or not all(isinstance(queue, AsyncQueue) for queue in sources):
             raise InvalidArgument("take_any needs at least one queue.", hint="Pass a list of what db.queue() returns.")
-        count = to_integer(count, "count", least=1, most=JOBS_PER_WRITE_MAX)
-        lease_s, wait_s = to_lease_s(lease), to_wait_s(wait)
-        deadline = time.monotonic() + wait_s
-        for queue in sources:
-            if jobs := await queue._take_now(count, lease_s, is_last_chance=not wait_s):
-                return jobs
-        return await _take_when_ready(sources, count, lease_s, deadline) if wait_s else []
+        return await _take_first(sources, to_wanted(count, wait=wait, lease=lease))
 
     async def finish_many(self, jobs: Iterable[AsyncQueueJob[Any]]) -> None:
         """Finish jobs of this queue, up to 1,000 in one write.
@@ -125,15 +134,28 @@ class AsyncQueue(Generic[Payload]):
         Raises LeaseLost if some are no longer held. Its `detail["ids"]` names them, and the others are finished.
         """
         by_workers: dict[AsyncQueueWorkers, list[AsyncQueueJob[Any]]] = {}
-        for job in to_list(jobs, "jobs"):
-            _require_job_of(self._store.db, self._keys, job)
+        for job in self._own_jobs(jobs):
             by_workers.setdefault(job._workers, []).append(job)
         for workers, own in by_workers.items():
-            await workers.end(own, [job_changes.remove(self._keys, job._stored) for job in own])
+            await workers.end(own, [self._remove(job._stored) for job in own])
 
-    async def _take_now(self, count: int, lease_s: float, *, is_last_chance: bool) -> list[AsyncQueueJob[Payload]]:
-        workers, policy = self._workers(), self._policy
-        jobs, leased_at = await workers.taker.take(count, lease_s, policy, is_last_chance=is_last_chance)
+    def _own_jobs(self, jobs: Iterable[AsyncQueueJob[Any]]) -> list[AsyncQueueJob[Any]]:
+        listed = to_list(jobs, "jobs")
+        for job in listed:
+            if not (isinstance(job, AsyncQueueJob) and job._workers is self._known_workers):
+                _require_job_of(self._store.db, self._keys, job)
+        return listed
+
+    async def _take_now(
+        self, wanted: WantedJobs, *, finish: Sequence[AsyncQueueJob[Any]] = ()
+    ) -> list[AsyncQueueJob[Payload]]:
+        """Take jobs without waiting. Those in `finish` are finished if it returns any."""
+        workers, policy, lease_s = self._workers(), self._policy, wanted.lease_s
+        for done in finish:
+            workers.keeper.discard(done)
+        jobs, leased_at = await workers.taker.take(wanted, policy, along=[self._remove(job._stored) for job in finish])
+        for done in finish if jobs else ():
+            done._state = "ended"
         return [
             AsyncQueueJob(job, payload, workers, policy=policy, codec=self._codec, lease_s=lease_s, leased_at=leased_at)
             for job, payload in zip(jobs, await self._store.payloads_of(jobs), strict=True)
@@ -232,8 +254,16 @@ class AsyncTransactionQueue(Generic[Payload]):
         job._is_in_transaction = True
 
 
+async def _take_first(queues: list[AsyncQueue[Payload]], wanted: WantedJobs) -> list[AsyncQueueJob[Payload]]:
+    deadline = time.monotonic() + wanted.wait_s
+    for queue in queues:
+        if jobs := await queue._take_now(wanted):
+            return jobs
+    return await _take_when_ready(queues, wanted, deadline) if wanted.wait_s else []
+
+
 async def _take_when_ready(
-    queues: list[AsyncQueue[Payload]], count: int, lease_s: float, deadline: float
+    queues: list[AsyncQueue[Payload]], wanted: WantedJobs, deadline: float
 ) -> list[AsyncQueueJob[Payload]]:
     """Stand in the line of each queue, and look whenever it is this worker's turn."""
     wakeup = Wakeup()
@@ -246,7 +276,7 @@ async def _take_when_ready(
             await wakeup.wait(min(deadline, *(taker.turn_at(wakeup) for taker in takers)) - time.monotonic())
             for taker, queue in takers.items():
                 if taker.turn_at(wakeup) <= time.monotonic():
-                    if jobs := await queue._take_now(count, lease_s, is_last_chance=False):
+                    if jobs := await queue._take_now(wanted):
                         return jobs
                     taker.on_outrun()
         return []

@@ -7,19 +7,29 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple, TypeVar
 
+from msgspec import Struct
+
 from shardkv.errors import InvalidArgument
 from shardkv.queues.format import ID_LENGTH
 from shardkv.units import Ttl, to_seconds
 
 DEFAULT_LEASE_S = 30.0
 JOBS_PER_WRITE_MAX = 1000
-"""A take has four operations for each job, and a request at most 10,000."""
+"""A take has four operations for each job, a finish four, and a request at most 10,000."""
 SECONDS_MAX = 100 * 365 * 86400
 ERROR_LENGTH_MAX = 4000
 JITTER = 0.25
 """A backoff is up to this much longer, so that jobs that have failed together do not return together."""
 
 Element = TypeVar("Element")
+
+
+class WantedJobs(Struct, frozen=True, gc=False):
+    """The arguments of a take."""
+
+    count: int
+    wait_s: float
+    lease_s: float
 
 
 class RetryPolicy(NamedTuple):
@@ -70,8 +80,12 @@ def to_lease_s(lease: Ttl) -> float:
     return to_duration_s(lease, "lease", least=0.001)
 
 
-def to_wait_s(wait: Ttl | None) -> float:
-    return math.inf if wait is None else to_duration_s(wait, "wait", most=math.inf)
+def to_wanted(count: int, *, wait: Ttl | None, lease: Ttl) -> WantedJobs:
+    return WantedJobs(
+        count=to_integer(count, "count", least=1, most=JOBS_PER_WRITE_MAX),
+        wait_s=math.inf if wait is None else to_duration_s(wait, "wait", most=math.inf),
+        lease_s=to_lease_s(lease),
+    )
 
 
 def to_list(elements: Iterable[Element], what: str) -> list[Element]:

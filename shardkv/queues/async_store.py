@@ -38,6 +38,7 @@ class AsyncQueueStore:
         """Apply all changes or none. Returns their version, unless they span shards. Raises ConditionFailed."""
         batch = WriteBatch()
         versions: dict[bytes, int] = {}
+        leases: dict[float, list[bytes]] = {}
         for change in changes:
             versions.update(change.versions)
             for key in change.deletes:
@@ -45,7 +46,9 @@ class AsyncQueueStore:
             for key, value in change.puts:
                 batch.put(key, value)
             if change.lease is not None:
-                batch.put(change.lease[0], b"", ttl=change.lease[1])
+                leases.setdefault(change.lease[1], []).append(change.lease[0])
+        for lease_s, keys in leases.items():
+            batch.put_many(keys, [b""] * len(keys), ttl=lease_s)
         if not versions:  # a plain write across shards could then store a job without its payload
             return await self.db.write(batch, atomic=len(batch) > len(changes))
         try:

@@ -21,10 +21,11 @@ from typing import Any, cast
 from shardkv.errors import ClientClosed, ConditionFailed, CursorExpired, ShardKVError
 from shardkv.layers.aio import AsyncRawClient
 from shardkv.queues import job_changes
-from shardkv.queues.arguments import JOBS_PER_WRITE_MAX, RetryPolicy
+from shardkv.queues.arguments import JOBS_PER_WRITE_MAX, RetryPolicy, WantedJobs
 from shardkv.queues.async_background import Wakeup, new_turn_lock, spawn
 from shardkv.queues.async_store import AsyncQueueStore, wall_us
 from shardkv.queues.format import StoredJob, decode_job
+from shardkv.queues.job_changes import JobChange
 from shardkv.queues.outlook import Outlook, WaitingRow
 
 LINGER_S = 5.0
@@ -58,16 +59,22 @@ class AsyncQueueTaker:
     # Taking
 
     async def take(
-        self, count: int, lease_s: float, policy: RetryPolicy, *, is_last_chance: bool
+        self, wanted: WantedJobs, policy: RetryPolicy, *, along: Sequence[JobChange]
     ) -> tuple[list[StoredJob], float]:
-        """Lease up to `count` jobs, without waiting. Also returns the time from which their leases count."""
+        """Lease jobs, without waiting. Also returns the time from which their leases count.
+
+        `along`: changes for the same write, which is then tried only once. They are applied if it returns jobs.
+        """
+        lease_s = wanted.lease_s
         try:
-            while rows := await self._choose(count, policy, is_last_chance=is_last_chance):
+            while rows := await self._choose(wanted.count, policy, is_last_chance=not (wanted.wait_s or along)):
                 leased_at = time.monotonic()
-                if jobs := await self._lease(rows, lease_s):
+                if jobs := await self._lease(rows, lease_s, along):
                     with self._mutex:
                         self._outlook.on_taken(leased_at + lease_s)
                     return jobs, leased_at
+                if along:
+                    break
         except BaseException:
             self.on_new_jobs()  # the next in line must not rely on this look
             raise
@@ -109,12 +116,12 @@ class AsyncQueueTaker:
         with self._mutex:
             return self._outlook.end_look(rows, count, now=time.monotonic(), now_us=now_us, chance=random.random())
 
-    async def _lease(self, rows: list[WaitingRow], lease_s: float) -> list[StoredJob]:
+    async def _lease(self, rows: list[WaitingRow], lease_s: float, along: Sequence[JobChange]) -> list[StoredJob]:
         """Return the running jobs; none after a collision."""
         store, token = self._store, os.urandom(8).hex().encode()
         try:
             takes = [job_changes.take(store.keys, decode_job(*row), token, lease_s) for row in rows]
-            version = await store.apply([change for change, _ in takes])
+            version = await store.apply([*along, *(change for change, _ in takes)])
         except ConditionFailed:
             with self._mutex:
                 self._outlook.on_collision()
@@ -124,7 +131,9 @@ class AsyncQueueTaker:
                 self._claimed.pop(key, None)
         if version is None:
             return await store.jobs_at([job.key for _, job in takes])
-        return [StoredJob(job.key, version, job.header, job.inline) for _, job in takes]
+        for _, job in takes:
+            job.version = version
+        return [job for _, job in takes]
 
     async def _sweep_if_due(self, policy: RetryPolicy, *, is_last_chance: bool) -> bool:
         with self._mutex:

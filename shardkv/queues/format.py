@@ -16,7 +16,7 @@ Each key of a queue starts with `queue:{NAME}:`, so all are in one shard of a ha
     TOKEN   16 random hex digits, new for each take
     job     a JSON array with the fields of `JobHeader`, a line feed, and the payload unless it is separate
 
-For example, `queue:{mail}:wait:now:ff:06651729764000:066517297640003f9a01c2d7` may have the value
+For example, `queue:{mail}:wait:now:ff:06651728988000:066517289880003f9a01c2d7` may have the value
 
     [1,"json",0,0,1800000000000000,false,""]
     {"to":"ann"}
@@ -31,7 +31,6 @@ ends it, and so that a renewal leaves the job's version alone.
 from __future__ import annotations
 
 import re
-from typing import NamedTuple
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -69,7 +68,7 @@ class JobHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Of a dead letter."""
 
 
-class StoredJob(NamedTuple):
+class StoredJob(msgspec.Struct, gc=False):
     """A job as it was read or written."""
 
     key: bytes
@@ -77,10 +76,7 @@ class StoredJob(NamedTuple):
     header: JobHeader
     inline: bytes
     """The payload, unless it is separate."""
-
-    @property
-    def id(self) -> bytes:
-        return self.key[-ID_LENGTH:]
+    id: bytes
 
 
 class QueueKeys:
@@ -161,7 +157,7 @@ def decode_job(key: bytes, value: bytes, version: int) -> StoredJob:
         raise _not_a_job(key) from None
     if not (separator and header.format == FORMAT and 0 <= header.priority <= PRIORITY_MAX):
         raise _not_a_job(key)
-    return StoredJob(key, version, header, inline)
+    return StoredJob(key, version, header, inline, key[-ID_LENGTH:])
 
 
 def _not_a_job(key: bytes) -> UnsupportedFormat:

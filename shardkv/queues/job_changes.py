@@ -8,8 +8,8 @@ job in one of two places, never in none.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import NamedTuple
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from shardkv.queues.arguments import JOBS_PER_WRITE_MAX, RetryPolicy, to_delay_s, to_integer
@@ -25,7 +25,7 @@ PUT_BYTES_MAX = 4 << 20
 LEASE_ENDED = "The lease ended before the job was finished. Its worker has died, or was too slow."
 
 
-class JobChange(NamedTuple):
+class JobChange(Struct, gc=False):
     """A change of one job."""
 
     versions: dict[bytes, int]
@@ -76,7 +76,7 @@ def in_writes(changes: Iterable[JobChange]) -> Iterator[list[JobChange]]:
     group: list[JobChange] = []
     group_bytes = 0
     for change in changes:
-        size = sum(len(value) for _, value in change.puts)
+        size = sum([len(value) for _, value in change.puts]) if change.puts else 0
         if group and (len(group) == JOBS_PER_WRITE_MAX or group_bytes + size > PUT_BYTES_MAX):
             yield group
             group, group_bytes = [], 0
@@ -96,7 +96,7 @@ def take(keys: QueueKeys, job: StoredJob, token: bytes, lease_s: float) -> tuple
         puts=[(key, encode_job(header, job.inline))],
         lease=(keys.lease_key(key), lease_s),
     )
-    return change, StoredJob(key, 0, header, job.inline)
+    return change, StoredJob(key, 0, header, job.inline, job.id)
 
 
 def extend(keys: QueueKeys, job: StoredJob, lease_s: float) -> JobChange:

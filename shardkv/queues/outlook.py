@@ -3,8 +3,8 @@
 It affects only speed and order: every take is a conditional write. Times in seconds are monotonic.
 
 A *look* scans the first waiting jobs, and keeps a run of them as candidates, so that a busy worker needs one scan for
-many takes. A lone worker starts at the first job. After a collision with another client, it scans more jobs, and starts
-at a random one. A *sweep* finds the running jobs whose lease has ended.
+many takes. The run grows while the workers use it up in time. A lone client starts at the first job. After a collision
+with another, it scans more jobs, and starts at a random one. A *sweep* finds the running jobs whose lease has ended.
 """
 
 from __future__ import annotations
@@ -16,13 +16,16 @@ from contextlib import suppress
 from shardkv.errors import UnsupportedFormat
 from shardkv.queues.format import QueueKeys
 
-RUN_JOBS = 32
+RUN_JOBS_MAX = 400
 CANDIDATES_FRESH_S = 0.1
 """After this time a worker looks again, so that slow workers take jobs in order, and notice higher priorities."""
+FRESH_FACTOR_MAX = 10
+"""Among rivals, a look costs more, and the order is loose anyway, so candidates last up to this much longer."""
 SPREAD_MAX = 32
-SPREAD_DECAY = 0.9
-SCAN_ROWS_MAX = 2000
+SPREAD_DECAY = 0.75
+SCAN_ROWS_MAX = 4000
 SWEEP_INTERVAL_S = 1.0
+FREELY_SWEPT_JOBS = 32
 SWEEP_GAP_PER_JOB_S = 0.001
 """A sweep reads the keys of all running jobs. This gap keeps its share of the time small, however many there are."""
 HESITATION_STEP_S = 0.005
@@ -37,6 +40,9 @@ class Outlook:
         self._keys = keys
         self._candidates: list[WaitingRow] = []
         self._fresh_until = -math.inf
+        self._run_jobs = 1
+        self._used_jobs = 0
+        """Of the last run."""
         self._spread = 1.0
         """The number of runs that a look chooses from."""
         self._look_at = -math.inf
@@ -59,10 +65,16 @@ class Outlook:
 
     def start_look(self, count: int, now: float) -> int:
         """Return the number of rows to scan."""
-        self._look_at = math.inf
-        self._fresh_until = now + CANDIDATES_FRESH_S
+        if now >= self._fresh_until:
+            self._run_jobs = self._used_jobs
+        elif self._used_jobs + count > self._run_jobs:
+            self._run_jobs *= 2
+        self._run_jobs = max(count, min(self._run_jobs, RUN_JOBS_MAX, SCAN_ROWS_MAX // int(self._spread)))
+        self._used_jobs = 0
         self._candidates = []
-        return min(max(count, RUN_JOBS) * int(self._spread), SCAN_ROWS_MAX)
+        self._fresh_until = now + CANDIDATES_FRESH_S * min(self._spread, FRESH_FACTOR_MAX)
+        self._look_at = math.inf
+        return min(self._run_jobs * int(self._spread), SCAN_ROWS_MAX) + 1  # one more shows what follows
 
     def end_look(
         self, rows: list[WaitingRow], count: int, *, now: float, now_us: int, chance: float
@@ -83,7 +95,7 @@ class Outlook:
         if self._spread >= 2:
             first = count * int(chance * math.ceil(self._count_of_top_rank(due) / count))
             first = min(first, max(0, len(due) - count))
-        self._candidates = due[first : first + max(count, RUN_JOBS)]
+        self._candidates = due[first : first + self._run_jobs]
         self._spread = max(1.0, self._spread * SPREAD_DECAY)
         return self._pop(count)
 
@@ -96,6 +108,7 @@ class Outlook:
     def _pop(self, count: int) -> list[WaitingRow]:
         chosen = self._candidates[:count]
         del self._candidates[:count]
+        self._used_jobs += len(chosen)
         return chosen
 
     def on_taken(self, lease_ends_at: float) -> None:
@@ -104,7 +117,7 @@ class Outlook:
 
     def on_collision(self) -> None:
         """Another client has taken a candidate."""
-        self._fresh_until = -math.inf
+        self._candidates = []
         self._spread = min(self._spread * 2, SPREAD_MAX)
 
     def on_outrun(self) -> None:
@@ -149,5 +162,5 @@ class Outlook:
 
     def end_sweep(self, running: int, next_end_s: float, now: float) -> None:
         """`next_end_s`: the time until the first lease ends."""
-        self._sweep_allowed_at = now + max(0, running - RUN_JOBS) * SWEEP_GAP_PER_JOB_S
+        self._sweep_allowed_at = now + max(0, running - FREELY_SWEPT_JOBS) * SWEEP_GAP_PER_JOB_S
         self._sweep_at = min(self._sweep_at, max(now + next_end_s, self._sweep_allowed_at))

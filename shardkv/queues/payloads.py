@@ -5,7 +5,9 @@ A job records the kind of its payload, so every worker reads what was put, whate
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
+
+import msgspec
 
 from shardkv.errors import InvalidArgument
 from shardkv.value_codec import CheckedCodec, to_codec
@@ -15,7 +17,7 @@ _JSON = cast(CheckedCodec, to_codec("json"))
 _TEXT = CheckedCodec("text", str.encode, bytes.decode)
 
 
-class StoredPayload(NamedTuple):
+class StoredPayload(msgspec.Struct, gc=False):
     kind: str
     data: bytes | None
     """None: the key of a separate payload is missing."""

@@ -28,6 +28,7 @@ from shardkv.queues.arguments import (
     DEFAULT_LEASE_S,
     JOBS_PER_WRITE_MAX,
     RetryPolicy,
+    WantedJobs,
     to_delay_s,
     to_error_text,
     to_id,
@@ -35,7 +36,7 @@ from shardkv.queues.arguments import (
     to_lease_s,
     to_list,
     to_policy,
-    to_wait_s,
+    to_wanted,
 )
 from shardkv.queues.blocking_background import Wakeup, current_owner, new_turn_lock, spawn
 from shardkv.queues.format import ALL_QUEUES, QueueKeys, StoredJob, decode_job, queue_of
@@ -71,6 +72,7 @@ class QueueStore:
         """Apply all changes or none. Returns their version, unless they span shards. Raises ConditionFailed."""
         batch = WriteBatch()
         versions: dict[bytes, int] = {}
+        leases: dict[float, list[bytes]] = {}
         for change in changes:
             versions.update(change.versions)
             for key in change.deletes:
@@ -78,7 +80,9 @@ class QueueStore:
             for key, value in change.puts:
                 batch.put(key, value)
             if change.lease is not None:
-                batch.put(change.lease[0], b"", ttl=change.lease[1])
+                leases.setdefault(change.lease[1], []).append(change.lease[0])
+        for lease_s, keys in leases.items():
+            batch.put_many(keys, [b""] * len(keys), ttl=lease_s)
         if not versions:  # a plain write across shards could then store a job without its payload
             return self.db.write(batch, atomic=len(batch) > len(changes))
         try:
@@ -190,16 +194,22 @@ class QueueTaker:
     # Taking
 
     def take(
-        self, count: int, lease_s: float, policy: RetryPolicy, *, is_last_chance: bool
+        self, wanted: WantedJobs, policy: RetryPolicy, *, along: Sequence[JobChange]
     ) -> tuple[list[StoredJob], float]:
-        """Lease up to `count` jobs, without waiting. Also returns the time from which their leases count."""
+        """Lease jobs, without waiting. Also returns the time from which their leases count.
+
+        `along`: changes for the same write, which is then tried only once. They are applied if it returns jobs.
+        """
+        lease_s = wanted.lease_s
         try:
-            while rows := self._choose(count, policy, is_last_chance=is_last_chance):
+            while rows := self._choose(wanted.count, policy, is_last_chance=not (wanted.wait_s or along)):
                 leased_at = time.monotonic()
-                if jobs := self._lease(rows, lease_s):
+                if jobs := self._lease(rows, lease_s, along):
                     with self._mutex:
                         self._outlook.on_taken(leased_at + lease_s)
                     return jobs, leased_at
+                if along:
+                    break
         except BaseException:
             self.on_new_jobs()  # the next in line must not rely on this look
             raise
@@ -241,12 +251,12 @@ class QueueTaker:
         with self._mutex:
             return self._outlook.end_look(rows, count, now=time.monotonic(), now_us=now_us, chance=random.random())
 
-    def _lease(self, rows: list[WaitingRow], lease_s: float) -> list[StoredJob]:
+    def _lease(self, rows: list[WaitingRow], lease_s: float, along: Sequence[JobChange]) -> list[StoredJob]:
         """Return the running jobs; none after a collision."""
         store, token = self._store, os.urandom(8).hex().encode()
         try:
             takes = [job_changes.take(store.keys, decode_job(*row), token, lease_s) for row in rows]
-            version = store.apply([change for change, _ in takes])
+            version = store.apply([*along, *(change for change, _ in takes)])
         except ConditionFailed:
             with self._mutex:
                 self._outlook.on_collision()
@@ -256,7 +266,9 @@ class QueueTaker:
                 self._claimed.pop(key, None)
         if version is None:
             return store.jobs_at([job.key for _, job in takes])
-        return [StoredJob(job.key, version, job.header, job.inline) for _, job in takes]
+        for _, job in takes:
+            job.version = version
+        return [job for _, job in takes]
 
     def _sweep_if_due(self, policy: RetryPolicy, *, is_last_chance: bool) -> bool:
         with self._mutex:
@@ -672,19 +684,36 @@ class Queue(Generic[Payload]):
 
     # Workers
 
-    def take(self, *, wait: Ttl | None = 0, lease: Ttl = DEFAULT_LEASE_S) -> QueueJob[Payload] | None:
+    def take(
+        self, *, wait: Ttl | None = 0, lease: Ttl = DEFAULT_LEASE_S, finish: QueueJob[Any] | None = None
+    ) -> QueueJob[Payload] | None:
         """Take the next ready job, or return None.
 
         `wait`: sleep for up to this many seconds until there is one; None: without a limit. `lease`: the job goes back
         to the queue unless it is finished or extended within this many seconds. That also happens to a job that a
-        failed or cancelled call has taken.
+        failed or cancelled call has taken. `finish`: first finish this job, in the same write if one is ready. If that
+        raises LeaseLost, nothing is taken.
         """
-        jobs = self.take_any([self], wait=wait, lease=lease)
+        jobs = self.take_many(1, wait=wait, lease=lease, finish=[] if finish is None else [finish])
         return jobs[0] if jobs else None
 
-    def take_many(self, count: int, *, wait: Ttl | None = 0, lease: Ttl = DEFAULT_LEASE_S) -> list[QueueJob[Payload]]:
+    def take_many(
+        self,
+        count: int,
+        *,
+        wait: Ttl | None = 0,
+        lease: Ttl = DEFAULT_LEASE_S,
+        finish: Iterable[QueueJob[Any]] = (),
+    ) -> list[QueueJob[Payload]]:
         """Take up to `count` ready jobs in one write, at most 1,000. It waits only for the first; see `take`."""
-        return self.take_any([self], count, wait=wait, lease=lease)
+        wanted = to_wanted(count, wait=wait, lease=lease)
+        if done := self._own_jobs(finish):
+            workers = self._workers()
+            can_share = all(job._workers is workers and job._state == "held" for job in done)
+            if can_share and len(done) <= JOBS_PER_WRITE_MAX and (jobs := self._take_now(wanted, finish=done)):
+                return jobs
+            self.finish_many(done)
+        return _take_first([self], wanted)
 
     @staticmethod
     def take_any(
@@ -694,13 +723,7 @@ class Queue(Generic[Payload]):
         sources = to_list(queues, "queues")
         if not sources or not all(isinstance(queue, Queue) for queue in sources):
             raise InvalidArgument("take_any needs at least one queue.", hint="Pass a list of what db.queue() returns.")
-        count = to_integer(count, "count", least=1, most=JOBS_PER_WRITE_MAX)
-        lease_s, wait_s = to_lease_s(lease), to_wait_s(wait)
-        deadline = time.monotonic() + wait_s
-        for queue in sources:
-            if jobs := queue._take_now(count, lease_s, is_last_chance=not wait_s):
-                return jobs
-        return _take_when_ready(sources, count, lease_s, deadline) if wait_s else []
+        return _take_first(sources, to_wanted(count, wait=wait, lease=lease))
 
     def finish_many(self, jobs: Iterable[QueueJob[Any]]) -> None:
         """Finish jobs of this queue, up to 1,000 in one write.
@@ -708,15 +731,26 @@ class Queue(Generic[Payload]):
         Raises LeaseLost if some are no longer held. Its `detail["ids"]` names them, and the others are finished.
         """
         by_workers: dict[QueueWorkers, list[QueueJob[Any]]] = {}
-        for job in to_list(jobs, "jobs"):
-            _require_job_of(self._store.db, self._keys, job)
+        for job in self._own_jobs(jobs):
             by_workers.setdefault(job._workers, []).append(job)
         for workers, own in by_workers.items():
-            workers.end(own, [job_changes.remove(self._keys, job._stored) for job in own])
+            workers.end(own, [self._remove(job._stored) for job in own])
 
-    def _take_now(self, count: int, lease_s: float, *, is_last_chance: bool) -> list[QueueJob[Payload]]:
-        workers, policy = self._workers(), self._policy
-        jobs, leased_at = workers.taker.take(count, lease_s, policy, is_last_chance=is_last_chance)
+    def _own_jobs(self, jobs: Iterable[QueueJob[Any]]) -> list[QueueJob[Any]]:
+        listed = to_list(jobs, "jobs")
+        for job in listed:
+            if not (isinstance(job, QueueJob) and job._workers is self._known_workers):
+                _require_job_of(self._store.db, self._keys, job)
+        return listed
+
+    def _take_now(self, wanted: WantedJobs, *, finish: Sequence[QueueJob[Any]] = ()) -> list[QueueJob[Payload]]:
+        """Take jobs without waiting. Those in `finish` are finished if it returns any."""
+        workers, policy, lease_s = self._workers(), self._policy, wanted.lease_s
+        for done in finish:
+            workers.keeper.discard(done)
+        jobs, leased_at = workers.taker.take(wanted, policy, along=[self._remove(job._stored) for job in finish])
+        for done in finish if jobs else ():
+            done._state = "ended"
         return [
             QueueJob(job, payload, workers, policy=policy, codec=self._codec, lease_s=lease_s, leased_at=leased_at)
             for job, payload in zip(jobs, self._store.payloads_of(jobs), strict=True)
@@ -812,9 +846,15 @@ class TransactionQueue(Generic[Payload]):
         job._is_in_transaction = True
 
 
-def _take_when_ready(
-    queues: list[Queue[Payload]], count: int, lease_s: float, deadline: float
-) -> list[QueueJob[Payload]]:
+def _take_first(queues: list[Queue[Payload]], wanted: WantedJobs) -> list[QueueJob[Payload]]:
+    deadline = time.monotonic() + wanted.wait_s
+    for queue in queues:
+        if jobs := queue._take_now(wanted):
+            return jobs
+    return _take_when_ready(queues, wanted, deadline) if wanted.wait_s else []
+
+
+def _take_when_ready(queues: list[Queue[Payload]], wanted: WantedJobs, deadline: float) -> list[QueueJob[Payload]]:
     """Stand in the line of each queue, and look whenever it is this worker's turn."""
     wakeup = Wakeup()
     takers = {queue._workers().taker: queue for queue in queues}
@@ -826,7 +866,7 @@ def _take_when_ready(
             wakeup.wait(min(deadline, *(taker.turn_at(wakeup) for taker in takers)) - time.monotonic())
             for taker, queue in takers.items():
                 if taker.turn_at(wakeup) <= time.monotonic():
-                    if jobs := queue._take_now(count, lease_s, is_last_chance=False):
+                    if jobs := queue._take_now(wanted):
                         return jobs
                     taker.on_outrun()
         return []

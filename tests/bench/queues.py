@@ -41,6 +41,16 @@ class OurQueue:
         return [job.payload for job in jobs]
 
 
+class OurQueueInOneWrite(OurQueue):
+    """It finishes jobs in the write that takes the next ones."""
+
+    _held = ()
+
+    def work(self, count):
+        self._held = self._queue.take_many(count, finish=self._held)
+        return [job.payload for job in self._held]
+
+
 class RedisList:
     def __init__(self, port):
         import redis
@@ -123,7 +133,8 @@ def peers(scale):
     with ExitStack() as servers:
         world, _ = servers.enter_context(cluster(replicas=1))
         redis = servers.enter_context(cluster_servers.redis(servers.enter_context(scratch()) / "redis", "always"))
-        contenders = [(OurQueue, world.address), (RedisList, redis.server.port)]
+        contenders = [(OurQueue, world.address), (OurQueueInOneWrite, world.address)]
+        contenders += [(RedisList, redis.server.port)]
         if postgres.programs():
             contenders.append((PostgresTable, servers.enter_context(postgres.postgres(standbys=0))))
         else:
@@ -131,8 +142,9 @@ def peers(scale):
         for workers, count, jobs, target in WORKS:
             total = max(1, round(jobs * scale))
             rounds = [[_jobs_per_s(*each, workers, count, total) for each in contenders] for _ in range(ROUNDS)]
-            ours, theirs, *others = zip(*rounds, strict=True)
+            ours, combined, theirs, *others = zip(*rounds, strict=True)
             show(f"{workers} workers, {count} at a time: jobs/s against Redis", RATE, target, ours, theirs)
+            show("  with take(finish=...)", RATE, target, combined, theirs)
             for other in others:
                 show("  against PostgreSQL", RATE, None, ours, other)
 

@@ -96,7 +96,31 @@ def test_a_busy_worker_needs_two_requests_for_a_job(connect):
         for _ in range(64):
             with queue.take(lease=600):
                 pass
-    assert calls == {"write": 128, "scan": 5}
+    assert calls.keys() == {"write", "scan"}
+    assert calls["write"] == 128
+    assert calls["scan"] < 16
+
+
+def test_a_take_finishes_the_last_job_in_the_same_write(connect):
+    db = connect()
+    queue = db.queue("q")
+    queue.put_many(range(6))
+    calls, job, taken = count_calls(db, "write"), None, []
+    while job := queue.take(finish=job):
+        taken.append(job.payload)
+    assert (taken, calls["write"], db.count()) == ([*range(6)], 7, 0)
+
+
+def test_a_take_that_cannot_finish_its_job_takes_nothing(connect):
+    db = connect()
+    db.queue("q").put_many(range(3))
+    late = db.queue("q").take()
+    end_leases(db)
+    assert len(connect().queue("q").take_many(3, lease=600)) == 3
+    db.queue("q").put("next")
+    with pytest.raises(LeaseLost):
+        db.queue("q").take(finish=late)
+    assert numbers(db.queue("q")) == (1, 0, 3, 0)
 
 
 @pytest.mark.long
