@@ -40,6 +40,7 @@ COMMANDS = {
     "delete-range": ("shardkv.cli.ranges:delete_range", "Delete the keys in a range."),
     "watch": ("shardkv.cli.watch:watch", "Print the changes of keys as they happen."),
     "lock": ("shardkv.cli.lock:lock", "Run a command while holding a lock."),
+    "queue": ("shardkv.cli.queues:queue", "List queues; show, retry and purge dead letters."),
     "ping": ("shardkv.cli.key_commands:ping", "Measure the round trip to the router."),
     "import": ("shardkv.cli.importing.command:import_command", "Import a JSON, CSV or TSV file."),
     "export": ("shardkv.cli.export:export", "Export a keyspace to a JSONL file."),
