@@ -6,22 +6,25 @@ from tests.simulation import scheduler
 from tests.simulation.crowds import Crowds
 from tests.simulation.ledger import TIMEOUT_S, Ledger
 from tests.simulation.programs import Program
+from tests.simulation.queues import SPLIT_KEY, QueueUsers
 from tests.simulation.redis_ledger import RedisLedger
 from tests.simulation.scheduler import rng
 from tests.simulation.tables import TableUsers
 
-SPLIT_KEYS = [b"e0/3", b"e0/61", b"m", b"q0/4", b"v0/5"]
+SPLIT_KEYS = [b"e0/3", b"e0/61", b"m", b"q0/4", SPLIT_KEY, b"v0/5"]
 """Bounds of range shards, most of them inside the keys of a ledger."""
 TABLE_CHANCE = 0.3
+QUEUE_CHANCE = 0.3
 
 
 class Load:
     """`ledgers`: the kind of each: "async", "blocking" or "redis". `crowds`: the names to draw from.
 
     `pause_s`: the mean pause of a ledger. `has_ttls`: whether the clocks are right, so that expiry can be checked.
+    `has_queue`: whether programs use a queue for certain.
     """
 
-    def __init__(self, story, *, ledgers, crowds, pause_s, has_ttls):
+    def __init__(self, story, *, ledgers, crowds, pause_s, has_ttls, has_queue=False):
         self._story, self._readers, self._is_over = story, [], False
         self._loop = scheduler.Loop("load")
         for letter, kind in zip([b"e", b"q", b"v"], ledgers, strict=False):
@@ -31,6 +34,11 @@ class Load:
         self._table_users = None
         if rng.random() < TABLE_CHANCE:
             self._loop.create_task(self._use_a_table(3 * pause_s, has_ttls=has_ttls))
+        if has_queue or rng.random() < QUEUE_CHANCE:
+            users = QueueUsers(
+                story, lambda: self._is_over, timeout_s=TIMEOUT_S, pause_s=4 * pause_s, has_ttls=has_ttls
+            )
+            self._readers.append(users.check)
 
     def stop(self):
         self._is_over = True

@@ -1,0 +1,25 @@
+"""The rules of job queues, each as the arguments of a `Removal`."""
+
+from shardkv.queues import aio, job_changes, sync
+
+SCENARIO = "workers_share_a_queue"
+_VERSIONS = "versions={job.key: job.version}"
+_TRANSACTIONS = aio.AsyncTransactionQueue.finish.__wrapped__, sync.TransactionQueue.finish
+
+QUEUE_REMOVALS = {
+    "queue/take": (SCENARIO, "two holders", (job_changes.take, _VERSIONS, "versions={}")),
+    "queue/finish": (SCENARIO, "finished twice", (job_changes.remove, _VERSIONS, "versions={}")),
+    "queue/extend": (SCENARIO, "has extended", (job_changes.extend, _VERSIONS, "versions={}")),
+    "queue/move": (SCENARIO, "too often", (job_changes._move, _VERSIONS, "versions={}")),
+    "queue/return": (
+        SCENARIO,
+        "is lost",
+        (job_changes._move, "puts=[(key, encode_job(header, job.inline))]", "puts=[]"),
+    ),
+    "queue/lease": (SCENARIO, "two holders", (job_changes.take, "lease_key(key), lease_s", "lease_key(key), 0.001")),
+    "queue/transaction": (
+        SCENARIO,
+        "finished twice",
+        *((each, "is None:", "is None and False:") for each in _TRANSACTIONS),
+    ),
+}
