@@ -15,7 +15,7 @@ from tests.worlds.cluster import ClusterWorld
 DOCS = Path(__file__).parents[2] / "docs"
 PAGES = {
     page: re.split(r"^## ", (DOCS / page).read_text(encoding="utf-8"), flags=re.M)
-    for page in ("recipes.md", "data-modeling.md", "transactions.md", "watch.md", "tables.md")
+    for page in ("recipes.md", "data-modeling.md", "transactions.md", "watch.md", "tables.md", "queues.md")
 }
 SECTIONS = [(page, section) for page, (_, *sections) in PAGES.items() for section in sections if "```py" in section]
 
@@ -41,8 +41,11 @@ def names(shared_cluster: ClusterWorld, keyspace: str, page: str) -> Iterator[di
 
 
 @pytest.mark.parametrize(("page", "section"), SECTIONS, ids=lambda section: section.partition("\n")[0])
-def test_a_recipe_does_what_it_shows(names: dict[str, Any], page: str, section: str) -> None:
-    exec(blocks(section, "python"), names)
+def test_a_recipe_does_what_it_shows(
+    shared_cluster: ClusterWorld, keyspace: str, names: dict[str, Any], page: str, section: str
+) -> None:
+    here = f'"{shared_cluster.address}", keyspace="{keyspace}"'
+    exec(blocks(section, "python").replace('"127.0.0.1:7400"', here), names)
     session = doctest.DocTestParser().get_doctest(blocks(section, "pycon"), names, page, str(DOCS / page), 0)
     assert session.examples or "def test_" in section
     told: list[str] = []

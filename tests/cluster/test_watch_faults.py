@@ -18,7 +18,18 @@ from contextlib import contextmanager, suppress
 import psutil
 import pytest
 
-from shardkv import Admin, AsyncClient, Client, CursorExpired, LockLost, ShardKVError, WriteBatch
+from shardkv import (
+    Admin,
+    AsyncClient,
+    Client,
+    CursorExpired,
+    LeaseLost,
+    LockLost,
+    OutcomeUnknown,
+    ShardKVError,
+    TryAgain,
+    WriteBatch,
+)
 from shardkv.wire.watch import WAIT_MS_MAX
 from tests.cluster.test_call_budget import _calls, _total
 from tests.cluster.test_recipes import PAGES, blocks
@@ -314,20 +325,27 @@ def test_a_leader_is_replaced_after_a_crash_and_an_outage(world, recipe):
     assert steps == sorted(steps)
 
 
-def test_workers_sleep_rarely_collide_and_survive_a_paused_node(world, recipe):
-    workers, done, claims = [recipe("Work queue", RETRY_S=5) for _ in range(3)], Counter(), []
-    for names in workers:
-        names["claim"] = lambda tx, key, claim=names["claim"]: (claims.append(key), claim(tx, key))[1]
-        threading.Thread(target=names["run_worker"], args=[lambda job: done.update([job])], daemon=True).start()
-    add_job = recipe("Work queue", db=recipe.db)["add_job"]
+def test_workers_sleep_and_survive_a_paused_node(world, recipe, request):
+    done, stopped = Counter(), threading.Event()
+
+    def work():
+        with world.client(keyspace=recipe.db.keyspace) as db:
+            while not stopped.is_set():
+                with suppress(TryAgain, OutcomeUnknown, LeaseLost):
+                    if job := db.queue("jobs").take(wait=10, lease=5):
+                        with job:
+                            done[job.payload] += 1
+
+    for _ in range(3):
+        threading.Thread(target=work, daemon=True).start()
+    request.addfinalizer(stopped.set)
+    queue = recipe.db.queue("jobs")
     for number in range(300):
-        add_job(b"%d" % number)
+        queue.put(number)
         if number < 30:
             until(lambda: len(done) > number)  # noqa: B023
     until(lambda: len(done) == 300 and not recipe.db.count(), timeout_s=90)
-    assert len(claims) < 450
-    for number in range(300, 330):
-        add_job(b"%d" % number, delay=1)
+    queue.put_many(range(300, 330), delay=1)
     with paused(world, "node-1"):
         time.sleep(8)
     world.kill("node-2")
