@@ -19,6 +19,11 @@ AMPLE = 0.20
 """A move that is not urgent leaves this part free. The gaps between the three keep a shard from moving back."""
 
 
+def has_plenty(site: NodeSite) -> bool:
+    """Whether a node is far from its reserve, whatever it stores."""
+    return site.room_bytes is None or (site.disk_bytes is not None and site.room_bytes > AMPLE * site.disk_bytes)
+
+
 @dataclass(slots=True)
 class FileSystem:
     nodes: list[str] = field(default_factory=list)

@@ -7,6 +7,7 @@ more crowded, or goes to a node without room.
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from itertools import chain, product
@@ -29,6 +30,8 @@ REASONS: dict[Reason, str] = {
 }
 NODE_OPS_MIN = 2_000
 """Keys per second. Load is only balanced if a node has at least this much."""
+GOAL_MOVES_MAX = 2_000
+"""Moves for zones, or for peers, in one draft. Nearly every shard can need some, and the controller must not stall."""
 
 
 class Move(msgspec.Struct, frozen=True):
@@ -65,6 +68,8 @@ class Draft:
     moves_max: float = float("inf")
     searches_max: float = float("inf")
     """Searches without a result, after which planning ends for now."""
+    node_moves_max: float = float("inf")
+    """Moves of one node, after which sizes are evened out on others. A job can then run many moves at once."""
     only_to: str | None = None
     leave_out: Collection[int] = ()
     goals: Collection[str] = tuple(REASONS)
@@ -76,6 +81,8 @@ class Draft:
     """The planned shards as they were."""
     ops_mean: float = field(init=False)
     """The mean load of a node; 0 if the load is too low to matter."""
+    _postponed: set[tuple[Reason, object]] = field(init=False, default_factory=set)
+    _moves_by_node: Counter[str] = field(init=False, default_factory=Counter)
 
     def __post_init__(self) -> None:
         loads = [self.layout.ops[name] for name in self.layout.shares]
@@ -86,16 +93,20 @@ class Draft:
     def is_over(self) -> bool:
         return len(self.moves) >= self.moves_max or self.searches_max <= 0
 
-    def give_up(self, reason: Reason, subject: object, *, effort: float = 1) -> None:
-        self.progress.given_up.add((reason, subject))
+    def give_up(self, reason: Reason, subject: object, *, effort: float = 1, for_now: bool = False) -> None:
+        """Note a search without a result. `for_now`: the next plan should try again."""
+        (self._postponed if for_now else self.progress.given_up).add((reason, subject))
         self.searches_max -= effort
 
     def has_given_up(self, reason: Reason, subject: object) -> bool:
-        return (reason, subject) in self.progress.given_up
+        return (reason, subject) in self.progress.given_up or (reason, subject) in self._postponed
 
     def is_available(self, copyset: Copyset) -> bool:
         """A shard with a copy on an unavailable node is left for the job that replaces that copy."""
         return all(map(self.layout.shares.__contains__, copyset))
+
+    def is_occupied(self, node: str) -> bool:
+        return self._moves_by_node.get(node, 0) >= self.node_moves_max
 
     def is_free(self, number: int) -> bool:
         return number not in self.before and number not in self.leave_out
@@ -146,14 +157,10 @@ class Draft:
     def move(self, shard: ShardLoad, pairs: list[tuple[str, str]], reason: Reason) -> None:
         self.before.setdefault(shard.shard, shard)
         for source, target in pairs:
-            self.moves.append(Move(shard.shard, source, target, shard.bytes, reason))
+            self.moves.append(Move(shard.shard, source, target, 0 if target in shard.holders else shard.bytes, reason))
+            self._moves_by_node.update((source, target))
             shard = shard.moved(source, target)
         self.layout.change(shard)
-
-    def hand_over(self, shard: ShardLoad, follower: str) -> None:
-        self.before[shard.shard] = shard
-        self.moves.append(Move(shard.shard, shard.node, follower, 0, "load"))
-        self.layout.change(shard.moved(shard.node, follower))
 
     def undo(self) -> None:
         """Leave the layout as it was."""

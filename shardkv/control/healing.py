@@ -8,19 +8,27 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import chain, groupby, islice
 
 from msgspec.structs import replace
 
+from shardkv.control.balance_holds import kept_primaries
+from shardkv.control.busy_shards import has_busy_node
 from shardkv.control.changes import FULL_COMPARES, TransactionBuilder
 from shardkv.control.cluster_state import ClusterState
+from shardkv.control.draft import NODE_OPS_MIN
 from shardkv.control.jobs import ENDED, removals, submit_job
 from shardkv.control.planner import plan_drain
 from shardkv.topology.documents import JobDocument, PlannedMove, ShardDocument
+from shardkv.topology.shard_map import ShardMap
 from shardkv.wire.messages import MetaTxn
 
 CHECK_INTERVAL_MS = 1_000
 SPREAD_MS_PER_SHARD = 2
 """Pause between two searches for handovers, so that they take the same share of a core in a cluster of any size."""
+SPREAD_SHARDS_MAX = 1_000
+"""Shards that one such search looks at. The next one continues."""
 REPAIR_INTERVAL_MS = 10_000
 """Pause after a search for repairs that found no room."""
 STEADY_MS = 3_000
@@ -40,10 +48,11 @@ class Healer:
     _repair_at_ms: int | None = None
     _steady_since: dict[tuple[str, int], int] = field(default_factory=dict)
     """By node and incarnation."""
-    _behind: tuple[int, set[str]] = field(default_factory=lambda: (-1, set()))
-    """A revision, and the nodes with a replica outside the ISR at that revision."""
-    _balanced: object = None
-    """The inputs of the last search for handovers that found none."""
+    _seen: ShardMap = field(default_factory=ShardMap)
+    _behind: dict[int, list[str]] = field(default_factory=dict)
+    """By shard in `_seen`: the nodes whose replica is outside the ISR."""
+    _spread_from: int = 0
+    """The position among the shards at which the next search for handovers starts."""
 
     def txns(self, cluster: ClusterState, wall_ms: int) -> list[MetaTxn | None]:
         if self._check_at_ms is not None and cluster.now_ms < self._check_at_ms:
@@ -66,28 +75,33 @@ class Healer:
         topology = cluster.topology
         if self._spread_at_ms is not None and cluster.now_ms < self._spread_at_ms:
             return None
-        self._spread_at_ms = cluster.now_ms + SPREAD_MS_PER_SHARD * len(topology.shards)
+        part = slice(self._spread_from, self._spread_from + SPREAD_SHARDS_MAX)
+        self._spread_at_ms = cluster.now_ms + SPREAD_MS_PER_SHARD * min(len(topology.shards), SPREAD_SHARDS_MAX)
         steady = self._steady_nodes(cluster) if cluster.settings.auto_spread else set()
         pinned = {shard for job in topology.jobs.values() for shard in _pinned_by(job, wall_ms)}
-        inputs = (topology.revision, steady, pinned, {*filter(cluster.is_unreachable, topology.nodes)})
-        if inputs == self._balanced:
-            return None
-        txn = spread_primaries(cluster, steady, pinned)
-        self._balanced = inputs if txn is None else None
+        txn = spread_primaries(cluster, steady, pinned | kept_primaries(topology, wall_ms), part)
         if txn is not None and len(txn.compares) >= FULL_COMPARES:
             self._spread_at_ms = None
+        else:
+            self._spread_from = part.stop if part.stop < len(topology.shards) else 0
         return txn
 
     def _steady_nodes(self, cluster: ClusterState) -> set[str]:
         topology, now_ms = cluster.topology, cluster.now_ms
-        if self._behind[0] != topology.revision:
-            shards = (shard for shard in topology.shards.values() if shard.change is None and not shard.dropped)
-            behind = {each.node for shard in shards for each in shard.replicas if not each.in_sync}
-            self._behind = topology.revision, behind
+        for number in topology.shards.changed_since(self._seen):
+            self._behind.pop(number, None)
+            shard = topology.shards.get(number)
+            if (
+                shard is not None
+                and shard.change is None
+                and not shard.dropped
+                and len(shard.isr) < len(shard.replicas)
+            ):
+                self._behind[number] = [each.node for each in shard.replicas if not each.in_sync]
+        self._seen = topology.shards
+        behind = {name for names in self._behind.values() for name in names}
         reports = (last.report for last in cluster.last_reports.values() if last.report is not None)
-        names = (
-            {*cluster.available_nodes()} - self._behind[1] - {each.name for each in reports if each.replication.sick}
-        )
+        names = {*cluster.available_nodes()} - behind - {each.name for each in reports if each.replication.sick}
         starts = [(name, topology.nodes[name].incarnation) for name in names]
         self._steady_since = {start: self._steady_since.get(start, now_ms) for start in starts}
         return {name for (name, _), since_ms in self._steady_since.items() if now_ms - since_ms >= STEADY_MS}
@@ -159,18 +173,26 @@ def _pinned_by(job: JobDocument, wall_ms: int) -> list[int]:
     return [*named, *(move.shard for move in job.moves)]
 
 
-def spread_primaries(cluster: ClusterState, steady: Collection[str], pinned: Collection[int]) -> MetaTxn | None:
+def spread_primaries(
+    cluster: ClusterState, steady: Collection[str], pinned: Collection[int], part: slice
+) -> MetaTxn | None:
     """Request handovers to `steady` nodes, and withdraw those that cannot succeed. Quiet shards go first.
 
     Each handover evens out a keyspace, or the cluster without making a keyspace less even, so they come to an end.
+    None makes a node busy: evening out load comes before the number of primaries.
+    `part`: the shards to look at, by their position among those of all keyspaces.
     """
     builder = TransactionBuilder(cluster.topology)
-    views = cluster.topology.keyspaces.values()
-    keyspaces = [shards for view in views if (shards := [shard for shard in view.shards if shard.replicated])]
-    overall = Counter(shard.successor or shard.node for shards in keyspaces for shard in shards)
-    for shards in keyspaces:
-        led = Counter(shard.successor or shard.node for shard in shards)
-        for shard in sorted(shards, key=lambda each: report.ops_s if (report := cluster.report_of(each)) else 0.0):
+    views = cluster.topology.keyspaces
+    primaries = {
+        name: Counter([shard.successor or shard.node for shard in view.shards if len(shard.replicas) > 1])
+        for name, view in views.items()
+    }
+    overall, loads = Counter(chain.from_iterable(led.elements() for led in primaries.values())), _Loads(cluster)
+    due = islice(chain.from_iterable(view.shards for view in views.values()), part.start, part.stop)
+    for name, shards in groupby((shard for shard in due if shard.replicated), key=lambda shard: shard.keyspace):
+        led = primaries[name]
+        for shard in sorted(shards, key=loads.of):
             if shard.successor:
                 if shard.successor in shard.isr and not cluster.is_unreachable(shard.successor):
                     continue
@@ -178,7 +200,7 @@ def spread_primaries(cluster: ClusterState, steady: Collection[str], pinned: Col
             elif (
                 shard.id in pinned
                 or shard.id in cluster.reserved
-                or not (successor := _choose_successor(shard, steady, led, overall))
+                or not (successor := _choose_successor(shard, steady, led, overall, loads))
             ):
                 continue
             builder.put_shard(replace(shard, successor=successor))
@@ -187,13 +209,55 @@ def spread_primaries(cluster: ClusterState, steady: Collection[str], pinned: Col
     return builder.txn() if builder else None
 
 
-def _choose_successor(shard: ShardDocument, steady: Collection[str], led: Counter[str], overall: Counter[str]) -> str:
-    """Return the follower that should lead a shard, if any, and update the counts of primaries."""
+class _Loads:
+    """The keys per second of each node while handovers are chosen."""
+
+    def __init__(self, cluster: ClusterState) -> None:
+        self._cluster = cluster
+
+    @cached_property
+    def _ops(self) -> dict[str, float]:
+        reports = {name: self._cluster.last_reports[name].shards for name in self._cluster.available_nodes()}
+        return {name: sum(each.steady_ops_s for each in shards.values()) for name, shards in reports.items()}
+
+    @cached_property
+    def _limit(self) -> float:
+        if max(self._ops.values(), default=0) < NODE_OPS_MIN and not has_busy_node(self._cluster):
+            return float("inf")
+        return sum(self._ops.values()) / (len(self._ops) or 1) * (1 + self._cluster.settings.balance_slack)
+
+    def of(self, shard: ShardDocument) -> float:
+        report = self._cluster.report_of(shard)
+        return report.steady_ops_s if report is not None else 0.0
+
+    def allows(self, shard: ShardDocument, node: str) -> bool:
+        """Whether a node would stay near the mean with this shard, or less busy than its primary is."""
+        load = self.of(shard)
+        return not load or self._ops.get(node, 0) + load < max(self._limit, self._ops.get(shard.node, 0))
+
+    def hand_over(self, shard: ShardDocument, node: str) -> None:
+        if load := self.of(shard):
+            self._ops[shard.node] = self._ops.get(shard.node, 0) - load
+            self._ops[node] = self._ops.get(node, 0) + load
+
+
+def _choose_successor(
+    shard: ShardDocument, steady: Collection[str], led: Counter[str], overall: Counter[str], loads: _Loads
+) -> str:
+    """Return the follower that should lead a shard, if any, and update the counts of primaries and the loads."""
     primary = shard.node
-    best = min((name for name in shard.isr if name in steady), key=lambda n: (led[n], overall[n]), default=primary)
-    if (led[primary] - led[best], overall[primary] - overall[best]) <= (1, 1):
+    fewer = [
+        name
+        for name in shard.isr
+        if name in steady
+        and (led[primary] - led[name], overall[primary] - overall[name]) > (1, 1)
+        and loads.allows(shard, name)
+    ]
+    if not fewer:
         return ""
+    best = min(fewer, key=lambda name: (led[name], overall[name]))
     for counts in (led, overall):
         counts[primary] -= 1
         counts[best] += 1
+    loads.hand_over(shard, best)
     return best

@@ -430,4 +430,4 @@ def _has_arrived(shard: ShardDocument, move: PlannedMove) -> bool:
 
 
 def _in_order(job: JobDocument, shards: set[int]) -> list[int]:
-    return [move.shard for move in job.moves if move.shard in shards]
+    return [*dict.fromkeys(move.shard for move in job.moves if move.shard in shards)]

@@ -81,6 +81,8 @@ class Layout:
         self.peers_max: dict[str, float] = {}
         self.unit = SHARD_BYTES
         """The weight of an empty shard."""
+        self._copies = 1
+        """The most copies that a shard has."""
         self._lead = 0.0
         self._bytes_by_copies = Counter[int]()
         self._shards_by_copies = Counter[int]()
@@ -178,7 +180,7 @@ class Layout:
         self.shares = {name: max(1.0, shares[name]) for name in self.spread.nodes}
         # A node with a far larger share than most, as in a small zone, needs more peers to fill it.
         large = 2 * median(self.shares.values() or [1.0])
-        copies = max(+by_copies, default=1)
+        copies = self._copies = max(+by_copies, default=1)
         limit = COPYSETS_PER_NODE * (copies - 1)
         self.peers_max = {name: limit * max(1.0, share / large) for name, share in self.shares.items()}
         # The fewer nodes a shard leaves out, the more slowly one that is behind catches up.
@@ -207,7 +209,7 @@ class Layout:
         def rank(name: str) -> tuple[Any, ...]:
             own, fill = peers[name], self.fill(name, weight)
             new = [left for other, left in zip(beside, slots, strict=True) if other not in own]
-            is_full = self.fill(name) >= 1 or self.fill(name, -len(beside) * weight) >= pace
+            is_full = self.fill(name) >= 1 or self.fill(name, (1 - self._copies) * weight) >= pace
             flaws = (
                 *self.spread.sharing(name, beside),
                 not disks.takes(name, shard.bytes, AMPLE),
@@ -219,8 +221,12 @@ class Layout:
             return flaws, len(own) if new else 0, fill, self.ops[name]
 
         def best_of(names: Iterable[str]) -> str | None:
-            others = (name for name in names if name not in beside and name not in shard.holders)
-            return min((name for name in others if disks.takes(name, shard.bytes)), key=rank, default=None)
+            taken = {*beside, *shard.holders}
+            sharing = {name: self.spread.sharing(name, beside) for name in names if name not in taken}
+            for least in sorted({*sharing.values()}):
+                if roomy := [name for name in sharing if sharing[name] == least and disks.takes(name, shard.bytes)]:
+                    return min(roomy, key=rank)
+            return None
 
         # Only a peer of the other copies can be without a flaw, so the rest of a large cluster is rarely looked at.
         near = best_of(name for other in [*beside][:1] for name in peers[other] if name in nodes)

@@ -9,6 +9,7 @@ from collections.abc import Collection
 from itertools import islice
 
 from shardkv.control.cluster_state import ClusterState
+from shardkv.control.disks import has_plenty
 from shardkv.control.draft import REASONS, Draft, Move, Progress
 from shardkv.control.layout import Layout
 from shardkv.control.planner import pursue_goals
@@ -19,6 +20,7 @@ SHARDS_PER_STEP = 500
 """Shards that one step reads again."""
 SEARCHES_MAX = 8
 """Searches without a result in one step. The next step continues with other nodes."""
+NODE_MOVES_MAX = 4
 PLANS_PER_ROUND = 100
 """Plans after which the searches that failed are tried again, even if others are still due."""
 
@@ -76,6 +78,8 @@ class LiveLayout:
 
         There can be more than `moves_max` to complete a shard or a swap. `resting`: nodes that neither give nor take.
         """
+        if {*goals} == {"room"} and all(map(has_plenty, cluster.sites.values())):
+            return []
         nodes = [name for name in cluster.available_nodes() if name not in resting]
         self._plans += "size" in goals
         if self.layout.survey(nodes, cluster.sites, self._pending) or self._plans == PLANS_PER_ROUND:
@@ -84,6 +88,7 @@ class LiveLayout:
             self.layout,
             cluster.settings.balance_slack,
             moves_max=moves_max,
+            node_moves_max=NODE_MOVES_MAX,
             searches_max=SEARCHES_MAX,
             leave_out=cluster.reserved.union(leave_out, (move.shard for move in self._pending)),
             goals=goals,

@@ -60,7 +60,8 @@ def _hand_over(draft: Draft, shards: list[ShardLoad]) -> bool:
     ]
     if options:
         *_, number, follower = min(options)
-        draft.hand_over(draft.layout.shards[number], follower)
+        shard = draft.layout.shards[number]
+        draft.move(shard, [(shard.node, follower)], "load")
     return bool(options)
 
 
@@ -74,10 +75,12 @@ def _relocate(draft: Draft, source: str, shards: list[ShardLoad]) -> bool:
         for _, number in nsmallest(CANDIDATES, peaks):
             shard = layout.shards[number]
             for destination in _destinations(draft, shard, target):
-                for plan in _with_swaps(draft, shard, destination):
-                    if _is_acceptable(draft, plan):
+                for plan in _with_swaps(draft, shard, destination, target):
+                    if _is_acceptable(draft, plan, target):
                         for each, pairs in plan:
                             draft.move(each, pairs, "load")
+                        if (landed := layout.shards[number]).node != target:  # it had to stay in its zone
+                            draft.move(landed, [(landed.node, target)], "load")
                         return True
     return False
 
@@ -93,8 +96,8 @@ def _destinations(draft: Draft, shard: ShardLoad, target: str) -> Iterator[Copys
             yield each
 
 
-def _with_swaps(draft: Draft, shard: ShardLoad, destination: Copyset) -> Iterator[list[_Relocation]]:
-    layout, there = draft.layout, (shard, draft.pairs(shard, destination))
+def _with_swaps(draft: Draft, shard: ShardLoad, destination: Copyset, target: str) -> Iterator[list[_Relocation]]:
+    layout, there = draft.layout, (shard, draft.pairs(shard, destination, primary=target))
     yield [there]
     if layout.spread.crowding(shard.holders) <= layout.spread.crowding(destination):
         similar = islice(draft.shards_in(destination, fit=layout.weight(shard)), 4 * CANDIDATES)
@@ -102,8 +105,11 @@ def _with_swaps(draft: Draft, shard: ShardLoad, destination: Copyset) -> Iterato
             yield [there, (other, draft.pairs(other, shard.copyset))]
 
 
-def _is_acceptable(draft: Draft, plan: list[_Relocation]) -> bool:
-    """Whether these moves relieve the first shard's primary, and take no node beyond the slack of its share."""
+def _is_acceptable(draft: Draft, plan: list[_Relocation], primary: str) -> bool:
+    """Whether these moves relieve the first shard's node, and take no node beyond the slack of its share.
+
+    `primary`: the node that then leads the first shard.
+    """
     layout, weights, gains = draft.layout, Counter[str](), dict[str, float]()
     for shard, pairs in plan:
         for source, target in pairs:
@@ -111,7 +117,8 @@ def _is_acceptable(draft: Draft, plan: list[_Relocation]) -> bool:
             weights[target] += layout.weight(shard)
             if source == shard.node:
                 gains[source] = gains.get(source, 0) - shard.ops_s
-                gains[target] = gains.get(target, 0) + shard.ops_s
+                leader = primary if shard is plan[0][0] else target
+                gains[leader] = gains.get(leader, 0) + shard.ops_s
     busy = plan[0][0].node
     return (
         -gains[busy] > GAIN_MIN * layout.ops[busy]

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from shardkv.control.copysets import Copyset
 from shardkv.control.disks import AMPLE
-from shardkv.control.draft import Draft
+from shardkv.control.draft import GOAL_MOVES_MAX, Draft
 from shardkv.control.layout import ShardLoad
 
 FILL_BAND = 1.5
 """A node that misses its share by this many times the slack is not taken further from it."""
-MOVES_MAX = 5_000
-"""Moves for this goal in one round of planning. They are not urgent, and take long to plan."""
 
 
 def find_backbone(draft: Draft) -> None:
@@ -40,7 +38,7 @@ def tidy_peers(draft: Draft) -> None:
     for copyset in sorted(filter(draft.is_available, backbone)):
         for name in copyset:
             homes[name].append(copyset)
-    moves_max = len(draft.moves) + MOVES_MAX
+    moves_max = len(draft.moves) + GOAL_MOVES_MAX
     while not draft.is_over and len(draft.moves) < moves_max:
         hopeful = (name for name in layout.shares if name in progress.tidying and not draft.has_given_up("peers", name))
         if (node := max(hopeful, key=layout.fill, default=None)) is None:

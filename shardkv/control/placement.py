@@ -119,7 +119,11 @@ def _layout_for(
 ) -> Layout:
     """An empty layout with each node's share of a new keyspace, and with the peers that the nodes have."""
     sites = sites or {name: site_of(node, None) for name, node in topology.nodes.items()}
-    layout = empty_layout(placing.nodes, sites, shards=placing.shards, replicas=keyspace.replicas)
+    shards, others = placing.shards, topology.keyspace_documents.values()
+    if any(each.replicas > 1 and each.name != keyspace.name for each in others):
+        # An incomplete last round stays on the existing copysets. The next keyspace starts with the other nodes.
+        shards += -shards % len(placing.nodes)
+    layout = empty_layout(placing.nodes, sites, shards=shards, replicas=keyspace.replicas)
     sampled = set[int]()
     for node in placing.nodes if keyspace.replicas > 1 else ():
         by_keyspace = (by_node.get(node, ()) for by_node in reversed(topology.shards.copies.values()))

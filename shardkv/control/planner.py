@@ -29,7 +29,7 @@ ASSUMED_BYTES_S = 100_000_000
 BALANCING = {"size": even_sizes, "load": even_load, "peers": tidy_peers}
 ROUNDS_MAX = 10
 """A rebalance plans again on its own result until nothing is left to do, at most this often."""
-ROUND_SHARDS_MAX = 3_000
+ROUND_SHARDS_MAX = 2_000
 """It does not plan again once it moves this many shards, since that would hold up the controller."""
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain, filterfalse, islice
 
 from shardkv.control.copysets import Copyset
 from shardkv.control.disks import AMPLE
@@ -46,13 +46,13 @@ def even_sizes(draft: Draft) -> None:
     while not draft.is_over:
         nodes = [draft.only_to] if draft.only_to and fills[draft.only_to] < 1 else [] if draft.only_to else fills
         uneven = (name for name in nodes if abs(fills[name] - 1) > draft.slack / 2)
-        hopeful = (name for name in uneven if not draft.has_given_up("size", name))
+        hopeful = (name for name in uneven if not (draft.has_given_up("size", name) or draft.is_occupied(name)))
         if (node := max(hopeful, key=lambda name: abs(fills[name] - 1), default=None)) is None:
             if not any(move.reason == "size" for move in draft.moves):
                 begun.discard("size")
             return
         if (route := _best_route(draft, node, fills)) is None:
-            draft.give_up("size", node)
+            draft.give_up("size", node, for_now=any(map(draft.is_occupied, fills)))
             continue
         _follow(draft, route)
         fills |= {name: layout.fill(name) for pair in route.pairs for name in pair}
@@ -62,7 +62,7 @@ def _follow(draft: Draft, route: _Route) -> None:
     """Move the shard, and further ones of its copyset until one of the nodes has its share."""
     origin = route.shard.copyset
     draft.move(route.shard, route.pairs, "size")
-    while not draft.is_over and not route.cost[0]:
+    while not (draft.is_over or route.cost[0] or any(map(draft.is_occupied, chain(*route.pairs)))):
         fit = _fit(draft, *zip(*route.pairs, strict=True))
         if (found := _pick(draft, origin, route.destination, fit, fit)) is None:
             return
@@ -72,7 +72,7 @@ def _follow(draft: Draft, route: _Route) -> None:
 def _best_route(draft: Draft, node: str, fills: dict[str, float]) -> _Route | None:
     """The cheapest way to bring a node nearer to its share. Within the slack, it must cost nothing but the bytes."""
     layout, best = draft.layout, None
-    miss = abs(fills[node] - 1)
+    miss, is_restricted = abs(fills[node] - 1), any(map(draft.is_occupied, fills))
     for source, target in _partners(draft, node, fills):
         for origin in islice(_origins(draft, source, target, fills), COPYSETS):
             for destination in _destinations(draft, origin, source, target, fills):
@@ -82,6 +82,9 @@ def _best_route(draft: Draft, node: str, fills: dict[str, float]) -> _Route | No
                 _, added, peers = layout.copysets.cost(destination, layout.peers_max)
                 cost = (exceeds_peers(draft, destination), wasted, added > 0, peers if added else 0)
                 if (best and cost >= best.cost) or (miss <= draft.slack and (cost[0] or wasted)):
+                    continue
+                # A cheaper route may lead to an occupied node. The next plan finds it.
+                if is_restricted and (cost[0] or wasted or cost[3] >= len(origin)):
                     continue
                 if added and miss <= draft.slack and not draft.only_to:
                     continue
@@ -108,7 +111,7 @@ def _partners(draft: Draft, node: str, fills: dict[str, float]) -> list[tuple[st
         others = [
             name for name in fills if fills[name] > fills[node] and layout.disks.takes(node, 0, AMPLE, source=name)
         ]
-    others.sort(key=fills.__getitem__, reverse=not is_source)
+    others = sorted(filterfalse(draft.is_occupied, others), key=fills.__getitem__, reverse=not is_source)
     peers = layout.copysets.peers
     near = {*peers[node]}.union(*(peers[peer] for peer in islice(peers[node], 2 * COPYSETS)))
     kinds = (

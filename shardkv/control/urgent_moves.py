@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from shardkv.control.disks import LOW, RELIEVED, FileSystem
-from shardkv.control.draft import Draft
+from shardkv.control.draft import GOAL_MOVES_MAX, Draft
 from shardkv.control.layout import ShardLoad
 
 QUICK = 0.2
@@ -17,7 +17,7 @@ def separate(draft: Draft) -> None:
             continue
         planned = len(draft.moves)
         for shard in [*draft.shards_in(copyset)]:
-            if draft.is_over:
+            if draft.is_over or len(draft.moves) >= GOAL_MOVES_MAX:
                 return
             _separate(draft, shard)
         if len(draft.moves) == planned:
