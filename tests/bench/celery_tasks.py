@@ -36,7 +36,11 @@ def new_app(url: str | None) -> Celery:
     register()
     created = Celery("bench", broker=url, backend=url, set_as_current=False)
     created.conf.task_acks_late = True
-    created.task(name="echo", shared=False)(lambda number: number)
+
+    @created.task(name="echo", shared=False)
+    def echo(number: int) -> int:
+        return number
+
     return created
 
 
@@ -79,7 +83,7 @@ def measure(publisher: Celery, count: int) -> dict[str, float]:
         rates[name] = tasks / (time.perf_counter() - started)
 
     publisher.control.cancel_consumer("celery", reply=True, limit=1, timeout=WAIT_S)
-    time.sleep(1.1)  # a take that was waiting ends within a second
+    time.sleep(1.1)  # a take that was waiting would release what it gets
     with timed("publish", count):
         results = [echo.delay(number) for number in range(count)]
     publisher.control.add_consumer("celery", reply=True, limit=1, timeout=WAIT_S)

@@ -32,7 +32,7 @@ RETRY_PAUSE_S = 0.5
 TAKE_MAX = 100
 """Jobs in one write, however large the prefetch count is."""
 TAKE_WAIT_S = 1.0
-"""A new job ends the wait at once. A change of the consumed queues takes effect after it."""
+"""A new job ends the wait at once. Closing a channel that consumes takes up to this long."""
 WATCH_KEEP_S = 10
 """The minimum. A reader that falls behind starts again from the stored messages."""
 
@@ -115,20 +115,25 @@ class JobTaker:
         self._lease_s = lease_s
         self._on_taken = on_taken
         self._changed = threading.Condition()
-        self._queues: deque[Queue[bytes]] = deque()
         self._prefetch_count = 0
         self._undelivered = 0
         self._unsettled = 0
-        self._thread: threading.Thread | None = None
+        self._queues: deque[Queue[bytes]] = deque()
+        """A thread works for as long as this is the object that it was started with."""
+        self._threads: list[threading.Thread] = []
 
     def set_queues(self, queues: list[Queue[bytes]]) -> None:
-        """Take from these queues from now on. With none, the thread ends."""
+        """Take from these queues from now on. A take that waits cannot be interrupted, so a new thread does that."""
         with self._changed:
             self._queues = deque(queues)
             self._changed.notify_all()
-            if queues and self._thread is None:
-                self._thread = threading.Thread(target=self._run, name="shardkv-celery-take", daemon=True)
-                self._thread.start()
+            self._threads = [thread for thread in self._threads if thread.is_alive()]
+            if queues:
+                thread = threading.Thread(
+                    target=self._run, args=[self._queues], name="shardkv-celery-take", daemon=True
+                )
+                thread.start()
+                self._threads.append(thread)
 
     def set_prefetch_count(self, count: int) -> None:
         with self._changed:
@@ -147,41 +152,46 @@ class JobTaker:
             self._changed.notify_all()
 
     def join(self, timeout_s: float) -> None:
-        """After `set_queues([])`, wait until the last jobs were passed on."""
-        if (thread := self._thread) is not None:
-            thread.join(timeout_s)
+        """After `set_queues([])`, wait until the last jobs were passed on or released."""
+        deadline = time.monotonic() + timeout_s
+        for thread in self._threads:
+            thread.join(max(deadline - time.monotonic(), 0))
 
     def _room(self) -> int:
         if self._prefetch_count:
             return min(self._prefetch_count - self._unsettled, TAKE_MAX)
         return 1 - self._undelivered  # without a limit, one consumer would take the whole queue
 
-    def _run(self) -> None:
+    def _run(self, queues: deque[Queue[bytes]]) -> None:
         while True:
             with self._changed:
-                self._changed.wait_for(lambda: not self._queues or self._room() > 0)
-                if not self._queues:
-                    self._thread = None
+                self._changed.wait_for(lambda: queues is not self._queues or self._room() > 0)
+                if queues is not self._queues:
                     return
-                self._queues.rotate(-1)  # so that a full queue does not starve the others
-                queues = list(self._queues)
                 count = self._room()
+            queues.rotate(-1)  # so that a full queue does not starve the others
             try:
                 self._take(queues, count)
             except OUTAGES as error:
                 _pause_after(error, "take")
             except Exception as error:  # noqa: BLE001
                 self._inbox.post_error(error)
-                time.sleep(RETRY_PAUSE_S)
+                return
 
-    def _take(self, queues: list[Queue[bytes]], count: int) -> None:
+    def _take(self, queues: deque[Queue[bytes]], count: int) -> None:
         jobs = Queue.take_any(queues, count, wait=TAKE_WAIT_S, lease=self._lease_s)
-        for job in jobs:
-            job.keep()
         with self._changed:
-            self._undelivered += len(jobs)
-            self._unsettled += len(jobs)
-        self._on_taken(jobs)
+            is_current = queues is self._queues
+            if is_current:
+                self._undelivered += len(jobs)
+                self._unsettled += len(jobs)
+        if not is_current:
+            for job in jobs:
+                _settle(job.release)
+        elif jobs:
+            for job in jobs:
+                job.keep()
+            self._on_taken(jobs)
 
 
 class JobSettler:

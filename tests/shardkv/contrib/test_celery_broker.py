@@ -179,3 +179,14 @@ def test_an_outage_is_an_error_of_kombu():
     register()
     with pytest.raises(OperationalError, match="router"):
         Connection(f"shardkv://127.0.0.1:{free_port()}", connect_timeout=0.01).ensure_connection(max_retries=0)
+
+
+def test_a_new_consumer_does_not_wait_for_the_take_of_another_queue(connect, monkeypatch):
+    monkeypatch.setattr("shardkv.contrib.celery.consumers.TAKE_WAIT_S", 10 * WAIT_S)
+    connection = connect()
+    receive = consume(connection, Queue("idle"), no_ack=True)
+    publish(connection, "first", "idle")
+    assert receive().payload == "first"
+    publish(connection, "task")
+    assert consume(connection, TASKS, no_ack=True)().payload == "task"
+    connection.transport.timeout_s = 0  # or closing would wait for both takes
