@@ -11,6 +11,7 @@ Left out: TLS, Lua, full socket buffers, worker processes, failed reads, and rac
     ledger, redis_ledger, rows                  callers with keys of their own, and the model of each result
     crowds                                      many callers on the same keys or locks; `load` runs them and the ledgers
     tables                                      programs on one table, and the check of its indexes
+    queues                                      a producer and workers; no job is lost, finished twice or held twice
     watchers                                    programs that watch keys, and the check of their events
     balance                                     zones, unequal disks, automatic moves, and the check of the placement
     operator                                    follows the advice of the cluster until it is ready
