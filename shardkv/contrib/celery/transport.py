@@ -354,6 +354,8 @@ class ShardKVTransport(virtual.Transport):
                 "The broker URL has a semicolon, or is a list.",
                 hint="Separate routers with commas: shardkv://HOST:PORT,HOST:PORT. In a password, write %3B.",
             )
+        if client.ssl and not client.hostname.startswith("shardkvs:"):
+            raise InvalidArgument("broker_use_ssl does not apply to shardkv.", hint="For TLS, use a shardkvs:// URL.")
         # `celery inspect stats` shows the connection's host name, and omits only its password.
         client.hostname, password = split_password(client.hostname)
         client.password = password or client.password
@@ -361,9 +363,17 @@ class ShardKVTransport(virtual.Transport):
         self.lease_s = float(settings.get("lease", DEFAULT_LEASE_S))
         self.timeout_s = float(settings.get("timeout", DEFAULT_TIMEOUT_S))
         self._max_attempts = settings.get("max_attempts")
+        self._queues: dict[str, Queue[bytes]] = {}
+        self._start_in_this_process()
+
+    def _start_in_this_process(self) -> None:
+        """Set what a forked child must not share with its parent."""
         self._pid = os.getpid()
         self._loop: Any = None
-        self._queues: dict[str, Queue[bytes]] = {}
+        with suppress(AttributeError):
+            del self.inbox
+        self.channels.clear()
+        self._avail_channels.clear()
         self.declared: dict[str, MessageBox | None] = {}
         """The queues that this connection has declared, each with its mailbox if it is one."""
         self._exclusive: set[str] = set()
@@ -433,7 +443,13 @@ class ShardKVTransport(virtual.Transport):
 
     # The connection
 
+    def verify_connection(self, connection: Any) -> bool:
+        """Have kombu connect again in a forked child. Its pools notice only the forks of `multiprocessing`."""
+        return self._pid == os.getpid()
+
     def establish_connection(self) -> Any:
+        if self._pid != os.getpid():
+            self._start_in_this_process()
         self.db.ping(timeout=self.client.connect_timeout or None)
         return super().establish_connection()
 

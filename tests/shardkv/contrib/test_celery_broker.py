@@ -149,17 +149,22 @@ def test_format_1_is_read(connect, db):
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_a_forked_child_leaves_the_messages_of_its_parent_alone(connect, db):
+@pytest.mark.parametrize("consumes", [False, True])
+def test_a_forked_child_settles_only_its_own_messages(connect, db, consumes):
     connection = connect()
     publish(connection, "task")
     message = TASKS(connection).get()
     if (child := os.fork()) == 0:
         try:
+            if consumes:
+                publish(connection, "own")
+                TASKS(connection).get()
             connection.close()
         finally:
             os._exit(0)
     os.waitpid(child, 0)
-    assert counts(db) == (0, 0, 1, 0)
+    assert counts(db) == (int(consumes), 0, 1, 0)
+    TASKS(connection).purge()
     message.ack()
     until(lambda: db.count() == 0)
 
@@ -171,8 +176,14 @@ def test_the_password_is_not_shown():
         assert connection.as_uri() == url.replace("top%40secret", "**")
         assert connection.as_uri(include_password=True) == url
         assert [name for name, value in connection.info().items() if "secret" in str(value)] == ["password"]
+
+
+def test_settings_that_would_be_ignored_are_refused():
+    register()
     with pytest.raises(InvalidArgument, match="commas"):
-        Connection("shardkv://127.0.0.1:1;shardkv://127.0.0.1:2").connect()
+        Connection("shardkv://127.0.0.1:1;shardkv://127.0.0.1:2").create_transport()
+    with pytest.raises(InvalidArgument, match="shardkvs://"):
+        Connection("shardkv://127.0.0.1:1", ssl=True).create_transport()
 
 
 def test_an_outage_is_an_error_of_kombu():

@@ -144,6 +144,19 @@ def test_the_task_of_a_lost_worker_returns_after_its_lease(new_world, url, fault
 
 
 @long
+def test_a_task_that_loses_its_workers_too_often_becomes_a_dead_letter(new_world, url):
+    world = new_world(url, broker_transport_options={"lease": LEASE_S, "max_attempts": 1})
+    world.start("a")
+    world.send("hold", "poison")
+    until(lambda: world.runs("poison"))
+    world.signal("a", signal.SIGKILL)
+    world.start("b")
+    world.send("unknown to the worker")
+    until(lambda: world.counts() == {"dead": 2})
+    assert world.runs("poison") == 1
+
+
+@long
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
 def test_a_failover_loses_and_repeats_no_task(new_world, tmp_path, fault):
     cluster = WiredCluster(tmp_path, partition="hash", nodes=3, routers=1, config="[cluster]\nreplicas = 3\n")
@@ -156,7 +169,7 @@ def test_a_failover_loses_and_repeats_no_task(new_world, tmp_path, fault):
         until(lambda: world.runs("held"))
         results = []
         with Admin(cluster.addresses, timeout=WAIT_S) as admin:
-            for node in cluster.nodes:  # each is the queue's primary at some point, or never loses it
+            for node in cluster.nodes:  # one of them is the queue's primary when its turn comes
                 admin.wait_ready(timeout=READY_TIMEOUT_S)
                 for number in range(40):
                     results.append(world.send("note", len(results)))
