@@ -1,6 +1,7 @@
 """The status claims that the loss of a zone is survived only if it has checked that, and says what else to do."""
 
 import itertools
+import json
 import random
 
 import pytest
@@ -11,6 +12,8 @@ from shardkv.cli.cluster_status import cluster_text
 from shardkv.control.status import Process, describe_job, describe_status
 from shardkv.topology.documents import FEATURES, MetaDocument, RouterDocument
 from shardkv.topology.remedies import Step
+from shardkv.web.collector import Snapshot
+from shardkv.web.overview import overview
 from tests.shardkv.control.replica_world import ReplicaWorld
 
 
@@ -51,6 +54,12 @@ def test_three_zones_survive_the_loss_of_any_one():
     ]
     assert [node.zone for node in status.nodes] == ["a", "b", "c"]
     assert "The cluster survives the loss of any one zone." in cluster_text({"cluster": plain(status)})
+
+
+def test_the_page_shows_no_verdict_from_before_the_metadata_was_lost():
+    status = status_of(zoned_world("abc"))
+    assert json.loads(overview(Snapshot(0, [], status, [])))["zones"]["loss"] == "survived"
+    assert json.loads(overview(Snapshot(0, [], status, [], problem="No answer.")))["zones"] is None
 
 
 def test_a_cluster_without_zones_hears_nothing_of_them():
