@@ -5,12 +5,14 @@ from shardkv.queues import aio, job_changes, sync
 SCENARIO = "workers_share_a_queue"
 _VERSIONS = "versions={job.key: job.version}"
 _TRANSACTIONS = aio.AsyncTransactionQueue.finish.__wrapped__, sync.TransactionQueue.finish
+_UNDECORATED = _TRANSACTIONS[0], "@must_be_awaited", ""
+"""Or the new code would be that of the decorator."""
 
 QUEUE_REMOVALS = {
     "queue/take": (SCENARIO, "two holders", (job_changes.take, _VERSIONS, "versions={}")),
-    "queue/finish": (SCENARIO, "finished twice", (job_changes.remove, _VERSIONS, "versions={}")),
-    "queue/extend": (SCENARIO, "has extended", (job_changes.extend, _VERSIONS, "versions={}")),
-    "queue/move": (SCENARIO, "too often", (job_changes._move, _VERSIONS, "versions={}")),
+    "queue/finish": (SCENARIO, "late worker", (job_changes.remove, _VERSIONS, "versions={}")),
+    "queue/extend": (SCENARIO, "two holders", (job_changes.extend, _VERSIONS, "versions={}")),
+    "queue/move": (SCENARIO, "late worker", (job_changes._move, _VERSIONS, "versions={}")),
     "queue/return": (
         SCENARIO,
         "is lost",
@@ -19,7 +21,14 @@ QUEUE_REMOVALS = {
     "queue/lease": (SCENARIO, "two holders", (job_changes.take, "lease_key(key), lease_s", "lease_key(key), 0.001")),
     "queue/transaction": (
         SCENARIO,
-        "finished twice",
+        "late worker",
+        _UNDECORATED,
         *((each, "is None:", "is None and False:") for each in _TRANSACTIONS),
+    ),
+    "queue/once": (
+        SCENARIO,
+        "finished twice",
+        _UNDECORATED,
+        *((each, "self._tx.delete(*", "list(") for each in _TRANSACTIONS),
     ),
 }

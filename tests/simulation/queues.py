@@ -117,7 +117,8 @@ class QueueUsers:
     def _on_taken(self, job, started_at):
         """Check a job that a take has returned. Returns whether it may be worked on."""
         if job._payload.data is None:
-            self._expect(scheduler.peek() - started_at > LEASE_S or not self._has_ttls, f"{job} has lost its payload.")
+            is_overdue = scheduler.peek() - started_at > LEASE_S or not self._has_ttls
+            self._expect(is_overdue, f"A late worker has deleted the payload of {job}.")
             return False
         number = _number(job.payload)
         self._expect(job.payload == _payload(number), f"The payload of {job} has changed.")
