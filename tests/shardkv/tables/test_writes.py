@@ -129,16 +129,17 @@ async def test_asyncio_refuses_a_missing_await_and_duplicates_from_tasks_of_one_
         tx.table(ORDERS).put(Order("ann", 1))
 
     async def race(tx):
-        puts = [tx.table(ORDERS).put(Order("ann", 1, state, invoice=state)) for state in ("a", "b")]
-        puts.append(tx.table(ORDERS).put(Order("ann", 2, invoice="b")))
+        puts = [tx.table(ORDERS).put(Order("ann", number, "sent", invoice="A")) for number in (1, 2)]
         return await asyncio.gather(*puts, return_exceptions=True)
 
     async with AsyncClient(**options) as db:
         with pytest.raises(InvalidArgument, match=r"tx.table\(...\).put\(\) was not awaited"):
             await db.transact(forget)
         assert await db.count() == 0
-        assert [type(result) for result in await db.transact(race)] == [type(None), type(None), UniqueViolation]
-        assert [order.state async for order in db.table(ORDERS).index("by_state").scan()] == ["b"]
+        # Each put then waits for its old entry, between its check and its write.
+        await db.table(ORDERS).put_many(Order("ann", number, invoice=str(number)) for number in (1, 2))
+        assert [type(result) for result in await db.transact(race)] == [type(None), UniqueViolation]
+        assert [order.number async for order in db.table(ORDERS).index("by_state").scan("sent")] == [1]
         assert (await db.table(ORDERS).verify()).ok
 
 
