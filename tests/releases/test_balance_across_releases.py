@@ -1,12 +1,11 @@
 """Automatic balance in a cluster that 0.3.0 has created, during and after its upgrade."""
 
-import os
 from contextlib import closing
 
 import pytest
 
 from shardkv import Admin
-from tests.cluster.test_replica_operations import finish, working
+from tests.cluster.test_replica_operations import ROWS, finish, working
 from tests.releases.test_moves_across_releases import CONFIG, MixedCluster
 from tests.releases.test_transactions_across_releases import WITH_TRANSACTIONS
 from tests.worlds.cluster import until
@@ -14,7 +13,6 @@ from tests.worlds.releases import release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
-ROWS = {b"row:%d" % number: os.urandom(1000) for number in range(1000)}
 OLD_ADMIN = """
 import sys
 from shardkv import Admin
