@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 
 from shardkv.control.balance_holds import pinned_nodes, pinned_shards
 from shardkv.control.balance_rest import RestCheck, is_upgrading
-from shardkv.control.balancer import has_much_data
 from shardkv.control.busy_shards import BusyShard, busy_shards
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.load_split import ONE_KEY
@@ -15,7 +15,7 @@ from shardkv.topology.remedies import Advice, Step, advice
 
 
 def balance_advice(cluster: ClusterState) -> Iterator[Advice]:
-    if _is_undecided(cluster) and has_much_data(cluster):
+    if _is_undecided(cluster) and _has_much_data(cluster):
         yield _setting_advice()
     for shard in busy_shards(cluster, cluster.settings.split_busy_share):
         if shard.report.split_obstacle:
@@ -25,17 +25,28 @@ def balance_advice(cluster: ClusterState) -> Iterator[Advice]:
 def balance_notes(cluster: ClusterState) -> list[str]:
     """Return what keeps automatic balance from acting, though it is no problem by itself."""
     topology, notes = cluster.topology, []
-    if _is_undecided(cluster) and not has_much_data(cluster):
+    if _is_undecided(cluster) and not _has_much_data(cluster):
         notes.append(_setting_advice().text)
     if not cluster.settings.auto_balance:
         return notes
-    if has_much_data(cluster) and (reason := RestCheck().reason(cluster)):
+    if (reason := RestCheck().reason(cluster)) and _has_much_data(cluster):
         notes.append(f"Automatic balance rests while {reason}.")
     shards = sorted(pinned_shards(topology))
     pinned = [listed(shards)] * bool(shards) + sorted(pinned_nodes(topology))
     if pinned:
         notes.append(f"Automatic balance leaves alone {' and '.join(pinned)} until you {Step('rebalance')}.")
     return notes
+
+
+def _has_much_data(cluster: ClusterState) -> bool:
+    """Whether a node has `balance_min_bytes`, counting every copy."""
+    stored = Counter[str]()
+    for shard in cluster.topology.shards.values():
+        for name in shard.holders:
+            stored[name] += cluster.bytes_of(shard.id)
+            if stored[name] >= cluster.settings.balance_min_bytes:
+                return True
+    return False
 
 
 def _is_undecided(cluster: ClusterState) -> bool:

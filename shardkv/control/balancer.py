@@ -69,7 +69,10 @@ class Balancer:
         if not cluster.settings.auto_balance:
             self._uneven_since = {}
             return None
-        if not self._check(cluster) or self._rest_check.reason(cluster):
+        if not self._check(cluster):
+            return None
+        if self._rest_check.reason(cluster):
+            self._uneven_since.pop("load", None)  # failovers shift it, and the primaries return by themselves
             return None
         moves = self._room_moves(cluster, wall_ms) or self._due_moves(cluster, others, wall_ms)
         return _submit(cluster, moves, wall_ms) if moves else None
@@ -109,10 +112,12 @@ class Balancer:
     def _due_moves(self, cluster: ClusterState, others: list[JobDocument], wall_ms: int) -> list[Move]:
         """The next moves for the most urgent goal, once it has been missed for long enough."""
         topology, settings = cluster.topology, cluster.settings
-        if others or was_cancelled(cluster, wall_ms):
+        if others or _was_cancelled(cluster, wall_ms):
             self._uneven_since = {}
             return []
-        goals = {*REASONS} - {ROOM} - (set() if has_much_data(cluster) else GOALS_OF_LARGE_CLUSTERS)
+        goals = {*REASONS} - {ROOM}
+        if max(self._layout.layout.stored.values(), default=0) < settings.balance_min_bytes:
+            goals -= GOALS_OF_LARGE_CLUSTERS
         moves = self._next_moves(cluster, goals, {move.shard for move in recent_moves(topology, wall_ms)})
         reasons: set[str] = {move.reason for move in moves}
         if not self._layout.has_searched_all:
@@ -189,7 +194,7 @@ def _shards_in_use(cluster: ClusterState) -> set[int]:
     return shards
 
 
-def was_cancelled(cluster: ClusterState, wall_ms: int) -> bool:
+def _was_cancelled(cluster: ClusterState, wall_ms: int) -> bool:
     """Whether an operator has recently cancelled a rebalance, and so wants no such moves now."""
     return any(
         job.state == "cancelled"
@@ -199,12 +204,6 @@ def was_cancelled(cluster: ClusterState, wall_ms: int) -> bool:
         and is_recent(cluster.topology, job, wall_ms)
         for job in cluster.topology.jobs.values()
     )
-
-
-def has_much_data(cluster: ClusterState) -> bool:
-    """Whether a node has `balance_min_bytes`, counting every copy."""
-    bytes_min = cluster.settings.balance_min_bytes
-    return any(_bytes_on(cluster, name) >= bytes_min for name in cluster.topology.members)
 
 
 def _bytes_on(cluster: ClusterState, node: str) -> int:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from shardkv.control.cluster_state import ClusterState
@@ -23,10 +23,11 @@ class BusyShard(NamedTuple):
     report: ShardReport
 
 
-def busy_shards(cluster: ClusterState, busy_min: float) -> Iterator[BusyShard]:
-    """Yield the shards that cause much of the load of a node that is at least this busy."""
+def busy_shards(cluster: ClusterState, busy_min: float, nodes: Iterable[str] | None = None) -> Iterator[BusyShard]:
+    """Yield the shards that cause much of the load of a node that is at least this busy. Default: on all nodes."""
     shards = cluster.topology.shards
-    for name, last in cluster.last_reports.items():
+    for name in cluster.last_reports if nodes is None else nodes:
+        last = cluster.last_reports[name]
         busy = last.report.busy if last.report is not None else None
         if busy is None or busy < busy_min or not cluster.is_up(name):
             continue
@@ -40,8 +41,7 @@ def relievable_shards(cluster: ClusterState, nodes: list[str]) -> list[BusyShard
     """Return the shards that are busy enough to split, if one of `nodes` has the time for a half."""
     reports = (cluster.last_reports[name].report for name in nodes)
     least = min((report.busy for report in reports if report is not None and report.busy is not None), default=1.0)
-    found = busy_shards(cluster, cluster.settings.split_busy_share)
-    return [shard for shard in found if least <= RELIEF_BUSY_MAX * shard.busy]
+    return [*busy_shards(cluster, max(cluster.settings.split_busy_share, least / RELIEF_BUSY_MAX))]
 
 
 def has_busy_node(cluster: ClusterState) -> bool:

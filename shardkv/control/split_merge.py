@@ -101,12 +101,12 @@ class AutoSplitMerge:
         topology, now_ms = cluster.topology, cluster.now_ms
         if not self._unchecked and cluster.settings.auto_merge:
             self._unchecked = [(view, 0) for view in topology.keyspaces.values() if _may_shrink(cluster, view.name)]
-        busy, budget = _shards_too_busy_to_merge(cluster), PAIRS_PER_CHECK
+        budget = PAIRS_PER_CHECK
         while self._unchecked and budget > 0:
             view, start = self._unchecked.pop()
             stop = min(start + budget, len(view.shards) - 1)
             for left, right in pairwise(view.shards[start : stop + 1]):
-                if _are_quiet(cluster, left, right, busy):
+                if _are_quiet(cluster, left, right):
                     self._found_quiet[left.id, right.id] = self._quiet_since.get((left.id, right.id), now_ms)
             budget -= stop - start
             if stop < len(view.shards) - 1:
@@ -122,7 +122,9 @@ class AutoSplitMerge:
         left, right = topology.shards.get(left_id), topology.shards.get(right_id)
         if left is None or right is None or not cluster.settings.auto_merge or not _may_shrink(cluster, left.keyspace):
             return False
-        if not _are_quiet(cluster, left, right, _shards_too_busy_to_merge(cluster)):
+        if not _are_quiet(cluster, left, right) or _is_in_demand(cluster, left) or _is_in_demand(cluster, right):
+            del self._quiet_since[left_id, right_id]
+            self._found_quiet.pop((left_id, right_id), None)
             return False
         if not cluster.settings.auto_balance or (left.node, {*left.holders}) == (right.node, {*right.holders}):
             return True
@@ -208,15 +210,16 @@ def _may_shrink(cluster: ClusterState, keyspace: str) -> bool:
     return view is not None and 0 < cluster.topology.keyspace_documents[keyspace].shards < len(view.shards)
 
 
-def _shards_too_busy_to_merge(cluster: ClusterState) -> set[int]:
-    """A few dear requests can keep a node busy, so the number of keys does not tell."""
-    return {each.report.shard for each in busy_shards(cluster, cluster.settings.split_busy_share / 4)}
+def _is_in_demand(cluster: ClusterState, shard: ShardDocument) -> bool:
+    """Whether a shard causes a quarter of the work that leads to a split. A few dear requests can, such as scans."""
+    busy = busy_shards(cluster, cluster.settings.split_busy_share / 4, [shard.node])
+    return any(each.report.shard == shard.id for each in busy)
 
 
-def _are_quiet(cluster: ClusterState, left: ShardDocument, right: ShardDocument, busy: set[int]) -> bool:
+def _are_quiet(cluster: ClusterState, left: ShardDocument, right: ShardDocument) -> bool:
     """Whether neighbors have, together, at most a quarter of the size and load that cause a split."""
     settings, one, other = cluster.settings, cluster.report_of(left), cluster.report_of(right)
-    if one is None or other is None or left.id in busy or right.id in busy:
+    if one is None or other is None:
         return False
     if one.bytes + other.bytes > min(settings.merge_bytes, settings.split_bytes / 4):
         return False

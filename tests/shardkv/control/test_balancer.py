@@ -295,3 +295,18 @@ def test_where_no_split_helps_the_status_names_the_shard_and_the_remedy(obstacle
     [advice] = balance_advice(world.state())
     assert not world.jobs
     assert advice.text.startswith(f"Shard 1 of keyspace default keeps node {shard.node} busy") and remedy in advice.text
+
+
+def test_the_halves_of_a_shard_with_few_but_dear_requests_are_not_merged_again():
+    world = BalancedWorld(auto_spread=False)
+    node = world.book.shard(1).node
+    world.ask("split_shard", shard=1)
+    world.finish()
+    world.described = {number: {"ops_s": 100} for number in world.jobs[0].done}
+    world.described |= {shard.id: {"bytes": 200 << 20} for shard in world.shards if shard.id not in world.described}
+    world.reported[node] = {"busy": 0.4}
+    world.tick(25, step_ms=30_000)
+    assert not [job for job in world.jobs if job.kind == "merge"]
+    world.reported = {}
+    world.tick(25, step_ms=30_000)
+    assert [job for job in world.jobs if job.kind == "merge"]
