@@ -26,9 +26,10 @@ from shardkv.control.changes import TransactionBuilder
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.draft import REASONS, Move
 from shardkv.control.jobs import ENDED, submit_job
+from shardkv.control.layout import Layout
 from shardkv.control.live_layout import LiveLayout
 from shardkv.topology.documents import JOBS, JobDocument
-from shardkv.units import size_text
+from shardkv.units import counted, size_text
 from shardkv.wire.messages import MetaTxn
 
 CHECK_INTERVAL_MS = 1_000
@@ -75,7 +76,7 @@ class Balancer:
             self._uneven_since.pop("load", None)  # failovers shift it, and the primaries return by themselves
             return None
         moves = self._room_moves(cluster, wall_ms) or self._due_moves(cluster, others, wall_ms)
-        return _submit(cluster, moves, wall_ms) if moves else None
+        return _submit(cluster, self._layout.layout, moves, wall_ms) if moves else None
 
     def _check(self, cluster: ClusterState) -> bool:
         """Update the layout if that is due. Return whether it was, and is complete."""
@@ -206,35 +207,34 @@ def _was_cancelled(cluster: ClusterState, wall_ms: int) -> bool:
     )
 
 
-def _bytes_on(cluster: ClusterState, node: str) -> int:
-    return sum(cluster.bytes_of(shard.id) for shard in cluster.topology.shards.held_by(node))
-
-
-def _submit(cluster: ClusterState, moves: list[Move], wall_ms: int) -> MetaTxn:
+def _submit(cluster: ClusterState, layout: Layout, moves: list[Move], wall_ms: int) -> MetaTxn:
     settings = cluster.settings
     rate = min(filter(None, (settings.balance_bytes_s, settings.rate_bytes_s)), default=0)
-    args = {"by": moves[0].reason, "reason": _explain(cluster, moves[0])}
+    args = {"by": moves[0].reason, "reason": _explain(cluster, layout, moves)}
     return submit_job(cluster.topology, "rebalance", args, wall_ms, rate, [move.planned for move in moves])
 
 
-def _explain(cluster: ClusterState, move: Move) -> str:
-    """Return the reason of a job, with the figures behind its first move."""
-    source, target = move.source, move.target
-    match move.reason:
+def _explain(cluster: ClusterState, layout: Layout, moves: list[Move]) -> str:
+    """Return the reason of a job, with the figures of the nodes that differ most. A swap also moves the other way."""
+    first = moves[0]
+    match first.reason:
         case "room":
-            room = size_text(max(0, cluster.sites[source].room_bytes or 0))
-            return f"The disk of {source} is nearly full: it has room for {room}."
+            room = size_text(max(0, cluster.sites[first.source].room_bytes or 0))
+            return f"The disk of {first.source} is nearly full: it has room for {room}."
         case "size":
-            return f"Size is uneven: {source} has {_fill(cluster, source)}, and {target} has {_fill(cluster, target)}."
+            widest = max(moves, key=lambda move: layout.fill(move.source) - layout.fill(move.target))
+            source, target = (_holdings(cluster, layout, name) for name in (widest.source, widest.target))
+            return f"Size is uneven: {source}, and {target}."
         case "load":
-            source_ops, target_ops = (
-                sum(shard.steady_ops_s for shard in cluster.last_reports[name].shards.values())
-                for name in (source, target)
+            widest = max(moves, key=lambda move: layout.ops[move.source] - layout.ops[move.target])
+            return (
+                f"Load is uneven: {widest.source} serves {layout.ops[widest.source]:,.0f} keys per second, "
+                f"and {widest.target} {layout.ops[widest.target]:,.0f}."
             )
-            return f"Load is uneven: {source} serves {source_ops:,.0f} keys per second, and {target} {target_ops:,.0f}."
-    return f"Shard {move.shard} leaves {source}: {REASONS[move.reason]}."
+    return f"Shard {first.shard} leaves {first.source}: {REASONS[first.reason]}."
 
 
-def _fill(cluster: ClusterState, node: str) -> str:
+def _holdings(cluster: ClusterState, layout: Layout, node: str) -> str:
     disk_bytes = cluster.sites[node].disk_bytes
-    return size_text(_bytes_on(cluster, node)) + (f" on a disk of {size_text(disk_bytes)}" if disk_bytes else "")
+    disk = f" on a disk of {size_text(disk_bytes)}" if disk_bytes else ""
+    return f"{node} has {size_text(layout.stored[node])} in {counted(layout.held[node], 'shard')}{disk}"

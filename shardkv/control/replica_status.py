@@ -12,6 +12,7 @@ from shardkv.control.jobs import ACTIVE
 from shardkv.control.keyspaces import active_nodes
 from shardkv.control.replicas import copies_of
 from shardkv.control.spread import Spread
+from shardkv.control.spread_advice import how_to_separate
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.remedies import Advice, Part, Step, advice
 from shardkv.units import counted
@@ -206,7 +207,7 @@ def _keyspace_advice(cluster: ClusterState) -> Iterator[Advice]:
         if crowded := [each for each in view.shards if can_be_spread(spread, each)]:
             shared = "host" if all(hosts_of(cluster, each) < copies_of(each) for each in crowded) else "zone"
             problem = f"Replicas of {listed([each.id for each in crowded])} share a {shared}. "
-            yield advice(problem, Step("rebalance"), " to separate them.")
+            yield advice(problem, how_to_separate(cluster, crowded))
 
 
 def listed(shards: list[int]) -> str:

@@ -19,6 +19,7 @@ from shardkv.control.cluster_state import ClusterState
 from shardkv.control.replica_status import can_be_spread, has_user_data, listed
 from shardkv.control.replicas import copies_of
 from shardkv.control.spread import Spread
+from shardkv.control.spread_advice import how_to_separate
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.remedies import Advice, Step, advice
 from shardkv.topology.view import Topology
@@ -201,7 +202,8 @@ def _shard_reasons(cluster: ClusterState, at_risk: list[ShardDocument]) -> Itera
             f"One zone has too many copies of {listed(changing)}, which a job is changing. ", Step("wait"), "."
         )
     if crowded:
-        yield advice(f"One zone has too many copies of {listed(crowded)}. ", Step("rebalance"), ".")
+        remedy = how_to_separate(cluster, [cluster.topology.shards[number] for number in crowded])
+        yield advice(f"One zone has too many copies of {listed(crowded)}. ", remedy)
     if confined:
         yield advice(
             f"One zone has too many copies of {listed(confined)}, and the other zones have too few nodes. ",

@@ -10,6 +10,7 @@ from shardkv.control.balance_holds import is_balancing, pinned_shards
 from shardkv.control.controller import Controller
 from shardkv.control.load_split import MOVING_KEYS, ONE_KEY
 from shardkv.control.node_report import ReplicationReport, ShardReport
+from shardkv.control.status import describe_status
 from shardkv.topology.remedies import Step
 from tests.shardkv.control.replica_world import SHARD_BYTES, ReplicaWorld
 
@@ -19,11 +20,11 @@ GB = 1 << 30
 class BalancedWorld(ReplicaWorld):
     """Three nodes with all shards, and automatic balance."""
 
-    def __init__(self, *, shards=12, replicas=3, **settings):
+    def __init__(self, *, hosts=("h1", "h2", "h3"), shards=12, replicas=3, **settings):
         self.described = {}
         """By shard: the fields of its report."""
         self.transfers_end = True
-        super().__init__(["h1", "h2", "h3"], shards=shards, replicas=replicas)
+        super().__init__(hosts, shards=shards, replicas=replicas)
         self.ask("change_settings", changed={"auto_balance": True} | settings)
 
     def reports(self):
@@ -310,3 +311,15 @@ def test_the_halves_of_a_shard_with_few_but_dear_requests_are_not_merged_again()
     world.reported = {}
     world.tick(25, step_ms=30_000)
     assert [job for job in world.jobs if job.kind == "merge"]
+
+
+def test_replicas_are_separated_once_another_host_has_room_and_until_then_the_advice_says_so():
+    world = BalancedWorld(hosts=["h1", "h1", "h2"])
+    world.grow("n4")
+    world.fill_disk("n4")
+    world.tick(30)
+    [advice] = [each for each in describe_status(world.state()).remedies if "share a host" in each.text]
+    assert not world.jobs and advice.steps == [Step("free_disk", ["n4"], then=Step("rebalance"))]
+    world.reported = {}
+    world.tick(50)
+    assert {job.args["by"] for job in world.jobs} == {"host"} and world.held()["n4"] == 12
