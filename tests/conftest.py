@@ -14,6 +14,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
+from shardkv import Admin
 from tests.worlds.cluster import SMALL_ENGINE, ClusterWorld, cluster_world
 from tests.worlds.forked import FORKS
 
@@ -106,4 +107,6 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster
     """
     directory = tmp_path_factory.mktemp("shared-cluster")
     with cluster_world(directory, "--nodes", "3", "--routers", "2", config=SMALL_ENGINE) as world:
+        with Admin(world.address) as admin:
+            admin.change_settings(auto_balance=False)  # else the data of one test could move the shards of another
         yield world

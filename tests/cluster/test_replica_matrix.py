@@ -71,7 +71,7 @@ def world(tmp_path_factory):
         found.run_instead("shardkv_node", "tests.worlds.stopping_node", str(directory))
         found.start()
         with Admin(found.addresses, timeout=TIMEOUT_S) as admin:
-            admin.change_settings(auto_spread=False)  # the tests choose the primaries
+            admin.change_settings(auto_spread=False, auto_balance=False)  # the tests choose the primaries
         yield found
 
 

@@ -19,7 +19,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
 
-from shardkv import Client
+from shardkv import Admin, Client
 from shardkv.errors import ShardKVError
 from tests.worlds.forked import start_module
 from tests.worlds.ports import kept_port
@@ -227,10 +227,12 @@ class WiredCluster:
 def wired_cluster(
     directory: Path, *, partition: str, nodes: int = 3, routers: int = 2, config: str = ""
 ) -> Iterator[WiredCluster]:
-    """A running cluster; everything is stopped afterwards."""
+    """A running cluster whose shards stay where the test puts them; everything is stopped afterwards."""
     world = WiredCluster(directory, partition=partition, nodes=nodes, routers=routers, config=config)
     try:
         world.start()
+        with Admin(world.addresses, timeout=SERVING_TIMEOUT_S) as admin:
+            admin.change_settings(auto_balance=False)
         yield world
     finally:
         world.close()

@@ -74,7 +74,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterWorld]:
     """A cluster whose nodes come and go; each test leaves two of them."""
     with cluster_world(tmp_path_factory.mktemp("elastic"), "--nodes", "2", "--shards", "2") as started:
         with Admin(started.address) as admin:
-            admin.change_settings(auto_split=False, auto_merge=False)
+            admin.change_settings(auto_split=False, auto_merge=False, auto_balance=False)
         yield started
 
 

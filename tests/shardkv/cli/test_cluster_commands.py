@@ -30,7 +30,7 @@ def world(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     with cluster_world(tmp_path_factory.mktemp("commands"), *options) as started:
         with started.client(timeout=30) as db, Admin(started.address) as admin:
             db.put_many({f"{number:03d}": "x" * 1000 for number in range(ROWS)})
-            admin.change_settings(auto_split=False, auto_merge=False)
+            admin.change_settings(auto_split=False, auto_merge=False, auto_balance=False)
         yield started
 
 
