@@ -71,21 +71,21 @@ class Spread:
             sum(weight * -(-copies // (count or 1)) for copies, weight in by_copies.items())
             for count in (len(zones), hosts, len(self.nodes))
         )
+        limits = {name: min(node_most, most.get(name, node_most)) for name in self.nodes}
 
-        def on_node(name: str) -> tuple[float, float]:
-            return capacity[name], min(node_most, most.get(name, node_most))
+        def divide(amount: float, names: list[str]) -> dict[str, float]:
+            return dict(zip(names, _divide(amount, [(capacity[name], limits[name]) for name in names]), strict=True))
 
-        def together(parts: list[tuple[float, float]], limit: float) -> tuple[float, float]:
-            return sum(part[0] for part in parts), min(limit, sum(part[1] for part in parts))
+        def lower_limits(names: list[str], together: float) -> None:
+            if sum(limits[name] for name in names) > together:
+                limits.update(divide(together, names))
 
-        nodes = [[[*map(on_node, names)] for names in zone.values()] for zone in zones.values()]
-        on_hosts = [[together(parts, host_most) for parts in zone] for zone in nodes]
-        zone_shares = _divide(total, [together(parts, zone_most) for parts in on_hosts])
-        shares: dict[str, float] = {}
-        for zone, zone_share, host_parts, node_parts in zip(zones.values(), zone_shares, on_hosts, nodes, strict=True):
-            for names, share, parts in zip(zone.values(), _divide(zone_share, host_parts), node_parts, strict=True):
-                shares.update(zip(names, _divide(share, parts), strict=True))
-        return shares
+        # Dividing among zones first would give the share of a full node to the others of its zone alone.
+        for zone in zones.values():
+            for names in zone.values():
+                lower_limits(names, host_most)
+            lower_limits([name for names in zone.values() for name in names], zone_most)
+        return divide(total, self.nodes)
 
 
 def _divide(total: float, parts: Sequence[tuple[float, float]]) -> list[float]:
