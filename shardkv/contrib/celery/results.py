@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 import logging
 import math
+import operator
 import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -188,8 +189,9 @@ class ShardKVResultBackend(KeyValueStoreBackend):
             return
         chord = self._chord(request.group)
         outcome = self.encode([request.group_index, request.id, state, self.encode_result(result, state)])
-        self._ensure_retryable(chord.record, request.id, request.group_index, outcome)
-        self._ensure_retryable(chord.send_if_complete, partial(self._send_body, chord, request))
+        retry = getattr(self, "_ensure_retryable", operator.call)  # Celery 5.5 retries only results
+        retry(chord.record, request.id, request.group_index, outcome)
+        retry(chord.send_if_complete, partial(self._send_body, chord, request))
 
     def _send_body(self, chord: ChordProgress, request: Any, size: int) -> None:
         """Send the body with the results of the header. If one has failed, or sending does, fail the body."""
