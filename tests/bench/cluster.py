@@ -64,6 +64,10 @@ STARTS: dict[str, dict[str, Start]] = {
         OURS: lambda place: ours(place, "always", nodes=3),
         PEER: lambda place: redis(place, "always"),
     },
+    "one_node": {
+        OURS: lambda place: ours(place, "always", nodes=1),
+        PEER: lambda place: redis(place, "always"),
+    },
     "one_tcp": {
         OURS: lambda place: by_hand(place, "always", nodes=3),
         PEER: lambda place: redis(place, "always"),
@@ -111,6 +115,7 @@ STARTS: dict[str, dict[str, Start]] = {
 }
 NEEDED = {
     "one": [REDIS, "hiredis"],
+    "one_node": [REDIS, "hiredis"],
     "one_tcp": [REDIS, "hiredis"],
     "direct": [REDIS],
     "durable": [REDIS],

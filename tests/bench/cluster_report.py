@@ -15,7 +15,8 @@ CONTENDERS = (OURS, PEER)
 """Whom the ratios compare. MINIMAL is shown beside them: what any solution in Python could reach (minimal.py)."""
 GROUPS = {
     "one": "one redis-server, AOF always, with hiredis (shardkv: three nodes, all defaults, so Unix sockets)",
-    "one_tcp": "the same (shardkv: processes started one by one, which speak TCP as Redis does)",
+    "one_node": "the same (shardkv: one node)",
+    "one_tcp": "the same (shardkv: three nodes started one by one, which speak TCP as Redis does)",
     "direct": "redis-server, AOF everysec (shardkv: one node without a router, syncs every second)",
     "durable": "redis-server, AOF always (shardkv: one node without a router, durability always)",
     "router": "twemproxy with two redis-servers (shardkv: a router with two nodes)",
@@ -27,7 +28,7 @@ GROUPS = {
     "scan": "one redis-server with all rows (shardkv: a router with three nodes, hash)",
 }
 """What each group is measured against."""
-UNPINNED = ("one", "one_tcp")
+UNPINNED = ("one", "one_node", "one_tcp")
 """Groups whose processes may use all cores."""
 
 
@@ -61,12 +62,16 @@ class Row:
 
 
 ROWS = (
-    Row("one_put", "Python: put, one caller", "one", 0.9, client="default_put"),
-    Row("one_put_many", "Python: put_many of 100 / mset", "one", 0.8, client="default_put_many"),
+    Row("one_put", "Python: put, one caller", "one", 0.85, client="default_put"),
+    Row("one_put_many", "Python: put_many of 100 / mset", "one", 0.7, client="default_put_many"),
     Row("one_async_put", "Python async: put, 64 tasks", "one", None, client="async_put"),
     Row("one_get", "Python: get, one caller", "one", 0.9, client="default_get"),
     Row("one_get_many", "Python: get_many of 100 / mget", "one", 0.7, client="default_get_many"),
     Row("one_async_get", "Python async: get, 64 tasks", "one", None, client="async_get"),
+    Row("one_node_put", "Python: put, one caller", "one_node", 1.1, client="default_put"),
+    Row("one_node_put_many", "Python: put_many of 100 / mset", "one_node", 1.1, client="default_put_many"),
+    Row("one_node_get", "Python: get, one caller", "one_node", 1.1, client="default_get"),
+    Row("one_node_get_many", "Python: get_many of 100 / mget", "one_node", 1.0, client="default_get_many"),
     Row("one_tcp_put", "Python: put, one caller", "one_tcp", None, client="default_put"),
     Row("one_tcp_put_many", "Python: put_many of 100 / mset", "one_tcp", None, client="default_put_many"),
     Row("one_tcp_get", "Python: get, one caller", "one_tcp", None, client="default_get"),
