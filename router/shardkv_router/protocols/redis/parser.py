@@ -73,6 +73,12 @@ class Parser:
         lines = window.split(b"\r\n")
         count = _COUNTS.get(lines[0], 0)
         stride = 2 * count + 1
+        if count and len(lines) == stride + 1 and not lines[-1] and len(window) < len(LENGTH_HEADERS):
+            words = lines[2::2]  # one short command, as from a client without a pipeline
+            if [LENGTH_HEADERS[len(word)] for word in words] != lines[1:-1:2]:
+                return []
+            del self.buffer[: len(window)]
+            return [words]
         commands = (len(lines) - 1) // stride
         if not count or not commands:
             return []
