@@ -4,7 +4,7 @@ Invariants:
   - memtables are frozen only between groups, together with their log segment: so the segments of a
     generation hold the same rows as its memtables, and are deleted after their flush;
   - a freeze waits for the disk in the background, which delays writes, but not reads. A long unsynced part of the
-    segment is synced before, while writes continue.
+    segment is synced before, while writes continue. Full memtables also let deletions of files finish first.
 """
 
 from __future__ import annotations
@@ -65,8 +65,19 @@ class Freezer(StorePart):
             and self._groups.idle
             and self._admission.may_freeze
             and self.is_short()
+            and not (self.is_disk_busy and self._may_grow())
         ):
             self.freeze(cached=False)
+
+    @property
+    def is_disk_busy(self) -> bool:
+        """Whether the syncs of a freeze would wait for deletions, and delay writes that otherwise need no sync."""
+        return self._options.durability != "always" and self._catalog.files.is_removing
+
+    def _may_grow(self) -> bool:
+        """Whether the memtables and their segment exceed their limits by less than a quarter."""
+        bytes_max = self._options.memtable_bytes_max
+        return self._groups.active_bytes < bytes_max * 5 // 4 and self._log.segment.offset < bytes_max * 5 // 2
 
     def is_short(self) -> bool:
         """Whether little of the segment is unsynced, so that a freeze does not delay writes for long.
@@ -78,7 +89,7 @@ class Freezer(StorePart):
         unsynced_max = min(FREEZE_UNSYNCED_BYTES, bytes_max // 8)
         if self._options.durability == "always" or segment.offset - segment.synced_offset <= unsynced_max:
             return True
-        if self._groups.active_bytes >= bytes_max * 5 // 4 or segment.offset >= bytes_max * 5 // 2:
+        if not self._may_grow():
             return True
         if not self._log.syncing:
             self._log.start_sync(lambda _: self.on_synced())

@@ -106,8 +106,8 @@ class WriteAdmission(StorePart):
     def credit(self) -> int:
         """Return how many bytes of rows may be written without these checks, if nothing else uses the store."""
         durability, bytes_max = self._options.durability, self.memtable_bytes_max
-        if self._log.syncing and self.memtables_full and self.may_freeze:
-            bytes_max = bytes_max * 5 // 4  # `Freezer.is_short` allows this during the sync
+        if self.memtables_full and self.may_freeze and (self._log.syncing or self._catalog.files.is_removing):
+            bytes_max = bytes_max * 5 // 4  # the `Freezer` allows this while it waits for the disk
         if (
             not self._groups.idle
             or (durability == "interval" and not self._log.syncing)

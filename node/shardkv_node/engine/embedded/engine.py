@@ -78,6 +78,9 @@ LABEL = b"default"
 SYNCS_BEFORE_FREEZE = 4
 """Maximum number of syncs before a freeze. Each covers the writes during the previous one; on a disk slower than the
 writers, this would never finish."""
+REMOVAL_WAIT_S = 1.0
+REMOVAL_POLL_S = 0.005
+"""How long `flush` waits at most for the deletion of files, and how often it checks."""
 TICK_S = 1.0
 RANGE_BATCH_KEYS = 1000
 """Keys that `delete_range` removes with one write."""
@@ -620,13 +623,17 @@ class Engine(EngineReader[Value], Generic[Value, In]):
     def _flush(self) -> None:
         """Freeze the memtables between two groups, then wait for their flush.
 
-        A freeze syncs the rest of the log while all writes wait. So most of the log is synced before.
+        A freeze syncs the rest of the log while all writes wait. So most of the log is synced before, and deletions of
+        files, which would hold up that sync, may finish.
         """
         store = self._store
         frozen = store.flusher.frozen
         # With "interval", little is unsynced, and the next sync may be delayed.
         syncs_left = SYNCS_BEFORE_FREEZE if store.options.durability == "os" else 0
+        patient_until = time.monotonic() + REMOVAL_WAIT_S
         while True:
+            while store.freezer.rows and store.freezer.is_disk_busy and time.monotonic() < patient_until:
+                self._gate.wait(self._progress, REMOVAL_POLL_S)
             with self._commits.paused():
                 self._check_usable()
                 may_freeze = not (frozen and store.freezer.rows)  # never more frozen than the options allow
