@@ -16,6 +16,7 @@ apart.
 from __future__ import annotations
 
 import struct
+import sys
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from itertools import accumulate, chain
@@ -23,7 +24,10 @@ from operator import add
 
 import msgspec
 
+from shardkv.kernels import load_kernel
 from shardkv_node.engine.rows.columns import NO_EXPIRY, PUT, Columns, collapse, concat, join_column
+
+compiled = load_kernel("gets")[0]
 
 START = b"\x94\xdd"
 """First bytes of a body. No block of format 1 starts like this."""
@@ -115,11 +119,17 @@ class EncodedRows:
         return sum(_packed_sizes([keys[0], values[0]]))
 
 
-def decode_rows(bodies: Sequence[bytes]) -> Columns:
+def decode_rows(bodies: list[bytes], start: bytes = b"", rows_max: int = sys.maxsize) -> Columns:
     """Decode the bodies of consecutive data blocks of a table, which may have either format.
 
+    The caller needs only the first `rows_max` rows from the key `start` on. The others may be left out.
     Raises `ValueError` if they are not data bodies, or if their columns differ in length.
     """
+    if compiled is not None:
+        try:
+            return Columns(*compiled.decode_rows(bodies, start, rows_max))
+        except ValueError:
+            pass  # format 1, or damage, which the code below reports
     if bodies[0][:1] == START_1:
         columns = concat(list(map(_decode_1, bodies)))
     else:

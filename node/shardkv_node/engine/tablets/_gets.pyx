@@ -1,6 +1,6 @@
 # cython: language_level=3, auto_pickle=False, infer_types=True, binding=True
-"""Gets without the interpreter: twins of `Tablet.get`, `Tablet.stored` and `Store.get_rows`. Optional, see
-shardkv/kernels.py.
+"""Reads without the interpreter: twins of `Tablet.get`, `Tablet.stored`, `Store.get_rows` and `decode_rows`. Optional,
+see shardkv/kernels.py.
 
 It finds a row of any size or kind in the undecoded block. For format 1, and for any block that it cannot read, the
 lookup is repeated in Python, which reports the damage. Checksums and codecs are those of block.py.
@@ -11,6 +11,7 @@ Python, so each attribute is read once.
 
 cimport cython
 from cpython.array cimport array
+from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_Resize
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from libc.stdint cimport uint8_t as u8, uint32_t as u32, uint64_t as u64
@@ -154,30 +155,107 @@ cdef inline int read_text(Text *rest, Text *text) except -1:
     return 0
 
 
-cdef u64 read_entry(Text *rest, size_t count, size_t row, int width) except? 0xFFFFFFFFFFFFFFFF:
-    """Read a column, and return its entry for a row."""
+cdef struct Column:
+    const u8 *each  # NULL: `common` applies to all rows
+    u64 common
+
+
+cdef Column read_column(Text *rest, size_t count, int width) except *:
     cdef Text text
-    cdef u64 number = 0
-    cdef int place
     if rest.size and rest.at[0] < 0x80:
-        return read_number(rest, 1)
+        return Column(NULL, read_number(rest, 1))
     if rest.size and 0xCC <= rest.at[0] <= 0xCF:
-        return read_number(rest, 1 << skip(rest, 1)[0] - 0xCC)
+        return Column(NULL, read_number(rest, 1 << skip(rest, 1)[0] - 0xCC))
     read_text(rest, &text)
     if text.size != count * width:
         raise ValueError("its columns differ in length")
+    return Column(text.at, 0)
+
+
+cdef inline u64 little_endian(const u8 *at, int width) noexcept:
+    cdef u64 number = 0
+    cdef int place
     for place in range(width):
-        number |= <u64>text.at[row * width + place] << 8 * place
+        number |= <u64>at[place] << 8 * place
     return number
+
+
+cdef u64 read_entry(Text *rest, size_t count, size_t row, int width) except? 0xFFFFFFFFFFFFFFFF:
+    """Read a column, and return its entry for a row."""
+    column = read_column(rest, count, width)
+    return little_endian(column.each + row * width, width) if column.each else column.common
+
+
+cdef size_t read_count(Text *rest) except? 0:
+    """Read the start of a body, and return its number of rows."""
+    if read_number(rest, 2) != 0x94DD:
+        raise ValueError("it is no data block")
+    cdef size_t items = read_number(rest, 4)
+    if not items or items % 2:
+        raise ValueError("its rows are no pairs")
+    return items // 2
+
+
+cdef int copy_entries(Text *rest, size_t count, size_t first, size_t taken, int width, bytearray into) except -1:
+    """Read a column, and append `taken` of its entries to `into`."""
+    cdef size_t row, size = len(into)
+    cdef u8 common[8]
+    cdef int place
+    column = read_column(rest, count, width)
+    if width == 1 and column.common > 0xFF:
+        raise ValueError("its kind is no byte")
+    if PyByteArray_Resize(into, size + taken * width) < 0:
+        raise MemoryError
+    cdef char *at = PyByteArray_AS_STRING(into) + size
+    if column.each:
+        memcpy(at, column.each + first * width, taken * width)
+        return 0
+    for place in range(width):
+        common[place] = <u8>(column.common >> 8 * place)
+    for row in range(taken):
+        memcpy(at + row * width, common, width)
+    return 0
+
+
+cdef object collapsed(bytearray column, int width):
+    """Requires: the column has at least one entry."""
+    at = <const u8 *>PyByteArray_AS_STRING(column)
+    return at[: len(column)] if memcmp(at, at + width, len(column) - width) else little_endian(at, width)
+
+
+def decode_rows(list bodies not None, bytes start not None, size_t rows_max):
+    """Return the fields of `Columns` for up to `rows_max` rows from `start` on. Raises `ValueError`."""
+    cdef list keys = [], values = []
+    cdef bytearray kinds = bytearray(), versions = bytearray(), expiries = bytearray()
+    cdef Text rest, key, value, low = text_of(start)
+    cdef size_t count, row, first, taken
+    for body in bodies:
+        rest = text_of(<bytes?>body)
+        count, first, taken = read_count(&rest), 0, 0
+        for row in range(count):
+            read_text(&rest, &key)
+            read_text(&rest, &value)
+            if not keys and compare(key, low) < 0:
+                first += 1
+            elif <size_t>len(keys) < rows_max:
+                keys.append(key.at[: key.size])
+                values.append(value.at[: value.size])
+                taken += 1
+        copy_entries(&rest, count, first, taken, 1, kinds)
+        copy_entries(&rest, count, first, taken, 8, versions)
+        copy_entries(&rest, count, first, taken, 8, expiries)
+        if rest.size:
+            raise ValueError("it has bytes after its end")
+    if not keys:
+        raise ValueError("no rows")
+    return keys, collapsed(kinds, 1), collapsed(versions, 8), collapsed(expiries, 8), values
 
 
 cdef object in_body(bytes body, Text key, bint is_plain, object clock, bint *is_put):
     """Return the value of a key, None if it is deleted or expired, or ABSENT. Raises `ValueError`."""
     cdef Text rest = text_of(body), one, value, found = Text(NULL, 0)
     cdef size_t count, row, found_row = 0
-    if read_number(&rest, 2) != 0x94DD:
-        raise ValueError("it is no data block")
-    count = read_number(&rest, 4) // 2
+    count = read_count(&rest)
     for row in range(count):
         read_text(&rest, &one)
         read_text(&rest, &value)

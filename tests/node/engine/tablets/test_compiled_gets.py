@@ -10,6 +10,7 @@ import pytest
 from shardkv.errors import Corruption
 from shardkv_node.engine import Engine, store
 from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING, Columns, pack_u64
+from shardkv_node.engine.tables import rows_body
 from shardkv_node.engine.tables.rows_body import EncodedRows
 from shardkv_node.engine.tablets.tablet import Tablet, compiled
 
@@ -73,6 +74,37 @@ def test_damaged_bodies_do_not_crash():
     for at in range(len(body)):
         with pytest.raises(ValueError):
             compiled.find_in_body(body[:at], b"c", int)
+        with pytest.raises(ValueError):
+            compiled.decode_rows([body[:at]], b"", 3)
         for byte in range(256):
+            damaged = body[:at] + bytes([byte]) + body[at + 1 :]
             with suppress(ValueError):
-                compiled.find_in_body(body[:at] + bytes([byte]) + body[at + 1 :], b"c", int)
+                compiled.find_in_body(damaged, b"c", int)
+            with suppress(ValueError):
+                compiled.decode_rows([damaged], b"b", 2)
+
+
+def rows_of(columns):
+    return [
+        (key, columns.kind(row), columns.version(row), columns.expiry(row), columns.values[row])
+        for row, key in enumerate(columns.keys)
+    ]
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_same_decoded_rows(seed, monkeypatch):
+    chance, count = random.Random(seed), 24
+    kinds = bytes(chance.choices([PUT, DELETE, PUT_EXPIRING], [20, seed % 2, seed % 3], k=count))
+    versions = pack_u64(chance.choices([5, 1 << 40], [10, seed // 2], k=count))
+    expiries = pack_u64([300 * (kind == PUT_EXPIRING) for kind in kinds])
+    keys = [b"key%02d" % (2 * row) for row in range(count)]
+    values = [chance.randbytes(chance.choice([0, 3, 300])) for _ in keys]
+    encoded = EncodedRows(Columns(keys, kinds, versions, expiries, values))
+    bodies = [encoded.body(low, high)[0] for low, high in [(0, 1), (1, 9), (9, 14), (14, count)]]
+    monkeypatch.setattr(rows_body, "compiled", None)
+    expected = rows_of(rows_body.decode_rows(bodies))
+    for start in [b"", *(b"key%02d" % number for number in range(2 * count - 1))]:
+        for rows in (1, 7, 100):
+            found = Columns(*compiled.decode_rows(bodies, start, rows))
+            assert found.check() is None
+            assert rows_of(found) == [row for row in expected if row[0] >= start][:rows]
