@@ -17,14 +17,11 @@ from __future__ import annotations
 
 import threading
 
-import msgspec
-
 from shardkv.errors import StorageError
 from shardkv.hybrid_clock import COUNTER_BITS
-from shardkv_node.engine.log.entries import ROWS
 from shardkv_node.engine.memtable.cells import CELL_HEADER_BYTES
 from shardkv_node.engine.memtable.memtable import KEY_OVERHEAD_BYTES
-from shardkv_node.engine.rows.columns import NO_EXPIRY, PUT, SEQNO_MAX
+from shardkv_node.engine.rows.columns import PUT, SEQNO_MAX
 from shardkv_node.engine.store import Store
 
 CREDIT_BYTES = 64 * 1024
@@ -32,8 +29,6 @@ CREDIT_BYTES = 64 * 1024
 CREDIT_MS = 200
 ROW_BYTES = CELL_HEADER_BYTES + KEY_OVERHEAD_BYTES
 """Memory of a row besides its key and value. Its overhead in the log is smaller."""
-
-_encode = msgspec.msgpack.Encoder().encode
 
 
 class FastPutPath:
@@ -81,9 +76,8 @@ class FastPutPath:
         if hlc > self._valid_until or self._health.cause is not None:
             return 0
         version = self._last_version + 1
-        entry = (ROWS, self._tablet.number, version, (key,), PUT, NO_EXPIRY, (value,))
         try:
-            self._log.append_payload(_encode((entry,)), hlc)
+            self._log.append_put(self._tablet.number, version, key, value, hlc)
             self._last_version = version
             self._credit = credit
             self._tablet.active.put_uncounted(key, value, version)
@@ -105,9 +99,8 @@ class FastPutPath:
         if hlc > self._valid_until or self._health.cause is not None:
             return 0
         version = self._last_version + 1
-        entry = (ROWS, self._tablet.number, version, (key,), PUT, NO_EXPIRY, (value,))
         try:
-            self._log.append_payload(_encode((entry,)), hlc)
+            self._log.append_put(self._tablet.number, version, key, value, hlc)
             self._last_version = version
             self._log_credit = credit
         except StorageError as error:

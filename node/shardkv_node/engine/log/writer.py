@@ -20,6 +20,7 @@ import msgspec
 from shardkv.errors import InvalidArgument, StorageError
 from shardkv_node.engine.files.filenames import tmp_path
 from shardkv_node.engine.files.vfs import Vfs, WritableFile
+from shardkv_node.engine.log.entries import ROWS
 from shardkv_node.engine.log.format import (
     FORMAT_VERSION,
     GROUP_BYTES,
@@ -32,6 +33,7 @@ from shardkv_node.engine.log.format import (
     PLACE,
     PLACED_GROUP,
 )
+from shardkv_node.engine.rows.columns import NO_EXPIRY, PUT, compiled
 
 JOINED_PAYLOADS = 1024
 JOINED_PAYLOAD_BYTES = 4096
@@ -55,6 +57,24 @@ def file_header(magic: bytes, store_id: bytes, number: int, previous: tuple[int,
     """Return the header of a segment or manifest."""
     head = HEADER.pack(magic, FORMAT_VERSION, store_id, number, *previous)
     return head + HEADER_CRC.pack(_crc(head))
+
+
+def group_header(number: int, offset: int, hlc: int, synced: int, payload: bytes) -> bytes:
+    """Return the header of a group at `offset` of the file `number`, which is on disk up to `synced`."""
+    placed = _pack_placed(number, offset, GROUP_MAGIC, len(payload), hlc, synced, _crc(payload))
+    header_crc: int = _crc(placed)
+    return placed[_PLACE_BYTES:] + header_crc.to_bytes(4, "little")
+
+
+def put_group(
+    number: int, offset: int, hlc: int, synced: int, tablet: int, version: int, key: bytes, value: bytes
+) -> bytes:
+    """Return a group with one put that never expires. See `group_header`."""
+    payload = _encode(((ROWS, tablet, version, (key,), PUT, NO_EXPIRY, (value,)),))
+    return group_header(number, offset, hlc, synced, payload) + payload
+
+
+_put_group = put_group if compiled is None else compiled.put_group
 
 
 def join_payloads(payloads: Sequence[bytes]) -> list[bytes]:
@@ -165,8 +185,7 @@ class LogWriter:
                 f"A group of {size} bytes exceeds the limit of {PAYLOAD_BYTES_MAX} bytes. Write less at once."
             )
         offset = self.offset
-        placed = _pack_placed(self.number, offset, GROUP_MAGIC, size, hlc, self.synced_offset, _crc(payload))
-        header = placed[_PLACE_BYTES:] + _crc(placed).to_bytes(4, "little")
+        header = group_header(self.number, offset, hlc, self.synced_offset, payload)
         if size <= COPIED_BYTES_MAX:
             self._write(header + payload)
         else:
@@ -177,6 +196,15 @@ class LogWriter:
         if end > self._prepare_at:
             self._prepare()
         return end
+
+    def append_put(self, tablet: int, version: int, key: bytes, value: bytes, hlc: int) -> None:
+        """Write a group with one put that never expires. Requires: the row has at most COPIED_BYTES_MAX bytes."""
+        group = _put_group(self.number, self.offset, hlc, self.synced_offset, tablet, version, key, value)
+        self._write(group)
+        self.hlc = hlc
+        self.offset += len(group)
+        if self.offset > self._prepare_at:
+            self._prepare()
 
     def reserve_ahead(self, size: int) -> None:
         """Keep about `size` bytes of the file allocated ahead of the writes from now on.

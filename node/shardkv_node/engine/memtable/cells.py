@@ -20,6 +20,7 @@ from shardkv_node.engine.rows.columns import (
     PUT,
     PUT_EXPIRING,
     Columns,
+    compiled,
     expand_kinds,
     expand_u64,
     pack_u64,
@@ -31,6 +32,7 @@ EXPIRING_HEADER_BYTES = 17
 LARGE_VALUE_BYTES = 64 * 1024
 """Average size from which `plain_values` returns memoryviews. For smaller values, a copy is faster."""
 
+_PUT_STAMP = PUT << 64
 _pack_version = struct.Struct(">Q").pack
 _kind_of = itemgetter(0)
 _version_of = itemgetter(slice(8, 0, -1))  # little-endian, as in `Columns`
@@ -54,6 +56,14 @@ def cell_value(cell: bytes, clock: Callable[[], int]) -> bytes | None:
     if kind == PUT_EXPIRING and int.from_bytes(cell[9:17], "big") > clock():
         return cell[EXPIRING_HEADER_BYTES:]
     return None
+
+
+def put_cell_in_python(version: int, value: bytes) -> bytes:
+    """Return the cell of a put that never expires."""
+    return (_PUT_STAMP | version).to_bytes(CELL_HEADER_BYTES, "big") + value
+
+
+put_cell = put_cell_in_python if compiled is None else compiled.put_cell
 
 
 def pack_cells(

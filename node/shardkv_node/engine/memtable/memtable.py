@@ -22,7 +22,7 @@ from operator import setitem
 from typing import TYPE_CHECKING
 
 from shardkv_node.engine.files.cleanup import BackgroundTasks
-from shardkv_node.engine.memtable.cells import CELL_HEADER_BYTES, pack_cells, span_of
+from shardkv_node.engine.memtable.cells import CELL_HEADER_BYTES, pack_cells, put_cell, span_of
 from shardkv_node.engine.memtable.key_runs import RUN_KEYS, KeyRuns
 from shardkv_node.engine.rows.columns import (
     NO_EXPIRY,
@@ -45,8 +45,6 @@ SMALL_READ_ROWS = 256
 KEY_OVERHEAD_BYTES = 33 + 33 + 60
 """Memory of a key besides its bytes and its cell: two `bytes` objects and a dict slot."""
 
-_PUT_STAMP = PUT << 64
-"""The header of a put's cell as an integer, without the version."""
 _run = deque[None](maxlen=0).extend
 """Consumes an iterator for its side effects."""
 
@@ -173,7 +171,7 @@ class Memtable(RangeSource):
         for part in self._full_parts:
             if key in part:
                 cells = part
-        cells[key] = (_PUT_STAMP | version).to_bytes(CELL_HEADER_BYTES, "big") + value
+        cells[key] = put_cell(version, value)
 
     def count_puts(self, new: int, taken: int) -> None:
         """Account for calls of `put_uncounted`, or compiled writes, that added `new` keys and use `taken` bytes."""

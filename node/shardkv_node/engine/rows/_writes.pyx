@@ -1,6 +1,6 @@
 # cython: language_level=3, auto_pickle=False, infer_types=True
-"""The loops of a write over its rows: twins of `apply.apply_rows`, `entries.split_by_tablet` and
-`dedupe.hashed_parts`. Optional, see shardkv/kernels.py.
+"""The hot parts of a write: twins of `apply.apply_rows`, `entries.split_by_tablet`, `dedupe.hashed_parts`,
+`cells.put_cell` and `put_group` in log/writer.py. Optional, see shardkv/kernels.py.
 
 Invariant: no Python code runs while the cells of an entry are stored, so other threads never see half of a batch.
 """
@@ -10,6 +10,7 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.stdint cimport uint8_t as u8, uint64_t as u64
 from libc.string cimport memcpy
 
+from google_crc32c import value as crc32c
 from xxhash import xxh3_64_digest
 
 cdef extern from *:
@@ -18,12 +19,20 @@ cdef extern from *:
 source_crc32 = SOURCE_CRC32
 
 cdef enum:  # as in columns.py and ../memtable
+    PUT = 1
     PUT_EXPIRING = 4
     KEY_OVERHEAD_BYTES = 126
     CELL_HEADER_BYTES = 9
     EXPIRING_HEADER_BYTES = 17
 
-cdef object digest_of = xxh3_64_digest
+cdef enum:  # as in ../log
+    ROWS = 9
+    PLACE_BYTES = 16
+    GROUP_BYTES = 32
+    CRC_BYTES = 4
+
+cdef u64 GROUP_MAGIC = 0xB7C01D5E
+cdef object digest_of = xxh3_64_digest, crc_of = crc32c
 
 cdef struct Column:
     const u8 *each  # NULL: `common` applies to all rows
@@ -108,6 +117,65 @@ cdef bytes cell_of(u8 kind, u64 version, u64 expiry, bytes value):
         put_big_endian(at + CELL_HEADER_BYTES, expiry)
     memcpy(at + <size_t>head, <const char *>value, len(value))
     return cell
+
+
+def put_cell(u64 version, bytes value not None):
+    return cell_of(PUT, version, 0, value)
+
+
+cdef inline u8 *put_little_endian(u8 *at, u64 number, int width) noexcept:
+    cdef int place
+    for place in range(width):
+        at[place] = <u8>(number >> 8 * place)
+    return at + width
+
+
+cdef inline u8 *put_tagged(u8 *at, u8 tag, u64 number, int width) noexcept:
+    cdef int place
+    at[0] = tag
+    for place in range(width):
+        at[width - place] = <u8>(number >> 8 * place)
+    return at + 1 + width
+
+
+cdef u8 *pack_number(u8 *at, u64 number) noexcept:
+    """Write a number in msgpack, in up to 9 bytes. Returns its end."""
+    if number < 0x80:
+        return put_tagged(at, <u8>number, 0, 0)
+    cdef int order = (number > 0xFF) + (number > 0xFFFF) + (number >> 32 > 0)
+    return put_tagged(at, 0xCC + order, number, 1 << order)
+
+
+cdef u8 *pack_lone_text(u8 *at, bytes text) except NULL:
+    """Write a list of one byte string in msgpack, in up to 6 more bytes than it has. Returns its end."""
+    cdef size_t size = len(text)
+    cdef int order = (size > 0xFF) + (size > 0xFFFF)
+    at[0] = 0x91
+    at = put_tagged(at + 1, 0xC4 + order, size, 1 << order)
+    memcpy(at, <const char *>text, size)
+    return at + size
+
+
+def put_group(
+    u64 number, u64 offset, u64 hlc, u64 synced, u64 tablet, u64 version, bytes key not None, bytes value not None
+):
+    # The place comes first, as the header's checksum covers it. A payload has up to 35 bytes besides key and value.
+    room = PyBytes_FromStringAndSize(NULL, PLACE_BYTES + GROUP_BYTES + 35 + len(key) + len(value))
+    cdef u8 *place = <u8 *>PyBytes_AS_STRING(room)
+    cdef u8 *payload = place + PLACE_BYTES + GROUP_BYTES
+    payload[0], payload[1], payload[2] = 0x91, 0x97, ROWS  # one entry of seven fields
+    cdef u8 *end = pack_lone_text(pack_number(pack_number(payload + 3, tablet), version), key)
+    end[0], end[1] = PUT, 0  # no expiry
+    end = pack_lone_text(end + 2, value)
+    at = put_little_endian(place, number, 8)
+    at = put_little_endian(at, offset, 8)
+    at = put_little_endian(at, GROUP_MAGIC, 4)
+    at = put_little_endian(at, end - payload, 4)
+    at = put_little_endian(at, hlc, 8)
+    at = put_little_endian(at, synced, 8)
+    at = put_little_endian(at, crc_of(payload[: end - payload]), CRC_BYTES)
+    put_little_endian(at, crc_of(place[: at - place]), CRC_BYTES)
+    return place[PLACE_BYTES : end - place]
 
 
 def apply_rows(rows, tablets):

@@ -8,7 +8,9 @@ import pytest
 
 from shardkv_node.engine.log import entries
 from shardkv_node.engine.log.entries import RowsEntry
+from shardkv_node.engine.log.writer import put_group
 from shardkv_node.engine.memtable import memtable
+from shardkv_node.engine.memtable.cells import put_cell_in_python
 from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING, compiled, pack_u64
 from shardkv_node.engine.tablets.tablet import Tablet
 from shardkv_node.engine.writes import apply, dedupe
@@ -73,3 +75,14 @@ def test_a_short_column_is_refused(column):
         compiled.apply_rows(rows, new_tablets())
     with pytest.raises(IndexError):
         compiled.split_by_tablet(rows)
+
+
+def test_same_groups_and_cells_of_single_puts():
+    chance = random.Random(1)
+    numbers = [0, (1 << 64) - 1, *((1 << bits) - less for bits in (7, 8, 16, 32) for less in (0, 1))]
+    texts = [chance.randbytes(size) for size in (0, 1, 255, 256, 65535, 65536)]
+    for _ in range(300):
+        *place, version = chance.choices(numbers, k=6)
+        key, value = chance.choices(texts, k=2)
+        assert compiled.put_group(*place, version, key, value) == put_group(*place, version, key, value)
+        assert compiled.put_cell(version, value) == put_cell_in_python(version, value)
