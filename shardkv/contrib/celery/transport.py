@@ -263,7 +263,7 @@ class ShardKVChannel(virtual.Channel):
                 properties["delivery_info"]["redelivered"] = delivery.job.attempt > 1
             message = self.Message(envelope, channel=self)
         except (ValueError, TypeError, KeyError, AttributeError, InvalidArgument) as error:
-            self._discard(delivery, f"The payload is not a Celery message: {error!r}")
+            self._fail(delivery, f"The payload is not a Celery message: {error!r}")
             return None
         if no_ack:
             self._finish(delivery)
@@ -283,14 +283,16 @@ class ShardKVChannel(virtual.Channel):
         delivery = self._unacknowledged.pop(delivery_tag, None)
         if delivery is None:
             return
-        if requeue:
+        if requeue and delivery.job is None:
             self._requeue(delivery)
         else:
-            self._discard(delivery, "The worker rejected the message.")
+            # Unlike a release, this counts the attempt, so the next delivery is marked as redelivered.
+            self._fail(delivery, "The worker rejected the message.", retry=requeue)
 
     def basic_recover(self, requeue: bool = False) -> None:
         for tag in list(self._unacknowledged):
-            self.basic_reject(tag, requeue=True)
+            if (delivery := self._unacknowledged.pop(tag, None)) is not None:
+                self._requeue(delivery)
 
     def _finish(self, delivery: Delivery) -> None:
         if delivery.job is not None:
@@ -304,9 +306,9 @@ class ShardKVChannel(virtual.Channel):
             self._settler.run(partial(box.put, delivery.mail))
         self._on_settled(delivery)
 
-    def _discard(self, delivery: Delivery, reason: str) -> None:
+    def _fail(self, delivery: Delivery, reason: str, *, retry: bool = False) -> None:
         if delivery.job is not None:
-            self._settler.run(partial(delivery.job.fail, reason, retry=False))
+            self._settler.run(partial(delivery.job.fail, reason, retry=retry))
         self._on_settled(delivery)
 
     def _on_settled(self, delivery: Delivery) -> None:
@@ -406,7 +408,7 @@ class ShardKVTransport(virtual.Transport):
 
     def queue(self, name: str) -> Queue[bytes]:
         if name not in self._queues:
-            self._queues[name] = self.db.queue(name, max_attempts=self._max_attempts)
+            self._queues[name] = self.db.queue(name, max_attempts=self._max_attempts, backoff=0)
         return self._queues[name]
 
     def mailbox(self, queue: str) -> MessageBox | None:

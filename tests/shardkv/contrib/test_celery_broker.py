@@ -84,7 +84,9 @@ def test_rejected_messages_and_other_payloads_become_dead_letters(connect, db):
     db.queue("tasks").put({"not": "bytes"})
     publish(connection, "task")
     TASKS(connection).get().requeue()
-    TASKS(connection).get().reject()
+    message = TASKS(connection).get()
+    assert message.delivery_info["redelivered"]
+    message.reject()
     assert TASKS(connection).get() is None
     errors = [letter.error.split(":")[0] for letter in db.queue("tasks").dead_letters()]
     assert errors == [*["The payload is not a Celery message"] * 2, "The worker rejected the message."]
