@@ -249,7 +249,9 @@ class AdminHandlers:
         return {"jobs": [describe_job(cluster, job) for job in selected]}
 
     async def _plan(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        return {"plan": plan(await self._cluster_state(), arguments)}
+        cluster = await self._cluster_state()
+        # With many shards this takes seconds, in which failovers and the lease of the leader need the event loop.
+        return {"plan": await asyncio.to_thread(plan, cluster, arguments)}
 
     async def _plan_recovery(self, arguments: dict[str, Any]) -> dict[str, Any]:
         lost = parse_arguments(RecoveryRequest, arguments).lost

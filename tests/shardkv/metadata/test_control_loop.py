@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -326,6 +327,25 @@ def test_an_idle_cluster_is_left_in_peace_and_a_busy_one_looked_after() -> None:
 
 async def ask(client: MetaClient, **asked: Any) -> Any:
     return decode_any(await client._peer.call(Op.META_ADMIN, raw(asked), timeout_s=5))
+
+
+def test_transactions_are_served_while_a_preview_is_planned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    planning, committed = threading.Event(), threading.Event()
+
+    def long_plan(cluster: object, arguments: object) -> bool:
+        planning.set()
+        return committed.wait(4)
+
+    async def story() -> None:
+        async with meta_world(tmp_path / "meta") as world, meta_client(world.address) as client:
+            preview = asyncio.ensure_future(ask(client, verb="plan", kind="rebalance"))
+            await asyncio.to_thread(planning.wait, 5)
+            await client.txn([], [MetaPut("jobs/1", encode_document(JobDocument(1, "move", state="done")))])
+            committed.set()
+            assert await preview == {"plan": True}
+
+    monkeypatch.setattr("shardkv.metadata.admin_handlers.plan", long_plan)
+    asyncio.run(story())
 
 
 def test_topology_and_jobs_are_told_to_who_asks(tmp_path: Path) -> None:
