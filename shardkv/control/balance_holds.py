@@ -43,7 +43,8 @@ def is_pinned(topology: Topology, shard: ShardDocument) -> bool:
 
 def pinned_shards(topology: Topology) -> set[int]:
     number = next_rebalance(topology)
-    return {shard.id for shard in topology.shards.values() if shard.pinned_until >= number and not shard.dropped}
+    shards = topology.shards.pinned.values()
+    return {shard.id for shard in shards if shard.pinned_until >= number and not shard.dropped}
 
 
 def pinned_nodes(topology: Topology) -> set[str]:

@@ -61,8 +61,8 @@ class Controller:
             return  # it has not registered, and may be an empty directory that never will
         before = self._last_reports.get(report.name)
         if before is None or before.report is None or before.report.incarnation <= report.incarnation:
-            self._last_reports[report.name] = next_report(before, report, now_ms)
-            self._last_measured |= {each.shard: each for each in report.shards}
+            last = self._last_reports[report.name] = next_report(before, report, now_ms)
+            self._last_measured |= last.shards if report.only is None else {each.shard: each for each in report.shards}
 
     def tick(self, topology: Topology, now_ms: int, wall_ms: int) -> list[MetaTxn]:
         """Return the transactions to apply now. `now_ms`: monotonic time; `wall_ms`: wall-clock time, for documents."""

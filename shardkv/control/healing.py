@@ -5,8 +5,8 @@ The nodes fail over and catch up by themselves. Nothing here is needed to keep a
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Collection
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import chain, groupby, islice
@@ -51,6 +51,8 @@ class Healer:
     _seen: ShardMap = field(default_factory=ShardMap)
     _behind: dict[int, list[str]] = field(default_factory=dict)
     """By shard in `_seen`: the nodes whose replica is outside the ISR."""
+    _led: defaultdict[str, Counter[str]] = field(default_factory=lambda: defaultdict(Counter))
+    """By keyspace and node: the replicated shards in `_seen` that it leads, or is about to."""
     _spread_from: int = 0
     """The position among the shards at which the next search for handovers starts."""
 
@@ -77,20 +79,23 @@ class Healer:
             return None
         part = slice(self._spread_from, self._spread_from + SPREAD_SHARDS_MAX)
         self._spread_at_ms = cluster.now_ms + SPREAD_MS_PER_SHARD * min(len(topology.shards), SPREAD_SHARDS_MAX)
+        self._update(topology.shards)
         steady = self._steady_nodes(cluster) if cluster.settings.auto_spread else set()
         pinned = {shard for job in topology.jobs.values() for shard in _pinned_by(job, wall_ms)}
-        txn = spread_primaries(cluster, steady, pinned | kept_primaries(topology, wall_ms), part)
+        txn = spread_primaries(cluster, steady, pinned | kept_primaries(topology, wall_ms), part, self._led)
         if txn is not None and len(txn.compares) >= FULL_COMPARES:
             self._spread_at_ms = None
         else:
             self._spread_from = part.stop if part.stop < len(topology.shards) else 0
         return txn
 
-    def _steady_nodes(self, cluster: ClusterState) -> set[str]:
-        topology, now_ms = cluster.topology, cluster.now_ms
-        for number in topology.shards.changed_since(self._seen):
+    def _update(self, shards: ShardMap) -> None:
+        for number in shards.changed_since(self._seen):
             self._behind.pop(number, None)
-            shard = topology.shards.get(number)
+            shard = shards.get(number)
+            for document, sign in ((self._seen.get(number), -1), (shard, 1)):
+                if document is not None and len(document.replicas) > 1 and not document.dropped:
+                    self._led[document.keyspace][document.successor or document.node] += sign
             if (
                 shard is not None
                 and shard.change is None
@@ -98,7 +103,12 @@ class Healer:
                 and len(shard.isr) < len(shard.replicas)
             ):
                 self._behind[number] = [each.node for each in shard.replicas if not each.in_sync]
-        self._seen = topology.shards
+        for name in self._led.keys() - shards.by_keyspace.keys():
+            del self._led[name]
+        self._seen = shards
+
+    def _steady_nodes(self, cluster: ClusterState) -> set[str]:
+        topology, now_ms = cluster.topology, cluster.now_ms
         behind = {name for names in self._behind.values() for name in names}
         reports = (last.report for last in cluster.last_reports.values() if last.report is not None)
         names = {*cluster.available_nodes()} - behind - {each.name for each in reports if each.replication.sick}
@@ -174,20 +184,22 @@ def _pinned_by(job: JobDocument, wall_ms: int) -> list[int]:
 
 
 def spread_primaries(
-    cluster: ClusterState, steady: Collection[str], pinned: Collection[int], part: slice
+    cluster: ClusterState,
+    steady: Collection[str],
+    pinned: Collection[int],
+    part: slice,
+    led_now: Mapping[str, Counter[str]],
 ) -> MetaTxn | None:
     """Request handovers to `steady` nodes, and withdraw those that cannot succeed. Quiet shards go first.
 
     Each handover evens out a keyspace, or the cluster without making a keyspace less even, so they come to an end.
     None makes a node busy: evening out load comes before the number of primaries.
     `part`: the shards to look at, by their position among those of all keyspaces.
+    `led_now`: the number of primaries by keyspace and node.
     """
     builder = TransactionBuilder(cluster.topology)
     views = cluster.topology.keyspaces
-    primaries = {
-        name: Counter([shard.successor or shard.node for shard in view.shards if len(shard.replicas) > 1])
-        for name, view in views.items()
-    }
+    primaries = {name: Counter(led_now.get(name)) for name in views}
     overall, loads = Counter(chain.from_iterable(led.elements() for led in primaries.values())), _Loads(cluster)
     due = islice(chain.from_iterable(view.shards for view in views.values()), part.start, part.stop)
     for name, shards in groupby((shard for shard in due if shard.replicated), key=lambda shard: shard.keyspace):

@@ -12,7 +12,7 @@ from shardkv.topology.documents import ShardDocument
 class ShardMap(SharedMap[int, ShardDocument]):
     """The shards of a cluster by id. Immutable."""
 
-    __slots__ = ("by_keyspace", "changing", "copies", "in_doubt", "per_node", "with_parents")
+    __slots__ = ("by_keyspace", "changing", "copies", "in_doubt", "per_node", "pinned", "with_parents")
 
     def __init__(self, shards: Iterable[ShardDocument] = ()) -> None:
         super().__init__()
@@ -27,6 +27,8 @@ class ShardMap(SharedMap[int, ShardDocument]):
         self.in_doubt: dict[int, ShardDocument] = {}
         self.with_parents: dict[int, ShardDocument] = {}
         """Shards that were created by a split or merge, until no node has a tablet of a parent."""
+        self.pinned: dict[int, ShardDocument] = {}
+        """Shards that were moved by hand. A rebalance may have released them since."""
         self._apply({shard.id: shard for shard in shards})
 
     def with_changes(self, changes: Mapping[int, ShardDocument | None]) -> ShardMap:
@@ -35,6 +37,7 @@ class ShardMap(SharedMap[int, ShardDocument]):
         after.by_keyspace, after.per_node = dict(self.by_keyspace), Counter(self.per_node)
         after.changing, after.with_parents = dict(self.changing), dict(self.with_parents)
         after.copies, after.in_doubt = dict(self.copies), dict(self.in_doubt)
+        after.pinned = dict(self.pinned)
         after._apply(changes)
         return after
 
@@ -55,6 +58,7 @@ class ShardMap(SharedMap[int, ShardDocument]):
             self.changing.pop(shard.id, None)
             self.in_doubt.pop(shard.id, None)
             self.with_parents.pop(shard.id, None)
+            self.pinned.pop(shard.id, None)
         for shard in new:
             self.by_keyspace[shard.keyspace][shard.id] = shard
             if shard.doubt is not None and not shard.dropped:
@@ -63,6 +67,8 @@ class ShardMap(SharedMap[int, ShardDocument]):
                 self.changing[shard.id] = shard
             if shard.parents:
                 self.with_parents[shard.id] = shard
+            if shard.pinned_until:
+                self.pinned[shard.id] = shard
         self.per_node += Counter(shard.node for shard in new)
         self.per_node -= Counter(shard.node for shard in obsolete)  # without nodes that own none
         self.copies |= {name: dict(self.copies.get(name, ())) for name in keyspaces}
