@@ -124,14 +124,16 @@ class Balancer:
         if not self._layout.has_searched_all:
             reasons |= self._uneven_since.keys()
         self._uneven_since = {reason: self._uneven_since.get(reason, cluster.now_ms) for reason in reasons}
-        if not moves:
+        due = {reason for reason in reasons if self._has_lasted(cluster, reason)}
+        self._layout.begin_only(due)
+        if not moves or moves[0].reason not in due:
             return []
-        reason = moves[0].reason
-        wait_ms = settings.balance_after_ms * (LOAD_WAIT_FACTOR if reason == "load" else 1)
-        if cluster.now_ms - self._uneven_since[reason] < wait_ms:
-            return []
-        shards = {move.shard for move in moves if move.reason == reason}
+        shards = {move.shard for move in moves if move.reason == moves[0].reason}
         return [move for move in moves if move.shard in shards]
+
+    def _has_lasted(self, cluster: ClusterState, reason: str) -> bool:
+        wait_ms = cluster.settings.balance_after_ms * (LOAD_WAIT_FACTOR if reason == "load" else 1)
+        return cluster.now_ms - self._uneven_since[reason] >= wait_ms
 
     # The job in progress
 

@@ -64,6 +64,10 @@ class LiveLayout:
             self.layout.put(load)
         return not self._changed
 
+    def begin_only(self, goals: Collection[str]) -> None:
+        """Note that the moves for other goals are not made yet. So these still have to exceed the whole slack."""
+        self._progress.begun.intersection_update(goals)
+
     def next_moves(
         self,
         cluster: ClusterState,

@@ -44,8 +44,10 @@ def even_load(draft: Draft) -> None:
 
 
 def _peak(draft: Draft, source: str, target: str, gain: float) -> float | None:
-    """The higher load of the two nodes once `gain` has moved; None if that is too little of an improvement."""
+    """The higher load of the two nodes once `gain` has moved; None if that is no clear improvement."""
     ops = draft.layout.ops
+    if not draft.layout.disks.takes(target, 0):  # it is only idle because it refuses writes
+        return None
     if gain <= GAIN_MIN * ops[source] or ops[target] + gain > ops[source] * (1 - max(draft.slack, GAIN_MIN)):
         return None
     return max(ops[source] - gain, ops[target] + gain)

@@ -28,11 +28,14 @@ def site_of(node: NodeDocument, report: NodeReport | None) -> NodeSite:
     """Describe a node from its registration and its last report."""
     if report is None:
         return NodeSite(zone=node.zone, host=node.host)
+    room_bytes = None if report.free_bytes is None else report.free_bytes - report.reserve_bytes
+    if report.disk_full:  # a quota or a failing disk leaves free space that cannot be used
+        room_bytes = min(0, room_bytes or 0)
     return NodeSite(
         zone=node.zone,
         host=node.host,
         file_system=report.file_system,
         disk_bytes=None if report.disk_bytes is None else max(1, report.disk_bytes - report.reserve_bytes),
-        room_bytes=None if report.free_bytes is None else report.free_bytes - report.reserve_bytes,
+        room_bytes=room_bytes,
         stored_bytes=report.stored_bytes,
     )

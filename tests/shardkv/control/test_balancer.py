@@ -323,3 +323,31 @@ def test_replicas_are_separated_once_another_host_has_room_and_until_then_the_ad
     world.reported = {}
     world.tick(50)
     assert {job.args["by"] for job in world.jobs} == {"host"} and world.held()["n4"] == 12
+
+
+def test_no_load_is_handed_to_a_full_disk():
+    world = BalancedWorld()
+    world.fill_disk("n2")
+    world.reported["n2"] |= {"disk_full": "No room."}
+    hot = heat(world, "n1")
+    world.tick(80)
+    assert {job.state for job in world.jobs} == {"done"}
+    assert {world.book.shard(number).node for number in hot} == {"n1", "n3"}
+
+
+def test_a_node_that_refuses_writes_gets_no_shards_although_its_disk_has_free_space():
+    world = BalancedWorld(replicas=1)
+    world.grow("n4")
+    world.fill_disk(None)
+    world.reported["n4"] |= {"disk_full": "Disk quota exceeded."}
+    world.tick(40)
+    assert not world.jobs
+
+
+def test_a_moment_beyond_the_slack_does_not_start_moves_within_it():
+    world = BalancedWorld(shards=90, replicas=1)
+    grown = [shard.id for shard in world.shards if shard.node == "n1"]
+    for factor, seconds in ((1.3, 2), (1.13, 40)):
+        world.described = {number: {"bytes": int(factor * SHARD_BYTES)} for number in grown}
+        world.tick(seconds)
+    assert not world.jobs
