@@ -89,7 +89,8 @@ class Balance:
 
     def check(self):
         """Requires a cluster that is ready, and no more calls."""
-        if not self._cluster.topology.settings.auto_balance:  # the metadata was put back to before that
+        settings = self._cluster.topology.settings
+        if any(getattr(settings, name) != value for name, value in SETTINGS.items()):  # the metadata was put back
             return
         self._settle()
         topology = self._cluster.topology
