@@ -84,9 +84,11 @@ class AsyncTableReader(Generic[Record]):
         query = plan_query(self._table, self._index, values, start, stop, reverse=reverse)
         rest: TableQuery | None = query.after_token(after)
         rows: list[tuple[bytes, Record]] = []
-        while rest is not None and len(rows) <= limit:  # one more shows whether there is a next page
-            batch, rest = await self._batch(rest, max(limit + 1 - len(rows), FIRST_BATCH_ROWS if rows else 0))
+        count = limit + 1  # one more shows whether there is a next page
+        while rest is not None and len(rows) <= limit:
+            batch, rest = await self._batch(rest, count)
             rows += batch
+            count = max(limit + 1 - len(rows), min(4 * count, BATCH_ROWS_MAX))  # many records may have expired
         token = query.token(rows[limit - 1][0]) if len(rows) > limit else None
         return TablePage([record for _, record in rows[:limit]], token)
 

@@ -248,7 +248,12 @@ class AsyncTableUpkeep:
     async def _steps(
         self, phase: Literal["records", "entries"], start: bytes, stop: bytes, *, resume_at: bytes = b""
     ) -> AsyncIterator[list[bytes]]:
-        """Yield the keys of a range, in steps. They are read outside the transactions, so inserts do not conflict."""
+        """Yield the keys of a range, in steps. They are read outside the transactions, so inserts do not conflict.
+
+        It ends at the key that is the last one now. Otherwise, it would follow a writer of ascending keys forever.
+        """
+        last = [key async for key in self._store.scan(start, stop, limit=1, reverse=True, keys_only=True)]
+        stop = last[0] + b"\0" if last else start
         position = min(max(start, resume_at), stop)
         done = total = 0
         if self._progress is not None:

@@ -489,7 +489,12 @@ class TableUpkeep:
     def _steps(
         self, phase: Literal["records", "entries"], start: bytes, stop: bytes, *, resume_at: bytes = b""
     ) -> Iterator[list[bytes]]:
-        """Yield the keys of a range, in steps. They are read outside the transactions, so inserts do not conflict."""
+        """Yield the keys of a range, in steps. They are read outside the transactions, so inserts do not conflict.
+
+        It ends at the key that is the last one now. Otherwise, it would follow a writer of ascending keys forever.
+        """
+        last = list(self._store.scan(start, stop, limit=1, reverse=True, keys_only=True))
+        stop = last[0] + b"\0" if last else start
         position = min(max(start, resume_at), stop)
         done = total = 0
         if self._progress is not None:
@@ -579,9 +584,11 @@ class TableReader(Generic[Record]):
         query = plan_query(self._table, self._index, values, start, stop, reverse=reverse)
         rest: TableQuery | None = query.after_token(after)
         rows: list[tuple[bytes, Record]] = []
-        while rest is not None and len(rows) <= limit:  # one more shows whether there is a next page
-            batch, rest = self._batch(rest, max(limit + 1 - len(rows), FIRST_BATCH_ROWS if rows else 0))
+        count = limit + 1  # one more shows whether there is a next page
+        while rest is not None and len(rows) <= limit:
+            batch, rest = self._batch(rest, count)
             rows += batch
+            count = max(limit + 1 - len(rows), min(4 * count, BATCH_ROWS_MAX))  # many records may have expired
         token = query.token(rows[limit - 1][0]) if len(rows) > limit else None
         return TablePage([record for _, record in rows[:limit]], token)
 

@@ -132,3 +132,14 @@ def test_a_forged_or_damaged_token_stays_within_its_query(engine, reverse):
             damaged = forged[:at] + rng.choice("Aa-_=%\0") + forged[at + 1 :]
             orders.page("ann", start=3, stop=6, reverse=reverse, after=damaged)
             assert damaged == forged
+
+
+def test_a_small_page_skips_the_entries_of_expired_records_in_large_steps(engine):
+    orders, scans, scan = engine.table(ORDERS), [], engine.scan
+    orders.put_many(Order("ann", number, placed=day(number)) for number in range(402))
+    engine.delete_range(prefix="orders:ann", limit=400)  # as their TTLs would
+    engine.scan = lambda *bounds, **options: scans.append(bounds) or scan(*bounds, **options)
+    page = engine.table(ORDERS).index("by_state").page("open", limit=1)
+    assert numbers(page.items) == [400]
+    assert 0 < len(scans) <= 5
+    assert numbers(orders.index("by_state").page("open", limit=1, after=page.next).items) == [401]

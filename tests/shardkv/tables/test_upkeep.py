@@ -211,3 +211,18 @@ def test_an_unknown_definition_is_refused(engine, stored, message):
     with pytest.raises(UnsupportedFormat, match=message):
         engine.table(ORDERS).put(Order("ann", 1))
     assert engine.count() == 1
+
+
+def test_upkeep_ends_although_a_writer_keeps_appending(engine):
+    old, new, written = engine.table(BARE), engine.table(NEW), [*range(10)]
+    old.put_many(Order("ann", number) for number in written)
+
+    def append(step):
+        assert len(written) < 1000, "it follows the writer"
+        batch = range(len(written), len(written) + 2)
+        old.put_many(Order("ann", number) for number in batch)
+        written.extend(batch)
+
+    new.add_index("by_priority", progress=append)
+    assert numbers(new.index("by_priority").scan()) == written
+    assert new.verify(progress=append).ok
