@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 import random
 import threading
 import time
@@ -15,7 +16,7 @@ from weakref import WeakKeyDictionary
 from shardkv.errors import ClientClosed, LeaseLost, ShardKVError, StoreClosed
 from shardkv.queues import job_changes
 from shardkv.queues.arguments import RetryPolicy, to_delay_s, to_error_text, to_lease_s
-from shardkv.queues.async_background import Wakeup, spawn
+from shardkv.queues.async_background import Wakeup, current_owner, spawn
 from shardkv.queues.async_store import AsyncQueueStore, wall_us
 from shardkv.queues.async_taker import AsyncQueueTaker
 from shardkv.queues.format import StoredJob
@@ -73,6 +74,8 @@ class AsyncQueueJob(Generic[Payload]):
         self._state: Literal["held", "ended", "lost"] = "held"
         self._is_in_transaction = False
         """Whether a transaction has tried to finish it. Only the job's key shows whether that has committed."""
+        self._block_pid = 0
+        """The process that has entered its block. The exit of a child that was forked inside must not end the job."""
 
     @property
     def payload(self) -> Payload:
@@ -123,10 +126,11 @@ class AsyncQueueJob(Generic[Payload]):
         if time.monotonic() >= self._renew_at:  # it has waited, as the later jobs of a batch do
             await self.extend()
         self.keep()
+        self._block_pid = os.getpid()
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if self._state == "ended":
+        if self._state == "ended" or self._block_pid != os.getpid():
             return
         if error is None:
             with suppress(*[LeaseLost] * self._is_in_transaction):
@@ -143,7 +147,7 @@ class AsyncQueueJob(Generic[Payload]):
 
     async def _end(self, change: JobChange) -> None:
         await self._workers.end([self], [change])
-        if change.puts:
+        if change.puts and self._workers.owner == current_owner():  # a fork may have copied the mutex while it was held
             self._workers.taker.on_new_jobs()
 
     def _require_held(self) -> None:
@@ -185,7 +189,7 @@ class AsyncJobKeeper:
                 self._wakeup.set()
 
     def discard(self, job: AsyncQueueJob[Any]) -> None:
-        if job not in self._jobs:  # also in a forked child, which must not wait for the parent's mutex
+        if job not in self._jobs:
             return
         with self._mutex:
             self._jobs.pop(job, None)
@@ -240,7 +244,13 @@ class AsyncQueueWorkers:
         self.store = store
         self.owner = owner
         self.taker = AsyncQueueTaker(store, holder=self)
-        self.keeper = AsyncJobKeeper(store)
+        self._keepers: dict[int, AsyncJobKeeper] = {}
+
+    @property
+    def keeper(self) -> AsyncJobKeeper:
+        """That of this process. A forked child may keep a job that its parent has taken, but lacks its threads."""
+        pid = os.getpid()
+        return self._keepers.get(pid) or self._keepers.setdefault(pid, AsyncJobKeeper(self.store))
 
     async def end(self, jobs: Sequence[AsyncQueueJob[Any]], changes: Sequence[JobChange]) -> None:
         """Apply the last change of each job that is held. Raises LeaseLost for the others.

@@ -68,9 +68,15 @@ class AsyncQueueStore:
                     await self.apply(remaining)
                     break
                 except ConditionFailed as error:
-                    outdated.add(key := error.detail["key"])
-                    remaining = [change for change in remaining if key not in change.versions]
+                    outdated.add(error.detail["key"])
+                if len(remaining) > 1:  # the error names one key, but jobs are often lost together
+                    outdated |= await self._missing_keys(remaining)
+                remaining = [change for change in remaining if outdated.isdisjoint(change.versions)]
         return outdated
+
+    async def _missing_keys(self, changes: Sequence[JobChange]) -> set[bytes]:
+        required = [key for change in changes for key, version in change.versions.items() if version]
+        return {key for key, value in (await self.db.get_many(required)).items() if value is None}
 
     async def change_all(
         self, prefix: bytes, change: Callable[[StoredJob], JobChange], on_progress: Callable[[int], object] | None
@@ -82,6 +88,8 @@ class AsyncQueueStore:
             start = jobs[-1].key + b"\0"
             if on_progress is not None:
                 on_progress(total)
+            if len(jobs) < JOBS_PER_WRITE_MAX:  # or it would follow a steady producer forever
+                break
         return total
 
     async def jobs(self, prefix: bytes, *, start: bytes, limit: int) -> list[StoredJob]:

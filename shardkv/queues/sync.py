@@ -102,9 +102,15 @@ class QueueStore:
                     self.apply(remaining)
                     break
                 except ConditionFailed as error:
-                    outdated.add(key := error.detail["key"])
-                    remaining = [change for change in remaining if key not in change.versions]
+                    outdated.add(error.detail["key"])
+                if len(remaining) > 1:  # the error names one key, but jobs are often lost together
+                    outdated |= self._missing_keys(remaining)
+                remaining = [change for change in remaining if outdated.isdisjoint(change.versions)]
         return outdated
+
+    def _missing_keys(self, changes: Sequence[JobChange]) -> set[bytes]:
+        required = [key for change in changes for key, version in change.versions.items() if version]
+        return {key for key, value in (self.db.get_many(required)).items() if value is None}
 
     def change_all(
         self, prefix: bytes, change: Callable[[StoredJob], JobChange], on_progress: Callable[[int], object] | None
@@ -116,6 +122,8 @@ class QueueStore:
             start = jobs[-1].key + b"\0"
             if on_progress is not None:
                 on_progress(total)
+            if len(jobs) < JOBS_PER_WRITE_MAX:  # or it would follow a steady producer forever
+                break
         return total
 
     def jobs(self, prefix: bytes, *, start: bytes, limit: int) -> list[StoredJob]:
@@ -442,6 +450,8 @@ class QueueJob(Generic[Payload]):
         self._state: Literal["held", "ended", "lost"] = "held"
         self._is_in_transaction = False
         """Whether a transaction has tried to finish it. Only the job's key shows whether that has committed."""
+        self._block_pid = 0
+        """The process that has entered its block. The exit of a child that was forked inside must not end the job."""
 
     @property
     def payload(self) -> Payload:
@@ -492,10 +502,11 @@ class QueueJob(Generic[Payload]):
         if time.monotonic() >= self._renew_at:  # it has waited, as the later jobs of a batch do
             self.extend()
         self.keep()
+        self._block_pid = os.getpid()
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if self._state == "ended":
+        if self._state == "ended" or self._block_pid != os.getpid():
             return
         if error is None:
             with suppress(*[LeaseLost] * self._is_in_transaction):
@@ -512,7 +523,7 @@ class QueueJob(Generic[Payload]):
 
     def _end(self, change: JobChange) -> None:
         self._workers.end([self], [change])
-        if change.puts:
+        if change.puts and self._workers.owner == current_owner():  # a fork may have copied the mutex while it was held
             self._workers.taker.on_new_jobs()
 
     def _require_held(self) -> None:
@@ -554,7 +565,7 @@ class JobKeeper:
                 self._wakeup.set()
 
     def discard(self, job: QueueJob[Any]) -> None:
-        if job not in self._jobs:  # also in a forked child, which must not wait for the parent's mutex
+        if job not in self._jobs:
             return
         with self._mutex:
             self._jobs.pop(job, None)
@@ -607,7 +618,13 @@ class QueueWorkers:
         self.store = store
         self.owner = owner
         self.taker = QueueTaker(store, holder=self)
-        self.keeper = JobKeeper(store)
+        self._keepers: dict[int, JobKeeper] = {}
+
+    @property
+    def keeper(self) -> JobKeeper:
+        """That of this process. A forked child may keep a job that its parent has taken, but lacks its threads."""
+        pid = os.getpid()
+        return self._keepers.get(pid) or self._keepers.setdefault(pid, JobKeeper(self.store))
 
     def end(self, jobs: Sequence[QueueJob[Any]], changes: Sequence[JobChange]) -> None:
         """Apply the last change of each job that is held. Raises LeaseLost for the others.

@@ -279,3 +279,61 @@ async def test_a_finish_without_await_commits_nothing(shared_cluster, keyspace, 
         with pytest.raises(InvalidArgument, match=r"queue\(...\).finish\(\) was not awaited"):
             await db.transact(forgetful, await db.queue("q").take())
         assert await db.get("effects") is None
+
+
+def test_lost_jobs_do_not_cost_a_write_each(connect):
+    db = connect()
+    queue = db.queue("q")
+    queue.put_many(range(60))
+    jobs = queue.take_many(60, lease=600)
+    db.transact(lambda tx: [tx.queue("q").finish(job) for job in jobs[:50]])
+    calls = count_calls(db, "write")
+    with pytest.raises(LeaseLost) as caught:
+        queue.finish_many(jobs)
+    assert caught.value.detail["ids"] == [job.id for job in jobs[:50]]
+    assert (calls["write"], db.count()) == (2, 0)
+
+
+def test_a_purge_ends_although_a_producer_continues(connect):
+    queue = connect().queue("q")
+    queue.put_many(range(3))
+
+    def produce(purged):
+        assert purged < 20, "it follows the producer"
+        queue.put("later")
+
+    assert queue.purge(on_progress=produce) == 3
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_keeps_a_job_that_its_parent_has_taken(connect):
+    db = connect()
+    db.queue("q").put_many(["parent", "child"])
+    own, handed_over = db.queue("q").take_many(2, lease=600)
+    with own:
+        if (pid := os.fork()) == 0:
+            try:
+                handed_over.extend(0.1)
+                with handed_over:
+                    held_until = handed_over._held_until
+                    until(lambda: handed_over._held_until > held_until, timeout_s=10)
+                os._exit(0)
+            finally:
+                os._exit(1)
+        assert os.waitpid(pid, 0)[1] == 0
+    assert db.count() == 0
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_the_exit_of_a_forked_child_does_not_fail_the_job_of_its_parent(connect):
+    db, parent = connect(), os.getpid()
+    db.queue("q").put("job")
+    try:
+        with db.queue("q").take(lease=600):
+            if (pid := os.fork()) == 0:
+                raise SystemExit
+            os.waitpid(pid, 0)
+    finally:
+        if os.getpid() != parent:
+            os._exit(0)
+    assert db.count() == 0
