@@ -99,7 +99,8 @@ class _Search:
         self._dialer = dialer
         self._deadline = deadline
         self._started = time.monotonic()
-        self._ended: queue.SimpleQueue[_Ended] = queue.SimpleQueue()
+        self._ended: queue.Queue[_Ended] = queue.Queue()
+        """No SimpleQueue: in CPython 3.11, its `get` waits forever if the timeout passes just as it begins."""
         self._overlaps = False
         self._is_over = False
         self._logins: list[Address] = []

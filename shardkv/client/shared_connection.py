@@ -57,7 +57,7 @@ class SharedConnection:
     def exchange(self, calls: Sequence[ClientCall], timeout_s: float, deadline: float) -> None:
         """Send the calls and complete them. Raises the errors of `Dialer.connect`: then none was sent."""
         background = self._background or self._start()
-        results: queue.SimpleQueue[_Result] = queue.SimpleQueue()
+        results: queue.Queue[_Result] = queue.Queue()
         background.submit([call.request() for call in calls], timeout_s, deadline, results)
         try:
             result = results.get(timeout=max(0.0, deadline - time.monotonic()) + LATE_S)
@@ -108,7 +108,7 @@ class _Background:
         self._loop = threads.start_loop()
 
     def submit(
-        self, requests: list[Request], timeout_s: float, deadline: float, results: queue.SimpleQueue[_Result]
+        self, requests: list[Request], timeout_s: float, deadline: float, results: queue.Queue[_Result]
     ) -> None:
         """Send requests, and put their outcomes into `results`, or the reason why none was sent."""
 

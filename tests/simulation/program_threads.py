@@ -171,7 +171,7 @@ def install():
             current_thread=greenlet.getcurrent,
         ),
         "_thread": SimpleNamespace(**common, allocate_lock=Lock, start_new_thread=_start_new_thread),
-        "queue": SimpleNamespace(SimpleQueue=Queue, Empty=queue.Empty),
+        "queue": SimpleNamespace(Queue=Queue, Empty=queue.Empty),
     }
     for module in [module for name, module in sys.modules.items() if name.startswith(LIBRARY)]:
         for name, value in list(vars(module).items()):

@@ -33,7 +33,7 @@ def compact_store(vfs: Vfs, store: str, progress: Progress, options: Options | N
 
     Raises `StoreLocked`, `Corruption`, `DiskFull`, and the other errors of opening and compacting a store.
     """
-    posted: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+    posted: queue.Queue[Callable[[], None]] = queue.Queue()
     options = options if options is not None else Options()
     with closing(Store.open(store, options, post=posted.put, vfs=vfs)) as opened:
         before, compactor, total = opened.file_bytes, opened.compactor, 0
