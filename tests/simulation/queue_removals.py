@@ -11,7 +11,7 @@ _UNDECORATED = _TRANSACTIONS[0], "@must_be_awaited", ""
 QUEUE_REMOVALS = {
     "queue/take": (SCENARIO, "two holders", (job_changes.take, _VERSIONS, "versions={}")),
     "queue/finish": (SCENARIO, "late worker", (job_changes.remove, _VERSIONS, "versions={}")),
-    "queue/extend": (SCENARIO, "two holders", (job_changes.extend, _VERSIONS, "versions={}")),
+    "queue/extend": (SCENARIO, "late worker", (job_changes.extend, _VERSIONS, "versions={}")),
     "queue/move": (SCENARIO, "late worker", (job_changes._move, _VERSIONS, "versions={}")),
     "queue/return": (
         SCENARIO,
