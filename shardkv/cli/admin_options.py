@@ -136,9 +136,20 @@ def show_plan(plan: Plan) -> None:
     """Print the planned moves, their duration, and the data on each node before and after; nothing with --json."""
     if wants_json():
         return
-    if not plan.moves:
+    if plan.moves:
+        _show_moves(plan)
+    elif not plan.unplaced:
         click.echo("Plan: nothing to move.")
-        return
+    if plan.unplaced:
+        from shardkv.control.replica_status import listed
+
+        click.echo(
+            f"No other running node can take {listed(plan.unplaced)}: each has a copy already, or no room. "
+            "The removal waits until you start or add a node, or free disk space."
+        )
+
+
+def _show_moves(plan: Plan) -> None:
     size = plan.bytes if any(move.target for move in plan.moves) else sum(move.bytes for move in plan.moves)
     click.echo(f"Plan: {_plan_text(plan)} ({size_text(size)}) in {about(plan.eta_s)}.")
     rows = [

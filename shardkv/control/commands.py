@@ -162,7 +162,14 @@ def plan(cluster: ClusterState, arguments: dict[str, Any]) -> Plan:
             preview(cluster.loads(), cluster.available_nodes(), moves, rate), ttl_cut_ms=cut_ms
         )
     rate = args.rate_bytes_s or cluster.settings.rate_bytes_s
-    return preview(cluster.loads(), cluster.available_nodes(), _planned_moves(cluster, args), rate)
+    loads, moves = cluster.loads(), _planned_moves(cluster, args)
+    result = preview(loads, cluster.available_nodes(), moves, rate)
+    if args.kind not in ("remove", "resize"):
+        return result
+    # A removal plans a shard that is in a change only afterward.
+    removed, changing = ({args.node}, cluster.reserved) if args.kind == "remove" else ({*args.nodes}, set())
+    left = {each.shard for each in after_moves(loads, moves) if removed.intersection(each.holders)}
+    return msgspec.structs.replace(result, unplaced=sorted(left - changing))
 
 
 def _planned_moves(cluster: ClusterState, args: Preview) -> list[PlannedMove]:

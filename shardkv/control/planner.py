@@ -47,6 +47,8 @@ class Plan(msgspec.Struct, frozen=True, omit_defaults=True):
     """Bytes by node after the moves."""
     ttl_cut_ms: int = 0
     """By how much new replicas can shorten running TTLs, because the clocks of the nodes differ."""
+    unplaced: list[int] = []
+    """Shards of a removed node that no other running node can take now. The removal would wait for them."""
 
 
 def preview(

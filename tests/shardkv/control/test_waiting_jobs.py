@@ -3,7 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from shardkv.control import changes, keyspaces
+from shardkv.cli import admin_options
+from shardkv.control import changes, commands, keyspaces
 from shardkv.control.job_steps import JobRun
 from shardkv.control.status import describe_status
 from shardkv.topology.remedies import Step
@@ -77,6 +78,22 @@ def test_a_node_without_room_for_a_new_replica_is_named(monkeypatch):
     world.reported.clear()
     world.tick()
     assert not world.jobs[0].problem
+
+
+@pytest.mark.parametrize("removal", [{"kind": "remove", "node": "n1"}, {"kind": "resize", "count": 0, "nodes": ["n1"]}])
+def test_the_preview_of_a_removal_names_the_shards_that_fit_nowhere(removal, capsys, monkeypatch):
+    monkeypatch.setattr(admin_options, "wants_json", lambda: False)
+    world = ReplicaWorld("ab", shards=6, replicas=1)
+    held = {shard.id for shard in world.shards if "n1" in shard.holders}
+    assert commands.plan(world.state(), removal).unplaced == []
+    for free_bytes, moved in ((SHARD_BYTES * 3 // 2, 1), (0, 0)):
+        world.reported = {"n2": {"free_bytes": free_bytes}}
+        plan = commands.plan(world.state(), removal)
+        assert len(plan.moves) == moved
+        assert plan.unplaced == sorted(held - {move.shard for move in plan.moves})
+        admin_options.show_plan(plan)
+        text = capsys.readouterr().out
+        assert f"can take shards {plan.unplaced[0]}, " in text and "nothing to move" not in text
 
 
 def test_a_removal_that_waits_for_an_only_copy_replaces_the_other_replicas():
