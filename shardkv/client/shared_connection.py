@@ -107,9 +107,7 @@ class _Background:
         self._is_stopping = False
         self._loop = threads.start_loop()
 
-    def submit(
-        self, requests: list[Request], timeout_s: float, deadline: float, results: queue.Queue[_Result]
-    ) -> None:
+    def submit(self, requests: list[Request], timeout_s: float, deadline: float, results: queue.Queue[_Result]) -> None:
         """Send requests, and put their outcomes into `results`, or the reason why none was sent."""
 
         async def send() -> None:

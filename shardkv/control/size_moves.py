@@ -21,6 +21,8 @@ COPYSETS = 6
 """Copysets of a node that a search tries, among those with a shard of a suitable size."""
 SHARDS = 8
 """Shards of a copyset that are tried, if room or load rule some out."""
+EMPTY_BYTES = 4096
+"""A shard up to this size moves only to even out the number of shards."""
 ROUNDING = 1 - 1e-9
 
 
@@ -184,8 +186,18 @@ def _pick(
 ) -> tuple[ShardLoad, list[tuple[str, str]]] | None:
     spare = min(draft.layout.disks.spare(name, AMPLE) for name in destination if name not in origin)
     fit = min(fit, spare + draft.layout.unit) if spare > 0 else fit
-    for shard in islice(draft.shards_in(origin, fit, most), SHARDS):
+    shards = draft.shards_in(origin, fit, most)
+    if not _evens_out_numbers(draft, origin, destination):
+        shards = (shard for shard in shards if shard.bytes > EMPTY_BYTES)
+    for shard in islice(shards, SHARDS):
         pairs = draft.pairs(shard, destination)
         if draft.has_room(shard, pairs, AMPLE) and not draft.overloads(shard, pairs):
             return shard, pairs
     return None
+
+
+def _evens_out_numbers(draft: Draft, origin: Copyset, destination: Copyset) -> bool:
+    """Whether a move leaves its targets with no more shards, for their shares, than one of its sources had."""
+    held, shares = draft.layout.held, draft.layout.shares
+    most = max(held[name] / shares[name] for name in origin if name not in destination)
+    return all((held[name] + 1) / shares[name] <= most for name in destination if name not in origin)

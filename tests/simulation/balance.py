@@ -7,6 +7,7 @@ from collections import Counter
 
 from shardkv.control import busy_shards, draft
 from shardkv.control.balance_holds import is_balancing, pinned_nodes, pinned_shards
+from shardkv.control.size_moves import EMPTY_BYTES
 from shardkv.metadata import control_loop
 from shardkv_node.changes import shard_reporter
 from tests.simulation import scheduler
@@ -125,9 +126,10 @@ class Balance:
         zone = {name: machines[name].zone or name for name in machines}
         roomy = [name for name in nodes if not machines[name].disk.is_crowded]
         shards = [(shard, [each.node for each in shard.replicas]) for shard in self._admin.shards()]
-        stored = Counter()
+        stored, held = Counter(), Counter()
         for shard, holders in shards:
             stored.update(dict.fromkeys(holders, SHARD_BYTES + (shard.bytes or 0)))
+            held.update(holders)
         size = {name: machines[name].disk.size_bytes - DISK_RESERVE_BYTES for name in nodes}
         mean = sum(stored[name] for name in roomy) / (sum(size[name] for name in roomy) or 1)
         for shard, holders in shards:
@@ -143,5 +145,8 @@ class Balance:
                         yield f"{move}, off a nearly full disk"
                     elif gain == 0 and stored[source] / size[source] > UNEVEN * mean:
                         stays_full = (stored[source] - weight) / size[source] >= mean
+                        is_empty = (shard.bytes or 0) <= EMPTY_BYTES
+                        if is_empty and (held[target] + 1) / size[target] > held[source] / size[source]:
+                            continue
                         if stays_full and (stored[target] + weight) / size[target] <= mean:
                             yield f"{move}, which evens out the share of their disks"

@@ -221,3 +221,9 @@ def test_busy_shards_of_one_copyset_are_swapped_for_quiet_ones_of_another():
     shards, _ = rebalanced(busy + quiet, sites_in("abcabc"))
     assert {*Counter(shard.node for shard in shards if shard.ops_s).values()} == {2}
     assert most_peers(shards) == 2 and max(counts(shards).values()) <= 13
+
+
+def test_empty_shards_do_not_make_way_for_one_that_is_too_large_to_move():
+    nodes = ["n0", "n1", "n2"]
+    shards = [ShardLoad(number, nodes[number % 3], 0) for number in range(20)] + [ShardLoad(20, "n2", 24 * MB)]
+    assert plan_rebalance(shards, nodes) == []
