@@ -176,32 +176,36 @@ def _written_bytes(world):
     return sum(each.io_counters().write_bytes for node in nodes for each in (node, *node.children(recursive=True)))
 
 
-def _load_s(db, batches):
-    started_at = time.perf_counter()
-    for batch in batches:
-        db.put_many(batch)
-    return time.perf_counter() - started_at
+def _bulk_load(python, *, batches=30, batch_rows=10_000, value_bytes=500):
+    """Load a new cluster. Returns the rows per second, and the bytes written per byte of a replica."""
+    rows = [{os.urandom(16): os.urandom(value_bytes) for _ in range(batch_rows)} for _ in range(batches)]
+    with _cluster_of(python, 3) as (world, db):
+        before, started_at = _written_bytes(world), time.perf_counter()
+        for batch in rows:
+            db.put_many(batch)
+        rate = batches * batch_rows / (time.perf_counter() - started_at)
+        return rate, (_written_bytes(world) - before) / (3 * batches * batch_rows * (16 + value_bytes))
 
 
-def against_release(seconds, *, turns=10, batches_per_turn=4, batch_rows=10_000, value_bytes=500):
+def against_release(seconds, *, turns=30):
     old = release(RELEASE)
     if not any(old.source.rglob("_merger*.so")):
         subprocess.run([old.python, "hatch_build.py"], cwd=old.source, check=True, stdout=sys.stderr)
-    with _cluster_of(sys.executable, 3) as ours, _cluster_of(old.python, 3) as theirs:
-        worlds, clients = zip(ours, theirs, strict=True)
-        puts = [[median_ms(lambda db=db: db.put("k", "v"), seconds / turns) for db in clients] for _ in range(turns)]
-        yield Figure("lone put, and in 0.3.0, ms", LESS, 1.1, *map(statistics.median, zip(*puts, strict=True)))
-        before, loads = [*map(_written_bytes, worlds)], []
-        for _ in range(turns):
-            batches = [
-                {os.urandom(16): os.urandom(value_bytes) for _ in range(batch_rows)} for _ in range(batches_per_turn)
-            ]
-            loads.append([batches_per_turn * batch_rows / _load_s(db, batches) for db in clients])
-        yield Figure("bulk load, and in 0.3.0, rows/s", RATE, 0.9, *map(statistics.median, zip(*loads, strict=True)))
-        stored = 3 * turns * batches_per_turn * batch_rows * (16 + value_bytes)
-        written = [(_written_bytes(world) - first) / stored for world, first in zip(worlds, before, strict=True)]
-        if all(written):  # a file system in memory counts nothing
-            yield Figure("bytes written per byte of a replica, and in 0.3.0", LESS, 1.1, *written)
+    with _cluster_of(sys.executable, 3) as (_, ours), _cluster_of(old.python, 3) as (_, theirs):
+        puts = [
+            [median_ms(lambda db=db: db.put("k", "v"), seconds / turns) for db in (ours, theirs)] for _ in range(turns)
+        ]
+    yield Figure("lone put, and in 0.3.0, ms", LESS, 1.1, *map(statistics.median, zip(*puts, strict=True)))
+
+    # One cluster at a time: an idle one would compact during the turn of the other.
+    loads = {sys.executable: [], old.python: []}
+    for python in (sys.executable, old.python, old.python, sys.executable):
+        loads[python].append(_bulk_load(python))
+    rates = [statistics.mean(rate for rate, _ in own) for own in loads.values()]
+    yield Figure("bulk load, and in 0.3.0, rows/s", RATE, 0.9, *rates)
+    written = [statistics.mean(share for _, share in own) for own in loads.values()]
+    if all(written):  # a file system in memory counts nothing
+        yield Figure("bytes written per byte of a replica, and in 0.3.0", LESS, 1.1, *written)
 
 
 COMPARISONS = {"idle": idle, "head": head, "bulk": bulk, "link": link, "release": against_release}
