@@ -59,19 +59,14 @@ def file_header(magic: bytes, store_id: bytes, number: int, previous: tuple[int,
     return head + HEADER_CRC.pack(_crc(head))
 
 
-def group_header(number: int, offset: int, hlc: int, synced: int, payload: bytes) -> bytes:
-    """Return the header of a group at `offset` of the file `number`, which is on disk up to `synced`."""
-    placed = _pack_placed(number, offset, GROUP_MAGIC, len(payload), hlc, synced, _crc(payload))
-    header_crc: int = _crc(placed)
-    return placed[_PLACE_BYTES:] + header_crc.to_bytes(4, "little")
-
-
 def put_group(
     number: int, offset: int, hlc: int, synced: int, tablet: int, version: int, key: bytes, value: bytes
 ) -> bytes:
-    """Return a group with one put that never expires. See `group_header`."""
+    """Return a group with one put that never expires, at `offset` of the file `number`, on disk up to `synced`."""
     payload = _encode(((ROWS, tablet, version, (key,), PUT, NO_EXPIRY, (value,)),))
-    return group_header(number, offset, hlc, synced, payload) + payload
+    placed = _pack_placed(number, offset, GROUP_MAGIC, len(payload), hlc, synced, _crc(payload))
+    header_crc: int = _crc(placed)
+    return placed[_PLACE_BYTES:] + header_crc.to_bytes(4, "little") + payload
 
 
 _put_group = put_group if compiled is None else compiled.put_group
@@ -185,7 +180,8 @@ class LogWriter:
                 f"A group of {size} bytes exceeds the limit of {PAYLOAD_BYTES_MAX} bytes. Write less at once."
             )
         offset = self.offset
-        header = group_header(self.number, offset, hlc, self.synced_offset, payload)
+        placed = _pack_placed(self.number, offset, GROUP_MAGIC, size, hlc, self.synced_offset, _crc(payload))
+        header = placed[_PLACE_BYTES:] + _crc(placed).to_bytes(4, "little")
         if size <= COPIED_BYTES_MAX:
             self._write(header + payload)
         else:
