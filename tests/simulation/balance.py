@@ -139,11 +139,13 @@ class Balance:
                 for target in (name for name in roomy if name not in holders):
                     move = f"shard {shard.id} could go from {source} to {target}"
                     gain = others.count(zone[source]) - others.count(zone[target])
+                    # Spreading the copies fixes what each zone holds, whatever its disks.
+                    is_free = not others or zone[source] == zone[target] or not machines[source].zone
                     if gain > 0:
                         yield f"{move}, out of a shared zone"
                     elif gain == 0 and source not in roomy:
                         yield f"{move}, off a nearly full disk"
-                    elif gain == 0 and stored[source] / size[source] > UNEVEN * mean:
+                    elif gain == 0 and is_free and stored[source] / size[source] > UNEVEN * mean:
                         stays_full = (stored[source] - weight) / size[source] >= mean
                         is_empty = (shard.bytes or 0) <= EMPTY_BYTES
                         if is_empty and (held[target] + 1) / size[target] > held[source] / size[source]:
