@@ -39,6 +39,8 @@ class Disk:
         self.fails = None
         """Called before each write and sync. Returns whether it ends in an I/O error."""
         self.was_slow_until = 0.0
+        self.blocks_until = 0.0
+        """All syncs of a callback, such as a start, are as slow as the first. So they can outlast the fault."""
         self.synced = []
         """All that was written to logs, and then synced."""
         self._trash = trash
@@ -56,6 +58,8 @@ class Disk:
             thread.sleep(seconds)
         elif "/tables" not in path:  # a real node writes tables in worker processes
             scheduler.block(seconds)
+            if self.slow_s:
+                self.blocks_until = scheduler.peek()
 
     def has_synced(self, data):
         return any(data in each for each in reversed(self.synced))

@@ -31,7 +31,9 @@ class Progress:
 
     def is_calm(self, since):
         """Whether the cluster has been calm from this time until now."""
-        return self.is_checked and all(end + SETTLE_S < since for _, end in self._troubles)
+        ends = [end for _, end in self._troubles]
+        ends += [machine.disk.blocks_until for machine in self._cluster.machines.values()]
+        return self.is_checked and all(end + SETTLE_S < since for end in ends)
 
     def is_steady(self, since):
         """Whether it has been calm, and no shard has changed."""
