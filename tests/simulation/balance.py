@@ -132,6 +132,8 @@ class Balance:
             held.update(holders)
         size = {name: machines[name].disk.size_bytes - DISK_RESERVE_BYTES for name in nodes}
         mean = sum(stored[name] for name in roomy) / (sum(size[name] for name in roomy) or 1)
+        # Spreading the copies fixes what each zone holds, whatever its disks.
+        are_zones_bound = any(machines[name].zone for name in nodes) and any(len(holders) > 1 for _, holders in shards)
         for shard, holders in shards:
             weight = SHARD_BYTES + (shard.bytes or 0)
             for source in holders if {*holders} <= {*nodes} else ():
@@ -139,8 +141,7 @@ class Balance:
                 for target in (name for name in roomy if name not in holders):
                     move = f"shard {shard.id} could go from {source} to {target}"
                     gain = others.count(zone[source]) - others.count(zone[target])
-                    # Spreading the copies fixes what each zone holds, whatever its disks.
-                    is_free = not others or zone[source] == zone[target] or not machines[source].zone
+                    is_free = zone[source] == zone[target] or not are_zones_bound
                     if gain > 0:
                         yield f"{move}, out of a shared zone"
                     elif gain == 0 and source not in roomy:
