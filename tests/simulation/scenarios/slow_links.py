@@ -25,13 +25,12 @@ class _Links:
         story.clients.stop()
         view = story.cluster.topology.keyspaces["default"]
         keys = {view.shard_for(key).id: key for key in (b"k%d" % number for number in range(300))}
-        self.near, self.apart = next(
-            (keys[near.id], keys[apart.id])
-            for near in view.shards
-            for apart in view.shards
-            if near.node == apart.node != SLOW and SLOW in near.isr and SLOW not in apart.isr
-        )
-        self.primary = view.shard_for(self.near).node
+        near = next(shard for shard in view.shards if shard.node != SLOW and SLOW in shard.isr)
+        apart = next(shard for shard in view.shards if SLOW not in shard.isr)
+        if apart.node != near.node:  # placement gives all shards of a primary the same followers
+            story.admin.wait_job(story.admin.move_shard(apart.id, near.node).id, timeout=20)
+            scheduler.run(1)
+        self.near, self.apart, self.primary = keys[near.id], keys[apart.id], near.node
 
     def routes_of(self, key):
         view = self.story.cluster.topology.keyspaces["default"]
