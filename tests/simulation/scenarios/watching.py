@@ -457,12 +457,12 @@ def _depose_primary(story):
 def deposed_primary_is_asked_to_start_a_watch():
     story, _ = _story(shards=1)
     db = Client("router-2:1", timeout=10, direct=False)
-    Watched(story, routers="router-2:1")
+    Watched(story, routers="router-2:1", keep=600)
     old = _depose_primary(story)
     story.wait(lambda: story.replicas_of_first_shard()[0] != old)
     db.put("a", "new")
     stale = Client("router-1:1", timeout=3)
-    expect(attempt(partial(stale.watch, initial=True)), "A deposed primary has started a watch.")
+    expect(attempt(partial(stale.watch, initial=True, keep=600)), "A deposed primary has started a watch.")
     return story
 
 
