@@ -21,7 +21,7 @@ import click
 import msgspec
 from click.testing import CliRunner
 
-from shardkv import config, errors, pytest_plugin
+from shardkv import AsyncClient, Client, WriteBatch, errors, pytest_plugin
 from shardkv.cli import main
 from shardkv.wire import frames, messages
 from shardkv_node.engine import Engine
@@ -29,6 +29,20 @@ from shardkv_node.engine import Engine
 LIST = Path(__file__).with_name("surface.txt")
 PACKAGES = ("shardkv", "shardkv.admin", "shardkv.backup", "shardkv_node.engine")
 CLASSES = ("shardkv.pytest_plugin.ShardkvCluster", "shardkv.compat.KVClient", "shardkv_node.compat.StorageEngine")
+RETURNED = ((Client, "Scan"), (AsyncClient, "AsyncScan"))
+"""Classes that are not exported, but whose objects programs get from a class that is."""
+PROGRAMS = (
+    "shardkv.__main__",
+    "shardkv.host.helm_hooks",
+    "shardkv.loadgen.__main__",
+    "shardkv_node.__main__",
+    "shardkv_node.engine.compaction.worker",
+    "shardkv_router.__main__",
+    "shardkv_router.protocols.redis.scripts.worker",
+)
+"""Targets of `python -m`. During an upgrade, the processes of the old release start those of the new one."""
+PICKLED = (errors.ShardKVError, WriteBatch)
+"""A pickle names the module of its class."""
 KEY_COMMANDS = (
     "put a 1; get a; exists a; incr a; expire a 100; ttl a; persist a; batch b 2 c 3; scan; count; "
     "range a z; ping; watch a --initial --limit 1; "
@@ -72,6 +86,12 @@ def _modules():
         module, _, name = path.rpartition(".")
         if importlib.util.find_spec(module):
             yield from _python(f"python {path}", getattr(importlib.import_module(module), name))
+    for owner, name in RETURNED:
+        facts = _python(f"python {name}", getattr(sys.modules[owner.__module__], name))
+        yield from (fact for fact in facts if ".__init__" not in fact)
+    yield from (f"program {module}" for module in PROGRAMS if importlib.util.find_spec(module))
+    yield from (f"pickle {kind.__module__}.{kind.__name__}" for kind in PICKLED)
+    yield f"script {main.main.__module__}:main"
 
 
 def _plugin():
@@ -117,6 +137,8 @@ def _commands(path, command):
 
 
 def _configuration():
+    has_moved = importlib.util.find_spec("shardkv.server")  # in 0.4.0
+    config = importlib.import_module("shardkv.server.config" if has_moved else "shardkv.config")
     for section in msgspec.inspect.type_info(config.Config).fields:
         yield from (f"config {section.name}.{key.encode_name}" for key in getattr(section.type, "fields", ()))
 
