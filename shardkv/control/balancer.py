@@ -22,12 +22,12 @@ from shardkv.control.balance_holds import (
 )
 from shardkv.control.balance_rest import RestCheck
 from shardkv.control.busy_shards import has_busy_node
-from shardkv.control.changes import TransactionBuilder
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.draft import REASONS, Move
 from shardkv.control.jobs import ENDED, submit_job
 from shardkv.control.layout import Layout
 from shardkv.control.live_layout import LiveLayout
+from shardkv.control.meta_txn import MetaTxnBuilder
 from shardkv.topology.documents import JOBS, JobDocument
 from shardkv.units import counted, size_text
 from shardkv.wire.messages import MetaTxn
@@ -155,7 +155,7 @@ class Balancer:
         if not cause:
             return None
         self.waiting.add(job.id)
-        builder = TransactionBuilder(cluster.topology)
+        builder = MetaTxnBuilder(cluster.topology)
         cancelling = replace(job, state="cancelling", args=job.args | {"gave_way": True}, problem=cause, steps=[])
         builder.put(f"{JOBS}{job.id}", cancelling)
         return builder.txn()

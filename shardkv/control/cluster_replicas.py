@@ -9,10 +9,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from shardkv.control.changes import TransactionBuilder
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.jobs import ACTIVE
 from shardkv.control.keyspaces import active_nodes
+from shardkv.control.meta_txn import MetaTxnBuilder
 from shardkv.control.placement import check_replicas
 from shardkv.control.replica_count import submit_replicas
 from shardkv.control.replicas import copies_of
@@ -49,7 +49,7 @@ def set_default_replicas(
     names = [name for name in sorted(topology.keyspaces) if name not in jobs and not _has(topology, name, replicas)]
     for name in names:  # only for its refusals
         submit_replicas(cluster, now_ms, keyspace=name, replicas=replicas, accept_clocks=accept_clocks)
-    builder = TransactionBuilder(topology)
+    builder = MetaTxnBuilder(topology)
     builder.require_unchanged(SHARD_ID_COUNTER)  # a new keyspace changes it
     builder.put(
         CLUSTER_KEY, replace(document, replicas=replicas, first_replicas=document.first_replicas or document.replicas)

@@ -14,11 +14,11 @@ from typing import Any, Literal, TypeVar, get_type_hints
 import msgspec
 
 from shardkv.control import jobs, keyspaces, losses, recovery, replica_count, restore, users
-from shardkv.control.changes import TransactionBuilder
 from shardkv.control.cluster_replicas import set_default_replicas
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.colocation import plan_colocation
 from shardkv.control.jobs import next_node_name
+from shardkv.control.meta_txn import MetaTxnBuilder
 from shardkv.control.planner import Plan, after_moves, plan_drain, plan_rebalance, preview
 from shardkv.control.replica_status import has_user_data
 from shardkv.control.sites import NodeSite
@@ -144,7 +144,7 @@ def change_settings(cluster: ClusterState, *, changed: dict[str, Any]) -> Comman
     for name, value in msgspec.structs.asdict(settings).items():
         if not isinstance(value, bool | None) and (value < 0 or (value == 0 and name not in MAY_BE_ZERO)):
             raise InvalidArgument(f"Setting {name} cannot be {value}.")
-    builder = TransactionBuilder(cluster.topology)
+    builder = MetaTxnBuilder(cluster.topology)
     builder.put(CONTROLLER_SETTINGS, settings)
     return builder.txn(), {"settings": msgspec.structs.asdict(settings)}
 

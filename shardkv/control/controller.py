@@ -19,14 +19,15 @@ import msgspec
 from shardkv.control import doubts, keyspaces, restore
 from shardkv.control.balance_holds import is_automatic, is_balancing, is_recent, shards_of
 from shardkv.control.balancer import Balancer
-from shardkv.control.changes import TransactionBuilder, add_abort, adjust, carriers
 from shardkv.control.cluster_state import ClusterState, LastReport, next_report
 from shardkv.control.deletion import retire
 from shardkv.control.healing import Healer
 from shardkv.control.job_steps import JobRun
 from shardkv.control.jobs import ACTIVE, ENDED
+from shardkv.control.meta_txn import MetaTxnBuilder
 from shardkv.control.node_report import NodeReport, ShardReport
 from shardkv.control.replica_backlog import ReplicaBacklog
+from shardkv.control.shard_changes import add_abort, adjust, carriers
 from shardkv.control.split_merge import AutoSplitMerge
 from shardkv.topology.documents import JOBS, SHARDS, Change, JobDocument, ShardDocument
 from shardkv.topology.view import Topology
@@ -121,7 +122,7 @@ class Controller:
     def _check_changes(self, cluster: ClusterState) -> list[MetaTxn]:
         """Abort changes that cannot succeed, and apply the pause state and rate of their jobs to the others."""
         topology = cluster.topology
-        aborts, adjustments = TransactionBuilder(topology), TransactionBuilder(topology)
+        aborts, adjustments = MetaTxnBuilder(topology), MetaTxnBuilder(topology)
         progress: dict[str, tuple[object, int]] = {}
         for shard in topology.shards.changing.values():
             change = shard.change
@@ -188,7 +189,7 @@ def _remove_parents(cluster: ClusterState) -> MetaTxn | None:
     topology = cluster.topology
     with_parents = [shard for shard in topology.shards.with_parents.values() if not (shard.change or shard.doubt)]
     in_jobs = {number for job in topology.jobs.values() if job.state not in ENDED for number in shards_of(job)}
-    builder, removed = TransactionBuilder(topology), set[int]()
+    builder, removed = MetaTxnBuilder(topology), set[int]()
     for shard in with_parents[:WRITES_MAX]:
         if builder.is_full:
             break
@@ -206,7 +207,7 @@ def _delete_old_jobs(topology: Topology, wall_ms: int) -> MetaTxn | None:
     referenced = {shard.change.job for shard in topology.shards.changing.values() if shard.change}
     referenced |= {job.id for job in topology.jobs.values() if is_balancing(job) and is_recent(topology, job, wall_ms)}
     ended = sorted(job.id for job in topology.jobs.values() if job.state in ENDED and job.id not in referenced)
-    builder = TransactionBuilder(topology)
+    builder = MetaTxnBuilder(topology)
     for number in ended[: max(0, len(ended) - topology.settings.jobs_kept)][:WRITES_MAX]:
         builder.delete(f"{JOBS}{number}")
     return builder.txn() if builder else None

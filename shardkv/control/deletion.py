@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from shardkv.control.changes import TransactionBuilder
+from shardkv.control.meta_txn import MetaTxnBuilder
 from shardkv.control.node_report import NodeReport
 from shardkv.topology.documents import SHARD_IDS_KEY, SHARDS, ShardDocument
 from shardkv.topology.history import history_of
@@ -45,7 +45,7 @@ def is_retired(topology: Topology, shard: int) -> bool:
     return contains(topology.shard_ids.retired, shard)
 
 
-def retire(builder: TransactionBuilder, shards: Iterable[int]) -> None:
+def retire(builder: MetaTxnBuilder, shards: Iterable[int]) -> None:
     """Record these ids as retired. Call this at most once per transaction."""
     ids = builder.topology.shard_ids
     retired = united(ids.retired, ((shard, shard + 1) for shard in shards))

@@ -6,8 +6,8 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from shardkv.control import survivors
-from shardkv.control.changes import TransactionBuilder
 from shardkv.control.cluster_state import ClusterState
+from shardkv.control.meta_txn import MetaTxnBuilder
 from shardkv.control.node_report import NodeReport, TabletReport
 from shardkv.control.replica_status import listed
 from shardkv.control.survivors import Survey
@@ -52,7 +52,7 @@ def settle(cluster: ClusterState) -> MetaTxn | None:
     shards = cluster.topology.shards.in_doubt
     if not shards:
         return None
-    builder, survey = TransactionBuilder(cluster.topology), survey_of(cluster, for_doubts=True)
+    builder, survey = MetaTxnBuilder(cluster.topology), survey_of(cluster, for_doubts=True)
     for _, shard in sorted(shards.items()):
         if not builder.is_full and (after := survivors.settled(shard, survey)) is not None:
             builder.require_unchanged(*(f"{NODES}{name}" for name in after.isr))

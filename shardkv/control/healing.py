@@ -15,10 +15,10 @@ from msgspec.structs import replace
 
 from shardkv.control.balance_holds import kept_primaries
 from shardkv.control.busy_shards import has_busy_node
-from shardkv.control.changes import FULL_COMPARES, TransactionBuilder
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.draft import NODE_OPS_MIN
 from shardkv.control.jobs import ENDED, removals, submit_job
+from shardkv.control.meta_txn import FULL_COMPARES, MetaTxnBuilder
 from shardkv.control.planner import plan_drain
 from shardkv.topology.documents import JobDocument, PlannedMove, ShardDocument
 from shardkv.topology.shard_map import ShardMap
@@ -197,7 +197,7 @@ def spread_primaries(
     `part`: the shards to look at, by their position among those of all keyspaces.
     `led_now`: the number of primaries by keyspace and node.
     """
-    builder = TransactionBuilder(cluster.topology)
+    builder = MetaTxnBuilder(cluster.topology)
     views = cluster.topology.keyspaces
     primaries = {name: Counter(led_now.get(name)) for name in views}
     overall, loads = Counter(chain.from_iterable(led.elements() for led in primaries.values())), _Loads(cluster)

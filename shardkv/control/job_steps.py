@@ -12,12 +12,6 @@ from itertools import accumulate
 
 import msgspec
 
-from shardkv.control.changes import (
-    begin_merge,
-    begin_split,
-    check_neighbors,
-    check_split_at,
-)
 from shardkv.control.colocation import plan_colocation
 from shardkv.control.doubts import doubt_advice
 from shardkv.control.healing import needs_repair
@@ -29,6 +23,12 @@ from shardkv.control.recovery import add_recoveries, lost_shards
 from shardkv.control.replica_backlog import ReplicaBacklog
 from shardkv.control.replica_count import adjust_replicas
 from shardkv.control.replica_status import more_nodes
+from shardkv.control.shard_changes import (
+    begin_merge,
+    begin_split,
+    check_neighbors,
+    check_split_at,
+)
 from shardkv.control.terms import safe_term
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import (

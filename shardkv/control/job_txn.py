@@ -8,16 +8,14 @@ from typing import Any
 import msgspec
 
 from shardkv.control.balance_holds import is_balancing
-from shardkv.control.changes import (
-    TransactionBuilder,
-    begin_move,
-)
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.job_waits import why_waiting
 from shardkv.control.jobs import ENDED
+from shardkv.control.meta_txn import MetaTxnBuilder
 from shardkv.control.placement import upgrade_hint, upgrade_problem
 from shardkv.control.replica_status import waiting_for
 from shardkv.control.replicas import appointed
+from shardkv.control.shard_changes import begin_move
 from shardkv.topology.documents import (
     NODES,
     Attempt,
@@ -41,7 +39,7 @@ class JobTxn:
         self._original = self._job = job
         self._wall_ms = wall_ms
         self._new_change_id = new_change_id
-        self._builder = TransactionBuilder(cluster.topology)
+        self._builder = MetaTxnBuilder(cluster.topology)
         self._started = 0
         self._blocked: Advice | None = None
         """The first reason why a change could not start. It is only shown while the job has no change in progress."""
@@ -93,7 +91,7 @@ class JobTxn:
             return False
         if attempt.count >= self._settings.attempts_max:
             reason = shard.problem or "The reason is unknown."
-            self._builder = TransactionBuilder(self._topology)
+            self._builder = MetaTxnBuilder(self._topology)
             self._end(
                 "failed", f"Shard {shard.id} was tried {attempt.count} times. {reason} ", Step("retry"), " later."
             )

@@ -18,9 +18,10 @@ from typing import Any, Literal
 import msgspec
 
 from shardkv.control.balance_holds import next_rebalance
-from shardkv.control.changes import TransactionBuilder, check_neighbors, check_split_at
 from shardkv.control.keyspaces import active_nodes, desired_state, starter_of
+from shardkv.control.meta_txn import MetaTxnBuilder
 from shardkv.control.replicas import copies_of
+from shardkv.control.shard_changes import check_neighbors, check_split_at
 from shardkv.errors import InvalidArgument
 from shardkv.names import check_name
 from shardkv.topology.documents import (
@@ -53,7 +54,7 @@ def next_job_id(topology: Topology) -> int:
 
 
 def new_job(
-    builder: TransactionBuilder,
+    builder: MetaTxnBuilder,
     kind: JobKind,
     args: dict[str, Any],
     now_ms: int,
@@ -105,7 +106,7 @@ def submit_add(
         raise InvalidArgument(
             f"Node {node} already exists ({desired_state(topology, node)}); node names cannot be reused."
         )
-    builder = TransactionBuilder(topology)
+    builder = MetaTxnBuilder(topology)
     pinned_until = 0 if rebalance else next_rebalance(topology)
     builder.put(f"{WANTED}{node}", DesiredNodeDocument(node, host, "active", started_by, pinned_until))
     if rebalance:
@@ -128,7 +129,7 @@ def submit_remove(
         if job.args.items() >= args.items():
             finish = Step("resume_job" if job.state == "paused" else "wait", job=job.id)
             raise refusal(InvalidArgument, f"Job {job.id} is already removing node {node}.", finish, ".")
-    builder = TransactionBuilder(topology)
+    builder = MetaTxnBuilder(topology)
     node_document = topology.wanted.get(node) or DesiredNodeDocument(node, started_by=starter_of(topology, node))
     builder.put(f"{WANTED}{node}", msgspec.structs.replace(node_document, state="draining"))
     new_job(builder, "remove", args, now_ms, rate_bytes_s)
@@ -188,7 +189,7 @@ def submit_rebalance(
         raise InvalidArgument(f"moves_max must be at least 1, got {moves_max}.")
     if len({(move.shard, move.source, move.target) for move in moves}) < len(moves):
         raise InvalidArgument("The plan moves a shard twice between the same nodes.")
-    builder = TransactionBuilder(topology)
+    builder = MetaTxnBuilder(topology)
     builder.put(REBALANCE_COUNTER, CounterDocument(next_rebalance(topology) + 1))
     new_job(builder, "rebalance", {"moves_max": moves_max}, now_ms, rate_bytes_s, moves)
     return builder.txn()
@@ -209,7 +210,7 @@ def submit_move(
         raise InvalidArgument(f"Node {node} takes no shards: it is {state}.")
     if node == document.node or (source is not None and node in document.holders):
         raise InvalidArgument(f"Shard {shard} is already on node {node}.")
-    builder = TransactionBuilder(topology)
+    builder = MetaTxnBuilder(topology)
     builder.put_shard(msgspec.structs.replace(document, pinned_until=next_rebalance(topology)))
     new_job(builder, "move", {"shard": shard, "node": node, "source": source}, now_ms, rate_bytes_s)
     return builder.txn()
@@ -248,7 +249,7 @@ def submit_job(
     moves: Sequence[PlannedMove] = (),
 ) -> MetaTxn:
     """Return the transaction that creates a job; see `new_job`."""
-    builder = TransactionBuilder(topology)
+    builder = MetaTxnBuilder(topology)
     new_job(builder, kind, args, now_ms, rate_bytes_s, moves)
     return builder.txn()
 
@@ -291,14 +292,14 @@ def _change_job(topology: Topology, job_id: int, states: Collection[JobState], *
         raise InvalidArgument(f"There is no job {job_id}.")
     if job.state not in states:
         raise InvalidArgument(f"Job {job_id} is {job.state}.")
-    builder = TransactionBuilder(topology)
+    builder = MetaTxnBuilder(topology)
     builder.put(f"{JOBS}{job_id}", msgspec.structs.replace(job, **fields))
     if fields.get("state") == "cancelling" and job.kind == "remove":
         _reactivate(builder, job)
     return builder.txn()
 
 
-def _reactivate(builder: TransactionBuilder, job: JobDocument) -> None:
+def _reactivate(builder: MetaTxnBuilder, job: JobDocument) -> None:
     """Make the node of a cancelled removal active again."""
     wanted = builder.topology.wanted.get(job.args["node"])
     others = [each for each in removals(builder.topology, job.args["node"]) if each.id != job.id]

@@ -12,9 +12,10 @@ from typing import Literal
 
 import msgspec
 
-from shardkv.control.changes import TransactionBuilder, carriers, next_shard_id
 from shardkv.control.deletion import retire
+from shardkv.control.meta_txn import MetaTxnBuilder
 from shardkv.control.placement import check_replicas, missing_shards, running_first, upgrade_problem
+from shardkv.control.shard_changes import carriers, next_shard_id
 from shardkv.control.sites import NodeSite
 from shardkv.errors import InvalidArgument
 from shardkv.limits import SHARDS_MAX
@@ -108,7 +109,7 @@ def _first_piece(
     split_keys = sorted(set(split_at) - {b""})
     count = len(split_keys) + 1 if split_keys else shards
     placing = PendingPlacement(count, split_keys, next_shard_id(topology), nodes)
-    builder = TransactionBuilder(topology)
+    builder = MetaTxnBuilder(topology)
     builder.require_unchanged(CLUSTER_KEY)  # it has the default number of replicas
     builder.put(SHARD_ID_COUNTER, CounterDocument(placing.first_id + count))
     keyspace = KeyspaceDocument(
@@ -119,7 +120,7 @@ def _first_piece(
 
 
 def _place_some(
-    builder: TransactionBuilder,
+    builder: MetaTxnBuilder,
     keyspace: KeyspaceDocument,
     placing: PendingPlacement,
     sites: Mapping[str, NodeSite] | None,
@@ -147,7 +148,7 @@ def drop_keyspace(topology: Topology, name: str) -> MetaTxn:
         raise InvalidArgument(f"There is no keyspace {name!r}.")
     if keyspace.restoring is not None and keyspace.restoring.phase != "loading":
         raise InvalidArgument(f"A restore is swapping the shards of keyspace {name!r}.", hint="Retry in a moment.")
-    builder = TransactionBuilder(topology)
+    builder = MetaTxnBuilder(topology)
     builder.put(f"{KEYSPACES}{name}", msgspec.structs.replace(keyspace, dropped=True, placing=None))
     _mark_dropped(builder, topology.shards.by_keyspace.get(name, {}).values())
     return builder.txn()
@@ -186,7 +187,7 @@ def place_piece(topology: Topology, sites: Mapping[str, NodeSite] | None = None)
             nodes = active_nodes(topology)
         if len(nodes) >= keyspace.replicas:
             placing = msgspec.structs.replace(placing, nodes=nodes)
-            return _place_some(TransactionBuilder(topology), keyspace, placing, sites)
+            return _place_some(MetaTxnBuilder(topology), keyspace, placing, sites)
     return None
 
 
@@ -201,7 +202,7 @@ def drop_piece(
     """
     for keyspace in topology.unfinished_keyspaces.values():
         if keyspace.dropped:
-            builder = TransactionBuilder(topology)
+            builder = MetaTxnBuilder(topology)
             shards = topology.shards.by_keyspace.get(keyspace.name, {}).values()
             _mark_dropped(builder, shards)
             if not builder:
@@ -231,7 +232,7 @@ def awaited_report(topology: Topology) -> tuple[int, list[int]]:
     return max((topology.revision_of(f"{SHARDS}{number}") for number in dropped), default=0), dropped
 
 
-def _mark_dropped(builder: TransactionBuilder, shards: Iterable[ShardDocument]) -> None:
+def _mark_dropped(builder: MetaTxnBuilder, shards: Iterable[ShardDocument]) -> None:
     """Mark shards as dropped and end their changes; both shards of a merge are marked together."""
     marked: set[int] = set()
     for shard in (shard for shard in shards if not shard.dropped):

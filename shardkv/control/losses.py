@@ -10,7 +10,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from shardkv.control.changes import TransactionBuilder
+from shardkv.control.meta_txn import MetaTxnBuilder
 from shardkv.control.replica_status import has_user_data
 from shardkv.control.restore import is_scratch, shards_of
 from shardkv.topology.documents import Loss
@@ -40,7 +40,7 @@ def forget_loss(
 ) -> tuple[MetaTxn, dict[str, Any]]:
     """Remove these losses from the shards, by default all. Repeat it while there are `more`."""
     topology.keyspace(keyspace)
-    builder = TransactionBuilder(topology)
+    builder = MetaTxnBuilder(topology)
     for shard in shards_of(topology, keyspace):
         remaining = [] if losses is None else [loss for loss in shard.losses if loss not in losses]
         if remaining != shard.losses:

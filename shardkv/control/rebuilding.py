@@ -17,8 +17,9 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 import msgspec
 from msgspec.structs import replace
 
-from shardkv.control.changes import FULL_COMPARES, TransactionBuilder, next_shard_id
 from shardkv.control.deletion import is_retired
+from shardkv.control.meta_txn import FULL_COMPARES, MetaTxnBuilder
+from shardkv.control.shard_changes import next_shard_id
 from shardkv.control.terms import TERM_GAP, granted_term, highest_term, skip_terms
 from shardkv.errors import StoreMismatch
 from shardkv.topology.documents import (
@@ -139,7 +140,7 @@ def news_txn(current: Topology, saved: Topology, node: str) -> MetaTxn | None:
             "Move the directory away, and ",
             (Step("wipe_directory", [node], destroys_only_copy=True), "."),
         )
-    builder = TransactionBuilder(current)
+    builder = MetaTxnBuilder(current)
     for part in news(current, saved):
         if builder.is_full or len(builder) + len(part) > FULL_COMPARES:
             if builder:

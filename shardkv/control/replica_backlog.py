@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from itertools import chain, islice
 
-from shardkv.control.changes import FULL_COMPARES
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.layout import Layout
+from shardkv.control.meta_txn import FULL_COMPARES
 from shardkv.control.replica_count import is_complete, layout_of
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.shard_map import ShardMap

@@ -10,11 +10,11 @@ from collections import Counter
 
 from msgspec.structs import replace
 
-from shardkv.control.changes import TransactionBuilder
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.jobs import ACTIVE, new_job
 from shardkv.control.keyspaces import active_nodes
 from shardkv.control.layout import Layout
+from shardkv.control.meta_txn import MetaTxnBuilder
 from shardkv.control.placement import check_replicas, upgrade_hint, upgrade_problem
 from shardkv.control.replica_status import more_nodes, room_problem, waiting_for
 from shardkv.control.replicas import appointed, copies_of, majority, with_learners, without_followers
@@ -41,7 +41,7 @@ def submit_replicas(
             "running TTLs would end up to that much earlier.",
             ("To accept that, ", Step("retry", option="accept_clocks"), "."),
         )
-    builder = TransactionBuilder(topology)
+    builder = MetaTxnBuilder(topology)
     builder.put(f"{KEYSPACES}{keyspace}", replace(topology.keyspace_documents[keyspace], replicas=replicas))
     new_job(builder, "rebalance", {"keyspace": keyspace, "replicas": replicas}, now_ms)
     return builder.txn()
@@ -95,7 +95,7 @@ def is_complete(shard: ShardDocument, replicas: int) -> bool:
 
 def adjust_replicas(
     cluster: ClusterState,
-    builder: TransactionBuilder,
+    builder: MetaTxnBuilder,
     shards: list[ShardDocument],
     replicas: int,
     layout: Layout | None = None,
@@ -178,7 +178,7 @@ def _removals(cluster: ClusterState, layout: Layout, shard: ShardDocument, repli
     return [node for node in load.holders if node not in kept]
 
 
-def _grow(cluster: ClusterState, builder: TransactionBuilder, shard: ShardDocument, added: list[str]) -> None:
+def _grow(cluster: ClusterState, builder: MetaTxnBuilder, shard: ShardDocument, added: list[str]) -> None:
     nodes = cluster.topology.nodes
     builder.require_unchanged(*(f"{NODES}{name}" for name in (shard.node, *added)))
     builder.require_unchanged(*(f"{WANTED}{name}" for name in added))
@@ -187,7 +187,7 @@ def _grow(cluster: ClusterState, builder: TransactionBuilder, shard: ShardDocume
 
 
 def _shrink(
-    cluster: ClusterState, builder: TransactionBuilder, shard: ShardDocument, removed: list[str], since_ms: int
+    cluster: ClusterState, builder: MetaTxnBuilder, shard: ShardDocument, removed: list[str], since_ms: int
 ) -> Advice | None:
     """Remove followers once the copies that stay are checked. Return why that cannot happen, if it cannot."""
     checked = [name for name in cluster.in_sync(shard) if is_checked(cluster, shard, name, since_ms)]

@@ -17,12 +17,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from shardkv.control.changes import TransactionBuilder, carriers, next_shard_id
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.keyspaces import active_nodes
+from shardkv.control.meta_txn import MetaTxnBuilder
 from shardkv.control.placement import check_replicas, empty_layout, owner_cycle, upgrade_hint, upgrade_problem
 from shardkv.control.replica_count import adjust_replicas, is_complete
 from shardkv.control.replicas import next_epoch
+from shardkv.control.shard_changes import carriers, next_shard_id
 from shardkv.control.terms import TERM_GAP_MIN, grant_term, granted_term, highest_term, reported_terms, safe_term
 from shardkv.errors import InvalidArgument, ShardUnavailable
 from shardkv.names import check_name
@@ -106,7 +107,7 @@ def begin(
             Step("start", sorted({*active_nodes(topology)} - {*cluster.available_nodes()})),
             ", or restore with fewer --replicas.",
         )
-    builder = TransactionBuilder(topology)
+    builder = MetaTxnBuilder(topology)
     grant_term(builder, term)
     for earlier, restoring in stagings(topology):
         if restoring.target == target and restoring.phase == "loading":
@@ -125,7 +126,7 @@ def place(cluster: ClusterState, *, staging: str, bounds: list[tuple[TopologyBou
         raise InvalidArgument(f"These are not the bounds of shards in a {keyspace.partition} keyspace.")
     if not nodes:
         raise ShardUnavailable("No running node can take shards.")
-    builder, number, existing = TransactionBuilder(topology), next_shard_id(topology), shards_of(topology, staging)
+    builder, number, existing = MetaTxnBuilder(topology), next_shard_id(topology), shards_of(topology, staging)
     held, starts = Counter(shard.node for shard in existing), {shard.start for shard in existing}
     turns = _turns(cluster, keyspace.replicas)
     for start, stop in dict(bounds).items():
@@ -147,7 +148,7 @@ def _turns(cluster: ClusterState, replicas: int) -> Counter[str]:
 def loaded(topology: Topology, *, staging: str, shards: list[tuple[int, str]]) -> MetaTxn:
     """Record that each of these shards is installed on the node named with it."""
     loading(topology, staging)
-    builder = TransactionBuilder(topology)
+    builder = MetaTxnBuilder(topology)
     builder.require_unchanged(f"{KEYSPACES}{staging}")
     for number, node in shards:
         shard = topology.shards.get(number)
@@ -180,10 +181,10 @@ def swap(
         term = max(term_min, highest_term(topology, reported_terms(cluster)) + TERM_GAP_MIN)
     else:
         term = max(term_min, safe_term(cluster))
-    builder = TransactionBuilder(topology)
+    builder = MetaTxnBuilder(topology)
     grant_term(builder, term)
     if only_check:
-        return TransactionBuilder(topology).txn(), {"term": term}
+        return MetaTxnBuilder(topology).txn(), {"term": term}
     _swap_some(builder, keyspace, replace(restoring, phase="clearing", term=term))
     return builder.txn(), {"term": term}
 
@@ -191,7 +192,7 @@ def swap(
 def end(cluster: ClusterState, *, names: list[str]) -> MetaTxn:
     """Record that the command saw these keyspaces swapped in, and that no running node serves their old shards."""
     topology = cluster.topology
-    builder = TransactionBuilder(topology)
+    builder = MetaTxnBuilder(topology)
     for keyspace in filter(None, map(topology.keyspace_documents.get, names)):
         key = f"{KEYSPACES}{keyspace.name}"
         behind = sorted(filter(cluster.is_up, cluster.unreported(topology.revision_of(key))))
@@ -209,7 +210,7 @@ def end(cluster: ClusterState, *, names: list[str]) -> MetaTxn:
 def next_txn(cluster: ClusterState) -> MetaTxn | None:
     """Return the transaction that continues a swap, places lost shards again, or adds replicas to uploaded ones."""
     for keyspace, restoring in stagings(cluster.topology):
-        builder = TransactionBuilder(cluster.topology)
+        builder = MetaTxnBuilder(cluster.topology)
         if restoring.phase == "loading":
             uploaded = [shard for shard in shards_of(cluster.topology, keyspace.name) if not shard.awaits_upload]
             _place_lost(cluster, builder, keyspace.name)
@@ -224,7 +225,7 @@ def next_txn(cluster: ClusterState) -> MetaTxn | None:
     return None
 
 
-def _place_lost(cluster: ClusterState, builder: TransactionBuilder, staging: str) -> None:
+def _place_lost(cluster: ClusterState, builder: MetaTxnBuilder, staging: str) -> None:
     """Let lost shards of a staging await another upload, on a running node. Their data is in the backup."""
     shards, nodes = shards_of(cluster.topology, staging), cluster.available_nodes()
     held = Counter(shard.node for shard in shards)
@@ -254,7 +255,7 @@ def _is_lost(cluster: ClusterState, shard: ShardDocument) -> bool:
     return shard.doubt is None and all(map(has_lost, shard.isr))
 
 
-def _swap_some(builder: TransactionBuilder, staging: KeyspaceDocument, restoring: Restoring) -> None:
+def _swap_some(builder: MetaTxnBuilder, staging: KeyspaceDocument, restoring: Restoring) -> None:
     if restoring.phase == "clearing" and _clear(builder, staging.name, restoring.target):
         restoring = replace(restoring, phase="renaming")
     target = replace(staging, name=restoring.target, restoring=None, restored_from=restoring.source)
@@ -267,7 +268,7 @@ def _swap_some(builder: TransactionBuilder, staging: KeyspaceDocument, restoring
         builder.put(f"{KEYSPACES}{keyspace.name}", keyspace)
 
 
-def _clear(builder: TransactionBuilder, staging: str, target: str) -> bool:
+def _clear(builder: MetaTxnBuilder, staging: str, target: str) -> bool:
     """Drop shards of the target; both of a merge together. Return whether none remains."""
     for shard in shards_of(builder.topology, target):
         if builder.is_full:
@@ -277,7 +278,7 @@ def _clear(builder: TransactionBuilder, staging: str, target: str) -> bool:
     return True
 
 
-def _rename(builder: TransactionBuilder, staging: str, restoring: Restoring) -> bool:
+def _rename(builder: MetaTxnBuilder, staging: str, restoring: Restoring) -> bool:
     """Give restored shards to the target. Return whether none remains.
 
     Because of the new epoch, a node accepts no write before it has raised its term.

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from shardkv.control.changes import TransactionBuilder
+from shardkv.control.meta_txn import MetaTxnBuilder
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import TERM_COUNTER, CounterDocument
 from shardkv.topology.view import Topology
@@ -60,7 +60,7 @@ def skip_terms(term: int, gap: int) -> int:
     return term + max(TERM_GAP_MIN, round(gap * (1 - term / TERM_MAX) ** 4))
 
 
-def grant_term(builder: TransactionBuilder, term: int) -> None:
+def grant_term(builder: MetaTxnBuilder, term: int) -> None:
     """Record a term in the transaction that first lets a node use it. Raises InvalidArgument if there is none left."""
     if term >= TERM_MAX:
         raise InvalidArgument(f"There are no versions left: this needs store term {term}, and the last is {TERM_MAX}.")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from shardkv.control.changes import TransactionBuilder
+from shardkv.control.meta_txn import MetaTxnBuilder
 from shardkv.errors import InvalidArgument
 from shardkv.names import check_name
 from shardkv.topology.documents import USERS
@@ -97,7 +97,7 @@ def _find(topology: Topology, name: str) -> UserDocument:
 
 
 def _store(topology: Topology, name: str, user: UserDocument | None) -> MetaTxn:
-    builder = TransactionBuilder(topology)
+    builder = MetaTxnBuilder(topology)
     if user is None:
         builder.delete(f"{USERS}{name}")
     else:

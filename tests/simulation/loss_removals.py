@@ -3,7 +3,7 @@
 from shardkv.backup.lost_keys import LostKeys, _states_before
 from shardkv.backup.series_writer import SeriesWriter
 from shardkv.backup.states import State
-from shardkv.control import changes, rebuilding
+from shardkv.control import rebuilding, shard_changes
 
 RESHAPED = "only_copies_are_lost_and_their_shards_reshaped"
 MISSING = "did not bring back"
@@ -15,7 +15,7 @@ LOSS_REMOVALS = {
         (rebuilding.reused_id, "if each.id in bounds and", "if False and"),
     ),
     "F5/before": (RESHAPED, MISSING, (State.is_before, "< loss.term", ">= 0")),
-    "F5/passed-on": (RESHAPED, MISSING, (changes.outcome, "for loss in each.losses", "for loss in ()")),
+    "F5/passed-on": (RESHAPED, MISSING, (shard_changes.outcome, "for loss in each.losses", "for loss in ()")),
     "F5/newer": (RESHAPED, "back from", (LostKeys._writes, "elif not self._replaces(token, version)", "elif False")),
     "F5/older": (
         "shard_continues_from_a_replica_that_was_behind",

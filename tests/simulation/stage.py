@@ -1,6 +1,7 @@
 """`Stage`: a quiet cluster whose shards are sent single frames, to stop a transaction at a chosen step."""
 
-from shardkv.control import changes, replicas
+from shardkv.control import replicas, shard_changes
+from shardkv.control.meta_txn import MetaTxnBuilder
 from shardkv.errors import ShardKVError
 from shardkv.transport.channel import Channel
 from shardkv.wire.checks import PUT
@@ -132,7 +133,7 @@ class Stage:
 
     def raise_epoch(self, key):
         """End the period of a shard, as an aborted change does."""
-        builder = changes.TransactionBuilder(self.cluster.topology)
+        builder = MetaTxnBuilder(self.cluster.topology)
         builder.put_shard(replicas.next_epoch(self.shard_of(key), ""))
         txn = builder.txn()
         self.cluster.machines[self.cluster.store_host].loop.create_task(self.cluster.store.txn(txn.compares, txn.puts))

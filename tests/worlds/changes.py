@@ -16,8 +16,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from shardkv.control import changes
-from shardkv.control.changes import TransactionBuilder
+from shardkv.control import shard_changes
+from shardkv.control.meta_txn import MetaTxnBuilder
 from shardkv.errors import ShardKVError
 from shardkv.metadata.client import MetaClient
 from shardkv.topology.documents import JobDocument, ShardDocument, TopologyBound
@@ -98,31 +98,31 @@ class Meta:
     def move(self, shard: int, target: str, *, rate_bytes_s: int = 0) -> str:
         """Begin a move; the id of the change."""
 
-        def draft(draft: TransactionBuilder, job: int, change: str) -> None:
-            changes.begin_move(
+        def draft(draft: MetaTxnBuilder, job: int, change: str) -> None:
+            shard_changes.begin_move(
                 draft, draft.topology.shards[shard], target, job=job, change=change, rate_bytes_s=rate_bytes_s
             )
 
         return self._begin(draft, rate_bytes_s)
 
     def split(self, shard: int, at: TopologyBound) -> str:
-        def draft(draft: TransactionBuilder, job: int, change: str) -> None:
-            changes.begin_split(draft, draft.topology.shards[shard], at, job=job, change=change)
+        def draft(draft: MetaTxnBuilder, job: int, change: str) -> None:
+            shard_changes.begin_split(draft, draft.topology.shards[shard], at, job=job, change=change)
 
         return self._begin(draft)
 
     def merge(self, left: int, right: int) -> str:
-        def draft(draft: TransactionBuilder, job: int, change: str) -> None:
+        def draft(draft: MetaTxnBuilder, job: int, change: str) -> None:
             shards = draft.topology.shards
-            changes.begin_merge(draft, shards[left], shards[right], job=job, change=change)
+            shard_changes.begin_merge(draft, shards[left], shards[right], job=job, change=change)
 
         return self._begin(draft)
 
-    def _begin(self, add: Callable[[TransactionBuilder, int, str], None], rate_bytes_s: int = 0) -> str:
+    def _begin(self, add: Callable[[MetaTxnBuilder, int, str], None], rate_bytes_s: int = 0) -> str:
         change = secrets.token_hex(8)
 
         def build(topology: Topology) -> MetaTxn:
-            draft = TransactionBuilder(topology)
+            draft = MetaTxnBuilder(topology)
             job = max(topology.jobs, default=1_000_000) + 1
             draft.put(f"jobs/{job}", JobDocument(job, "add", args={"node": "nobody"}, rate_bytes_s=rate_bytes_s))
             add(draft, job, change)
@@ -132,7 +132,9 @@ class Meta:
         return change
 
     def abort(self, shard: int, change: str) -> None:
-        self.transact(lambda topology: changes.abort(topology, shard, change, "A person wanted so.") or MetaTxn([], []))
+        self.transact(
+            lambda topology: shard_changes.abort(topology, shard, change, "A person wanted so.") or MetaTxn([], [])
+        )
 
     def adjust(self, shard: int, *, paused: bool = False, rate_bytes_s: int = 0) -> None:
         """Pause the change of a shard, let it go on, or give it another rate; the controller hands it on."""
@@ -143,7 +145,7 @@ class Meta:
             job = msgspec.structs.replace(
                 topology.jobs[change.job], state="paused" if paused else "planned", rate_bytes_s=rate_bytes_s
             )
-            draft = TransactionBuilder(topology)
+            draft = MetaTxnBuilder(topology)
             draft.put(f"jobs/{job.id}", job)
             return draft.txn()
 

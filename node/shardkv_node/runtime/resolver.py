@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from copy import copy
 
-from shardkv.control import changes
+from shardkv.control import shard_changes
 from shardkv.errors import (
     DeadlineExceeded,
     OutcomeUnknown,
@@ -106,13 +106,15 @@ class ChangeResolver:
 
         If not, the change is over, and the newest view shows how it ended. Has the preconditions of `changes.commit`.
         """
-        return await self._resolve(lambda topology: changes.commit(topology, shard, change, ready), f"{role}.committed")
+        return await self._resolve(
+            lambda topology: shard_changes.commit(topology, shard, change, ready), f"{role}.committed"
+        )
 
     def abort(self, shard: int, change: str, problem: str) -> None:
         """Abort a change in the background, unless it ends otherwise; the views show how it ended. Idempotent."""
         if change not in self._aborting:
             log.warning("change_aborted change=%s shard=%d reason=%r", change, shard, problem)
-            aborting = self._resolve(lambda topology: changes.abort(topology, shard, change, problem))
+            aborting = self._resolve(lambda topology: shard_changes.abort(topology, shard, change, problem))
             task = self._aborting[change] = asyncio.get_running_loop().create_task(aborting)
             task.add_done_callback(lambda _: self._aborting.pop(change, None))
 

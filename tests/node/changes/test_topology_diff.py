@@ -8,8 +8,8 @@ from collections.abc import Iterable
 
 import pytest
 
-from shardkv.control import changes
-from shardkv.control.changes import TransactionBuilder
+from shardkv.control import shard_changes
+from shardkv.control.meta_txn import MetaTxnBuilder
 from shardkv.control.node_steps import (
     Adopt,
     Create,
@@ -69,7 +69,7 @@ class World:
         """Something happens: a change begins, or ends; or this node fences or loses something."""
         rng, topology = self.rng, self.topology
         shard = rng.choice(list(topology.shards.values()))
-        draft = TransactionBuilder(topology)
+        draft = MetaTxnBuilder(topology)
         if shard.change is not None:
             end = commit if rng.random() < 0.6 else _aborted
             txn = end(topology, shard.id, shard.change.id)
@@ -84,14 +84,14 @@ class World:
         assert isinstance(shard.start, int)
         if kind == "move":
             target = rng.choice([one for one in (ME, *OTHERS) if one != shard.node])
-            changes.begin_move(draft, shard, target, job=1, change=name)
+            shard_changes.begin_move(draft, shard, target, job=1, change=name)
         elif kind == "split" and stop - shard.start > 2:
-            changes.begin_split(draft, shard, (shard.start + stop) // 2, job=1, change=name)
+            shard_changes.begin_split(draft, shard, (shard.start + stop) // 2, job=1, change=name)
         elif kind == "merge":
             beside = next((one for one in topology.shards.values() if one.start == shard.stop), None)
             if beside is None or beside.node != shard.node or beside.change is not None:
                 return
-            changes.begin_merge(draft, shard, beside, job=1, change=name)
+            shard_changes.begin_merge(draft, shard, beside, job=1, change=name)
         else:
             self.labels -= {label for label in self.labels if b"/" in label and rng.random() < 0.3}
             return
@@ -126,7 +126,7 @@ class World:
 
 
 def _aborted(topology: Topology, shard: int, change: str) -> MetaTxn | None:
-    return changes.abort(topology, shard, change, "A test wants so.")
+    return shard_changes.abort(topology, shard, change, "A test wants so.")
 
 
 def _sorted(steps: Iterable[Step]) -> list[str]:

@@ -5,7 +5,8 @@ Nodes reach the metadata store only where a scenario says so; otherwise they see
 
 import itertools
 
-from shardkv.control import changes, replicas
+from shardkv.control import replicas, shard_changes
+from shardkv.control.meta_txn import MetaTxnBuilder
 from shardkv.topology.documents import SHARDS
 from shardkv_node.replication.core.state import Phase
 from tests.node.replication.sim import Simulation
@@ -208,8 +209,8 @@ def snapshot_arrives_late(s):
 def target_of_a_move_cannot_be_added(s):
     s.put(f"{SHARDS}1", replicas.without_followers(s.shard, "BC"))
     s.wait(1)
-    builder = changes.TransactionBuilder(s.topology)
-    changes.begin_move(builder, s.shard, "B", change="c1", leaving="A", job=1)
+    builder = MetaTxnBuilder(s.topology)
+    shard_changes.begin_move(builder, s.shard, "B", change="c1", leaving="A", job=1)
     s.cuts = {("A", "meta")}
     s.apply(builder.txn())
     s.wait(2)

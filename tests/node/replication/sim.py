@@ -15,7 +15,8 @@ from collections import Counter
 
 from msgspec.structs import replace
 
-from shardkv.control import changes, replicas
+from shardkv.control import replicas, shard_changes
+from shardkv.control.meta_txn import MetaTxnBuilder
 from shardkv.topology.documents import KEYSPACES, SHARDS, KeyspaceDocument, ShardDocument, encode_document
 from shardkv.topology.view import Topology
 from shardkv_node.replication.core.messages import Room
@@ -210,7 +211,7 @@ class Storm(Simulation):
     def change(self):
         """Start what a controller might."""
         topology, name = self.topology, f"c{self.unique()}"
-        shards, builder = topology.keyspaces["default"].shards, changes.TransactionBuilder(topology)
+        shards, builder = topology.keyspaces["default"].shards, MetaTxnBuilder(topology)
         shard, right = self.random.choice(list(itertools.pairwise([*shards, None])))
         free = [topology.nodes[node] for node in self.nodes if node not in shard.holders]
         followers = [node for node in shard.holders if node != shard.node]
@@ -220,12 +221,14 @@ class Storm(Simulation):
         ):
             case "move" if free and not self.is_in_doubt:
                 leaving = self.random.choice(shard.holders)
-                changes.begin_move(builder, shard, self.random.choice(free).name, change=name, leaving=leaving, job=1)
+                shard_changes.begin_move(
+                    builder, shard, self.random.choice(free).name, change=name, leaving=leaving, job=1
+                )
             case "split" if inner and followers:
-                changes.begin_split(builder, shard, self.random.choice(inner), change=name, job=1)
+                shard_changes.begin_split(builder, shard, self.random.choice(inner), change=name, job=1)
             case "merge" if followers and right and not right.change and {*right.holders} == {*shard.holders}:
                 if right.node == shard.node:
-                    changes.begin_merge(builder, shard, right, change=name, job=1)
+                    shard_changes.begin_merge(builder, shard, right, change=name, job=1)
                 else:
                     builder.put_shard(replace(right, successor=shard.node))
             case "hand" if followers:
@@ -239,7 +242,7 @@ class Storm(Simulation):
             self.at(self.random.choice([0.4, 2, 3]), self._abort, shard.id, name)
 
     def _abort(self, shard, change):
-        txn = changes.abort(self.topology, shard, change, "It took too long.")
+        txn = shard_changes.abort(self.topology, shard, change, "It took too long.")
         if txn is not None:
             self.apply(txn)
 

@@ -7,7 +7,7 @@ from time import process_time
 import msgspec
 from msgspec.structs import replace
 
-from shardkv.control import changes, commands, replicas
+from shardkv.control import commands, replicas, shard_changes
 from shardkv.control.cluster_state import ClusterState, LastReport
 from shardkv.control.controller import Controller
 from shardkv.control.jobs import ENDED
@@ -107,10 +107,10 @@ class ReplicaWorld:
         for shard in self.shards:
             assert len({*shard.holders}) == len(shard.holders) and shard.node in shard.isr
             if shard.change and shard.change.kind != "move" and shard.node not in self.down:
-                parents = changes.carriers(topology, shard.id, shard.change.id)
+                parents = shard_changes.carriers(topology, shard.id, shard.change.id)
                 assert len({(each.node, frozenset(each.holders)) for each in parents}) == 1
                 documents[f"shards/{shard.id}"] = None
-                for child in changes.outcome(parents):
+                for child in shard_changes.outcome(parents):
                     inherited = replicas.inherited(parents, shard.isr, child.epoch)
                     documents[f"shards/{child.id}"] = replace(child, replicas=inherited)
             elif not shard.dropped and (after := self._next(shard)) != shard:

@@ -9,7 +9,7 @@ from itertools import count, pairwise
 import msgspec
 import pytest
 
-from shardkv.control import changes, jobs
+from shardkv.control import jobs, shard_changes
 from shardkv.control.cluster_state import NodeReport, ShardReport, next_report
 from shardkv.control.controller import Controller
 from shardkv.control.keyspaces import create_keyspace, drop_keyspace
@@ -96,7 +96,7 @@ def _nothing(topology: Topology, shard: int) -> None:
 
 
 def _abort(topology: Topology, shard: int) -> MetaTxn | None:
-    return changes.abort(topology, shard, _change(topology, shard), "The disk of n2 is full.")
+    return shard_changes.abort(topology, shard, _change(topology, shard), "The disk of n2 is full.")
 
 
 def test_a_new_node_gets_its_share_and_no_node_has_too_much_to_do() -> None:

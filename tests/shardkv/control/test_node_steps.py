@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from shardkv.control import changes
-from shardkv.control.changes import TransactionBuilder
+from shardkv.control import shard_changes
+from shardkv.control.meta_txn import MetaTxnBuilder
 from shardkv.control.node_steps import (
     Abort,
     Adopt,
@@ -40,8 +40,8 @@ def steps(book: Book, node: str, labels: list[bytes], *fences: Fence, incarnatio
 
 
 def moving(book: Book, shard: int = 1, target: str = "n2") -> Book:
-    draft = TransactionBuilder(book.topology)
-    changes.begin_move(draft, book.shard(shard), target, job=1, change=CHANGE)
+    draft = MetaTxnBuilder(book.topology)
+    shard_changes.begin_move(draft, book.shard(shard), target, job=1, change=CHANGE)
     assert book.apply(draft.txn())
     return book
 
@@ -70,25 +70,25 @@ def test_a_move_from_begin_to_clean_up() -> None:
     assert source[0] == Replicate(1, b"1")
     assert isinstance(source[1], JoinChange) and source[1].role == "source"
     assert isinstance(target[0], JoinChange) and target[0].role == "target"
-    assert changes.commit(book.topology, 1, CHANGE) is None, "the target is not in sync"
+    assert shard_changes.commit(book.topology, 1, CHANGE) is None, "the target is not in sync"
     assert book.apply(commit(book.topology, 1, CHANGE))
     assert steps(book, "n2", [b"1@2"]) == [Serve(1, 3, b"1@2")]
     assert [type(step) for step in steps(book, "n1", [b"1"])] == [Drop]
     assert commit(book.topology, 1, CHANGE) is None
-    assert changes.abort(book.topology, 1, CHANGE, "") is None
+    assert shard_changes.abort(book.topology, 1, CHANGE, "") is None
 
 
 def test_of_commit_and_abort_one_is_applied() -> None:
     for first, second in ((0, 1), (1, 0)):
         book = moving(Book("n1", "n2", shards=1))
-        both = [commit(book.topology, 1, CHANGE), changes.abort(book.topology, 1, CHANGE, "Because.")]
+        both = [commit(book.topology, 1, CHANGE), shard_changes.abort(book.topology, 1, CHANGE, "Because.")]
         assert book.apply(both[first]) and not book.apply(both[second])
         assert book.shard(1).epoch == 3
 
 
 def test_an_abort_drops_the_replica_of_the_target() -> None:
     book = moving(Book("n1", "n2", shards=1))
-    assert book.apply(changes.abort(book.topology, 1, CHANGE, "Because."))
+    assert book.apply(shard_changes.abort(book.topology, 1, CHANGE, "Because."))
     assert steps(book, "n1", [b"1"]) == [Serve(1, 3, b"1")]
     assert [type(step) for step in steps(book, "n2", [b"1@2"])] == [Drop]
 
@@ -108,7 +108,7 @@ def test_any_other_move_of_an_earlier_version_is_aborted_with_its_fence_and_stag
     book.put(**{"shards/1": msgspec.structs.replace(book.shard(1), change=Change(CHANGE, "move", 1, 1, "n2", 1))})
     staging, fence = staging_label(1, CHANGE, 2), Fence(1, 1, CHANGE)
     assert [type(step) for step in steps(book, "n1", [b"1"], fence) + steps(book, "n2", [staging])] == [Abort] * 2
-    assert book.apply(changes.abort(book.topology, 1, CHANGE, "Because."))
+    assert book.apply(shard_changes.abort(book.topology, 1, CHANGE, "Because."))
     assert steps(book, "n1", [b"1"], fence) == [Unfence(fence), Serve(1, 2, b"1")]
     assert steps(book, "n2", [staging]) == [Drop(staging, f"Change {CHANGE} is over.")]
     assert book.shard(1).problem == "Because."
@@ -124,8 +124,8 @@ def test_a_node_that_was_started_again_aborts_instead_of_joining(node: str, labe
 def test_a_shard_that_came_back_is_never_served_from_what_was_left_of_its_first_life() -> None:
     book = moving(Book("n1", "n2", shards=1))
     book.apply(commit(book.topology, 1, CHANGE))
-    draft = TransactionBuilder(book.topology)
-    changes.begin_move(draft, book.shard(1), "n1", job=1, change="beef")
+    draft = MetaTxnBuilder(book.topology)
+    shard_changes.begin_move(draft, book.shard(1), "n1", job=1, change="beef")
     book.apply(draft.txn())
     book.apply(commit(book.topology, 1, "beef"))
     found = steps(book, "n1", [b"1", b"1@4"])
@@ -135,8 +135,8 @@ def test_a_shard_that_came_back_is_never_served_from_what_was_left_of_its_first_
 
 def test_a_split_leaves_the_parent_until_both_halves_have_a_tablet() -> None:
     book = Book("n1", shards=1)
-    draft = TransactionBuilder(book.topology)
-    changes.begin_split(draft, book.shard(1), 2**63, job=1, change=CHANGE)
+    draft = MetaTxnBuilder(book.topology)
+    shard_changes.begin_split(draft, book.shard(1), 2**63, job=1, change=CHANGE)
     assert book.apply(draft.txn())
     work = steps(book, "n1", [b"1"])[1]
     assert isinstance(work, JoinChange)
@@ -150,15 +150,15 @@ def test_a_split_leaves_the_parent_until_both_halves_have_a_tablet() -> None:
 
 def merging() -> Book:
     book = Book("n1", shards=2)
-    draft = TransactionBuilder(book.topology)
-    changes.begin_merge(draft, book.shard(1), book.shard(2), job=1, change=CHANGE)
+    draft = MetaTxnBuilder(book.topology)
+    shard_changes.begin_merge(draft, book.shard(1), book.shard(2), job=1, change=CHANGE)
     assert book.apply(draft.txn())
     return book
 
 
 def test_a_merge_is_carried_by_both_and_ends_for_both() -> None:
     topology = merging().topology
-    for end in (commit(topology, 1, CHANGE), changes.abort(topology, 1, CHANGE, "Because.")):
+    for end in (commit(topology, 1, CHANGE), shard_changes.abort(topology, 1, CHANGE, "Because.")):
         assert end is not None
         assert {compare.key for compare in end.compares} >= {"shards/1", "shards/2"}
     book = merging()

@@ -3,14 +3,14 @@
 import pytest
 from msgspec.structs import replace
 
-from shardkv.control.changes import TransactionBuilder
+from shardkv.control.meta_txn import MetaTxnBuilder
 from shardkv.control.terms import TERM_MAX, grant_term, granted_term, skip_terms
 from shardkv.errors import InvalidArgument
 from tests.shardkv.control.replica_world import ReplicaWorld
 
 
 def granting(world, term):
-    builder = TransactionBuilder(world.book.topology)
+    builder = MetaTxnBuilder(world.book.topology)
     grant_term(builder, term)
     return builder.txn()
 

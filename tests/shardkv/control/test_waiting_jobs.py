@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from shardkv.cli import admin_options
-from shardkv.control import changes, commands, keyspaces
+from shardkv.control import commands, keyspaces, shard_changes
 from shardkv.control.job_steps import JobRun
 from shardkv.control.status import describe_status
 from shardkv.topology.remedies import Step
@@ -61,7 +61,7 @@ def test_a_job_says_why_its_last_attempt_failed():
     world = ReplicaWorld("abcd")
     world.ask("move_shard", shard=1, node="n4")
     world.tick()
-    world.apply(changes.abort(world.book.topology, 1, world.book.shard(1).change.id, "The disk is full."))
+    world.apply(shard_changes.abort(world.book.topology, 1, world.book.shard(1).change.id, "The disk is full."))
     world.tick(step_ms=1)
     assert "The disk is full." in world.jobs[0].problem
     world.finish()

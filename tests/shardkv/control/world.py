@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from shardkv.control import changes, replicas
+from shardkv.control import replicas, shard_changes
 from shardkv.control.keyspaces import create_keyspace, place_piece
 from shardkv.control.node_report import NodeReport, ShardReport
 from shardkv.topology.documents import FEATURES, NodeDocument, Partition, ShardDocument, encode_document
@@ -57,7 +57,7 @@ def commit(topology: Topology, number: int, change: str) -> MetaTxn | None:
     if shard is not None and shard.change is not None and shard.change.leaving:
         joined = encode_document(replicas.with_isr(shard, [*shard.isr, shard.change.target]))
         topology = topology.with_entries(topology.revision, [(key, joined, topology.revision_of(key))])
-    return changes.commit(topology, number, change)
+    return shard_changes.commit(topology, number, change)
 
 
 def replicated_book(hosts, *, shards: int = 12, replicas: int = 3) -> Book:

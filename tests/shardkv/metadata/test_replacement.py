@@ -2,7 +2,8 @@
 
 import pytest
 
-from shardkv.control import changes, replicas
+from shardkv.control import replicas, shard_changes
+from shardkv.control.meta_txn import MetaTxnBuilder
 from shardkv.errors import StoreMismatch
 from shardkv.metadata import replacement
 from shardkv.wire.hello import Identity
@@ -15,8 +16,8 @@ async def test_the_target_of_a_move_does_not_vouch_for_an_only_copy(monkeypatch)
 
     monkeypatch.setattr(replacement, "_serves", serves)
     book = replicated_book("ab", shards=1, replicas=1)
-    builder = changes.TransactionBuilder(book.topology)
-    changes.begin_move(builder, book.shard(1), "n2", change="c0ffee", job=1)
+    builder = MetaTxnBuilder(book.topology)
+    shard_changes.begin_move(builder, book.shard(1), "n2", change="c0ffee", job=1)
     assert book.apply(builder.txn())
     book.put(**{"shards/1": replicas.with_isr(book.shard(1), ["n1", "n2"])})
     assert replicas.next_epoch(book.shard(1), "Node n1 restarted.").holders == ["n1"]

@@ -6,16 +6,17 @@ from itertools import combinations
 import msgspec
 import pytest
 
-from shardkv.control import changes, keyspaces
+from shardkv.control import keyspaces, shard_changes
 from shardkv.control.controller import Controller
+from shardkv.control.meta_txn import MetaTxnBuilder
 from shardkv.topology.documents import SHARDS, CounterDocument, Replica, encode_document
 from shardkv.topology.history import REBUILD_COUNTER, disputed_shards, lost_change, stays_outdated
 from tests.shardkv.control.world import Book, commit
 
 
 def begin_move(book, shard, change):
-    builder = changes.TransactionBuilder(book.topology)
-    changes.begin_move(builder, shard, "b" if shard.node == "a" else "a", change=change, job=1)
+    builder = MetaTxnBuilder(book.topology)
+    shard_changes.begin_move(builder, shard, "b" if shard.node == "a" else "a", change=change, job=1)
     return builder.txn()
 
 
@@ -25,12 +26,12 @@ def next_step(book, chance, name):
     if shard.change and kind < 0.7:
         return commit(topology, shard.id, shard.change.id)
     if shard.change:
-        return changes.abort(topology, shard.id, shard.change.id, "test")
+        return shard_changes.abort(topology, shard.id, shard.change.id, "test")
     if kind < 0.4:
         return begin_move(book, shard, name)
     if kind < 0.7:
-        builder = changes.TransactionBuilder(topology)
-        changes.begin_split(builder, shard, (shard.start + (shard.stop or 2**64)) // 2, change=name, job=1)
+        builder = MetaTxnBuilder(topology)
+        shard_changes.begin_split(builder, shard, (shard.start + (shard.stop or 2**64)) // 2, change=name, job=1)
         return builder.txn()
     if "other" not in topology.keyspace_documents:
         return keyspaces.create_keyspace(topology, "other", shards=2)
@@ -57,7 +58,7 @@ def test_only_a_rebuild_makes_a_backup_current():
     known, book.topology = book.topology, msgspec.structs.replace(backup, revision=1000)
     for change in "xyz":
         book.apply(begin_move(book, book.shard(1), change))
-        book.apply(changes.abort(book.topology, 1, change, "test"))
+        book.apply(shard_changes.abort(book.topology, 1, change, "test"))
         assert lost_change(known, book.topology)
     book.put(**{REBUILD_COUNTER: CounterDocument(1)})
     assert not lost_change(known, book.topology)

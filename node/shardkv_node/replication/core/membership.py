@@ -14,8 +14,8 @@ from math import inf
 from msgspec.structs import replace
 
 from shardkv.control import replicas as documents
-from shardkv.control.changes import TransactionBuilder
 from shardkv.control.keyspaces import PUTS_MAX
+from shardkv.control.meta_txn import MetaTxnBuilder
 from shardkv.topology.documents import ShardDocument
 from shardkv_node.replication.core import proof
 from shardkv_node.replication.core.messages import Room
@@ -103,7 +103,7 @@ class Membership:
     def decide(self, replicas: Iterable[LocalReplica]) -> None:
         """Send the transactions that are due for these shards."""
         topology = self._node.topology
-        builder, decided = TransactionBuilder(topology), dict[LocalReplica, str]()
+        builder, decided = MetaTxnBuilder(topology), dict[LocalReplica, str]()
         for replica in replicas:
             leader = replica.leader
             if replica.deciding and (leader is None or (leader.shrinking_at < inf and not leader.holds)):
@@ -121,11 +121,11 @@ class Membership:
                 builder.put_shard(documents.next_epoch(partner, after.problem))
             if len(builder) >= PUTS_MAX or builder.is_full:
                 self._send(builder, decided)
-                builder, decided = TransactionBuilder(topology), {}
+                builder, decided = MetaTxnBuilder(topology), {}
         if decided:
             self._send(builder, decided)
 
-    def _send(self, builder: TransactionBuilder, decided: dict[LocalReplica, str]) -> None:
+    def _send(self, builder: MetaTxnBuilder, decided: dict[LocalReplica, str]) -> None:
         for replica in decided:
             replica.deciding = True
         self._node.host.transact(builder.txn(), partial(self._on_result, decided))

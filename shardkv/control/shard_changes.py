@@ -1,11 +1,8 @@
-"""`TransactionBuilder`, which builds transactions on the metadata store from one view of the topology, and the
-transactions of a shard change: begin, commit and abort.
+"""The metadata transactions of a shard change (a move, split or merge): begin, commit and abort.
 
-Invariants: every key that a transaction writes or depends on is compared with the view. It is therefore applied at most
-once, even if it is sent twice, too late, or by two controllers. Commit and abort compare the revision of every shard
-that carries the change, so exactly one of them is applied, whichever process sends it; both raise the epoch. If the
-change is already over, they return None, and the sender waits for a newer view to learn the result. If the outcome of a
-transaction is unknown, sending it again resolves it.
+Invariant: commit and abort compare the revision of every shard that carries the change, so exactly one of them is
+applied, whichever process sends it; both raise the epoch. If the change is already over, they return None, and the
+sender waits for a newer view to learn the result.
 """
 
 from __future__ import annotations
@@ -16,6 +13,7 @@ from typing import Any
 import msgspec
 
 from shardkv.control import replicas
+from shardkv.control.meta_txn import MetaTxnBuilder
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import (
     NODES,
@@ -27,59 +25,9 @@ from shardkv.topology.documents import (
     CounterDocument,
     ShardDocument,
     TopologyBound,
-    encode_document,
 )
 from shardkv.topology.view import Topology
-from shardkv.wire.messages import MetaCompare, MetaPut, MetaTxn
-
-FULL_COMPARES = 100
-FULL_BYTES = 1024 * 1024
-"""By default, etcd accepts 128 compares and 1.5 MiB. The rest is for the step that fills a transaction, and for what
-the leader and admin commands add to it."""
-
-
-class TransactionBuilder:
-    """Collects the puts and compares of one transaction."""
-
-    def __init__(self, topology: Topology) -> None:
-        self.topology = topology
-        self._compares: dict[str, int] = {}
-        self._puts: dict[str, bytes | None] = {}
-
-    def require_unchanged(self, *keys: str) -> None:
-        """Apply the transaction only if these keys are unchanged since the view."""
-        for key in keys:
-            self._compares[key] = self.topology.revision_of(key)
-
-    def put(self, key: str, document: msgspec.Struct) -> None:
-        self.require_unchanged(key)
-        self._puts[key] = encode_document(document)
-
-    def delete(self, key: str) -> None:
-        self.require_unchanged(key)
-        self._puts[key] = None
-
-    def put_shard(self, shard: ShardDocument) -> None:
-        self.put(f"{SHARDS}{shard.id}", shard)
-
-    @property
-    def is_full(self) -> bool:
-        """Whether further steps must go into another transaction."""
-        return len(self._compares) >= FULL_COMPARES or sum(map(len, filter(None, self._puts.values()))) >= FULL_BYTES
-
-    def __bool__(self) -> bool:
-        """Whether there is anything to write."""
-        return bool(self._puts)
-
-    def __len__(self) -> int:
-        return len(self._puts)
-
-    def txn(self) -> MetaTxn:
-        return MetaTxn(
-            [MetaCompare(key, revision) for key, revision in self._compares.items()],
-            [MetaPut(key, value) for key, value in self._puts.items()],
-        )
-
+from shardkv.wire.messages import MetaTxn
 
 PARENTS_MAX = 64
 """Ancestors that a shard lists, until the controller finds that no node has a tablet of them. A node that missed more
@@ -95,7 +43,7 @@ PARENT_BOUNDS_MAX = 8
 
 
 def begin_move(
-    builder: TransactionBuilder, shard: ShardDocument, target: str, *, change: str, leaving: str = "", **fields: Any
+    builder: MetaTxnBuilder, shard: ShardDocument, target: str, *, change: str, leaving: str = "", **fields: Any
 ) -> None:
     """Start moving a copy of a shard to `target`, which must be registered and must have none.
 
@@ -110,7 +58,7 @@ def begin_move(
 
 
 def begin_split(
-    builder: TransactionBuilder, shard: ShardDocument, at: TopologyBound, *, change: str, **fields: int
+    builder: MetaTxnBuilder, shard: ShardDocument, at: TopologyBound, *, change: str, **fields: int
 ) -> None:
     """Start splitting a shard on its node. The upper half starts at token `at`."""
     _check_free(shard)
@@ -120,7 +68,7 @@ def begin_split(
 
 
 def begin_merge(
-    builder: TransactionBuilder, left: ShardDocument, right: ShardDocument, *, change: str, **fields: int
+    builder: MetaTxnBuilder, left: ShardDocument, right: ShardDocument, *, change: str, **fields: int
 ) -> None:
     """Start merging two adjacent shards on their node. Both carry the change."""
     for shard in (left, right):
@@ -133,7 +81,7 @@ def begin_merge(
         _begin(builder, shard, change, "merge", partner=partner.id, children=children, **fields)
 
 
-def _begin(builder: TransactionBuilder, shard: ShardDocument, change_id: str, kind: ChangeKind, **fields: Any) -> None:
+def _begin(builder: MetaTxnBuilder, shard: ShardDocument, change_id: str, kind: ChangeKind, **fields: Any) -> None:
     """Put the shard with a new change. `fields`: those of `Change`."""
     builder.require_unchanged(f"{NODES}{shard.node}")
     incarnation = builder.topology.nodes[shard.node].incarnation
@@ -161,7 +109,7 @@ def _check_free(shard: ShardDocument) -> None:
         raise InvalidArgument(f"Shard {shard.id} is {'being dropped' if shard.dropped else 'already in a change'}.")
 
 
-def _new_shard_ids(builder: TransactionBuilder, count: int) -> list[int]:
+def _new_shard_ids(builder: MetaTxnBuilder, count: int) -> list[int]:
     """Reserve new shard ids. Call this at most once per transaction."""
     first = next_shard_id(builder.topology)
     builder.put(SHARD_ID_COUNTER, CounterDocument(first + count))
@@ -201,7 +149,7 @@ def commit(topology: Topology, shard_id: int, change_id: str, ready: Collection[
     successors = outcome(carrier_shards, ready)
     if not successors or any(len(shard.isr) < shard.min_isr for shard in successors):
         return None
-    builder = TransactionBuilder(topology)
+    builder = MetaTxnBuilder(topology)
     for shard in carrier_shards:
         builder.delete(f"{SHARDS}{shard.id}")
     for shard in successors:
@@ -255,20 +203,18 @@ def _parents(shards: Iterable[ShardDocument]) -> list[int]:
 
 def abort(topology: Topology, shard_id: int, change_id: str, problem: str) -> MetaTxn | None:
     """Return the transaction that aborts a change. Any process may send it at any time. `problem`: the reason."""
-    builder = TransactionBuilder(topology)
+    builder = MetaTxnBuilder(topology)
     add_abort(builder, carriers(topology, shard_id, change_id), problem)
     return builder.txn() if builder else None
 
 
-def add_abort(builder: TransactionBuilder, carrier_shards: list[ShardDocument], problem: str) -> None:
+def add_abort(builder: MetaTxnBuilder, carrier_shards: list[ShardDocument], problem: str) -> None:
     """Add the abort of a change to a larger transaction."""
     for shard in carrier_shards:
         builder.put_shard(replicas.next_epoch(shard, problem))
 
 
-def adjust(
-    builder: TransactionBuilder, carrier_shards: list[ShardDocument], *, paused: bool, rate_bytes_s: int
-) -> None:
+def adjust(builder: MetaTxnBuilder, carrier_shards: list[ShardDocument], *, paused: bool, rate_bytes_s: int) -> None:
     """Pause or resume a change, or set its rate. The nodes that carry it out follow the document."""
     for shard in carrier_shards:
         assert shard.change is not None

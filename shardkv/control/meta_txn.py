@@ -1,0 +1,62 @@
+"""`MetaTxnBuilder`, which builds a transaction on the metadata store from one view of the topology.
+
+Invariant: every key that a transaction writes or depends on is compared with the view. It is therefore applied at most
+once, even if it is sent twice, too late, or by two controllers. If its outcome is unknown, sending it again resolves
+it.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from shardkv.topology.documents import SHARDS, ShardDocument, encode_document
+from shardkv.topology.view import Topology
+from shardkv.wire.messages import MetaCompare, MetaPut, MetaTxn
+
+FULL_COMPARES = 100
+FULL_BYTES = 1024 * 1024
+"""By default, etcd accepts 128 compares and 1.5 MiB. The rest is for the step that fills a transaction, and for what
+the leader and admin commands add to it."""
+
+
+class MetaTxnBuilder:
+    """Collects the puts and compares of one transaction."""
+
+    def __init__(self, topology: Topology) -> None:
+        self.topology = topology
+        self._compares: dict[str, int] = {}
+        self._puts: dict[str, bytes | None] = {}
+
+    def require_unchanged(self, *keys: str) -> None:
+        """Apply the transaction only if these keys are unchanged since the view."""
+        for key in keys:
+            self._compares[key] = self.topology.revision_of(key)
+
+    def put(self, key: str, document: msgspec.Struct) -> None:
+        self.require_unchanged(key)
+        self._puts[key] = encode_document(document)
+
+    def delete(self, key: str) -> None:
+        self.require_unchanged(key)
+        self._puts[key] = None
+
+    def put_shard(self, shard: ShardDocument) -> None:
+        self.put(f"{SHARDS}{shard.id}", shard)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether further steps must go into another transaction."""
+        return len(self._compares) >= FULL_COMPARES or sum(map(len, filter(None, self._puts.values()))) >= FULL_BYTES
+
+    def __bool__(self) -> bool:
+        """Whether there is anything to write."""
+        return bool(self._puts)
+
+    def __len__(self) -> int:
+        return len(self._puts)
+
+    def txn(self) -> MetaTxn:
+        return MetaTxn(
+            [MetaCompare(key, revision) for key, revision in self._compares.items()],
+            [MetaPut(key, value) for key, value in self._puts.items()],
+        )
