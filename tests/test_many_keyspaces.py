@@ -17,7 +17,7 @@ from shardkv.config import RouterSection
 from shardkv.control.cluster_state import NodeReport
 from shardkv.control.controller import Controller
 from shardkv.control.keyspaces import create_keyspace, drop_keyspace
-from shardkv.control.node_steps import Create, Drop, required_steps
+from shardkv.control.shards.node_steps import Create, Drop, required_steps
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.shared_map import SharedMap
 from shardkv.wire.hello import Identity

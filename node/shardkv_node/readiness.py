@@ -5,7 +5,7 @@ An open port is not enough: until the node is in sync again, its shards cannot a
 
 from __future__ import annotations
 
-from shardkv.control.replicas import intact_members
+from shardkv.control.shards.replicas import intact_members
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.view import Topology
 from shardkv_node.ownership import Ownership

@@ -18,7 +18,7 @@ from typing import TypeVar
 import google_crc32c
 import msgspec
 
-from shardkv.control.node_steps import Fence
+from shardkv.control.shards.node_steps import Fence
 from shardkv.data_directory import decode_state
 from shardkv.errors import StoreMismatch
 from shardkv.names import check_name

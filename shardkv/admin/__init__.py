@@ -2,11 +2,11 @@
 
 from shardkv.admin.admin import Added, Admin
 from shardkv.control.comparison import Comparison, ReplicaDigest
-from shardkv.control.node_report import ChangeReport
 from shardkv.control.planner import Plan
 from shardkv.control.recorded_range import RecordedRange
 from shardkv.control.recovery import Recovered
 from shardkv.control.replica_status import Behind, ReplicaStatus
+from shardkv.control.shards.node_report import ChangeReport
 from shardkv.control.status import Compaction, Job, Keyspace, Node, Process, Settings, Shard, Status
 from shardkv.control.users import User
 from shardkv.control.zone_status import Zone, ZoneSurvival

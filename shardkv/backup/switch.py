@@ -12,8 +12,8 @@ from contextlib import closing
 import msgspec
 
 from shardkv.backup.cluster import RETRIED, Cluster
-from shardkv.control.node_report import NodeReport
 from shardkv.control.restore import shards_of
+from shardkv.control.shards.node_report import NodeReport
 from shardkv.errors import ShardUnavailable
 from shardkv.topology.documents import KEYSPACES
 from shardkv.topology.remedies import Advice, Step, advice, refusal

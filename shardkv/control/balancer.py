@@ -27,7 +27,7 @@ from shardkv.control.draft import REASONS, Move
 from shardkv.control.jobs import ENDED, submit_job
 from shardkv.control.layout import Layout
 from shardkv.control.live_layout import LiveLayout
-from shardkv.control.meta_txn import MetaTxnBuilder
+from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.topology.documents import JOBS, JobDocument
 from shardkv.units import counted, size_text
 from shardkv.wire.messages import MetaTxn

@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 from shardkv.control.keyspaces import desired_state
-from shardkv.control.node_report import NodeReport, ShardReport
 from shardkv.control.planner import ShardLoad, plan_rebalance
+from shardkv.control.shards.node_report import NodeReport, ShardReport
 from shardkv.control.sites import NodeSite, site_of
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import ControllerSettings, JobDocument, PlannedMove, ShardDocument

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from shardkv.control.cluster_state import ClusterState
-from shardkv.control.replicas import copies_of
+from shardkv.control.shards.replicas import copies_of
 from shardkv.control.spread import Spread
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import PlannedMove, ShardDocument

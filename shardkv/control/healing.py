@@ -18,8 +18,8 @@ from shardkv.control.busy_shards import has_busy_node
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.draft import NODE_OPS_MIN
 from shardkv.control.jobs import ENDED, removals, submit_job
-from shardkv.control.meta_txn import FULL_COMPARES, MetaTxnBuilder
 from shardkv.control.planner import plan_drain
+from shardkv.control.shards.meta_txn import FULL_COMPARES, MetaTxnBuilder
 from shardkv.topology.documents import JobDocument, PlannedMove, ShardDocument
 from shardkv.topology.shard_map import ShardMap
 from shardkv.wire.messages import MetaTxn

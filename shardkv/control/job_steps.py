@@ -23,7 +23,7 @@ from shardkv.control.recovery import add_recoveries, lost_shards
 from shardkv.control.replica_backlog import ReplicaBacklog
 from shardkv.control.replica_count import adjust_replicas
 from shardkv.control.replica_status import more_nodes
-from shardkv.control.shard_changes import (
+from shardkv.control.shards.shard_changes import (
     begin_merge,
     begin_split,
     check_neighbors,

@@ -10,7 +10,7 @@ from itertools import chain, islice
 from msgspec.structs import asdict, replace
 
 from shardkv.control.layout import Layout, ShardLoad
-from shardkv.control.replicas import majority, placed
+from shardkv.control.shards.replicas import majority, placed
 from shardkv.control.sites import NodeSite, site_of
 from shardkv.errors import InvalidArgument, ShardUnavailable
 from shardkv.topology.documents import REPLICA_COUNTS, KeyspaceDocument, PendingPlacement, ShardDocument

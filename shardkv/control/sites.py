@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from shardkv.control.node_report import NodeReport
+from shardkv.control.shards.node_report import NodeReport
 from shardkv.topology.documents import NodeDocument
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from shardkv.control.node_report import NodeReport
+from shardkv.control.shards.node_report import NodeReport
 from shardkv.metrics import SLOW_S, Latency, duration_text
 
 FACTOR = 3

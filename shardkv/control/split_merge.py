@@ -12,8 +12,8 @@ from shardkv.control.balance_rest import RestCheck
 from shardkv.control.busy_shards import BusyShard, busy_shards, relievable_shards
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.jobs import ENDED, submit_job
-from shardkv.control.node_report import ShardReport
 from shardkv.control.replica_count import is_complete
+from shardkv.control.shards.node_report import ShardReport
 from shardkv.topology.documents import HASH_TOKENS, ShardDocument, TopologyBound
 from shardkv.topology.view import KeyspaceView
 from shardkv.units import size_text

@@ -19,7 +19,6 @@ from shardkv.control.cluster_state import ClusterState
 from shardkv.control.copy_advice import disk_problem
 from shardkv.control.jobs import ENDED
 from shardkv.control.keyspaces import desired_state, starter_of
-from shardkv.control.node_report import ChangeReport, ReplicationReport, ShardReport
 from shardkv.control.planner import ASSUMED_BYTES_S
 from shardkv.control.replica_status import (
     Behind,
@@ -30,7 +29,8 @@ from shardkv.control.replica_status import (
     is_available,
     is_fully_replicated,
 )
-from shardkv.control.replicas import copies_of
+from shardkv.control.shards.node_report import ChangeReport, ReplicationReport, ShardReport
+from shardkv.control.shards.replicas import copies_of
 from shardkv.control.slow_nodes import slow_links, slow_nodes
 from shardkv.control.zone_status import ZoneSurvival, describe_zones, with_zones
 from shardkv.metrics import Latency

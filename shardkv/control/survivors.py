@@ -15,8 +15,8 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
-from shardkv.control.node_report import TabletReport
-from shardkv.control.replicas import next_epoch, with_isr
+from shardkv.control.shards.node_report import TabletReport
+from shardkv.control.shards.replicas import next_epoch, with_isr
 from shardkv.topology.documents import SALVAGED, Loss, Replica, ShardDocument
 
 EPOCH_GAP = 1_000

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from shardkv.control.meta_txn import MetaTxnBuilder
+from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import TERM_COUNTER, CounterDocument
 from shardkv.topology.view import Topology

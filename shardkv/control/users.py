@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from shardkv.control.meta_txn import MetaTxnBuilder
+from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.errors import InvalidArgument
 from shardkv.names import check_name
 from shardkv.topology.documents import USERS

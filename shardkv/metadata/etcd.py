@@ -19,7 +19,7 @@ from base64 import b64encode
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from shardkv.control.meta_txn import FULL_BYTES
+from shardkv.control.shards.meta_txn import FULL_BYTES
 from shardkv.control.status import Process
 from shardkv.errors import InvalidArgument, MetadataUnavailable
 from shardkv.metadata.etcd_gateway import (

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from shardkv.control.replicas import intact_members, next_epoch
+from shardkv.control.shards.replicas import intact_members, next_epoch
 from shardkv.errors import ShardKVError, StoreMismatch, UnavailableError
 from shardkv.topology.documents import KEYSPACES, NODES, NodeDocument, ShardDocument
 from shardkv.topology.remedies import Step, advice, refusal

@@ -17,7 +17,7 @@ from contextlib import suppress
 import msgspec
 
 from shardkv.control.cluster_state import LastReport
-from shardkv.control.node_report import NodeReport, ReplicationReport
+from shardkv.control.shards.node_report import NodeReport, ReplicationReport
 from shardkv.errors import ShardKVError
 from shardkv.metadata.store import steady_ms
 from shardkv.topology.view import Topology

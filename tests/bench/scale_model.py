@@ -24,11 +24,11 @@ from time import process_time
 
 import msgspec
 
-from shardkv.control import replicas
 from shardkv.control.controller import Controller
 from shardkv.control.jobs import ENDED
 from shardkv.control.keyspaces import create_keyspace, place_piece
-from shardkv.control.node_report import NodeReport, ShardReport
+from shardkv.control.shards import replicas
+from shardkv.control.shards.node_report import NodeReport, ShardReport
 from shardkv.topology.documents import (
     CONTROLLER_SETTINGS,
     FEATURES,

@@ -9,7 +9,7 @@ from functools import partial
 
 import psutil
 
-from shardkv.control.node_steps import parse_label
+from shardkv.control.shards.node_steps import parse_label
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.store import Store
 from shardkv_node.replication.core.state import HEARTBEAT_S

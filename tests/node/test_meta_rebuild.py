@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from shardkv.cli.main import main
-from shardkv.control.node_steps import Create, Drop, Fence, Serve, required_steps
+from shardkv.control.shards.node_steps import Create, Drop, Fence, Serve, required_steps
 from shardkv.errors import InvalidArgument, StoreLocked
 from shardkv.metadata.sqlite_store import SqliteStore
 from shardkv.topology.documents import (

@@ -126,7 +126,7 @@ def test_a_cluster_keeps_within_the_least_open_files_it_starts_with(tmp_path: Pa
         ),
         (
             "shardkv_router.__main__, shardkv_router.process",
-            "hashlib shardkv.control.node_steps shardkv.metadata.store tomllib",
+            "hashlib shardkv.control.shards.node_steps shardkv.metadata.store tomllib",
         ),
     ],
     ids=["launcher", "meta", "node", "router"],

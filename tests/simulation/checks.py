@@ -3,7 +3,7 @@
 import logging
 
 from shardkv import errors
-from shardkv.control.node_steps import label_on
+from shardkv.control.shards.node_steps import label_on
 from shardkv_node.replication.comparing import ABANDONED_S
 from tests.simulation import scheduler
 

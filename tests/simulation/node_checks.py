@@ -4,7 +4,7 @@
 - A write is acknowledged only when its bytes are synced on the disk of every in-sync replica.
 """
 
-from shardkv.control.node_steps import parse_label
+from shardkv.control.shards.node_steps import parse_label
 from shardkv_node.engine import group_writer
 from shardkv_node.engine.group_writer import GroupWriter
 from shardkv_node.engine.rows.columns import expand_u64

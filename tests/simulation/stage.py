@@ -1,7 +1,7 @@
 """`Stage`: a quiet cluster whose shards are sent single frames, to stop a transaction at a chosen step."""
 
-from shardkv.control import replicas, shard_changes
-from shardkv.control.meta_txn import MetaTxnBuilder
+from shardkv.control.shards import replicas, shard_changes
+from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.errors import ShardKVError
 from shardkv.transport.channel import Channel
 from shardkv.wire.checks import PUT

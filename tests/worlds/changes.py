@@ -16,8 +16,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from shardkv.control import shard_changes
-from shardkv.control.meta_txn import MetaTxnBuilder
+from shardkv.control.shards import shard_changes
+from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.errors import ShardKVError
 from shardkv.metadata.client import MetaClient
 from shardkv.topology.documents import JobDocument, ShardDocument, TopologyBound

@@ -10,7 +10,7 @@ from functools import partial
 
 import google_crc32c
 
-from shardkv.control.node_steps import label_on
+from shardkv.control.shards.node_steps import label_on
 from shardkv.errors import DiskFull, InvalidArgument, ShardUnavailable
 from shardkv.wire.backup import DUMP, RestoreBegin, RestoreWrite
 from shardkv_node.backup.dump_file import read_slices

@@ -15,8 +15,8 @@ from time import monotonic
 
 from msgspec.structs import replace
 
-from shardkv.control.node_report import ChangeReport
-from shardkv.control.node_steps import Fence, JoinChange, ends_fence
+from shardkv.control.shards.node_report import ChangeReport
+from shardkv.control.shards.node_steps import Fence, JoinChange, ends_fence
 from shardkv.errors import ShardKVError, ShardUnavailable
 from shardkv.topology.documents import TopologyBound
 from shardkv_node.engine.split_merge.rewrite import TabletRewrite

@@ -18,8 +18,8 @@ from time import monotonic
 
 from msgspec.structs import replace
 
-from shardkv.control.node_report import ChangeReport, TabletReport
-from shardkv.control.node_steps import (
+from shardkv.control.shards.node_report import ChangeReport, TabletReport
+from shardkv.control.shards.node_steps import (
     Abort,
     Adopt,
     Create,

@@ -17,8 +17,8 @@ from abc import abstractmethod
 from collections.abc import Collection
 from contextlib import suppress
 
-from shardkv.control.node_steps import JoinChange
-from shardkv.control.replicas import copies_of, moved
+from shardkv.control.shards.node_steps import JoinChange
+from shardkv.control.shards.replicas import copies_of, moved
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError, ShardUnavailable, UnavailableError
 from shardkv.topology.documents import ShardDocument
 from shardkv.wire.frames import Message

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from shardkv.control.node_steps import Piece, Salvage
+from shardkv.control.shards.node_steps import Piece, Salvage
 from shardkv.errors import ShardKVError, ShardUnavailable
 from shardkv.topology.documents import TopologyBound
 from shardkv_node.changes.change_task import STORE_POLL_INTERVAL_S, flush

@@ -1,4 +1,4 @@
-"""`ShardReporter`: reports the shards and changes of a node, as part of its status (`shardkv.control.node_report`).
+"""`ShardReporter`: reports the shards and changes of a node, as part of its status (`shardkv.control.shards.node_report`).
 
 Sizes are measured for a few shards at a time, so with thousands of shards they may be some seconds old. Invariant: a
 report only assembles earlier measurements, unless the set of shards has changed.
@@ -17,7 +17,7 @@ from typing import Any
 
 from shardkv import __version__
 from shardkv.control.load_split import LoadSplit
-from shardkv.control.node_report import NodeReport, ShardReport
+from shardkv.control.shards.node_report import NodeReport, ShardReport
 from shardkv.errors import ShardKVError, StorageError
 from shardkv.metrics import Latency
 from shardkv.topology.documents import TopologyBound

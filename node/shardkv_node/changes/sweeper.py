@@ -1,7 +1,7 @@
 """`Sweeper`: drops obsolete tablets once the primaries of their heirs confirm that they serve them.
 
 Invariant: a tablet is dropped only while the view for which the answers were given is the one that the node acts on.
-The rule is in shardkv/control/deletion.py.
+The rule is in shardkv/control/shards/deletion.py.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from contextlib import suppress
 
 import msgspec
 
-from shardkv.control import deletion
-from shardkv.control.node_report import NodeReport
-from shardkv.control.node_steps import Drop
+from shardkv.control.shards import deletion
+from shardkv.control.shards.node_report import NodeReport
+from shardkv.control.shards.node_steps import Drop
 from shardkv.errors import DiskFull, ShardKVError
 from shardkv.topology.documents import SHARDS
 from shardkv.topology.view import Topology

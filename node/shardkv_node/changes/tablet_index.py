@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from shardkv.control.node_report import TabletReport
-from shardkv.control.node_steps import Label, parse_label
+from shardkv.control.shards.node_report import TabletReport
+from shardkv.control.shards.node_steps import Label, parse_label
 from shardkv.shared_map import SharedMap
 from shardkv_node.replication.log.chain import Chain
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from shardkv.control.node_steps import (
+from shardkv.control.shards.node_steps import (
     Fence,
     takes_part,
 )

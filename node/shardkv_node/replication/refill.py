@@ -12,8 +12,8 @@ import os
 from contextlib import nullcontext, suppress
 from functools import partial
 
-from shardkv.control.node_steps import owned_label
-from shardkv.control.replicas import copies_of, intact_members
+from shardkv.control.shards.node_steps import owned_label
+from shardkv.control.shards.replicas import copies_of, intact_members
 from shardkv.errors import (
     DeadlineExceeded,
     DiskFull,

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from time import monotonic
 
-from shardkv.control.node_report import ChangeReport
+from shardkv.control.shards.node_report import ChangeReport
 
 RATE_WINDOW_S = 1.0
 """Minimum time over which the transfer rate is averaged."""

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from copy import copy
 
-from shardkv.control import shard_changes
+from shardkv.control.shards import shard_changes
 from shardkv.errors import (
     DeadlineExceeded,
     OutcomeUnknown,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 
-from shardkv.control.node_steps import parse_label
+from shardkv.control.shards.node_steps import parse_label
 from shardkv.errors import ShardKVError
 from shardkv.topology.view import Topology
 from shardkv_node.engine.store import Store

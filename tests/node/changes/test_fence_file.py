@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from shardkv.control.node_steps import Fence
+from shardkv.control.shards.node_steps import Fence
 from shardkv.errors import StorageError, UnsupportedFormat
 from shardkv_node.state_files import FENCES_FILE, FenceFile
 

@@ -7,8 +7,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 from msgspec.structs import replace
 
-from shardkv.control import replicas
-from shardkv.control.node_steps import JoinChange
+from shardkv.control.shards import replicas
+from shardkv.control.shards.node_steps import JoinChange
 from shardkv.errors import ShardUnavailable, UnknownOperation
 from shardkv.limits import KIB, Limits
 from shardkv.topology.documents import Change, JobDocument, NodeDocument, encode_document

@@ -8,9 +8,9 @@ from collections.abc import Iterable
 
 import pytest
 
-from shardkv.control import shard_changes
-from shardkv.control.meta_txn import MetaTxnBuilder
-from shardkv.control.node_steps import (
+from shardkv.control.shards import shard_changes
+from shardkv.control.shards.meta_txn import MetaTxnBuilder
+from shardkv.control.shards.node_steps import (
     Adopt,
     Create,
     Drop,

@@ -5,8 +5,8 @@ Nodes reach the metadata store only where a scenario says so; otherwise they see
 
 import itertools
 
-from shardkv.control import replicas, shard_changes
-from shardkv.control.meta_txn import MetaTxnBuilder
+from shardkv.control.shards import replicas, shard_changes
+from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.topology.documents import SHARDS
 from shardkv_node.replication.core.state import Phase
 from tests.node.replication.sim import Simulation

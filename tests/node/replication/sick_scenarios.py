@@ -1,6 +1,6 @@
 """Schedules with disks that forget, fill up or slow down. The world is that of scenarios.py."""
 
-from shardkv.control import replicas
+from shardkv.control.shards import replicas
 from shardkv.topology.documents import SHARDS
 from shardkv_node.replication.core.messages import Room
 from tests.node.replication.scenarios import SCENARIOS as BASIC

@@ -15,8 +15,8 @@ from collections import Counter
 
 from msgspec.structs import replace
 
-from shardkv.control import replicas, shard_changes
-from shardkv.control.meta_txn import MetaTxnBuilder
+from shardkv.control.shards import replicas, shard_changes
+from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.topology.documents import KEYSPACES, SHARDS, KeyspaceDocument, ShardDocument, encode_document
 from shardkv.topology.view import Topology
 from shardkv_node.replication.core.messages import Room

@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from shardkv.control.node_steps import label_on
+from shardkv.control.shards.node_steps import label_on
 from shardkv_node.replication.log.records import NO_ROWS, ORIGIN, Position, decode_rows
 from shardkv_node.replication.log.stream import StreamReader
 

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from shardkv.control import replicas
+from shardkv.control.shards import replicas
 from shardkv.topology.documents import SHARDS
 from shardkv_node.replication.log import storage
 from tests.node.replication.mutants import MUTANTS, mutate

@@ -9,7 +9,7 @@ import pytest
 
 from shardkv.control.cluster_state import LastReport
 from shardkv.control.commands import ADMIN_COMMANDS, next_node_name, plan
-from shardkv.control.node_report import ChangeReport
+from shardkv.control.shards.node_report import ChangeReport
 from shardkv.control.status import (
     Process,
     describe_job,

@@ -8,7 +8,7 @@ from shardkv import Admin
 from shardkv.admin import Step, advice_of
 from shardkv.backup import switch
 from shardkv.backup.restore import _Run
-from shardkv.control.node_report import NodeReport, ShardReport
+from shardkv.control.shards.node_report import NodeReport, ShardReport
 from shardkv.errors import InvalidArgument, ShardUnavailable
 from tests.shardkv.backup.world import Interrupted, cluster, contents, fill
 from tests.worlds.cluster import until

@@ -9,10 +9,11 @@ from itertools import count, pairwise
 import msgspec
 import pytest
 
-from shardkv.control import jobs, shard_changes
+from shardkv.control import jobs
 from shardkv.control.cluster_state import NodeReport, ShardReport, next_report
 from shardkv.control.controller import Controller
 from shardkv.control.keyspaces import create_keyspace, drop_keyspace
+from shardkv.control.shards import shard_changes
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import (
     FEATURES,

@@ -4,9 +4,9 @@ import random
 
 from msgspec.structs import replace
 
-from shardkv.control import deletion
-from shardkv.control.node_report import ShardReport
-from shardkv.control.node_steps import Drop, ReportOrphan, required_steps
+from shardkv.control.shards import deletion
+from shardkv.control.shards.node_report import ShardReport
+from shardkv.control.shards.node_steps import Drop, ReportOrphan, required_steps
 from shardkv.topology.id_ranges import contains, united
 from tests.shardkv.control.replica_world import ReplicaWorld
 

@@ -7,7 +7,7 @@ import pytest
 from shardkv.control import job_steps, keyspaces
 from shardkv.control.commands import plan
 from shardkv.control.controller import Controller
-from shardkv.control.node_report import NodeReport
+from shardkv.control.shards.node_report import NodeReport
 from shardkv.errors import InvalidArgument
 from tests.shardkv.control.replica_world import ReplicaWorld
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from shardkv.control import shard_changes
-from shardkv.control.meta_txn import MetaTxnBuilder
-from shardkv.control.node_steps import (
+from shardkv.control.shards import shard_changes
+from shardkv.control.shards.meta_txn import MetaTxnBuilder
+from shardkv.control.shards.node_steps import (
     Abort,
     Adopt,
     Create,

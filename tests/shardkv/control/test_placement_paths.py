@@ -9,7 +9,7 @@ from shardkv.control import restore
 from shardkv.control.commands import plan
 from shardkv.control.layout import Layout
 from shardkv.control.live_layout import LiveLayout
-from shardkv.control.node_report import ShardReport
+from shardkv.control.shards.node_report import ShardReport
 from shardkv.control.status import describe_status
 from shardkv.topology.documents import FEATURES, HASH_TOKENS, KeyspaceDocument, MetaDocument, Restoring
 from tests.shardkv.control.replica_world import SHARD_BYTES, ReplicaWorld

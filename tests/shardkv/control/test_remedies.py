@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from shardkv.control.node_report import ReplicationReport
+from shardkv.control.shards.node_report import ReplicationReport
 from shardkv.control.status import describe_status
 from shardkv.errors import InvalidArgument, ShardUnavailable
 from shardkv.topology.remedies import ACTIONS, Step, advice, advice_of

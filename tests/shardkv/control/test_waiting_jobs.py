@@ -4,8 +4,9 @@ import pytest
 from msgspec.structs import replace
 
 from shardkv.cli import admin_options
-from shardkv.control import commands, keyspaces, shard_changes
+from shardkv.control import commands, keyspaces
 from shardkv.control.job_steps import JobRun
+from shardkv.control.shards import shard_changes
 from shardkv.control.status import describe_status
 from shardkv.topology.remedies import Step
 from tests.shardkv.control.replica_world import SHARD_BYTES, ReplicaWorld

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from shardkv.control.node_report import NodeReport
+from shardkv.control.shards.node_report import NodeReport
 from shardkv.errors import OutcomeUnknown
 from shardkv.metadata.client import MetaClient
 from shardkv.metadata.control_loop import BUSY_ROUND_S, IDLE_ROUND_S, ControlLoop, LeaderElection, Term, round_s

@@ -2,8 +2,8 @@
 
 import pytest
 
-from shardkv.control import replicas, shard_changes
-from shardkv.control.meta_txn import MetaTxnBuilder
+from shardkv.control.shards import replicas, shard_changes
+from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.errors import StoreMismatch
 from shardkv.metadata import replacement
 from shardkv.wire.hello import Identity

@@ -4,7 +4,7 @@ import asyncio
 
 import msgspec
 
-from shardkv.control.node_report import NodeReport
+from shardkv.control.shards.node_report import NodeReport
 from shardkv.metadata import report_poller
 from shardkv.metadata.report_poller import NodeReports
 from shardkv.wire.hello import Identity

@@ -22,9 +22,9 @@ from collections.abc import Collection, Iterable, Sequence
 
 import msgspec
 
-from shardkv.control import deletion
-from shardkv.control.replicas import intact_members
-from shardkv.control.shard_changes import carriers
+from shardkv.control.shards import deletion
+from shardkv.control.shards.replicas import intact_members
+from shardkv.control.shards.shard_changes import carriers
 from shardkv.topology.documents import FIRST_EPOCH, SALVAGED, Change, NodeDocument, ShardDocument, TopologyBound
 from shardkv.topology.view import Topology
 

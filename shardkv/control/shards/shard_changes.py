@@ -12,8 +12,8 @@ from typing import Any
 
 import msgspec
 
-from shardkv.control import replicas
-from shardkv.control.meta_txn import MetaTxnBuilder
+from shardkv.control.shards import replicas
+from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import (
     NODES,

@@ -14,8 +14,8 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from shardkv.control.meta_txn import MetaTxnBuilder
-from shardkv.control.node_report import NodeReport
+from shardkv.control.shards.meta_txn import MetaTxnBuilder
+from shardkv.control.shards.node_report import NodeReport
 from shardkv.topology.documents import SHARD_IDS_KEY, SHARDS, ShardDocument
 from shardkv.topology.history import history_of
 from shardkv.topology.id_ranges import contains, united

@@ -1,0 +1,1 @@
+"""The rules for one shard: its replicas, its changes, and what a node does with its tablets."""
