@@ -2,7 +2,7 @@
 
 from shardkv.admin.admin import Added, Admin
 from shardkv.control.comparison import Comparison, ReplicaDigest
-from shardkv.control.planner import Plan
+from shardkv.control.planning.planner import Plan
 from shardkv.control.recorded_range import RecordedRange
 from shardkv.control.recovery import Recovered
 from shardkv.control.replica_status import Behind, ReplicaStatus

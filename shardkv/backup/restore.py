@@ -32,7 +32,7 @@ from shardkv.backup.times import When, is_latest, read_time
 from shardkv.backup.upload import Uploader
 from shardkv.control.keyspaces import active_nodes
 from shardkv.control.losses import all_losses
-from shardkv.control.placement import outdated_processes, upgrade_hint
+from shardkv.control.planning.placement import outdated_processes, upgrade_hint
 from shardkv.control.replica_count import is_complete
 from shardkv.control.restore import AT_ONCE_MAX, loading, shards_of, stagings
 from shardkv.control.terms import TERM_GAP, skip_terms

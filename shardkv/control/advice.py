@@ -10,7 +10,7 @@ from shardkv.control.cluster_state import ClusterState
 from shardkv.control.copy_advice import copy_advice
 from shardkv.control.doubts import doubt_advice
 from shardkv.control.jobs import check_removable, removals
-from shardkv.control.placement import upgrade_hint, upgrade_problem
+from shardkv.control.planning.placement import upgrade_hint, upgrade_problem
 from shardkv.control.replica_status import has_user_data, listed, only_copies, replica_advice
 from shardkv.control.restore import stagings
 from shardkv.errors import InvalidArgument

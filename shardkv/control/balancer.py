@@ -23,10 +23,10 @@ from shardkv.control.balance_holds import (
 from shardkv.control.balance_rest import RestCheck
 from shardkv.control.busy_shards import has_busy_node
 from shardkv.control.cluster_state import ClusterState
-from shardkv.control.draft import REASONS, Move
 from shardkv.control.jobs import ENDED, submit_job
-from shardkv.control.layout import Layout
 from shardkv.control.live_layout import LiveLayout
+from shardkv.control.planning.draft import REASONS, Move
+from shardkv.control.planning.layout import Layout
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.topology.documents import JOBS, JobDocument
 from shardkv.units import counted, size_text

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.jobs import ACTIVE
 from shardkv.control.keyspaces import active_nodes
-from shardkv.control.placement import check_replicas
+from shardkv.control.planning.placement import check_replicas
 from shardkv.control.replica_count import submit_replicas
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.replicas import copies_of

@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 from shardkv.control.keyspaces import desired_state
-from shardkv.control.planner import ShardLoad, plan_rebalance
+from shardkv.control.planning.planner import ShardLoad, plan_rebalance
+from shardkv.control.planning.sites import NodeSite, site_of
 from shardkv.control.shards.node_report import NodeReport, ShardReport
-from shardkv.control.sites import NodeSite, site_of
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import ControllerSettings, JobDocument, PlannedMove, ShardDocument
 from shardkv.topology.history import OUTDATED_HINT

@@ -18,10 +18,10 @@ from shardkv.control.cluster_replicas import set_default_replicas
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.colocation import plan_colocation
 from shardkv.control.jobs import next_node_name
-from shardkv.control.planner import Plan, after_moves, plan_drain, plan_rebalance, preview
+from shardkv.control.planning.planner import Plan, after_moves, plan_drain, plan_rebalance, preview
+from shardkv.control.planning.sites import NodeSite
 from shardkv.control.replica_status import has_user_data
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
-from shardkv.control.sites import NodeSite
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import CONTROLLER_SETTINGS, ControllerSettings, Partition, PlannedMove
 from shardkv.topology.remedies import Step, refusal

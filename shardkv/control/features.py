@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from shardkv.control.placement import outdated_processes, upgrade_hint
+from shardkv.control.planning.placement import outdated_processes, upgrade_hint
 from shardkv.errors import InvalidArgument, UnavailableError
 from shardkv.topology.remedies import refusal
 from shardkv.topology.view import Topology

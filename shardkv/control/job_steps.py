@@ -18,7 +18,7 @@ from shardkv.control.healing import needs_repair
 from shardkv.control.job_txn import STARTS_MAX, JobTxn
 from shardkv.control.jobs import ENDED
 from shardkv.control.keyspaces import desired_state
-from shardkv.control.planner import after_moves, plan_drain
+from shardkv.control.planning.planner import after_moves, plan_drain
 from shardkv.control.recovery import add_recoveries, lost_shards
 from shardkv.control.replica_backlog import ReplicaBacklog
 from shardkv.control.replica_count import adjust_replicas

@@ -11,7 +11,7 @@ from shardkv.control.balance_holds import is_balancing
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.job_waits import why_waiting
 from shardkv.control.jobs import ENDED
-from shardkv.control.placement import upgrade_hint, upgrade_problem
+from shardkv.control.planning.placement import upgrade_hint, upgrade_problem
 from shardkv.control.replica_status import waiting_for
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.replicas import appointed

@@ -12,11 +12,11 @@ from typing import Literal
 
 import msgspec
 
-from shardkv.control.placement import check_replicas, missing_shards, running_first, upgrade_problem
+from shardkv.control.planning.placement import check_replicas, missing_shards, running_first, upgrade_problem
+from shardkv.control.planning.sites import NodeSite
 from shardkv.control.shards.deletion import retire
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.shard_changes import carriers, next_shard_id
-from shardkv.control.sites import NodeSite
 from shardkv.errors import InvalidArgument
 from shardkv.limits import SHARDS_MAX
 from shardkv.names import check_name

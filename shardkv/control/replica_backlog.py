@@ -8,7 +8,7 @@ from __future__ import annotations
 from itertools import chain, islice
 
 from shardkv.control.cluster_state import ClusterState
-from shardkv.control.layout import Layout
+from shardkv.control.planning.layout import Layout
 from shardkv.control.replica_count import is_complete, layout_of
 from shardkv.control.shards.meta_txn import FULL_COMPARES
 from shardkv.topology.documents import ShardDocument

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.jobs import ACTIVE, new_job
 from shardkv.control.keyspaces import active_nodes
-from shardkv.control.layout import Layout
-from shardkv.control.placement import check_replicas, upgrade_hint, upgrade_problem
+from shardkv.control.planning.layout import Layout
+from shardkv.control.planning.placement import check_replicas, upgrade_hint, upgrade_problem
 from shardkv.control.replica_status import more_nodes, room_problem, waiting_for
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.replicas import appointed, copies_of, majority, with_learners, without_followers

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from shardkv.control.cluster_state import ClusterState
 from shardkv.control.keyspaces import active_nodes
-from shardkv.control.placement import check_replicas, empty_layout, owner_cycle, upgrade_hint, upgrade_problem
+from shardkv.control.planning.placement import check_replicas, empty_layout, owner_cycle, upgrade_hint, upgrade_problem
 from shardkv.control.replica_count import adjust_replicas, is_complete
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.replicas import next_epoch

@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Sequence
 
 from shardkv.control.cluster_state import ClusterState
-from shardkv.control.disks import LOW, Disks
-from shardkv.control.spread import Spread
+from shardkv.control.planning.disks import LOW, Disks
+from shardkv.control.planning.spread import Spread
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.remedies import Advice, Step, advice
 

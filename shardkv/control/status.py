@@ -19,7 +19,7 @@ from shardkv.control.cluster_state import ClusterState
 from shardkv.control.copy_advice import disk_problem
 from shardkv.control.jobs import ENDED
 from shardkv.control.keyspaces import desired_state, starter_of
-from shardkv.control.planner import ASSUMED_BYTES_S
+from shardkv.control.planning.planner import ASSUMED_BYTES_S
 from shardkv.control.replica_status import (
     Behind,
     ReplicaStatus,

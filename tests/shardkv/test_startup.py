@@ -122,7 +122,7 @@ def test_a_cluster_keeps_within_the_least_open_files_it_starts_with(tmp_path: Pa
         ("shardkv.cli.meta, shardkv.metadata.service", "aiohttp hashlib shardkv.client.calls tomllib"),
         (
             "shardkv_node.__main__, shardkv_node.process",
-            "hashlib shardkv.control.planner shardkv.metadata.store tomllib",
+            "hashlib shardkv.control.planning.planner shardkv.metadata.store tomllib",
         ),
         (
             "shardkv_router.__main__, shardkv_router.process",

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from shardkv.control import restore
 from shardkv.control.commands import plan
-from shardkv.control.layout import Layout
 from shardkv.control.live_layout import LiveLayout
+from shardkv.control.planning.layout import Layout
 from shardkv.control.shards.node_report import ShardReport
 from shardkv.control.status import describe_status
 from shardkv.topology.documents import FEATURES, HASH_TOKENS, KeyspaceDocument, MetaDocument, Restoring

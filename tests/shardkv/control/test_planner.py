@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from shardkv.control.layout import SHARD_BYTES
-from shardkv.control.planner import ShardLoad, plan_drain, plan_rebalance, preview
+from shardkv.control.planning.layout import SHARD_BYTES
+from shardkv.control.planning.planner import ShardLoad, plan_drain, plan_rebalance, preview
 from shardkv.topology.documents import PlannedMove
 
 NODES = ["n1", "n2", "n3", "n4"]

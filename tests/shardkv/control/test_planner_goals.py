@@ -6,10 +6,10 @@ from collections import Counter, defaultdict
 import pytest
 from msgspec.structs import replace
 
-from shardkv.control.draft import Draft, Progress
-from shardkv.control.layout import Layout
-from shardkv.control.planner import ShardLoad, after_moves, plan_drain, plan_rebalance, pursue_goals
-from shardkv.control.sites import NodeSite
+from shardkv.control.planning.draft import Draft, Progress
+from shardkv.control.planning.layout import Layout
+from shardkv.control.planning.planner import ShardLoad, after_moves, plan_drain, plan_rebalance, pursue_goals
+from shardkv.control.planning.sites import NodeSite
 
 MB = 1 << 20
 PEERS_MAX = 8

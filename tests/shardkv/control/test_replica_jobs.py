@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from shardkv.control.commands import plan
-from shardkv.control.planner import ShardLoad, plan_rebalance
+from shardkv.control.planning.planner import ShardLoad, plan_rebalance
 from shardkv.control.shards.node_report import ReplicationReport
 from shardkv.control.status import describe_job, describe_status
 from shardkv.errors import InvalidArgument

@@ -2,8 +2,8 @@
 
 import pytest
 
-from shardkv.control.sites import NodeSite
-from shardkv.control.spread import Spread
+from shardkv.control.planning.sites import NodeSite
+from shardkv.control.planning.spread import Spread
 
 SITES = {name: NodeSite(zone=name[0], host=name) for name in ("a1", "a2", "b1")}
 CAPACITY = {"a1": 4, "a2": 1, "b1": 2}

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from statistics import median
 
-from shardkv.control.sites import NodeSite
+from shardkv.control.planning.sites import NodeSite
 
 LOW = 0.10
 """With less than this part of its space free, a file system nears its reserve, and shards leave it."""

@@ -15,8 +15,8 @@ from typing import Literal
 
 import msgspec
 
-from shardkv.control.copysets import Copyset
-from shardkv.control.layout import Layout, ShardLoad
+from shardkv.control.planning.copysets import Copyset
+from shardkv.control.planning.layout import Layout, ShardLoad
 from shardkv.topology.documents import PlannedMove
 
 Reason = Literal["zone", "host", "room", "size", "load", "peers"]

@@ -9,9 +9,9 @@ from itertools import chain, islice
 
 from msgspec.structs import asdict, replace
 
-from shardkv.control.layout import Layout, ShardLoad
+from shardkv.control.planning.layout import Layout, ShardLoad
+from shardkv.control.planning.sites import NodeSite, site_of
 from shardkv.control.shards.replicas import majority, placed
-from shardkv.control.sites import NodeSite, site_of
 from shardkv.errors import InvalidArgument, ShardUnavailable
 from shardkv.topology.documents import REPLICA_COUNTS, KeyspaceDocument, PendingPlacement, ShardDocument
 from shardkv.topology.remedies import Advice, Step, advice, refusal

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from shardkv.control.disks import LOW, RELIEVED, FileSystem
-from shardkv.control.draft import GOAL_MOVES_MAX, Draft
-from shardkv.control.layout import ShardLoad
+from shardkv.control.planning.disks import LOW, RELIEVED, FileSystem
+from shardkv.control.planning.draft import GOAL_MOVES_MAX, Draft
+from shardkv.control.planning.layout import ShardLoad
 
 QUICK = 0.2
 """The effort of a search for one copyset, against that for a node."""

@@ -12,16 +12,16 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
-from shardkv.control.draft import REASONS as REASONS
-from shardkv.control.draft import Draft, Progress
-from shardkv.control.draft import Move as Move
-from shardkv.control.layout import Layout
-from shardkv.control.layout import ShardLoad as ShardLoad
-from shardkv.control.load_moves import even_load
-from shardkv.control.peer_moves import find_backbone, tidy_peers
-from shardkv.control.sites import NodeSite
-from shardkv.control.size_moves import even_sizes
-from shardkv.control.urgent_moves import make_room, separate
+from shardkv.control.planning.draft import REASONS as REASONS
+from shardkv.control.planning.draft import Draft, Progress
+from shardkv.control.planning.draft import Move as Move
+from shardkv.control.planning.layout import Layout
+from shardkv.control.planning.layout import ShardLoad as ShardLoad
+from shardkv.control.planning.load_moves import even_load
+from shardkv.control.planning.peer_moves import find_backbone, tidy_peers
+from shardkv.control.planning.sites import NodeSite
+from shardkv.control.planning.size_moves import even_sizes
+from shardkv.control.planning.urgent_moves import make_room, separate
 from shardkv.topology.documents import PlannedMove
 
 ASSUMED_BYTES_S = 100_000_000

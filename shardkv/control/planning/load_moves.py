@@ -11,11 +11,11 @@ from collections.abc import Iterator
 from heapq import nsmallest
 from itertools import islice
 
-from shardkv.control.copysets import Copyset
-from shardkv.control.disks import AMPLE
-from shardkv.control.draft import Draft, replaced
-from shardkv.control.layout import ShardLoad
-from shardkv.control.peer_moves import exceeds_peers
+from shardkv.control.planning.copysets import Copyset
+from shardkv.control.planning.disks import AMPLE
+from shardkv.control.planning.draft import Draft, replaced
+from shardkv.control.planning.layout import ShardLoad
+from shardkv.control.planning.peer_moves import exceeds_peers
 
 CANDIDATES = 4
 """Nodes, copysets and shards that a search tries."""

@@ -9,11 +9,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, filterfalse, islice
 
-from shardkv.control.copysets import Copyset
-from shardkv.control.disks import AMPLE
-from shardkv.control.draft import Draft, replaced
-from shardkv.control.layout import ShardLoad
-from shardkv.control.peer_moves import FILL_BAND, exceeds_peers
+from shardkv.control.planning.copysets import Copyset
+from shardkv.control.planning.disks import AMPLE
+from shardkv.control.planning.draft import Draft, replaced
+from shardkv.control.planning.layout import ShardLoad
+from shardkv.control.planning.peer_moves import FILL_BAND, exceeds_peers
 
 PARTNERS = 3
 """Nodes that a search tries of each kind: nearby, on the same host, in the same zone, and anywhere."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import combinations
 
-from shardkv.control.sites import NodeSite
+from shardkv.control.planning.sites import NodeSite
 
 Crowding = tuple[int, int]
 """Pairs of copies in one zone, and on one host. Less is better, zones first."""

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from shardkv.control.copysets import Copyset
-from shardkv.control.disks import AMPLE
-from shardkv.control.draft import GOAL_MOVES_MAX, Draft
-from shardkv.control.layout import ShardLoad
+from shardkv.control.planning.copysets import Copyset
+from shardkv.control.planning.disks import AMPLE
+from shardkv.control.planning.draft import GOAL_MOVES_MAX, Draft
+from shardkv.control.planning.layout import ShardLoad
 
 FILL_BAND = 1.5
 """A node that misses its share by this many times the slack is not taken further from it."""

@@ -16,10 +16,10 @@ from typing import Any
 
 import msgspec
 
-from shardkv.control.copysets import COPYSETS_PER_NODE, Copyset, Copysets
-from shardkv.control.disks import AMPLE, Disks
-from shardkv.control.sites import NodeSite
-from shardkv.control.spread import Spread
+from shardkv.control.planning.copysets import COPYSETS_PER_NODE, Copyset, Copysets
+from shardkv.control.planning.disks import AMPLE, Disks
+from shardkv.control.planning.sites import NodeSite
+from shardkv.control.planning.spread import Spread
 from shardkv.topology.documents import PlannedMove
 
 SHARD_BYTES = 64 * 1024
