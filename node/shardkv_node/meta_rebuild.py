@@ -24,10 +24,10 @@ from msgspec.structs import replace
 
 from shardkv.config import MetadataSection
 from shardkv.control import rebuilding, survivors
-from shardkv.control.keyspaces import desired_state
 from shardkv.control.rebuilding import Documents
 from shardkv.control.shards.node_report import TabletReport
 from shardkv.control.shards.node_steps import Fence, parse_label
+from shardkv.control.state.keyspaces import desired_state
 from shardkv.control.survivors import Survey
 from shardkv.control.terms import TERM_GAP, granted_term, skip_terms
 from shardkv.data_directory import DirectoryLock, make_directory, sync_directory

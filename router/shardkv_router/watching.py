@@ -16,7 +16,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from shardkv.control.features import FeatureGate
+from shardkv.control.state.features import FeatureGate
 from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError
 from shardkv.limits import Limits
 from shardkv.topology.documents import HASH_TOKENS, ShardDocument

@@ -141,7 +141,7 @@ def show_plan(plan: Plan) -> None:
     elif not plan.unplaced:
         click.echo("Plan: nothing to move.")
     if plan.unplaced:
-        from shardkv.control.replica_status import listed
+        from shardkv.control.state.replica_status import listed
 
         click.echo(
             f"No other running node can take {listed(plan.unplaced)}: each has a copy already, or no room. "

@@ -6,13 +6,13 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from shardkv.control.balance_advice import balance_advice
-from shardkv.control.cluster_state import ClusterState
 from shardkv.control.copy_advice import copy_advice
 from shardkv.control.doubts import doubt_advice
-from shardkv.control.jobs import check_removable, removals
 from shardkv.control.planning.placement import upgrade_hint, upgrade_problem
-from shardkv.control.replica_status import has_user_data, listed, only_copies, replica_advice
 from shardkv.control.restore import stagings
+from shardkv.control.state.cluster_state import ClusterState
+from shardkv.control.state.job_documents import check_removable, removals
+from shardkv.control.state.replica_status import has_user_data, listed, only_copies, replica_advice
 from shardkv.errors import InvalidArgument
 from shardkv.topology.history import OUTDATED_HINT, has_ended
 from shardkv.topology.remedies import Advice, Step, advice, advice_of

@@ -5,8 +5,8 @@ A full disk does not count, and neither do the replicas that fall behind on it: 
 
 from __future__ import annotations
 
-from shardkv.control.cluster_state import ClusterState
 from shardkv.control.shards.node_report import NodeReport
+from shardkv.control.state.cluster_state import ClusterState
 from shardkv.topology.shard_map import ShardMap
 
 

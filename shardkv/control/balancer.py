@@ -11,7 +11,12 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from shardkv.control.balance_holds import (
+from shardkv.control.balance_rest import RestCheck
+from shardkv.control.live_layout import LiveLayout
+from shardkv.control.planning.draft import REASONS, Move
+from shardkv.control.planning.layout import Layout
+from shardkv.control.shards.meta_txn import MetaTxnBuilder
+from shardkv.control.state.balance_holds import (
     is_automatic,
     is_balancing,
     is_recent,
@@ -20,14 +25,9 @@ from shardkv.control.balance_holds import (
     recent_moves,
     shards_of,
 )
-from shardkv.control.balance_rest import RestCheck
-from shardkv.control.busy_shards import has_busy_node
-from shardkv.control.cluster_state import ClusterState
-from shardkv.control.jobs import ENDED, submit_job
-from shardkv.control.live_layout import LiveLayout
-from shardkv.control.planning.draft import REASONS, Move
-from shardkv.control.planning.layout import Layout
-from shardkv.control.shards.meta_txn import MetaTxnBuilder
+from shardkv.control.state.busy_shards import has_busy_node
+from shardkv.control.state.cluster_state import ClusterState
+from shardkv.control.state.job_documents import ENDED, submit_job
 from shardkv.topology.documents import JOBS, JobDocument
 from shardkv.units import counted, size_text
 from shardkv.wire.messages import MetaTxn

@@ -9,13 +9,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from shardkv.control.cluster_state import ClusterState
-from shardkv.control.jobs import ACTIVE
-from shardkv.control.keyspaces import active_nodes
 from shardkv.control.planning.placement import check_replicas
 from shardkv.control.replica_count import submit_replicas
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.replicas import copies_of
+from shardkv.control.state.cluster_state import ClusterState
+from shardkv.control.state.job_documents import ACTIVE
+from shardkv.control.state.keyspaces import active_nodes
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import CLUSTER_KEY, SHARD_ID_COUNTER
 from shardkv.topology.remedies import Step, refusal

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from shardkv.control.cluster_state import ClusterState
 from shardkv.control.planning.spread import Spread
 from shardkv.control.shards.replicas import copies_of
+from shardkv.control.state.cluster_state import ClusterState
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import PlannedMove, ShardDocument
 

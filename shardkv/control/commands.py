@@ -13,15 +13,16 @@ from typing import Any, Literal, TypeVar, get_type_hints
 
 import msgspec
 
-from shardkv.control import jobs, keyspaces, losses, recovery, replica_count, restore, users
+from shardkv.control import losses, recovery, replica_count, restore, users
 from shardkv.control.cluster_replicas import set_default_replicas
-from shardkv.control.cluster_state import ClusterState
 from shardkv.control.colocation import plan_colocation
-from shardkv.control.jobs import next_node_name
 from shardkv.control.planning.planner import Plan, after_moves, plan_drain, plan_rebalance, preview
 from shardkv.control.planning.sites import NodeSite
-from shardkv.control.replica_status import has_user_data
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
+from shardkv.control.state import job_documents, keyspaces
+from shardkv.control.state.cluster_state import ClusterState
+from shardkv.control.state.job_documents import next_node_name
+from shardkv.control.state.replica_status import has_user_data
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import CONTROLLER_SETTINGS, ControllerSettings, Partition, PlannedMove
 from shardkv.topology.remedies import Step, refusal
@@ -101,7 +102,7 @@ def remove_node(
             (Step("remove_node", [name], destroys_only_copy=True), "."),
             detail={"node": name, "shards": sorted(shard.id for shard in owned)[:1000]},
         )
-    return jobs.submit_remove(
+    return job_documents.submit_remove(
         cluster.topology, name, now_ms, accept_data_loss=accept_data_loss, rate_bytes_s=rate_bytes_s
     )
 
@@ -177,7 +178,7 @@ def _planned_moves(cluster: ClusterState, args: Preview) -> list[PlannedMove]:
         case "add":
             return _moves_of_add(cluster, args.count)
         case "remove":
-            jobs.check_removable(cluster.topology, args.node)
+            job_documents.check_removable(cluster.topology, args.node)
             available = [name for name in cluster.available_nodes() if name != args.node]
             return plan_drain(cluster.loads(), args.node, available, leave_out=cluster.reserved, sites=cluster.sites)
         case "replicas":
@@ -188,11 +189,11 @@ def _planned_moves(cluster: ClusterState, args: Preview) -> list[PlannedMove]:
             return cluster.plan_rebalance(moves_max=args.moves_max)
         case "move":
             (number,) = _check_count(args.shards, 1)
-            jobs.submit_move(cluster.topology, number, args.node, 0, source=args.source)
+            job_documents.submit_move(cluster.topology, number, args.node, 0, source=args.source)
             return [cluster.plan_move(cluster.topology.shards[number], args.node, args.source)]
         case "merge":
-            left, right = jobs.in_token_order(cluster.topology, *_check_count(args.shards, 2))
-            jobs.submit_merge(cluster.topology, left, right, 0)
+            left, right = job_documents.in_token_order(cluster.topology, *_check_count(args.shards, 2))
+            job_documents.submit_merge(cluster.topology, left, right, 0)
             return plan_colocation(cluster, cluster.topology.shards[left], cluster.topology.shards[right]) or []
 
 
@@ -234,7 +235,7 @@ def _moves_of_resize(cluster: ClusterState, added: int, removed: list[str]) -> l
             pending=moves,
         )
     for place, name in enumerate(removed):
-        jobs.check_removable(cluster.topology, name, added=added, removed=removed[:place])
+        job_documents.check_removable(cluster.topology, name, added=added, removed=removed[:place])
         nodes = [other for other in nodes if other != name]
         if not nodes:
             raise InvalidArgument(f"No available node could take the shards of {name}.", hint="Remove fewer nodes.")
@@ -281,13 +282,13 @@ def _command(function: Callable[..., Any], reply: Callable[[Topology, dict[str, 
 
 
 def _reply_added(topology: Topology, args: dict[str, Any]) -> dict[str, Any]:
-    job = jobs.next_job_id(topology) if args["rebalance"] else 0
+    job = job_documents.next_job_id(topology) if args["rebalance"] else 0
     return {"node": args["name"] or next_node_name(topology), "job": job}
 
 
 def _new_job(function: Callable[..., Any]) -> AdminCommand:
     """Return a command that is answered with the number of the new job."""
-    return _command(function, lambda topology, args: {"job": jobs.next_job_id(topology)})
+    return _command(function, lambda topology, args: {"job": job_documents.next_job_id(topology)})
 
 
 def _change_of(what: str, function: Callable[..., Any]) -> AdminCommand:
@@ -321,12 +322,12 @@ USER_COMMANDS = {
     for function in (users.add_user, users.remove_user, users.rotate_user, users.grant, users.revoke)
 }
 ADMIN_COMMANDS: dict[str, AdminCommand] = {
-    "add_node": _command(jobs.submit_add, _reply_added),
+    "add_node": _command(job_documents.submit_add, _reply_added),
     "remove_node": _new_job(remove_node),
-    "rebalance": _new_job(jobs.submit_rebalance),
-    "move_shard": _new_job(jobs.submit_move),
-    "split_shard": _new_job(jobs.submit_split),
-    "merge_shards": _new_job(jobs.submit_merge),
+    "rebalance": _new_job(job_documents.submit_rebalance),
+    "move_shard": _new_job(job_documents.submit_move),
+    "split_shard": _new_job(job_documents.submit_split),
+    "merge_shards": _new_job(job_documents.submit_merge),
     "create_keyspace": _change_of("name", create_keyspace),
     "drop_keyspace": _change_of("name", keyspaces.drop_keyspace),
     "set_replicas": _new_job(replica_count.submit_replicas),
@@ -339,10 +340,10 @@ ADMIN_COMMANDS: dict[str, AdminCommand] = {
     "restore_loaded": _change_of("staging", restore.loaded),
     "restore_swap": _change_of("staging", restore.swap),
     "restore_end": _change_of("names", restore.end),
-    "pause_job": _change_of("job", jobs.pause),
-    "resume_job": _change_of("job", jobs.resume),
-    "cancel_job": _change_of("job", jobs.cancel),
-    "set_rate": _change_of("job", jobs.set_rate),
+    "pause_job": _change_of("job", job_documents.pause),
+    "resume_job": _change_of("job", job_documents.resume),
+    "cancel_job": _change_of("job", job_documents.cancel),
+    "set_rate": _change_of("job", job_documents.set_rate),
     "change_settings": _change_of("changed", change_settings),
 }
 NEED_REPORTS = frozenset(

@@ -16,19 +16,20 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from shardkv.control import doubts, keyspaces, restore
-from shardkv.control.balance_holds import is_automatic, is_balancing, is_recent, shards_of
+from shardkv.control import doubts, restore
 from shardkv.control.balancer import Balancer
-from shardkv.control.cluster_state import ClusterState, LastReport, next_report
 from shardkv.control.healing import Healer
 from shardkv.control.job_steps import JobRun
-from shardkv.control.jobs import ACTIVE, ENDED
 from shardkv.control.replica_backlog import ReplicaBacklog
 from shardkv.control.shards.deletion import retire
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.node_report import NodeReport, ShardReport
 from shardkv.control.shards.shard_changes import add_abort, adjust, carriers
 from shardkv.control.split_merge import AutoSplitMerge
+from shardkv.control.state import keyspaces
+from shardkv.control.state.balance_holds import is_automatic, is_balancing, is_recent, shards_of
+from shardkv.control.state.cluster_state import ClusterState, LastReport, next_report
+from shardkv.control.state.job_documents import ACTIVE, ENDED
 from shardkv.topology.documents import JOBS, SHARDS, Change, JobDocument, ShardDocument
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaTxn

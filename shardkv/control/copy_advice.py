@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from shardkv.control.cluster_state import ClusterState
-from shardkv.control.replica_status import listed
 from shardkv.control.shards.node_report import NodeReport
+from shardkv.control.state.cluster_state import ClusterState
+from shardkv.control.state.replica_status import listed
 from shardkv.topology.remedies import Advice, Step, advice
 
 SLOW_SYNC_S = 1.0

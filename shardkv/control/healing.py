@@ -13,13 +13,13 @@ from itertools import chain, groupby, islice
 
 from msgspec.structs import replace
 
-from shardkv.control.balance_holds import kept_primaries
-from shardkv.control.busy_shards import has_busy_node
-from shardkv.control.cluster_state import ClusterState
-from shardkv.control.jobs import ENDED, removals, submit_job
 from shardkv.control.planning.draft import NODE_OPS_MIN
 from shardkv.control.planning.planner import plan_drain
 from shardkv.control.shards.meta_txn import FULL_COMPARES, MetaTxnBuilder
+from shardkv.control.state.balance_holds import kept_primaries
+from shardkv.control.state.busy_shards import has_busy_node
+from shardkv.control.state.cluster_state import ClusterState
+from shardkv.control.state.job_documents import ENDED, removals, submit_job
 from shardkv.topology.documents import JobDocument, PlannedMove, ShardDocument
 from shardkv.topology.shard_map import ShardMap
 from shardkv.wire.messages import MetaTxn

@@ -16,19 +16,19 @@ from shardkv.control.colocation import plan_colocation
 from shardkv.control.doubts import doubt_advice
 from shardkv.control.healing import needs_repair
 from shardkv.control.job_txn import STARTS_MAX, JobTxn
-from shardkv.control.jobs import ENDED
-from shardkv.control.keyspaces import desired_state
 from shardkv.control.planning.planner import after_moves, plan_drain
 from shardkv.control.recovery import add_recoveries, lost_shards
 from shardkv.control.replica_backlog import ReplicaBacklog
 from shardkv.control.replica_count import adjust_replicas
-from shardkv.control.replica_status import more_nodes
 from shardkv.control.shards.shard_changes import (
     begin_merge,
     begin_split,
     check_neighbors,
     check_split_at,
 )
+from shardkv.control.state.job_documents import ENDED
+from shardkv.control.state.keyspaces import desired_state
+from shardkv.control.state.replica_status import more_nodes
 from shardkv.control.terms import safe_term
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import (

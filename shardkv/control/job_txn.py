@@ -7,15 +7,15 @@ from typing import Any
 
 import msgspec
 
-from shardkv.control.balance_holds import is_balancing
-from shardkv.control.cluster_state import ClusterState
 from shardkv.control.job_waits import why_waiting
-from shardkv.control.jobs import ENDED
 from shardkv.control.planning.placement import upgrade_hint, upgrade_problem
-from shardkv.control.replica_status import waiting_for
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.replicas import appointed
 from shardkv.control.shards.shard_changes import begin_move
+from shardkv.control.state.balance_holds import is_balancing
+from shardkv.control.state.cluster_state import ClusterState
+from shardkv.control.state.job_documents import ENDED
+from shardkv.control.state.replica_status import waiting_for
 from shardkv.topology.documents import (
     NODES,
     Attempt,

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from shardkv.control.cluster_state import ClusterState
 from shardkv.control.doubts import doubt_advice
+from shardkv.control.state.cluster_state import ClusterState
 from shardkv.topology.documents import JobDocument, ShardDocument
 from shardkv.topology.remedies import Advice, Step, advice
 

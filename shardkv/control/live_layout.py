@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Collection
 from itertools import islice
 
-from shardkv.control.cluster_state import ClusterState
 from shardkv.control.planning.disks import has_plenty
 from shardkv.control.planning.draft import REASONS, Draft, Move, Progress
 from shardkv.control.planning.layout import Layout
 from shardkv.control.planning.planner import pursue_goals
+from shardkv.control.state.cluster_state import ClusterState
 from shardkv.topology.documents import PlannedMove
 from shardkv.topology.shard_map import ShardMap
 

@@ -10,14 +10,14 @@ from collections import Counter
 
 from msgspec.structs import replace
 
-from shardkv.control.cluster_state import ClusterState
-from shardkv.control.jobs import ACTIVE, new_job
-from shardkv.control.keyspaces import active_nodes
 from shardkv.control.planning.layout import Layout
 from shardkv.control.planning.placement import check_replicas, upgrade_hint, upgrade_problem
-from shardkv.control.replica_status import more_nodes, room_problem, waiting_for
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.replicas import appointed, copies_of, majority, with_learners, without_followers
+from shardkv.control.state.cluster_state import ClusterState
+from shardkv.control.state.job_documents import ACTIVE, new_job
+from shardkv.control.state.keyspaces import active_nodes
+from shardkv.control.state.replica_status import more_nodes, room_problem, waiting_for
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import KEYSPACES, NODES, SHARDS, WANTED, PlannedMove, ShardDocument
 from shardkv.topology.remedies import Advice, Step, advice, refusal

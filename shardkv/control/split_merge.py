@@ -7,13 +7,20 @@ from itertools import pairwise
 from operator import attrgetter
 from typing import Any
 
-from shardkv.control.balance_holds import is_automatic, is_balancing, is_pinned, pinned_nodes, recent_moves, shards_of
 from shardkv.control.balance_rest import RestCheck
-from shardkv.control.busy_shards import BusyShard, busy_shards, relievable_shards
-from shardkv.control.cluster_state import ClusterState
-from shardkv.control.jobs import ENDED, submit_job
 from shardkv.control.replica_count import is_complete
 from shardkv.control.shards.node_report import ShardReport
+from shardkv.control.state.balance_holds import (
+    is_automatic,
+    is_balancing,
+    is_pinned,
+    pinned_nodes,
+    recent_moves,
+    shards_of,
+)
+from shardkv.control.state.busy_shards import BusyShard, busy_shards, relievable_shards
+from shardkv.control.state.cluster_state import ClusterState
+from shardkv.control.state.job_documents import ENDED, submit_job
 from shardkv.topology.documents import HASH_TOKENS, ShardDocument, TopologyBound
 from shardkv.topology.view import KeyspaceView
 from shardkv.units import size_text

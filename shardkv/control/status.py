@@ -13,14 +13,17 @@ import msgspec
 
 from shardkv.control.advice import advise
 from shardkv.control.balance_advice import balance_notes
-from shardkv.control.balance_holds import pinned_nodes, pinned_shards
 from shardkv.control.cluster_replicas import one_copy_notes
-from shardkv.control.cluster_state import ClusterState
 from shardkv.control.copy_advice import disk_problem
-from shardkv.control.jobs import ENDED
-from shardkv.control.keyspaces import desired_state, starter_of
 from shardkv.control.planning.planner import ASSUMED_BYTES_S
-from shardkv.control.replica_status import (
+from shardkv.control.shards.node_report import ChangeReport, ReplicationReport, ShardReport
+from shardkv.control.shards.replicas import copies_of
+from shardkv.control.slow_nodes import slow_links, slow_nodes
+from shardkv.control.state.balance_holds import pinned_nodes, pinned_shards
+from shardkv.control.state.cluster_state import ClusterState
+from shardkv.control.state.job_documents import ENDED
+from shardkv.control.state.keyspaces import desired_state, starter_of
+from shardkv.control.state.replica_status import (
     Behind,
     ReplicaStatus,
     describe_behind,
@@ -29,9 +32,6 @@ from shardkv.control.replica_status import (
     is_available,
     is_fully_replicated,
 )
-from shardkv.control.shards.node_report import ChangeReport, ReplicationReport, ShardReport
-from shardkv.control.shards.replicas import copies_of
-from shardkv.control.slow_nodes import slow_links, slow_nodes
 from shardkv.control.zone_status import ZoneSurvival, describe_zones, with_zones
 from shardkv.metrics import Latency
 from shardkv.topology.documents import (

@@ -18,7 +18,7 @@ from shardkv.topology.documents import TERM_COUNTER, CounterDocument
 from shardkv.topology.view import Topology
 
 if TYPE_CHECKING:
-    from shardkv.control.cluster_state import ClusterState
+    from shardkv.control.state.cluster_state import ClusterState
 
 TERM_MAX = 2**24 - 1
 TERM_GAP = 1_000

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
-from shardkv.control.cluster_state import ClusterState
 from shardkv.control.planning.spread import Spread
-from shardkv.control.replica_status import can_be_spread, has_user_data, listed
 from shardkv.control.shards.replicas import copies_of
-from shardkv.control.spread_advice import how_to_separate
+from shardkv.control.state.cluster_state import ClusterState
+from shardkv.control.state.replica_status import can_be_spread, has_user_data, listed
+from shardkv.control.state.spread_advice import how_to_separate
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.remedies import Advice, Step, advice
 from shardkv.topology.view import Topology

@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from shardkv.control.certificate_expiry import expiry_warnings, reload_warnings
-from shardkv.control.cluster_state import ClusterState
 from shardkv.control.commands import (
     ADMIN_COMMANDS,
     NEED_REPORTS,
@@ -34,6 +33,7 @@ from shardkv.control.commands import (
 from shardkv.control.comparison import Compare, Comparison
 from shardkv.control.losses import loss_advice
 from shardkv.control.recovery import plan_recovery
+from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.status import (
     Compaction,
     Process,

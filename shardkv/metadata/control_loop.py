@@ -20,9 +20,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from shardkv.control.controller import Controller
-from shardkv.control.jobs import ENDED
-from shardkv.control.keyspaces import awaited_report
 from shardkv.control.shards.node_report import NodeReport
+from shardkv.control.state.job_documents import ENDED
+from shardkv.control.state.keyspaces import awaited_report
 from shardkv.errors import DiskFull, InvalidArgument, OutcomeUnknown, ShardKVError, UnavailableError
 from shardkv.metadata.report_poller import REPORT_WAIT_MS, ReportPoller
 from shardkv.metadata.store import MetaStore, StoreView, steady_ms, wall_ms

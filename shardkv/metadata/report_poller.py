@@ -16,8 +16,8 @@ from contextlib import suppress
 
 import msgspec
 
-from shardkv.control.cluster_state import LastReport
 from shardkv.control.shards.node_report import NodeReport, ReplicationReport
+from shardkv.control.state.cluster_state import LastReport
 from shardkv.errors import ShardKVError
 from shardkv.metadata.store import steady_ms
 from shardkv.topology.view import Topology

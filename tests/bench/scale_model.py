@@ -25,10 +25,10 @@ from time import process_time
 import msgspec
 
 from shardkv.control.controller import Controller
-from shardkv.control.jobs import ENDED
-from shardkv.control.keyspaces import create_keyspace, place_piece
 from shardkv.control.shards import replicas
 from shardkv.control.shards.node_report import NodeReport, ShardReport
+from shardkv.control.state.job_documents import ENDED
+from shardkv.control.state.keyspaces import create_keyspace, place_piece
 from shardkv.topology.documents import (
     CONTROLLER_SETTINGS,
     FEATURES,

@@ -5,10 +5,10 @@ The check does not ask the planner. It tries every single move of a copy, and fa
 
 from collections import Counter
 
-from shardkv.control import busy_shards
-from shardkv.control.balance_holds import is_balancing, pinned_nodes, pinned_shards
 from shardkv.control.planning import draft
 from shardkv.control.planning.size_moves import EMPTY_BYTES
+from shardkv.control.state import busy_shards
+from shardkv.control.state.balance_holds import is_balancing, pinned_nodes, pinned_shards
 from shardkv.metadata import control_loop
 from shardkv_node.changes import shard_reporter
 from tests.simulation import scheduler

@@ -9,7 +9,7 @@ from shardkv.client.blocking_watch import Watch
 from shardkv.client.watch import WatchPlan
 from shardkv.client.watch_groups import Group
 from shardkv.client.watch_state import WatchState
-from shardkv.control.features import FeatureGate
+from shardkv.control.state.features import FeatureGate
 from shardkv.transport.server_connection import ServerConnection
 from shardkv_node.engine.writes import history, history_rows
 from shardkv_node.engine.writes.history import History, Recorder

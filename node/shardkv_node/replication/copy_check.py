@@ -8,8 +8,8 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from shardkv.control.jobs import ACTIVE
 from shardkv.control.shards.replicas import copies_of
+from shardkv.control.state.job_documents import ACTIVE
 from shardkv.transport.loop import Tasks
 from shardkv_node.engine.store_tablets import with_dedupe_tablet
 from shardkv_node.replication.core import proof

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from shardkv.control.cluster_state import ClusterState, LastReport
 from shardkv.control.shards.node_report import ChangeReport, NodeReport, ShardReport
+from shardkv.control.state.cluster_state import ClusterState, LastReport
 from shardkv.topology.documents import (
     FEATURES,
     ClusterDocument,

@@ -8,11 +8,11 @@ import msgspec
 from msgspec.structs import replace
 
 from shardkv.control import commands
-from shardkv.control.cluster_state import ClusterState, LastReport
 from shardkv.control.controller import Controller
-from shardkv.control.jobs import ENDED
 from shardkv.control.shards import replicas, shard_changes
 from shardkv.control.shards.node_report import NodeReport, ShardReport
+from shardkv.control.state.cluster_state import ClusterState, LastReport
+from shardkv.control.state.job_documents import ENDED
 from tests.shardkv.control.world import replicated_book
 
 ETCD_OPERATIONS_MAX = 128

@@ -9,9 +9,9 @@ import redis
 from msgspec.structs import replace
 
 from shardkv import Admin
-from shardkv.control import jobs, keyspaces
 from shardkv.control.cluster_replicas import one_copy_notes, set_default_replicas
 from shardkv.control.replica_count import submit_replicas
+from shardkv.control.state import job_documents, keyspaces
 from shardkv.control.status import describe_job, describe_status
 from shardkv.errors import InvalidArgument, StoreMismatch
 from shardkv.metadata.service import _check_shape
@@ -39,7 +39,7 @@ def test_a_repeated_call_continues_and_other_jobs_are_refused():
     assert set_to(topology, 3)[1] == {"keyspaces": [], "jobs": [1]}
     with pytest.raises(InvalidArgument, match="already changing"):
         set_to(topology, 5)
-    assert set_to(after(topology, jobs.cancel(topology, job=1)), 1)[1]["keyspaces"] == ["default"]
+    assert set_to(after(topology, job_documents.cancel(topology, job=1)), 1)[1]["keyspaces"] == ["default"]
     with pytest.raises(InvalidArgument, match="3 replicas need 3 nodes"):
         set_to(made(nodes=2), 3)
 

@@ -9,11 +9,11 @@ from itertools import count, pairwise
 import msgspec
 import pytest
 
-from shardkv.control import jobs
-from shardkv.control.cluster_state import NodeReport, ShardReport, next_report
 from shardkv.control.controller import Controller
-from shardkv.control.keyspaces import create_keyspace, drop_keyspace
 from shardkv.control.shards import shard_changes
+from shardkv.control.state import job_documents
+from shardkv.control.state.cluster_state import NodeReport, ShardReport, next_report
+from shardkv.control.state.keyspaces import create_keyspace, drop_keyspace
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import (
     FEATURES,
@@ -102,7 +102,7 @@ def _abort(topology: Topology, shard: int) -> MetaTxn | None:
 
 def test_a_new_node_gets_its_share_and_no_node_has_too_much_to_do() -> None:
     play = Play(Book("n1", "n2", shards=24))
-    play.ask(jobs.submit_add(play.book.topology, "n3", 0))
+    play.ask(job_documents.submit_add(play.book.topology, "n3", 0))
     play.tick(3)
     assert play.job().state == "planned" and play.job().problem == "Node n3 has not joined yet."
     play.book.put(**{"nodes/n3": NodeDocument("n3", "s", 1, "n3:1", 1, features=FEATURES)})
@@ -115,13 +115,13 @@ def test_a_new_node_gets_its_share_and_no_node_has_too_much_to_do() -> None:
 
 def test_a_removed_node_is_drained_then_unwanted() -> None:
     play = Play(Book("n1", "n2", "n3", shards=12))
-    play.ask(jobs.submit_remove(play.book.topology, "n1", 0))
+    play.ask(job_documents.submit_remove(play.book.topology, "n1", 0))
     play.tick(12)
     assert play.job().state == "done", play.job()
     assert play.counts() == {"n2": 6, "n3": 6}
     assert play.book.topology.wanted["n1"].state == "removed"
     with pytest.raises(InvalidArgument, match="already been removed"):
-        jobs.submit_remove(play.book.topology, "n1", 0)
+        job_documents.submit_remove(play.book.topology, "n1", 0)
 
 
 def test_a_node_that_is_away_with_the_only_copy_is_waited_for_unless_the_loss_is_accepted() -> None:
@@ -129,10 +129,10 @@ def test_a_node_that_is_away_with_the_only_copy_is_waited_for_unless_the_loss_is
     play.tick()
     play.silent.add("n1")
     play.carry = _nothing
-    play.ask(jobs.submit_remove(play.book.topology, "n1", 0))
+    play.ask(job_documents.submit_remove(play.book.topology, "n1", 0))
     play.tick(40)
     assert play.job().state == "running" and "only copy of 2 shards" in play.job().problem
-    play.ask(jobs.submit_remove(play.book.topology, "n1", 0, accept_data_loss="n1"))
+    play.ask(job_documents.submit_remove(play.book.topology, "n1", 0, accept_data_loss="n1"))
     play.tick(3)
     assert play.counts() == {"n2": 4}
     lost = next(shard for shard in play.book.topology.shards.values() if shard.source == "n1")
@@ -143,13 +143,13 @@ def test_a_node_that_is_away_with_the_only_copy_is_waited_for_unless_the_loss_is
 
 def test_the_last_node_cannot_be_removed() -> None:
     with pytest.raises(InvalidArgument, match="is the last one"):
-        jobs.submit_remove(Book("n1").topology, "n1", 0)
+        job_documents.submit_remove(Book("n1").topology, "n1", 0)
 
 
 def test_what_fails_is_tried_again_after_growing_pauses_and_then_said() -> None:
     play = Play(Book("n1", "n2", shards=2), attempts_max=3, backoff_ms=4000)
     play.carry = _abort
-    play.ask(jobs.submit_move(play.book.topology, 1, "n2", 0))
+    play.ask(job_documents.submit_move(play.book.topology, 1, "n2", 0))
     begun = []
     for _ in range(60):
         epoch = play.book.shard(1).epoch
@@ -164,11 +164,11 @@ def test_what_fails_is_tried_again_after_growing_pauses_and_then_said() -> None:
 def test_a_cancelled_job_aborts_what_is_under_way_and_begins_nothing() -> None:
     play = Play(Book("n1", "n2", shards=2))
     play.carry = _nothing
-    play.ask(jobs.submit_move(play.book.topology, 1, "n2", 0))
+    play.ask(job_documents.submit_move(play.book.topology, 1, "n2", 0))
     stale = play.book.topology
     play.tick()
     assert play.book.shard(1).change is not None
-    play.ask(jobs.cancel(play.book.topology, 1))
+    play.ask(job_documents.cancel(play.book.topology, 1))
     play.tick(2)
     assert (play.job().state, play.book.shard(1).change, play.book.shard(1).epoch) == ("cancelled", None, 3)
     for txn in play.controller.tick(stale, play.now_ms, play.now_ms):
@@ -178,14 +178,14 @@ def test_a_cancelled_job_aborts_what_is_under_way_and_begins_nothing() -> None:
 def test_a_paused_job_says_so_to_its_changes_and_goes_on_when_resumed() -> None:
     play = Play(Book("n1", "n2", shards=2), stuck_ms=5000)
     play.carry = _nothing
-    play.ask(jobs.submit_move(play.book.topology, 1, "n2", 0))
+    play.ask(job_documents.submit_move(play.book.topology, 1, "n2", 0))
     play.tick()
-    play.ask(jobs.pause(play.book.topology, 1))
+    play.ask(job_documents.pause(play.book.topology, 1))
     play.tick(20)
     change = play.book.shard(1).change
     assert change is not None and change.paused, "a paused change is not stuck"
-    play.ask(jobs.set_rate(play.book.topology, 1, 5_000_000))
-    play.ask(jobs.resume(play.book.topology, 1))
+    play.ask(job_documents.set_rate(play.book.topology, 1, 5_000_000))
+    play.ask(job_documents.resume(play.book.topology, 1))
     play.tick()
     change = play.book.shard(1).change
     assert change is not None and (change.paused, change.rate_bytes_s) == (False, 5_000_000)
@@ -198,7 +198,7 @@ def test_a_paused_job_says_so_to_its_changes_and_goes_on_when_resumed() -> None:
 def test_changes_that_cannot_end_well_are_aborted(cause: str) -> None:
     play = Play(Book("n1", "n2", shards=2), stuck_ms=30_000, away_ms=10_000)
     play.carry = _nothing
-    play.ask(jobs.submit_move(play.book.topology, 1, "n2", 0))
+    play.ask(job_documents.submit_move(play.book.topology, 1, "n2", 0))
     play.tick()
     if cause == "restarted":
         play.book.put(**{"nodes/n2": NodeDocument("n2", "s", 2, "n2:1", 1, features=FEATURES)})
@@ -212,11 +212,11 @@ def test_changes_that_cannot_end_well_are_aborted(cause: str) -> None:
 
 def test_a_split_and_a_merge_across_two_nodes() -> None:
     play = Play(Book("n1", "n2", shards=2))
-    play.ask(jobs.submit_split(play.book.topology, 1, 0))
+    play.ask(job_documents.submit_split(play.book.topology, 1, 0))
     play.tick(3)
     assert play.job(1).state == "done" and play.job(1).done == [3, 4]
     play.book.topology.keyspace("default").check()
-    play.ask(jobs.submit_merge(play.book.topology, 4, 2, 0))
+    play.ask(job_documents.submit_merge(play.book.topology, 4, 2, 0))
     play.tick(5)
     assert play.job(2).state == "done" and play.job(2).done == [5]
     play.book.topology.keyspace("default").check()
@@ -230,9 +230,9 @@ def test_ids_are_given_once_also_after_their_shards_are_gone() -> None:
     seen = set(play.book.topology.shards)
     for number in range(4):
         shards = play.book.topology.keyspace("default").shards
-        play.ask(jobs.submit_merge(play.book.topology, shards[0].id, shards[1].id, 0))
+        play.ask(job_documents.submit_merge(play.book.topology, shards[0].id, shards[1].id, 0))
         play.tick(4)
-        play.ask(jobs.submit_split(play.book.topology, max(play.book.topology.shards), 0))
+        play.ask(job_documents.submit_split(play.book.topology, max(play.book.topology.shards), 0))
         play.tick(4)
         fresh = set(play.book.topology.shards)
         assert not fresh & seen, number
@@ -260,7 +260,7 @@ def test_large_shards_split_small_ones_merge_and_neither_undoes_the_other() -> N
 def test_a_rebalance_makes_the_moves_it_was_given() -> None:
     play = Play(Book("n1", "n2", shards=8))
     here = next(shard for shard in play.book.topology.shards.values() if shard.node == "n1")
-    play.ask(jobs.submit_rebalance(play.book.topology, 0, moves=[PlannedMove(here.id, "n1", "n2", 5)]))
+    play.ask(job_documents.submit_rebalance(play.book.topology, 0, moves=[PlannedMove(here.id, "n1", "n2", 5)]))
     play.tick(5)
     assert (play.job(1).state, play.job(1).done) == ("done", [here.id])
     assert play.book.shard(here.id).node == "n2"
@@ -361,7 +361,7 @@ def _reporting_no_tablets(play: Play) -> Callable[[], None]:
 def test_ended_jobs_are_forgotten_the_oldest_first() -> None:
     play = Play(Book("n1", "n2", shards=2), jobs_kept=2)
     for _ in range(5):
-        play.ask(jobs.submit_rebalance(play.book.topology, 0))
+        play.ask(job_documents.submit_rebalance(play.book.topology, 0))
     play.tick(5)
     assert sorted(play.book.topology.jobs) == [4, 5]
     assert {job.state for job in play.book.topology.jobs.values()} == {"done"}
@@ -370,7 +370,7 @@ def test_ended_jobs_are_forgotten_the_oldest_first() -> None:
 def test_clocks_of_the_day_that_jump_only_delay() -> None:
     play = Play(Book("n1", "n2", shards=2), backoff_most_ms=3000)
     play.carry = _abort
-    play.ask(jobs.submit_move(play.book.topology, 1, "n2", 0))
+    play.ask(job_documents.submit_move(play.book.topology, 1, "n2", 0))
     play.now_ms = 10**9
     play.tick()
     play.hear()

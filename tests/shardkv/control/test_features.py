@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from shardkv.control.features import FeatureGate
+from shardkv.control.state.features import FeatureGate
 from shardkv.errors import InvalidArgument, VersionMismatch
 from shardkv.topology.documents import NodeDocument, RouterDocument, encode_document
 from shardkv.topology.view import Topology

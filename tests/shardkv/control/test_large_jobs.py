@@ -4,10 +4,11 @@ import sys
 
 import pytest
 
-from shardkv.control import job_steps, keyspaces
+from shardkv.control import job_steps
 from shardkv.control.commands import plan
 from shardkv.control.controller import Controller
 from shardkv.control.shards.node_report import NodeReport
+from shardkv.control.state import keyspaces
 from shardkv.errors import InvalidArgument
 from tests.shardkv.control.replica_world import ReplicaWorld
 

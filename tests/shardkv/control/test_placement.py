@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from shardkv.control.keyspaces import create_keyspace
+from shardkv.control.state.keyspaces import create_keyspace
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import MetaDocument, NodeDocument, RouterDocument
 from tests.shardkv.control.world import replicated_book

@@ -3,11 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
-from shardkv.control.cluster_state import LastReport
 from shardkv.control.losses import all_losses, loss_advice
 from shardkv.control.recovery import plan_recovery
-from shardkv.control.replica_status import Behind
 from shardkv.control.shards.node_report import LagReport, NodeReport, ReplicationReport
+from shardkv.control.state.cluster_state import LastReport
+from shardkv.control.state.replica_status import Behind
 from shardkv.control.status import describe_status
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import ClusterDocument, Loss, Replica

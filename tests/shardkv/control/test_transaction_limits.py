@@ -3,8 +3,9 @@
 import msgspec
 import pytest
 
-from shardkv.control import job_steps, jobs, keyspaces
+from shardkv.control import job_steps
 from shardkv.control.controller import Controller
+from shardkv.control.state import job_documents, keyspaces
 from shardkv.metadata.admin_handlers import EXPIRED_DELETES_MAX
 from shardkv.topology.documents import FEATURES, NodeDocument
 from tests.shardkv.control.world import Book, commit
@@ -41,7 +42,7 @@ def test_a_plan_that_is_too_large_for_one_document_runs_in_stages(monkeypatch):
     monkeypatch.setattr(job_steps, "PLAN_BYTES_MAX", 40)
     book, ids = Book("a", shards=20), map(str, range(1000))
     book.put(**{"nodes/b": NodeDocument("b", "s", 1, "b:1", 1, features=FEATURES)})
-    book.apply(jobs.submit_rebalance(book.topology, 0))
+    book.apply(job_documents.submit_rebalance(book.topology, 0))
     controller = Controller(lambda: next(ids))
     for _ in range(30):
         for node in "ab":

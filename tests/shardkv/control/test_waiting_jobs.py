@@ -4,9 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 from shardkv.cli import admin_options
-from shardkv.control import commands, keyspaces
+from shardkv.control import commands
 from shardkv.control.job_steps import JobRun
 from shardkv.control.shards import shard_changes
+from shardkv.control.state import keyspaces
 from shardkv.control.status import describe_status
 from shardkv.topology.remedies import Step
 from tests.shardkv.control.replica_world import SHARD_BYTES, ReplicaWorld

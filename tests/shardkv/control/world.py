@@ -6,9 +6,9 @@ from typing import Any
 
 import msgspec
 
-from shardkv.control.keyspaces import create_keyspace, place_piece
 from shardkv.control.shards import replicas, shard_changes
 from shardkv.control.shards.node_report import NodeReport, ShardReport
+from shardkv.control.state.keyspaces import create_keyspace, place_piece
 from shardkv.topology.documents import FEATURES, NodeDocument, Partition, ShardDocument, encode_document
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaTxn

@@ -6,10 +6,10 @@ from itertools import combinations
 import msgspec
 import pytest
 
-from shardkv.control import keyspaces
 from shardkv.control.controller import Controller
 from shardkv.control.shards import shard_changes
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
+from shardkv.control.state import keyspaces
 from shardkv.topology.documents import SHARDS, CounterDocument, Replica, encode_document
 from shardkv.topology.history import REBUILD_COUNTER, disputed_shards, lost_change, stays_outdated
 from tests.shardkv.control.world import Book, commit

@@ -13,9 +13,9 @@ from math import inf
 
 from msgspec.structs import replace
 
-from shardkv.control.keyspaces import PUTS_MAX
 from shardkv.control.shards import replicas as documents
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
+from shardkv.control.state.keyspaces import PUTS_MAX
 from shardkv.topology.documents import ShardDocument
 from shardkv_node.replication.core import proof
 from shardkv_node.replication.core.messages import Room

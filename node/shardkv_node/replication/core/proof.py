@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from itertools import islice
 
-from shardkv.control.keyspaces import desired_state
 from shardkv.control.shards.replicas import intact_members
+from shardkv.control.state.keyspaces import desired_state
 from shardkv_node.replication.core.messages import OWED, Append
 from shardkv_node.replication.core.state import Leader, LocalReplica, NodeState
 from shardkv_node.replication.log.chain import Chain

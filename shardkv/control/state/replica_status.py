@@ -7,12 +7,12 @@ from functools import partial
 
 import msgspec
 
-from shardkv.control.cluster_state import ClusterState
-from shardkv.control.jobs import ACTIVE
-from shardkv.control.keyspaces import active_nodes
 from shardkv.control.planning.spread import Spread
 from shardkv.control.shards.replicas import copies_of
-from shardkv.control.spread_advice import how_to_separate
+from shardkv.control.state.cluster_state import ClusterState
+from shardkv.control.state.job_documents import ACTIVE
+from shardkv.control.state.keyspaces import active_nodes
+from shardkv.control.state.spread_advice import how_to_separate
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.remedies import Advice, Part, Step, advice
 from shardkv.units import counted

@@ -13,10 +13,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from shardkv.control.keyspaces import desired_state
 from shardkv.control.planning.planner import ShardLoad, plan_rebalance
 from shardkv.control.planning.sites import NodeSite, site_of
 from shardkv.control.shards.node_report import NodeReport, ShardReport
+from shardkv.control.state.keyspaces import desired_state
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import ControllerSettings, JobDocument, PlannedMove, ShardDocument
 from shardkv.topology.history import OUTDATED_HINT

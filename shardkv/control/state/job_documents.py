@@ -17,11 +17,11 @@ from typing import Any, Literal
 
 import msgspec
 
-from shardkv.control.balance_holds import next_rebalance
-from shardkv.control.keyspaces import active_nodes, desired_state, starter_of
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.replicas import copies_of
 from shardkv.control.shards.shard_changes import check_neighbors, check_split_at
+from shardkv.control.state.balance_holds import next_rebalance
+from shardkv.control.state.keyspaces import active_nodes, desired_state, starter_of
 from shardkv.errors import InvalidArgument
 from shardkv.names import check_name
 from shardkv.topology.documents import (
