@@ -1,7 +1,7 @@
 """`shardkv meta rebuild`: rebuilds the metadata store of a cluster from the data directories of its nodes.
 
-It merges the topologies that the nodes have saved (`shardkv.control.rebuilding`), which puts every shard in doubt. Then
-it ends the doubts that the directories here resolve, as the controller would (`shardkv.control.survivors`). The others
+It merges the topologies that the nodes have saved (`shardkv.control.recovery.rebuilding`), which puts every shard in doubt. Then
+it ends the doubts that the directories here resolve, as the controller would (`shardkv.control.recovery.survivors`). The others
 stay until the missing nodes start, or their loss is accepted.
 
 Invariant: the new store is installed by a single rename, and the old one is kept. In etcd, it is written only where no
@@ -23,13 +23,13 @@ import msgspec
 from msgspec.structs import replace
 
 from shardkv.config import MetadataSection
-from shardkv.control import rebuilding, survivors
-from shardkv.control.rebuilding import Documents
+from shardkv.control.recovery import rebuilding, survivors
+from shardkv.control.recovery.rebuilding import Documents
+from shardkv.control.recovery.survivors import Survey
+from shardkv.control.recovery.terms import TERM_GAP, granted_term, skip_terms
 from shardkv.control.shards.node_report import TabletReport
 from shardkv.control.shards.node_steps import Fence, parse_label
 from shardkv.control.state.keyspaces import desired_state
-from shardkv.control.survivors import Survey
-from shardkv.control.terms import TERM_GAP, granted_term, skip_terms
 from shardkv.data_directory import DirectoryLock, make_directory, sync_directory
 from shardkv.errors import Corruption, InvalidArgument, StorageError
 from shardkv.metadata.sqlite_store import SqliteStore, read_closed

@@ -4,7 +4,7 @@ from shardkv.admin.admin import Added, Admin
 from shardkv.control.comparison import Comparison, ReplicaDigest
 from shardkv.control.planning.planner import Plan
 from shardkv.control.recorded_range import RecordedRange
-from shardkv.control.recovery import Recovered
+from shardkv.control.recovery.recovery import Recovered
 from shardkv.control.shards.node_report import ChangeReport
 from shardkv.control.state.replica_status import Behind, ReplicaStatus
 from shardkv.control.status import Compaction, Job, Keyspace, Node, Process, Settings, Shard, Status

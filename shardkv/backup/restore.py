@@ -32,10 +32,10 @@ from shardkv.backup.times import When, is_latest, read_time
 from shardkv.backup.upload import Uploader
 from shardkv.control.losses import all_losses
 from shardkv.control.planning.placement import outdated_processes, upgrade_hint
+from shardkv.control.recovery.terms import TERM_GAP, skip_terms
 from shardkv.control.replica_count import is_complete
 from shardkv.control.restore import AT_ONCE_MAX, loading, shards_of, stagings
 from shardkv.control.state.keyspaces import active_nodes
-from shardkv.control.terms import TERM_GAP, skip_terms
 from shardkv.errors import DeadlineExceeded, InvalidArgument, ShardKVError
 from shardkv.names import check_name
 from shardkv.topology.documents import CONTROLLER_SETTINGS, REPLICA_COUNTS, SHARDS, USERS, Loss

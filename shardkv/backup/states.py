@@ -18,7 +18,7 @@ from shardkv.backup.replay import Replay, Spool
 from shardkv.backup.repository import Repository
 from shardkv.backup.series import Moment, StoredChanges, Stretch
 from shardkv.backup.times import format_time
-from shardkv.control.terms import skip_terms
+from shardkv.control.recovery.terms import skip_terms
 from shardkv.errors import StorageError, UnsupportedFormat
 from shardkv.topology.documents import Loss
 

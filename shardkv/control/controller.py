@@ -16,10 +16,11 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from shardkv.control import doubts, restore
+from shardkv.control import restore
 from shardkv.control.balancer import Balancer
 from shardkv.control.healing import Healer
 from shardkv.control.job_steps import JobRun
+from shardkv.control.recovery import doubts
 from shardkv.control.replica_backlog import ReplicaBacklog
 from shardkv.control.shards.deletion import retire
 from shardkv.control.shards.meta_txn import MetaTxnBuilder

@@ -13,11 +13,12 @@ from itertools import accumulate
 import msgspec
 
 from shardkv.control.colocation import plan_colocation
-from shardkv.control.doubts import doubt_advice
 from shardkv.control.healing import needs_repair
 from shardkv.control.job_txn import STARTS_MAX, JobTxn
 from shardkv.control.planning.planner import after_moves, plan_drain
-from shardkv.control.recovery import add_recoveries, lost_shards
+from shardkv.control.recovery.doubts import doubt_advice
+from shardkv.control.recovery.recovery import add_recoveries, lost_shards
+from shardkv.control.recovery.terms import safe_term
 from shardkv.control.replica_backlog import ReplicaBacklog
 from shardkv.control.replica_count import adjust_replicas
 from shardkv.control.shards.shard_changes import (
@@ -29,7 +30,6 @@ from shardkv.control.shards.shard_changes import (
 from shardkv.control.state.job_documents import ENDED
 from shardkv.control.state.keyspaces import desired_state
 from shardkv.control.state.replica_status import more_nodes
-from shardkv.control.terms import safe_term
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import (
     HASH_TOKENS,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from shardkv.control.doubts import doubt_advice
+from shardkv.control.recovery.doubts import doubt_advice
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.topology.documents import JobDocument, ShardDocument
 from shardkv.topology.remedies import Advice, Step, advice

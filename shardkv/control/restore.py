@@ -18,13 +18,20 @@ from typing import Any
 from msgspec.structs import replace
 
 from shardkv.control.planning.placement import check_replicas, empty_layout, owner_cycle, upgrade_hint, upgrade_problem
+from shardkv.control.recovery.terms import (
+    TERM_GAP_MIN,
+    grant_term,
+    granted_term,
+    highest_term,
+    reported_terms,
+    safe_term,
+)
 from shardkv.control.replica_count import adjust_replicas, is_complete
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.replicas import next_epoch
 from shardkv.control.shards.shard_changes import carriers, next_shard_id
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.keyspaces import active_nodes
-from shardkv.control.terms import TERM_GAP_MIN, grant_term, granted_term, highest_term, reported_terms, safe_term
 from shardkv.errors import InvalidArgument, ShardUnavailable
 from shardkv.names import check_name
 from shardkv.topology.documents import (

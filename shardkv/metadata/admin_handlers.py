@@ -32,7 +32,7 @@ from shardkv.control.commands import (
 )
 from shardkv.control.comparison import Compare, Comparison
 from shardkv.control.losses import loss_advice
-from shardkv.control.recovery import plan_recovery
+from shardkv.control.recovery.recovery import plan_recovery
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.status import (
     Compaction,

@@ -3,7 +3,7 @@
 from shardkv.backup.lost_keys import LostKeys, _states_before
 from shardkv.backup.series_writer import SeriesWriter
 from shardkv.backup.states import State
-from shardkv.control import rebuilding
+from shardkv.control.recovery import rebuilding
 from shardkv.control.shards import shard_changes
 
 RESHAPED = "only_copies_are_lost_and_their_shards_reshaped"

@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 
 from shardkv import Client, errors
 from shardkv.control.losses import losses_of
-from shardkv.control.terms import granted_term
+from shardkv.control.recovery.terms import granted_term
 from shardkv.topology.tokens import TOKEN_OF
 from tests.simulation import scheduler
 from tests.simulation.cluster import ROUTERS, SPARE

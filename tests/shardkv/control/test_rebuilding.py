@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from shardkv.control import rebuilding
+from shardkv.control.recovery import rebuilding
 from shardkv.control.shards.deletion import is_retired
 from shardkv.control.shards.node_report import TabletReport
 from shardkv.control.shards.node_steps import Drop, ReportOrphan, required_steps

@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
+from shardkv.control.recovery.survivors import Survey, after_loss, settled, unheard
 from shardkv.control.shards.node_report import TabletReport
 from shardkv.control.shards.node_steps import Piece, Salvage, required_steps
-from shardkv.control.survivors import Survey, after_loss, settled, unheard
 from shardkv.topology.documents import Change, Doubt, Replica, ShardDocument
 from tests.shardkv.control.world import Book
 

@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
+from shardkv.control.recovery.terms import TERM_MAX, grant_term, granted_term, skip_terms
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
-from shardkv.control.terms import TERM_MAX, grant_term, granted_term, skip_terms
 from shardkv.errors import InvalidArgument
 from tests.shardkv.control.replica_world import ReplicaWorld
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 
-from shardkv.control import survivors
+from shardkv.control.recovery import survivors
+from shardkv.control.recovery.survivors import Survey
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.node_report import NodeReport, TabletReport
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.replica_status import listed
-from shardkv.control.survivors import Survey
 from shardkv.topology.documents import NODES, ShardDocument
 from shardkv.topology.history import history_of
 from shardkv.topology.remedies import Advice, Step, advice

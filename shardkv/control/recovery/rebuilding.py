@@ -17,10 +17,10 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 import msgspec
 from msgspec.structs import replace
 
+from shardkv.control.recovery.terms import TERM_GAP, granted_term, highest_term, skip_terms
 from shardkv.control.shards.deletion import is_retired
 from shardkv.control.shards.meta_txn import FULL_COMPARES, MetaTxnBuilder
 from shardkv.control.shards.shard_changes import next_shard_id
-from shardkv.control.terms import TERM_GAP, granted_term, highest_term, skip_terms
 from shardkv.errors import StoreMismatch
 from shardkv.topology.documents import (
     JOB_ID_COUNTER,

@@ -12,13 +12,13 @@ from typing import Any, Literal
 import msgspec
 from msgspec.structs import replace
 
-from shardkv.control import survivors
-from shardkv.control.doubts import survey_of
+from shardkv.control.recovery import survivors
+from shardkv.control.recovery.doubts import survey_of
+from shardkv.control.recovery.terms import TERM_MAX, grant_term, granted_term, safe_term
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.replicas import next_epoch
 from shardkv.control.shards.shard_changes import carriers
 from shardkv.control.state.cluster_state import ClusterState
-from shardkv.control.terms import TERM_MAX, grant_term, granted_term, safe_term
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import CLUSTER_KEY, NODES, SHARDS, WANTED, ShardDocument
 from shardkv.topology.remedies import Step, refusal

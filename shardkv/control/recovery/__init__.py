@@ -1,0 +1,1 @@
+"""The ways back after lost metadata or lost replicas."""
