@@ -30,10 +30,10 @@ from shardkv.backup.scratch import Scratch
 from shardkv.backup.states import FOREIGN_TERM_GAP, State
 from shardkv.backup.times import When, is_latest, read_time
 from shardkv.backup.upload import Uploader
+from shardkv.control.jobs.replica_count import is_complete
 from shardkv.control.losses import all_losses
 from shardkv.control.planning.placement import outdated_processes, upgrade_hint
 from shardkv.control.recovery.terms import TERM_GAP, skip_terms
-from shardkv.control.replica_count import is_complete
 from shardkv.control.restore import AT_ONCE_MAX, loading, shards_of, stagings
 from shardkv.control.state.keyspaces import active_nodes
 from shardkv.errors import DeadlineExceeded, InvalidArgument, ShardKVError

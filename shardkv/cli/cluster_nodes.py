@@ -222,7 +222,7 @@ def rebalance(admin: Admin, *, dry_run: bool, max_moves: int | None, rate_bytes_
       shardkv cluster rebalance --dry-run
       shardkv cluster rebalance --max-moves 4 --rate 50
     """
-    from shardkv.control.job_steps import first_stage
+    from shardkv.control.jobs.job_steps import first_stage
 
     plan = admin.rebalance(dry_run=True, moves_max=max_moves, rate_bytes_s=rate_bytes_s)
     show_plan(plan)

@@ -9,8 +9,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from shardkv.control.jobs.replica_count import submit_replicas
 from shardkv.control.planning.placement import check_replicas
-from shardkv.control.replica_count import submit_replicas
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.replicas import copies_of
 from shardkv.control.state.cluster_state import ClusterState

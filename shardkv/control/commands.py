@@ -13,9 +13,10 @@ from typing import Any, Literal, TypeVar, get_type_hints
 
 import msgspec
 
-from shardkv.control import losses, replica_count, restore, users
+from shardkv.control import losses, restore, users
 from shardkv.control.cluster_replicas import set_default_replicas
-from shardkv.control.colocation import plan_colocation
+from shardkv.control.jobs import replica_count
+from shardkv.control.jobs.colocation import plan_colocation
 from shardkv.control.planning.planner import Plan, after_moves, plan_drain, plan_rebalance, preview
 from shardkv.control.planning.sites import NodeSite
 from shardkv.control.recovery import recovery

@@ -18,10 +18,10 @@ import msgspec
 
 from shardkv.control import restore
 from shardkv.control.balancer import Balancer
-from shardkv.control.healing import Healer
-from shardkv.control.job_steps import JobRun
+from shardkv.control.jobs.healing import Healer
+from shardkv.control.jobs.job_steps import JobRun
+from shardkv.control.jobs.replica_backlog import ReplicaBacklog
 from shardkv.control.recovery import doubts
-from shardkv.control.replica_backlog import ReplicaBacklog
 from shardkv.control.shards.deletion import retire
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.node_report import NodeReport, ShardReport

@@ -17,6 +17,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from shardkv.control.jobs.replica_count import adjust_replicas, is_complete
 from shardkv.control.planning.placement import check_replicas, empty_layout, owner_cycle, upgrade_hint, upgrade_problem
 from shardkv.control.recovery.terms import (
     TERM_GAP_MIN,
@@ -26,7 +27,6 @@ from shardkv.control.recovery.terms import (
     reported_terms,
     safe_term,
 )
-from shardkv.control.replica_count import adjust_replicas, is_complete
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.replicas import next_epoch
 from shardkv.control.shards.shard_changes import carriers, next_shard_id

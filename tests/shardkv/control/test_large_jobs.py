@@ -4,9 +4,9 @@ import sys
 
 import pytest
 
-from shardkv.control import job_steps
 from shardkv.control.commands import plan
 from shardkv.control.controller import Controller
+from shardkv.control.jobs import job_steps
 from shardkv.control.shards.node_report import NodeReport
 from shardkv.control.state import keyspaces
 from shardkv.errors import InvalidArgument

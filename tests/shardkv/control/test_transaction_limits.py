@@ -3,8 +3,8 @@
 import msgspec
 import pytest
 
-from shardkv.control import job_steps
 from shardkv.control.controller import Controller
+from shardkv.control.jobs import job_steps
 from shardkv.control.state import job_documents, keyspaces
 from shardkv.metadata.admin_handlers import EXPIRED_DELETES_MAX
 from shardkv.topology.documents import FEATURES, NodeDocument

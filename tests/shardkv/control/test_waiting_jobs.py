@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from shardkv.cli import admin_options
 from shardkv.control import commands
-from shardkv.control.job_steps import JobRun
+from shardkv.control.jobs.job_steps import JobRun
 from shardkv.control.shards import shard_changes
 from shardkv.control.state import keyspaces
 from shardkv.control.status import describe_status

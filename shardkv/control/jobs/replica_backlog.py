@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from itertools import chain, islice
 
+from shardkv.control.jobs.replica_count import is_complete, layout_of
 from shardkv.control.planning.layout import Layout
-from shardkv.control.replica_count import is_complete, layout_of
 from shardkv.control.shards.meta_txn import FULL_COMPARES
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.topology.documents import ShardDocument

@@ -12,15 +12,15 @@ from itertools import accumulate
 
 import msgspec
 
-from shardkv.control.colocation import plan_colocation
-from shardkv.control.healing import needs_repair
-from shardkv.control.job_txn import STARTS_MAX, JobTxn
+from shardkv.control.jobs.colocation import plan_colocation
+from shardkv.control.jobs.healing import needs_repair
+from shardkv.control.jobs.job_txn import STARTS_MAX, JobTxn
+from shardkv.control.jobs.replica_backlog import ReplicaBacklog
+from shardkv.control.jobs.replica_count import adjust_replicas
 from shardkv.control.planning.planner import after_moves, plan_drain
 from shardkv.control.recovery.doubts import doubt_advice
 from shardkv.control.recovery.recovery import add_recoveries, lost_shards
 from shardkv.control.recovery.terms import safe_term
-from shardkv.control.replica_backlog import ReplicaBacklog
-from shardkv.control.replica_count import adjust_replicas
 from shardkv.control.shards.shard_changes import (
     begin_merge,
     begin_split,

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from shardkv.control.job_waits import why_waiting
+from shardkv.control.jobs.job_waits import why_waiting
 from shardkv.control.planning.placement import upgrade_hint, upgrade_problem
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.replicas import appointed

@@ -1,0 +1,1 @@
+"""The steps of jobs: moves, repairs, and changes to the number of replicas."""
