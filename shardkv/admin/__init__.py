@@ -1,6 +1,7 @@
 """The administration API: `from shardkv import Admin`. Any router forwards its requests to a metadata process."""
 
 from shardkv.admin.admin import Added, Admin
+from shardkv.control.commands.users import User
 from shardkv.control.comparison import Comparison, ReplicaDigest
 from shardkv.control.planning.planner import Plan
 from shardkv.control.recorded_range import RecordedRange
@@ -8,7 +9,6 @@ from shardkv.control.recovery.recovery import Recovered
 from shardkv.control.shards.node_report import ChangeReport
 from shardkv.control.state.replica_status import Behind, ReplicaStatus
 from shardkv.control.status import Compaction, Job, Keyspace, Node, Process, Settings, Shard, Status
-from shardkv.control.users import User
 from shardkv.control.zone_status import Zone, ZoneSurvival
 from shardkv.metrics import Latency, SlowRequest, SlowRequests
 from shardkv.topology.documents import PlannedMove

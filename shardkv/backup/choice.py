@@ -18,7 +18,7 @@ from shardkv.backup.repository import Location, Repository, open_objects
 from shardkv.backup.results import OnProgress, Progress
 from shardkv.backup.states import SavedStates, State, states_of
 from shardkv.backup.times import format_time
-from shardkv.control.losses import losses_of
+from shardkv.control.commands.losses import losses_of
 from shardkv.errors import InvalidArgument, StorageError
 from shardkv.topology.documents import Loss
 from shardkv.topology.view import Topology

@@ -26,7 +26,7 @@ from shardkv.backup.objects import Outage, UploadCut
 from shardkv.backup.repository import Location, Repository, describe, open_objects, unless_outage
 from shardkv.backup.results import Backup, Progress
 from shardkv.backup.transfer import Transfer
-from shardkv.control.losses import losses_of
+from shardkv.control.commands.losses import losses_of
 from shardkv.errors import InvalidArgument, ShardKVError, StorageError, StoreLocked
 from shardkv.names import check_name
 from shardkv.wire.backup import DUMP, BackupPiece, BackupRead, BackupShard, PinnedShard

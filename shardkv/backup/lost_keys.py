@@ -25,7 +25,7 @@ from shardkv.backup.replay import Spool
 from shardkv.backup.results import Differences, OnProgress, Progress
 from shardkv.backup.states import SavedStates, State
 from shardkv.backup.switch import SEQNO_BITS
-from shardkv.control.losses import all_losses
+from shardkv.control.commands.losses import all_losses
 from shardkv.errors import ConditionFailed, InvalidArgument
 from shardkv.topology.documents import Loss
 from shardkv.topology.tokens import TOKEN_OF

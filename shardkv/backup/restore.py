@@ -1,4 +1,4 @@
-"""Restores a backup into a running cluster. shardkv/control/restore.py has the transactions.
+"""Restores a backup into a running cluster. shardkv/control/commands/restore.py has the transactions.
 
 Invariants: no keyspace is replaced before all are uploaded and replicated. Each step follows
 from the topology, so a second run continues the first.
@@ -30,11 +30,11 @@ from shardkv.backup.scratch import Scratch
 from shardkv.backup.states import FOREIGN_TERM_GAP, State
 from shardkv.backup.times import When, is_latest, read_time
 from shardkv.backup.upload import Uploader
+from shardkv.control.commands.losses import all_losses
+from shardkv.control.commands.restore import AT_ONCE_MAX, loading, shards_of, stagings
 from shardkv.control.jobs.replica_count import is_complete
-from shardkv.control.losses import all_losses
 from shardkv.control.planning.placement import outdated_processes, upgrade_hint
 from shardkv.control.recovery.terms import TERM_GAP, skip_terms
-from shardkv.control.restore import AT_ONCE_MAX, loading, shards_of, stagings
 from shardkv.control.state.keyspaces import active_nodes
 from shardkv.errors import DeadlineExceeded, InvalidArgument, ShardKVError
 from shardkv.names import check_name

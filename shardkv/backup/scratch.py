@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 from shardkv.backup import switch
 from shardkv.backup.cluster import Cluster
-from shardkv.control.restore import SCRATCH, is_scratch, shards_of
+from shardkv.control.commands.restore import SCRATCH, is_scratch, shards_of
 from shardkv.errors import ShardUnavailable
 from shardkv.topology.documents import RESTORED
 from shardkv.topology.remedies import Step, refusal

@@ -26,7 +26,7 @@ from shardkv.backup.changes import (
 from shardkv.backup.cut import Cut, existing_keyspaces
 from shardkv.backup.ends import End
 from shardkv.backup.objects import Objects
-from shardkv.control.losses import losses_of
+from shardkv.control.commands.losses import losses_of
 from shardkv.errors import ShardUnavailable, StorageError
 from shardkv.limits import MIB
 from shardkv.topology.tokens import TOKEN_OF

@@ -12,7 +12,7 @@ from contextlib import closing
 import msgspec
 
 from shardkv.backup.cluster import RETRIED, Cluster
-from shardkv.control.restore import shards_of
+from shardkv.control.commands.restore import shards_of
 from shardkv.control.shards.node_report import NodeReport
 from shardkv.errors import ShardUnavailable
 from shardkv.topology.documents import KEYSPACES

@@ -6,10 +6,10 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from shardkv.control.balance_advice import balance_advice
+from shardkv.control.commands.restore import stagings
 from shardkv.control.copy_advice import copy_advice
 from shardkv.control.planning.placement import upgrade_hint, upgrade_problem
 from shardkv.control.recovery.doubts import doubt_advice
-from shardkv.control.restore import stagings
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.job_documents import check_removable, removals
 from shardkv.control.state.replica_status import has_user_data, listed, only_copies, replica_advice

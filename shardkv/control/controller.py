@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from shardkv.control import restore
 from shardkv.control.balancer import Balancer
+from shardkv.control.commands import restore
 from shardkv.control.jobs.healing import Healer
 from shardkv.control.jobs.job_steps import JobRun
 from shardkv.control.jobs.replica_backlog import ReplicaBacklog

@@ -13,7 +13,7 @@ import msgspec
 
 from shardkv.control.advice import advise
 from shardkv.control.balance_advice import balance_notes
-from shardkv.control.cluster_replicas import one_copy_notes
+from shardkv.control.commands.cluster_replicas import one_copy_notes
 from shardkv.control.copy_advice import disk_problem
 from shardkv.control.planning.planner import ASSUMED_BYTES_S
 from shardkv.control.shards.node_report import ChangeReport, ReplicationReport, ShardReport

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from shardkv.control.certificate_expiry import expiry_warnings, reload_warnings
-from shardkv.control.commands import (
+from shardkv.control.commands.commands import (
     ADMIN_COMMANDS,
     NEED_REPORTS,
     USER_COMMANDS,
@@ -30,8 +30,9 @@ from shardkv.control.commands import (
     parse_arguments,
     plan,
 )
+from shardkv.control.commands.losses import loss_advice
+from shardkv.control.commands.users import describe_users
 from shardkv.control.comparison import Compare, Comparison
-from shardkv.control.losses import loss_advice
 from shardkv.control.recovery.recovery import plan_recovery
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.status import (
@@ -45,7 +46,6 @@ from shardkv.control.status import (
     describe_status,
     with_advice,
 )
-from shardkv.control.users import describe_users
 from shardkv.errors import InvalidArgument, MetadataUnavailable, ShardKVError, UnknownOperation
 from shardkv.metadata.access_states import AccessStates
 from shardkv.metadata.backups import backup_done, backup_view, follow_done, follow_ended, restore_document

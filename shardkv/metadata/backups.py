@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from shardkv.control.commands import CommandResult, parse_arguments
+from shardkv.control.commands.commands import CommandResult, parse_arguments
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.errors import InvalidArgument
 from shardkv.metadata.monitoring import last_backup

@@ -9,7 +9,7 @@ import gc
 import sys
 from time import process_time
 
-from shardkv.control.commands import plan
+from shardkv.control.commands.commands import plan
 from shardkv.control.state.keyspaces import place_piece
 from shardkv.units import table
 from tests.shardkv.control.replica_world import ReplicaWorld

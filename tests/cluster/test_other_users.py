@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from shardkv import Admin, Client
-from shardkv.control.commands import ADMIN_COMMANDS
+from shardkv.control.commands.commands import ADMIN_COMMANDS
 from shardkv.data_directory import make_secret
 from shardkv.errors import AuthError
 from shardkv.wire.messages import READING_VERBS

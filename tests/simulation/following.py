@@ -4,7 +4,7 @@ from shardkv import Client
 from shardkv.backup import list_periods, prune_backups
 from shardkv.backup.put_back import wait_usable
 from shardkv.backup.times import format_time
-from shardkv.control.restore import is_scratch
+from shardkv.control.commands.restore import is_scratch
 from tests.simulation import scheduler
 from tests.simulation.cluster import ROUTERS, SPARE
 from tests.simulation.history import Action

@@ -7,7 +7,7 @@ It keeps a ledger of its own in `default`: keys whose values only rise. What it 
 from contextlib import contextmanager, suppress
 
 from shardkv import Client, errors
-from shardkv.control.losses import losses_of
+from shardkv.control.commands.losses import losses_of
 from shardkv.control.recovery.terms import granted_term
 from shardkv.topology.tokens import TOKEN_OF
 from tests.simulation import scheduler

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from shardkv.control.commands import ADMIN_COMMANDS, next_node_name, plan
+from shardkv.control.commands.commands import ADMIN_COMMANDS, next_node_name, plan
 from shardkv.control.shards.node_report import ChangeReport
 from shardkv.control.state.cluster_state import LastReport
 from shardkv.control.status import (

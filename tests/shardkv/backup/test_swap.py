@@ -4,7 +4,7 @@ import pytest
 
 from shardkv import Admin
 from shardkv.backup.restore import _Run
-from shardkv.control.restore import shards_of
+from shardkv.control.commands.restore import shards_of
 from shardkv.errors import ShardKVError
 from tests.shardkv.backup.world import cluster
 from tests.worlds.cluster import until

@@ -7,7 +7,7 @@ from time import process_time
 import msgspec
 from msgspec.structs import replace
 
-from shardkv.control import commands
+from shardkv.control.commands import commands
 from shardkv.control.controller import Controller
 from shardkv.control.shards import replicas, shard_changes
 from shardkv.control.shards.node_report import NodeReport, ShardReport

@@ -9,7 +9,7 @@ import redis
 from msgspec.structs import replace
 
 from shardkv import Admin
-from shardkv.control.cluster_replicas import one_copy_notes, set_default_replicas
+from shardkv.control.commands.cluster_replicas import one_copy_notes, set_default_replicas
 from shardkv.control.jobs.replica_count import submit_replicas
 from shardkv.control.state import job_documents, keyspaces
 from shardkv.control.status import describe_job, describe_status

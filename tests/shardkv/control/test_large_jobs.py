@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from shardkv.control.commands import plan
+from shardkv.control.commands.commands import plan
 from shardkv.control.controller import Controller
 from shardkv.control.jobs import job_steps
 from shardkv.control.shards.node_report import NodeReport

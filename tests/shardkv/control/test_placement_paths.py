@@ -5,8 +5,8 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from shardkv.control import restore
-from shardkv.control.commands import plan
+from shardkv.control.commands import restore
+from shardkv.control.commands.commands import plan
 from shardkv.control.live_layout import LiveLayout
 from shardkv.control.planning.layout import Layout
 from shardkv.control.shards.node_report import ShardReport

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from shardkv.control.losses import all_losses, loss_advice
+from shardkv.control.commands.losses import all_losses, loss_advice
 from shardkv.control.recovery.recovery import plan_recovery
 from shardkv.control.shards.node_report import LagReport, NodeReport, ReplicationReport
 from shardkv.control.state.cluster_state import LastReport

@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 from msgspec.structs import replace
 
-from shardkv.control.commands import plan
+from shardkv.control.commands.commands import plan
 from shardkv.control.planning.planner import ShardLoad, plan_rebalance
 from shardkv.control.shards.node_report import ReplicationReport
 from shardkv.control.status import describe_job, describe_status

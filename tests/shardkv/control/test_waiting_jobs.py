@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from shardkv.cli import admin_options
-from shardkv.control import commands
+from shardkv.control.commands import commands
 from shardkv.control.jobs.job_steps import JobRun
 from shardkv.control.shards import shard_changes
 from shardkv.control.state import keyspaces

@@ -10,7 +10,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from shardkv.control.restore import is_scratch, shards_of
+from shardkv.control.commands.restore import is_scratch, shards_of
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.state.replica_status import has_user_data
 from shardkv.topology.documents import Loss

@@ -13,8 +13,8 @@ from typing import Any, Literal, TypeVar, get_type_hints
 
 import msgspec
 
-from shardkv.control import losses, restore, users
-from shardkv.control.cluster_replicas import set_default_replicas
+from shardkv.control.commands import losses, restore, users
+from shardkv.control.commands.cluster_replicas import set_default_replicas
 from shardkv.control.jobs import replica_count
 from shardkv.control.jobs.colocation import plan_colocation
 from shardkv.control.planning.planner import Plan, after_moves, plan_drain, plan_rebalance, preview

@@ -1,0 +1,1 @@
+"""The admin commands that change a cluster."""
