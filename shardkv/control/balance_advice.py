@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
-from shardkv.control.balance_rest import RestCheck, is_upgrading
-from shardkv.control.load_split import ONE_KEY
+from shardkv.control.balance.balance_rest import RestCheck, is_upgrading
+from shardkv.control.balance.load_split import ONE_KEY
 from shardkv.control.state.balance_holds import pinned_nodes, pinned_shards
 from shardkv.control.state.busy_shards import BusyShard, busy_shards
 from shardkv.control.state.cluster_state import ClusterState

@@ -16,7 +16,8 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from shardkv.control.balancer import Balancer
+from shardkv.control.balance.balancer import Balancer
+from shardkv.control.balance.split_merge import AutoSplitMerge
 from shardkv.control.commands import restore
 from shardkv.control.jobs.healing import Healer
 from shardkv.control.jobs.job_steps import JobRun
@@ -26,7 +27,6 @@ from shardkv.control.shards.deletion import retire
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.node_report import NodeReport, ShardReport
 from shardkv.control.shards.shard_changes import add_abort, adjust, carriers
-from shardkv.control.split_merge import AutoSplitMerge
 from shardkv.control.state import keyspaces
 from shardkv.control.state.balance_holds import is_automatic, is_balancing, is_recent, shards_of
 from shardkv.control.state.cluster_state import ClusterState, LastReport, next_report

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from shardkv.control.load_split import LoadSplit, find_load_split
+from shardkv.control.balance.load_split import LoadSplit, find_load_split
 from shardkv.topology.documents import TopologyBound
 from shardkv.transport.meter import Meter
 from shardkv.wire.frames import Read, Request, Write, shard_of

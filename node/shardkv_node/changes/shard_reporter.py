@@ -16,7 +16,7 @@ from time import monotonic, thread_time, time_ns
 from typing import Any
 
 from shardkv import __version__
-from shardkv.control.load_split import LoadSplit
+from shardkv.control.balance.load_split import LoadSplit
 from shardkv.control.shards.node_report import NodeReport, ShardReport
 from shardkv.errors import ShardKVError, StorageError
 from shardkv.metrics import Latency

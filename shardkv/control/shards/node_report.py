@@ -23,7 +23,7 @@ class ShardReport(msgspec.Struct, frozen=True, array_like=True):
     load_middle: TopologyBound | None = None
     """A token that divides its requests. Only known for the busiest shards of a busy node."""
     split_obstacle: str = ""
-    """Why no token divides them: see `shardkv.control.load_split`."""
+    """Why no token divides them: see `shardkv.control.balance.load_split`."""
 
     @property
     def steady_ops_s(self) -> float:

@@ -5,9 +5,9 @@ import logging
 import pytest
 from msgspec.structs import replace
 
+from shardkv.control.balance.load_split import MOVING_KEYS, ONE_KEY
 from shardkv.control.balance_advice import balance_advice, balance_notes
 from shardkv.control.controller import Controller
-from shardkv.control.load_split import MOVING_KEYS, ONE_KEY
 from shardkv.control.shards.node_report import ReplicationReport, ShardReport
 from shardkv.control.state.balance_holds import is_balancing, pinned_shards
 from shardkv.control.status import describe_status

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from shardkv.control.load_split import MOVING_KEYS, ONE_KEY, LoadSplit, find_load_split
+from shardkv.control.balance.load_split import MOVING_KEYS, ONE_KEY, LoadSplit, find_load_split
 
 
 def judge(key_at, count=400):

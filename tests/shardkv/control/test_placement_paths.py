@@ -5,9 +5,9 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
+from shardkv.control.balance.live_layout import LiveLayout
 from shardkv.control.commands import restore
 from shardkv.control.commands.commands import plan
-from shardkv.control.live_layout import LiveLayout
 from shardkv.control.planning.layout import Layout
 from shardkv.control.shards.node_report import ShardReport
 from shardkv.control.status import describe_status

@@ -11,8 +11,8 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from shardkv.control.balance_rest import RestCheck
-from shardkv.control.live_layout import LiveLayout
+from shardkv.control.balance.balance_rest import RestCheck
+from shardkv.control.balance.live_layout import LiveLayout
 from shardkv.control.planning.draft import REASONS, Move
 from shardkv.control.planning.layout import Layout
 from shardkv.control.shards.meta_txn import MetaTxnBuilder

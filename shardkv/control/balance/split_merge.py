@@ -7,7 +7,7 @@ from itertools import pairwise
 from operator import attrgetter
 from typing import Any
 
-from shardkv.control.balance_rest import RestCheck
+from shardkv.control.balance.balance_rest import RestCheck
 from shardkv.control.jobs.replica_count import is_complete
 from shardkv.control.shards.node_report import ShardReport
 from shardkv.control.state.balance_holds import (

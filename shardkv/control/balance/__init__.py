@@ -1,0 +1,1 @@
+"""What the controller starts automatically: moves, splits and merges."""
