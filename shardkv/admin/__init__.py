@@ -2,14 +2,14 @@
 
 from shardkv.admin.admin import Added, Admin
 from shardkv.control.commands.users import User
-from shardkv.control.comparison import Comparison, ReplicaDigest
 from shardkv.control.planning.planner import Plan
-from shardkv.control.recorded_range import RecordedRange
 from shardkv.control.recovery.recovery import Recovered
 from shardkv.control.shards.node_report import ChangeReport
 from shardkv.control.state.replica_status import Behind, ReplicaStatus
-from shardkv.control.status import Compaction, Job, Keyspace, Node, Process, Settings, Shard, Status
-from shardkv.control.zone_status import Zone, ZoneSurvival
+from shardkv.control.status.comparison import Comparison, ReplicaDigest
+from shardkv.control.status.recorded_range import RecordedRange
+from shardkv.control.status.status import Compaction, Job, Keyspace, Node, Process, Settings, Shard, Status
+from shardkv.control.status.zone_status import Zone, ZoneSurvival
 from shardkv.metrics import Latency, SlowRequest, SlowRequests
 from shardkv.topology.documents import PlannedMove
 from shardkv.topology.remedies import Advice, Step, advice_of

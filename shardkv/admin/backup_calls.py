@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from shardkv.backup.results import Backup, OnProgress, Restored, RestorePlan
     from shardkv.backup.times import When
     from shardkv.client.sync import Client
-    from shardkv.control.status import Status
+    from shardkv.control.status.status import Status
     from shardkv.limits import Limits
     from shardkv.units import Ttl
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from shardkv.control.recorded_range import RecordedRange
+from shardkv.control.status.recorded_range import RecordedRange
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from shardkv.backup.cluster import Cluster
     from shardkv.backup.results import OnProgress
-    from shardkv.control.status import Status
+    from shardkv.control.status.status import Status
 
 
 class HistoryCalls:

@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterable, Iterator
 import msgspec
 
 from shardkv.admin.admin_connection import AdminConnection
-from shardkv.control.comparison import Comparison
 from shardkv.control.planning.planner import Plan
 from shardkv.control.recovery.recovery import Recovered
-from shardkv.control.status import Job, Shard, Status
+from shardkv.control.status.comparison import Comparison
+from shardkv.control.status.status import Job, Shard, Status
 from shardkv.errors import DeadlineExceeded, UnavailableError
 from shardkv.units import to_timeout_s
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from shardkv.backup.cluster import UPGRADE_HINT, Cluster, NodeLink
 from shardkv.backup.cut import connect, saved_keyspaces
-from shardkv.control.recorded_range import RecordedRange
+from shardkv.control.status.recorded_range import RecordedRange
 from shardkv.errors import InvalidArgument, UnknownOperation
 from shardkv.topology.documents import FollowedDocument
 from shardkv.wire.frames import route_of

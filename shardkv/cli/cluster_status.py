@@ -71,7 +71,7 @@ def seen_by_router(address: str) -> dict[str, Any]:
 def _by_router_alone(router_status: dict[str, Any], problem: str) -> dict[str, Any]:
     """Convert a router's own status to the format of `Admin.status`."""
     from shardkv.admin import Node, Status, Step
-    from shardkv.control.advice import WITHOUT_METADATA
+    from shardkv.control.status.advice import WITHOUT_METADATA
     from shardkv.topology.remedies import advice
 
     owners = [shard["node"] for keyspace in router_status["keyspaces"].values() for shard in keyspace["shards"]]

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from shardkv.control.status import Node
+from shardkv.control.status.status import Node
 from shardkv.errors import InvalidArgument, UnavailableError
 from shardkv.host.layout import ETCD_PEER_PORT, Host
 from shardkv.host.members import Survey

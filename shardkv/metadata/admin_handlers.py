@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from shardkv.control.certificate_expiry import expiry_warnings, reload_warnings
 from shardkv.control.commands.commands import (
     ADMIN_COMMANDS,
     NEED_REPORTS,
@@ -32,10 +31,11 @@ from shardkv.control.commands.commands import (
 )
 from shardkv.control.commands.losses import loss_advice
 from shardkv.control.commands.users import describe_users
-from shardkv.control.comparison import Compare, Comparison
 from shardkv.control.recovery.recovery import plan_recovery
 from shardkv.control.state.cluster_state import ClusterState
-from shardkv.control.status import (
+from shardkv.control.status.certificate_expiry import expiry_warnings, reload_warnings
+from shardkv.control.status.comparison import Compare, Comparison
+from shardkv.control.status.status import (
     Compaction,
     Process,
     ProcessRole,

@@ -20,7 +20,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from shardkv.control.shards.meta_txn import FULL_BYTES
-from shardkv.control.status import Process
+from shardkv.control.status.status import Process
 from shardkv.errors import InvalidArgument, MetadataUnavailable
 from shardkv.metadata.etcd_gateway import (
     EtcdGateway,

@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from shardkv.control.status import Process
+from shardkv.control.status.status import Process
 from shardkv.errors import ShardKVError
 from shardkv.metadata.etcd_gateway import NO_SPACE_HINT, EtcdGateway, MemberReply, MembersReply, StatusReply
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from shardkv.control.slow_nodes import slow_nodes
+from shardkv.control.status.slow_nodes import slow_nodes
 from shardkv.errors import ShardKVError
 from shardkv.metadata.store import StoreView
 from shardkv.metrics import ProcessMetrics, SlowRequests

@@ -27,7 +27,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from urllib.parse import quote
 
-from shardkv.control.status import Process
+from shardkv.control.status.status import Process
 from shardkv.data_directory import check_file, sync_directory
 from shardkv.disk_room import takes_writes
 from shardkv.errors import DiskFull, InvalidArgument, OutcomeUnknown, StorageError, StorePoisoned, UnsupportedFormat

@@ -20,7 +20,7 @@ from typing import Protocol
 import msgspec
 
 from shardkv.config import MetadataSection
-from shardkv.control.status import Process
+from shardkv.control.status.status import Process
 from shardkv.data_directory import DirectoryLock
 from shardkv.disk_room import Ballast
 from shardkv.errors import InvalidArgument, MetadataUnavailable

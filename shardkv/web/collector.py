@@ -15,7 +15,7 @@ from typing import TypeVar
 
 import msgspec
 
-from shardkv.control.status import Shard, Status
+from shardkv.control.status.status import Shard, Status
 from shardkv.errors import AuthError, DeadlineExceeded, ShardKVError, UnknownOperation
 from shardkv.metrics import HISTORY_S, ProcessMetrics, Sample, SlowRequest
 from shardkv.transport.channel import Channel

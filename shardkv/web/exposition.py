@@ -18,7 +18,7 @@ from prometheus_client.registry import Collector, CollectorRegistry
 from prometheus_client.utils import floatToGoString
 
 from shardkv.control.state.job_documents import ENDED
-from shardkv.control.status import Status
+from shardkv.control.status.status import Status
 from shardkv.metrics import BOUNDS_S, Histogram, ProcessMetrics
 from shardkv.topology.documents import JobState
 from shardkv.web.collector import Snapshot

@@ -8,8 +8,8 @@ from typing import Literal
 
 import msgspec
 
-from shardkv.control.certificate_expiry import expiry_warnings, reload_warnings
-from shardkv.control.slow_nodes import slow_nodes
+from shardkv.control.status.certificate_expiry import expiry_warnings, reload_warnings
+from shardkv.control.status.slow_nodes import slow_nodes
 from shardkv.units import counted
 from shardkv.web.collector import ProcessState, Snapshot
 

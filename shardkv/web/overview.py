@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from shardkv.control.status import Job, Shard
+from shardkv.control.status.status import Job, Shard
 from shardkv.metrics import CAUSES, HISTORY_S
 from shardkv.topology.documents import TopologyBound
 from shardkv.transport.meter import CONFLICTS

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from shardkv.control.status import Node
+from shardkv.control.status.status import Node
 from shardkv.errors import InvalidArgument, UnavailableError
 from shardkv.host import checks
 from shardkv.host.credentials import credentials_for

@@ -1,6 +1,6 @@
 """`Stage`: a quiet cluster whose shards are sent single frames, to stop a transaction at a chosen step."""
 
-from shardkv.control.shards import replicas, shard_changes
+from shardkv.control.shards import replicas
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.errors import ShardKVError
 from shardkv.transport.channel import Channel

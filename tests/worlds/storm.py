@@ -21,7 +21,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from shardkv import Admin
-from shardkv.control.status import Shard
+from shardkv.control.status.status import Shard
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.topology.view import Topology
 from tests.worlds.changes import SMALL, Meta, status_of

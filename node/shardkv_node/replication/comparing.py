@@ -14,7 +14,7 @@ from time import monotonic
 
 import xxhash
 
-from shardkv.control.comparison import Compare, Comparison, ReplicaDigest, compared
+from shardkv.control.status.comparison import Compare, Comparison, ReplicaDigest, compared
 from shardkv.errors import ShardKVError, ShardUnavailable
 from shardkv.transport.loop import Tasks
 from shardkv.transport.server import Handler, reply_with

@@ -10,7 +10,7 @@ import pytest
 from shardkv.control.commands.commands import ADMIN_COMMANDS, next_node_name, plan
 from shardkv.control.shards.node_report import ChangeReport
 from shardkv.control.state.cluster_state import LastReport
-from shardkv.control.status import (
+from shardkv.control.status.status import (
     Process,
     describe_job,
     describe_keyspaces,

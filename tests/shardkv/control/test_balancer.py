@@ -6,11 +6,11 @@ import pytest
 from msgspec.structs import replace
 
 from shardkv.control.balance.load_split import MOVING_KEYS, ONE_KEY
-from shardkv.control.balance_advice import balance_advice, balance_notes
 from shardkv.control.controller import Controller
 from shardkv.control.shards.node_report import ReplicationReport, ShardReport
 from shardkv.control.state.balance_holds import is_balancing, pinned_shards
-from shardkv.control.status import describe_status
+from shardkv.control.status.balance_advice import balance_advice, balance_notes
+from shardkv.control.status.status import describe_status
 from shardkv.topology.remedies import Step
 from tests.shardkv.control.replica_world import SHARD_BYTES, ReplicaWorld
 

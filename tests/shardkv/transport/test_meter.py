@@ -4,7 +4,7 @@ from time import monotonic
 
 import pytest
 
-from shardkv.control.slow_nodes import slow_nodes
+from shardkv.control.status.slow_nodes import slow_nodes
 from shardkv.metrics import Histogram, Latency, quantile
 from shardkv.transport.meter import Meter
 from shardkv.transport.slow_log import PER_SECOND_MAX, Explanation, Timing, divide_time

@@ -5,7 +5,7 @@ import json
 import pytest
 from msgspec.structs import replace
 
-from shardkv.control.status import ChangeStatus, Keyspace, ReplicaStatus, Shard, Status
+from shardkv.control.status.status import ChangeStatus, Keyspace, ReplicaStatus, Shard, Status
 from shardkv.metrics import SlowRequest
 from shardkv.transport.meter import Meter
 from shardkv.web.collector import ProcessState, Snapshot

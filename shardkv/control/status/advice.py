@@ -5,21 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from shardkv.control.balance_advice import balance_advice
 from shardkv.control.commands.restore import stagings
-from shardkv.control.copy_advice import copy_advice
 from shardkv.control.planning.placement import upgrade_hint, upgrade_problem
 from shardkv.control.recovery.doubts import doubt_advice
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.job_documents import check_removable, removals
 from shardkv.control.state.replica_status import has_user_data, listed, only_copies, replica_advice
+from shardkv.control.status.balance_advice import balance_advice
+from shardkv.control.status.copy_advice import copy_advice
 from shardkv.errors import InvalidArgument
 from shardkv.topology.history import OUTDATED_HINT, has_ended
 from shardkv.topology.remedies import Advice, Step, advice, advice_of
 from shardkv.units import counted
 
 if TYPE_CHECKING:
-    from shardkv.control.status import Job, Node, Process
+    from shardkv.control.status.status import Job, Node, Process
 
 WITHOUT_METADATA = "No node can start, no shard can move or fail over, and a shard that needs an absent node is down."
 

@@ -11,14 +11,10 @@ from typing import Any, Literal
 
 import msgspec
 
-from shardkv.control.advice import advise
-from shardkv.control.balance_advice import balance_notes
 from shardkv.control.commands.cluster_replicas import one_copy_notes
-from shardkv.control.copy_advice import disk_problem
 from shardkv.control.planning.planner import ASSUMED_BYTES_S
 from shardkv.control.shards.node_report import ChangeReport, ReplicationReport, ShardReport
 from shardkv.control.shards.replicas import copies_of
-from shardkv.control.slow_nodes import slow_links, slow_nodes
 from shardkv.control.state.balance_holds import pinned_nodes, pinned_shards
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.job_documents import ENDED
@@ -32,7 +28,11 @@ from shardkv.control.state.replica_status import (
     is_available,
     is_fully_replicated,
 )
-from shardkv.control.zone_status import ZoneSurvival, describe_zones, with_zones
+from shardkv.control.status.advice import advise
+from shardkv.control.status.balance_advice import balance_notes
+from shardkv.control.status.copy_advice import disk_problem
+from shardkv.control.status.slow_nodes import slow_links, slow_nodes
+from shardkv.control.status.zone_status import ZoneSurvival, describe_zones, with_zones
 from shardkv.metrics import Latency
 from shardkv.topology.documents import (
     SHARD_ID_COUNTER,

@@ -25,7 +25,7 @@ from shardkv.topology.remedies import Advice, Step, advice
 from shardkv.topology.view import Topology
 
 if TYPE_CHECKING:
-    from shardkv.control.status import Process
+    from shardkv.control.status.status import Process
 
 ZoneOutlook = Literal["survived", "unknown", "not survived"]
 _BEST_FIRST: list[ZoneOutlook] = ["survived", "unknown", "not survived"]
