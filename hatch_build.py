@@ -1,4 +1,4 @@
-"""Builds the optional compiled modules (shardkv/kernels.py), as a hook of hatchling.
+"""Builds the optional compiled modules (shardkv/platform/kernels.py), as a hook of hatchling.
 
 The installation succeeds without them if the compiler, Python's headers or Cython are missing. `CC` and `CFLAGS` choose
 the compiler and its options. `python hatch_build.py [SOURCE...]` only builds the modules, beside their sources.

@@ -13,7 +13,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from shardkv.errors import InvalidArgument, LaunchError
-from shardkv.extras import install_command
+from shardkv.platform.extras import install_command
 
 try:
     from cryptography import x509

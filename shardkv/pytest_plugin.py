@@ -166,10 +166,10 @@ def _shardkv_running(
 ) -> Iterator[tuple[str, Path, Iterator[int]]]:
     """Start the cluster. Returns its address, its data directory, and numbers for its keyspaces."""
     from shardkv.errors import LaunchError
-    from shardkv.interpreter import python_environment, python_executable
     from shardkv.launcher.running_cluster import stop_cluster
     from shardkv.launcher.state import Layout
     from shardkv.launcher.up import PARENT_VARIABLE
+    from shardkv.platform.interpreter import python_environment, python_executable
 
     directory = tmp_path_factory.mktemp("shardkv")
     data_dir, config, output = directory / "data", directory / "shardkv.toml", directory / "launcher.log"

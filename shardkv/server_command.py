@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, TypeVar
 import click
 
 from shardkv.errors import ConfigError
-from shardkv.paths import expand_home
+from shardkv.platform.paths import expand_home
 
 if TYPE_CHECKING:
     from shardkv.config import Config
@@ -96,8 +96,8 @@ def run_server(
     import msgspec
 
     from shardkv.config import load_config
-    from shardkv.data_directory import make_secret, read_secret
     from shardkv.logs import configure_logging
+    from shardkv.platform.data_directory import make_secret, read_secret
     from shardkv.startup import advertised, check_bind, guarded
     from shardkv.transport.loop import run_program
 

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from shardkv.data_directory import PRIVATE_UMASK
 from shardkv.errors import (
     ClusterMismatch,
     ConfigError,
@@ -30,7 +29,8 @@ from shardkv.errors import (
     VersionMismatch,
 )
 from shardkv.limits import Limits
-from shardkv.system import raise_open_files_limit
+from shardkv.platform.data_directory import PRIVATE_UMASK
+from shardkv.platform.system import raise_open_files_limit
 from shardkv.transport.address import format_address, is_loopback, is_socket, parse_address, problem_of
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from shardkv.paths import expand_home
+from shardkv.platform.paths import expand_home
 from shardkv.server_command import durability_option, run_server, server_options
 
 if TYPE_CHECKING:

@@ -30,10 +30,10 @@ from shardkv.control.recovery.terms import TERM_GAP, granted_term, skip_terms
 from shardkv.control.shards.node_report import TabletReport
 from shardkv.control.shards.node_steps import Fence, parse_label
 from shardkv.control.state.keyspaces import desired_state
-from shardkv.data_directory import DirectoryLock, make_directory, sync_directory
 from shardkv.errors import Corruption, InvalidArgument, StorageError
 from shardkv.metadata.sqlite_store import SqliteStore, read_closed
 from shardkv.metadata.store import EMBEDDED, LOCK_FILE, StoreSpec, parse_store, wall_ms
+from shardkv.platform.data_directory import DirectoryLock, make_directory, sync_directory
 from shardkv.topology.documents import (
     NODES,
     SHARDS,

@@ -39,8 +39,8 @@ def run(*, meta: str, reuse_port: bool, lua: bool | None, **given: Any) -> None:
     """
 
     def create(config: Config, settings: dict[str, Any]) -> Main:
-        from shardkv.extras import require_extras
         from shardkv.names import check_name
+        from shardkv.platform.extras import require_extras
         from shardkv.startup import share_open_files
         from shardkv_router.process import RouterProcess, RouterSettings
 

@@ -29,8 +29,8 @@ from shardkv.errors import (
     ShardKVError,
     UnavailableError,
 )
-from shardkv.forks import call_on_fork, notice_fork
 from shardkv.limits import DEFAULT_LIMITS
+from shardkv.platform.forks import call_on_fork, notice_fork
 from shardkv.transport.address import Address, parse_address
 from shardkv.wire.frames import Call, payload_of
 from shardkv.wire.hello import Identity

@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Protocol
 
 from shardkv.backup.format import BACKUPS, LOCK, MANIFEST, PART, RECORDS, TABLES, Damage, Missing, name_in
-from shardkv.data_directory import PRIVATE, check_directory, make_directory, open_private, sync_directory
 from shardkv.errors import DiskFull, StorageError, StoreLocked
-from shardkv.git_ignore import IGNORE_FILE, IGNORE_TEXT, holds_only
 from shardkv.limits import MIB
-from shardkv.system import sync_file, try_lock, user_id
+from shardkv.platform.data_directory import PRIVATE, check_directory, make_directory, open_private, sync_directory
+from shardkv.platform.git_ignore import IGNORE_FILE, IGNORE_TEXT, holds_only
+from shardkv.platform.system import sync_file, try_lock, user_id
 
 CHUNK_BYTES = MIB
 PROBE_WAIT_S = 1.0

@@ -15,7 +15,7 @@ from shardkv.backup.objects import Directory, Objects, Outage
 from shardkv.backup.results import Backup, OnProgress, Progress
 from shardkv.backup.transfer import ignore
 from shardkv.errors import InvalidArgument, StorageError
-from shardkv.extras import install_command
+from shardkv.platform.extras import install_command
 
 Location = str | os.PathLike[str]
 

@@ -121,8 +121,8 @@ def up(
       shardkv cluster up --partition range --split-at m --detach
     """
     from shardkv.config import load_config
-    from shardkv.data_directory import PRIVATE_UMASK
     from shardkv.launcher.last_start import lua_warning
+    from shardkv.platform.data_directory import PRIVATE_UMASK
 
     if wants_json() and not detach:
         raise click.UsageError(

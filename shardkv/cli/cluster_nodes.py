@@ -109,7 +109,7 @@ def _wait_joined(admin: Admin, name: str, timeout_s: float) -> Node:
 
 def _start_instructions(admin: Admin, names: list[str], host: str) -> str:
     """Return the commands that start the nodes on another host."""
-    from shardkv.data_directory import SECRET_VARIABLE
+    from shardkv.platform.data_directory import SECRET_VARIABLE
     from shardkv.transport.address import is_loopback, parse_address
 
     meta = admin.status().meta

@@ -26,9 +26,9 @@ import click
 from shardkv.cli.options import BYTES, ClientOptions, as_json, as_line, json_option, wants_json, with_target
 from shardkv.cli.progress import RowProgress, cancel_slow_message
 from shardkv.cli.terminal import echo, escaped_bytes
-from shardkv.data_directory import sync_directory
 from shardkv.errors import InvalidArgument, ShardKVError
-from shardkv.system import sync_file
+from shardkv.platform.data_directory import sync_directory
+from shardkv.platform.system import sync_file
 from shardkv.units import counted
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from shardkv.cli.options import as_json, json_option, show
 from shardkv.cli.terminal import echo
 from shardkv.limits import SHARDS_MAX
 from shardkv.names import check_zone
-from shardkv.paths import expand_home
+from shardkv.platform.paths import expand_home
 
 if TYPE_CHECKING:
     from shardkv.host.up import Request, Result
@@ -77,7 +77,7 @@ def up(
       shardkv host up 10.0.0.2 --join cluster.join
       shardkv host up 10.0.0.7 --join cluster.join --replace 10.0.0.2
     """
-    from shardkv.extras import require_extras
+    from shardkv.platform.extras import require_extras
 
     if find_spec("cryptography") is None:  # without it, the checks that name all other problems cannot run
         require_extras(["tls", "etcd"])

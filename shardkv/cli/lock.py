@@ -18,7 +18,7 @@ from shardkv.cli.options import BYTES, ClientOptions, printable, with_target
 from shardkv.cli.progress import cancel_slow_message, message_when_slow
 from shardkv.errors import LockLost, ShardKVError
 from shardkv.locks import Lock
-from shardkv.system import IS_UNIX
+from shardkv.platform.system import IS_UNIX
 
 LOST_GRACE_S = 0.1
 """Time between SIGTERM and SIGKILL if the lock is lost already."""

@@ -24,7 +24,7 @@ from contextlib import suppress
 from typing import NoReturn
 
 from shardkv.cli.process_tree import ProcessTree, reap_children
-from shardkv.system import wait_ready, wakeup_pipe
+from shardkv.platform.system import wait_ready, wakeup_pipe
 
 STOP_GRACE_S = 5.0
 """Time between SIGTERM and SIGKILL, if the lock lasts that long."""

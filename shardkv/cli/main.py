@@ -97,7 +97,7 @@ class LazyGroup(click.Group):
 def _print_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
     if wanted and not ctx.resilient_parsing:
         click.echo(f"shardkv, version {__version__}")
-        from shardkv.kernels import KERNELS, load_kernel
+        from shardkv.platform.kernels import KERNELS, load_kernel
 
         for name in KERNELS:
             click.echo(f"{name}: {load_kernel(name)[1]}")

@@ -10,7 +10,7 @@ import click
 
 from shardkv.cli.options import json_option, shape_options, wants_json
 from shardkv.cli.progress import message_when_slow
-from shardkv.paths import expand_home
+from shardkv.platform.paths import expand_home
 from shardkv.server_command import config_option, run_server, server_options
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ def rebuild(directory: str, accepted: tuple[str, ...], store: str, config_file: 
     from importlib import import_module
 
     from shardkv.config import load_config
-    from shardkv.data_directory import PRIVATE_UMASK
+    from shardkv.platform.data_directory import PRIVATE_UMASK
 
     if click.get_current_context().get_parameter_source("directory") is click.core.ParameterSource.DEFAULT:
         from shardkv.cli.local_cluster import check_default_directory

@@ -52,9 +52,9 @@ def web(
     import msgspec
 
     from shardkv.config import load_config
-    from shardkv.data_directory import SECRET_VARIABLE, read_secret
-    from shardkv.extras import require_extras
     from shardkv.logs import configure_logging
+    from shardkv.platform.data_directory import SECRET_VARIABLE, read_secret
+    from shardkv.platform.extras import require_extras
     from shardkv.transport.loop import run_program
 
     require_extras(["web"])

@@ -115,8 +115,8 @@ def with_secret(address: str) -> str:
     if not (path := os.environ.get("SHARDKV_SECRET_FILE")):
         return address
     from shardkv.client.target import to_target
-    from shardkv.data_directory import read_secret
-    from shardkv.paths import expand_home
+    from shardkv.platform.data_directory import read_secret
+    from shardkv.platform.paths import expand_home
 
     target = to_target(address)
     if target.me.tls is None or target.me.login is not None:

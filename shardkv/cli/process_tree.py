@@ -12,7 +12,7 @@ from contextlib import suppress
 
 import psutil
 
-from shardkv.system import inherit_orphans
+from shardkv.platform.system import inherit_orphans
 
 POLL_INTERVAL_S = 0.01
 

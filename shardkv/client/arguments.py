@@ -14,7 +14,7 @@ from typing import TypeAlias, TypeVar, cast
 import msgspec
 
 from shardkv.errors import InvalidArgument, StorageError
-from shardkv.paths import expand_home
+from shardkv.platform.paths import expand_home
 from shardkv.transport.address import Address, format_address, parse_address
 from shardkv.wire.messages import NAME_LENGTH_MAX
 from shardkv.write_batch import Text, pack_texts

@@ -38,8 +38,8 @@ from shardkv.client.direct import (
 from shardkv.client.outcome import Outcome
 from shardkv.client.request_batcher import NOT_CONNECTED, RequestBatcher
 from shardkv.errors import InvalidArgument, RouterUnavailable, ShardKVError, UnavailableError
-from shardkv.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.limits import Limits
+from shardkv.platform.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.topology.scatter import NodeRows
 from shardkv.transport.address import Address, format_address
 from shardkv.transport.channel import Channel

@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
-from shardkv import system
 from shardkv.client.blocking_socket import ReceiveBuffer, open_socket
 from shardkv.client.outcome import ConnectionLost, Outcome
 from shardkv.errors import BatchTooLarge, FrameTooLarge, RouterUnavailable, ShardKVError
 from shardkv.hybrid_clock import COUNTER_BITS
 from shardkv.limits import KIB, Limits
+from shardkv.platform import system
 from shardkv.transport.address import (
     Address,
     end_of,

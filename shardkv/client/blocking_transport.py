@@ -41,9 +41,9 @@ from shardkv.client.green_turns import GreenTurns, threads_are_green
 from shardkv.client.outcome import Outcome
 from shardkv.client.shared_connection import SharedConnection
 from shardkv.errors import DeadlineExceeded, Draining, InvalidArgument, ShardKVError
-from shardkv.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.limits import Limits
-from shardkv.system import has_spare_descriptors
+from shardkv.platform.forks import SAME_PROCESS, call_on_fork, notice_fork
+from shardkv.platform.system import has_spare_descriptors
 from shardkv.topology.scatter import NodeRows, Routes
 from shardkv.transport.address import Address, format_address, parse_address
 from shardkv.wire.hello import Identity

@@ -20,7 +20,7 @@ from typing import TypeVar
 
 from shardkv.client.blocking_connection import BlockingConnection
 from shardkv.client.dialer import Dialer, closed_error
-from shardkv.forks import call_on_fork
+from shardkv.platform.forks import call_on_fork
 from shardkv.transport.address import Address
 
 __all__ = ["QUIET_S", "Pool", "closed_error"]

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from shardkv.errors import DeadlineExceeded
-from shardkv.forks import call_on_fork
+from shardkv.platform.forks import call_on_fork
 
 
 def threads_are_green() -> bool:

@@ -21,7 +21,7 @@ from collections.abc import Iterable, Sequence
 
 from shardkv.client.calls import ClientCall, Session, State, WriteCall, worst
 from shardkv.errors import ShardKVError
-from shardkv.forks import SAME_PROCESS, call_on_fork, notice_fork
+from shardkv.platform.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.wire.frames import SESSION_ID_BYTES
 
 log = logging.getLogger(__name__)

@@ -22,7 +22,7 @@ from shardkv.client.calls import ClientCall, complete
 from shardkv.client.dialer import Dialer, closed_error
 from shardkv.client.outcome import ConnectionLost, Outcome
 from shardkv.errors import RouterUnavailable, ShardKVError
-from shardkv.forks import call_on_fork
+from shardkv.platform.forks import call_on_fork
 from shardkv.transport.address import format_address
 from shardkv.wire.frames import Request
 

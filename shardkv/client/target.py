@@ -14,7 +14,7 @@ from typing import Any, Self
 
 from shardkv.client.arguments import default_router, to_addresses
 from shardkv.errors import InvalidArgument
-from shardkv.paths import expand_home
+from shardkv.platform.paths import expand_home
 from shardkv.transport.address import Address, format_address, is_socket, parse_address
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NAME_LENGTH_MAX, PASSWORD_BYTES_MAX, Login

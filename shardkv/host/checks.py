@@ -13,10 +13,10 @@ from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
 
-from shardkv.extras import install_command
 from shardkv.host.layout import CONFIG_FILE, HOST_FILE, PORTS, USER, Host, is_host_name, unit_file
 from shardkv.host.machine import output_of, unit_property
 from shardkv.host.members import Survey
+from shardkv.platform.extras import install_command
 from shardkv.transport.address import is_loopback
 
 ETCD_VERSION_MIN = (3, 4)

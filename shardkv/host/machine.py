@@ -14,9 +14,9 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-from shardkv import system
 from shardkv.errors import LaunchError
 from shardkv.host.layout import DATA, USER, unit_of
+from shardkv.platform import system
 
 
 class Machine:

@@ -17,7 +17,6 @@ from pathlib import Path
 import msgspec
 
 from shardkv.admin import Admin, Node
-from shardkv.data_directory import decode_state
 from shardkv.errors import InvalidArgument, LaunchError
 from shardkv.host import files, layout
 from shardkv.host.checks import bind_address, etcd_version, find_problems, is_own_address, move_command
@@ -27,6 +26,7 @@ from shardkv.host.layout import DATA, ETC, ETCD_DATA, HOST_FILE, USER, Host, uni
 from shardkv.host.machine import Machine, output_of, unit_property
 from shardkv.host.members import Members, Survey
 from shardkv.host.roles import Role, choose_role, moved_role
+from shardkv.platform.data_directory import decode_state
 
 PROGRESS_INTERVAL_S = 3.0
 

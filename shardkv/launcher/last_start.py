@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from shardkv.config import Config
-from shardkv.data_directory import is_locked
 from shardkv.errors import StorageError
 from shardkv.launcher.state import Layout, ProcessesFile, read_state
+from shardkv.platform.data_directory import is_locked
 
 
 def lua_warning(config: Config) -> str:

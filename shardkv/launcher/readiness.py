@@ -19,7 +19,7 @@ from shardkv.client.blocking_connection import BlockingConnection, reason_of
 from shardkv.errors import ShardKVError, UnavailableError
 from shardkv.launcher.plan import META, WEB, WEB_HOST
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.system import wakeup_pipe
+from shardkv.platform.system import wakeup_pipe
 from shardkv.topology.documents import WANTED, DesiredNodeDocument
 from shardkv.topology.view import Topology
 from shardkv.transport.address import parse_address

@@ -14,14 +14,14 @@ from dataclasses import dataclass
 from typing import Any
 
 from shardkv.client.arguments import local_address
-from shardkv.data_directory import holds_lock, is_locked, lock_holder
 from shardkv.errors import InvalidArgument, LaunchError, ShardKVError, StorageError
 from shardkv.launcher.plan import META, address_of
 from shardkv.launcher.processes import RunningProcess, find_running, is_running, take_over, wait_for_end
 from shardkv.launcher.sockets import remove_folder
 from shardkv.launcher.state import ClusterFile, Layout, ProcessesFile, ProcessRecord, read_state, write_state
 from shardkv.launcher.supervisor import KILL_WAIT_S, stop_in_order
-from shardkv.system import birth_of, memory_of
+from shardkv.platform.data_directory import holds_lock, is_locked, lock_holder
+from shardkv.platform.system import birth_of, memory_of
 
 RESTART_ORDER = ("node", "router", "meta")
 """A cluster needs at least one process of each of these roles to serve."""

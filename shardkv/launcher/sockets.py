@@ -18,11 +18,11 @@ from pathlib import Path
 
 from xxhash import xxh3_128_hexdigest
 
-from shardkv.data_directory import close_to_others, make_directory
 from shardkv.errors import LaunchError
 from shardkv.launcher.state import Layout
 from shardkv.names import NAME_BYTES_MAX
-from shardkv.system import first_ephemeral_port
+from shardkv.platform.data_directory import close_to_others, make_directory
+from shardkv.platform.system import first_ephemeral_port
 from shardkv.transport.address import listening_socket, remove_socket, resolvable
 
 SUFFIX = ".sock"

@@ -22,10 +22,10 @@ from typing import TypeVar
 
 import msgspec
 
-from shardkv.data_directory import close_to_others, decode_state, make_directory, open_private, sync_directory
 from shardkv.errors import StorageError
-from shardkv.git_ignore import ignore_in_git
-from shardkv.system import sync_file
+from shardkv.platform.data_directory import close_to_others, decode_state, make_directory, open_private, sync_directory
+from shardkv.platform.git_ignore import ignore_in_git
+from shardkv.platform.system import sync_file
 
 FORMAT = 1
 State = TypeVar("State", "ClusterFile", "ProcessesFile")

@@ -22,9 +22,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from shardkv.config import Config
-from shardkv.data_directory import DirectoryLock, make_secret
 from shardkv.errors import LaunchError, StorageError, StoreLocked, UnsupportedFormat
-from shardkv.interpreter import python_executable
 from shardkv.launcher.lost_data import check_metadata, displaced_error
 from shardkv.launcher.plan import WEB, WEB_HOST, ClusterPlan, make_plan
 from shardkv.launcher.processes import cluster_at
@@ -38,8 +36,10 @@ from shardkv.launcher.secure import (
 from shardkv.launcher.sockets import check_port, remove_folder, restore_folder, socket_folder
 from shardkv.launcher.state import ClusterFile, Layout, ProcessesFile, read_state, write_private, write_state
 from shardkv.launcher.supervisor import Report, Supervisor
+from shardkv.platform.data_directory import DirectoryLock, make_secret
+from shardkv.platform.interpreter import python_executable
+from shardkv.platform.system import wakeup_pipe
 from shardkv.startup import check_bind, open_files_max
-from shardkv.system import wakeup_pipe
 from shardkv.transport.address import SOCKET
 from shardkv.units import table
 

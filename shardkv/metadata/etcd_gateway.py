@@ -29,8 +29,8 @@ from shardkv.errors import (
     Overloaded,
     ShardKVError,
 )
-from shardkv.extras import install_command
 from shardkv.metadata.store import ETCD_USERS_HINT
+from shardkv.platform.extras import install_command
 from shardkv.transport.address import Address, format_address, problem_of
 from shardkv.transport.tls import Tls, explain
 

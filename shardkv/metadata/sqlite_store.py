@@ -28,10 +28,10 @@ from tempfile import TemporaryDirectory
 from urllib.parse import quote
 
 from shardkv.control.status.status import Process
-from shardkv.data_directory import check_file, sync_directory
-from shardkv.disk_room import takes_writes
 from shardkv.errors import DiskFull, InvalidArgument, OutcomeUnknown, StorageError, StorePoisoned, UnsupportedFormat
 from shardkv.metadata.store import NO_LEASE, Changes, OnChanges
+from shardkv.platform.data_directory import check_file, sync_directory
+from shardkv.platform.disk_room import takes_writes
 from shardkv.wire.messages import MetaCompare, MetaEntries, MetaEntry, MetaPut, MetaTxnReply
 
 log = logging.getLogger(__name__)

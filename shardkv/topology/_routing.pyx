@@ -1,7 +1,7 @@
 # cython: language_level=3, auto_pickle=False, infer_types=True
 """Finds the shards of many keys: twins of `KeyspaceView.routes_of`, `KeyspaceView.by_owner` and `tokens.are_within`.
 
-Optional, see shardkv/kernels.py. Keys are hashed by the same library as there.
+Optional, see shardkv/platform/kernels.py. Keys are hashed by the same library as there.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from xxhash import xxh3_64_intdigest
 
-from shardkv.kernels import load_kernel
+from shardkv.platform.kernels import load_kernel
 from shardkv.topology.documents import FIRST_EPOCH, HASH_TOKENS, Partition, ShardDocument, TopologyBound
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ import stat
 from contextlib import suppress
 from typing import Any
 
-from shardkv import system
 from shardkv.errors import InvalidArgument
+from shardkv.platform import system
 from shardkv.wire.hello import Link
 
 Address = tuple[str, int]

@@ -35,7 +35,7 @@ from shardkv.errors import (
 )
 from shardkv.hybrid_clock import COUNTER_BITS
 from shardkv.limits import DEFAULT_LIMITS, Limits
-from shardkv.system import EPOCH_NS
+from shardkv.platform.system import EPOCH_NS
 from shardkv.transport.address import (
     Address,
     end_of,

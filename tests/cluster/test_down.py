@@ -11,7 +11,7 @@ from contextlib import contextmanager
 import pytest
 
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, RouterUnavailable, ShardUnavailable, UnavailableError
-from shardkv.system import birth_of
+from shardkv.platform.system import birth_of
 from tests.worlds.cluster import ClusterWorld, cluster_world, until
 
 CONFIG = """

@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from shardkv.client import blocking_transport
-from shardkv.system import has_spare_descriptors
+from shardkv.platform.system import has_spare_descriptors
 from tests.cluster.test_direct import KEYS, goes_direct
 from tests.worlds.cluster import cluster_world, until
 

@@ -11,8 +11,8 @@ import pytest
 
 from shardkv import Admin, Client
 from shardkv.control.commands.commands import ADMIN_COMMANDS
-from shardkv.data_directory import make_secret
 from shardkv.errors import AuthError
+from shardkv.platform.data_directory import make_secret
 from shardkv.wire.messages import READING_VERBS
 from tests.worlds.cluster import ClusterWorld
 from tests.worlds.wired_cluster import Wires, wired_cluster

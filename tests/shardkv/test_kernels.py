@@ -13,7 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.kernels import KERNELS, load_kernel
+from shardkv.platform.kernels import KERNELS, load_kernel
 
 ROOT = Path(__file__).parents[2]
 TWIN_TESTS = [

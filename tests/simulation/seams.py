@@ -52,10 +52,10 @@ def _failpoint(step):
 
 
 def _replace_threads_and_sockets():
-    from shardkv import disk_room, system
     from shardkv.backup import transfer
     from shardkv.client import blocking_connection
     from shardkv.metadata import service
+    from shardkv.platform import disk_room, system
     from tests.simulation import store
 
     loop = scheduler.Loop

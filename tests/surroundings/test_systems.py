@@ -12,7 +12,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from shardkv import StorageError, data_directory, system
+from shardkv import StorageError
+from shardkv.platform import data_directory, system
 from shardkv_node.engine import Engine
 from tests.surroundings.programs import run_python
 from tests.worlds.cluster import cluster_world

@@ -20,7 +20,7 @@ from contextlib import suppress
 import google_crc32c
 
 from shardkv.errors import Corruption, StorageError
-from shardkv.system import HAS_THREAD_PRIORITIES
+from shardkv.platform.system import HAS_THREAD_PRIORITIES
 from shardkv_node.engine.files import filenames
 from shardkv_node.engine.files.threads import start_thread
 from shardkv_node.engine.files.vfs import Vfs

@@ -9,8 +9,8 @@ import pytest
 
 from shardkv import Admin
 from shardkv.backup.cluster import Cluster
-from shardkv.data_directory import make_secret
 from shardkv.errors import AuthError, InvalidArgument, ShardUnavailable
+from shardkv.platform.data_directory import make_secret
 from shardkv.wire.messages import Op
 from tests.shardkv.backup.world import GOLDEN, cluster
 

@@ -18,7 +18,7 @@ import pytest
 from shardkv import Admin
 from shardkv.launcher.running_cluster import cluster_status, launcher_pid
 from shardkv.launcher.state import Layout
-from shardkv.system import birth_of
+from shardkv.platform.system import birth_of
 from shardkv.transport.address import parse_address
 from tests.shardkv.conftest import Run
 from tests.worlds.cluster import ClusterWorld, cluster_world, shardkv, until

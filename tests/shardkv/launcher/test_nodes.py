@@ -11,7 +11,7 @@ from shardkv import Admin
 from shardkv.errors import LaunchError
 from shardkv.launcher.running_cluster import cluster_status, restart_rolling
 from shardkv.launcher.state import Layout
-from shardkv.system import birth_of
+from shardkv.platform.system import birth_of
 from tests.worlds.cluster import ClusterWorld, cluster_world, until
 
 CONFIG = """

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.data_directory import DirectoryLock, is_locked, lock_holder
 from shardkv.errors import LaunchError, StorageError, StoreLocked, UnsupportedFormat
 from shardkv.launcher.processes import last_log_line
 from shardkv.launcher.sockets import check_port, free_port
@@ -22,6 +21,7 @@ from shardkv.launcher.state import (
     read_state,
     write_state,
 )
+from shardkv.platform.data_directory import DirectoryLock, is_locked, lock_holder
 
 CLUSTER = ClusterFile(nodes=3, partition="range", shards=2, split_at=["m"], port=1)
 
@@ -63,7 +63,7 @@ def test_a_directory_is_locked_once_and_names_its_holder(tmp_path: Path) -> None
 
 def test_a_lock_goes_with_its_process(tmp_path: Path) -> None:
     program = (
-        "import sys, time; from pathlib import Path; from shardkv.data_directory import DirectoryLock\n"
+        "import sys, time; from pathlib import Path; from shardkv.platform.data_directory import DirectoryLock\n"
         "held = DirectoryLock(Path(sys.argv[1])); print('held', flush=True); time.sleep(60)"
     )
     path = tmp_path / "lock"

@@ -14,8 +14,9 @@ from urllib.parse import urlencode
 import psutil
 import pytest
 
-from shardkv import Admin, ConditionFailed, WriteBatch, extras
+from shardkv import Admin, ConditionFailed, WriteBatch
 from shardkv.cli.main import main
+from shardkv.platform import extras
 from shardkv.web.exposition import DETAILS
 from tests.worlds.cluster import shardkv, until
 from tests.worlds.etcd_cluster import etcd_cluster

@@ -12,7 +12,7 @@ from typing import BinaryIO, cast
 
 import msgspec
 
-from shardkv.interpreter import python_environment, python_executable
+from shardkv.platform.interpreter import python_environment, python_executable
 from shardkv_node.engine.compaction.job import Job
 from shardkv_node.engine.compaction.worker_protocol import (
     Outcome,

@@ -21,14 +21,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Generic, Self, cast, overload
 
-from shardkv.data_directory import real_directory
 from shardkv.errors import ConfigError, InvalidArgument, ShardKVError, StoreClosed
-from shardkv.forks import SAME_PROCESS, call_on_fork, notice_fork
-from shardkv.git_ignore import STORE_NAMES, ignore_in_git
 from shardkv.layers.sync import RawStore
 from shardkv.layers.views import view_of
 from shardkv.limits import Limits
 from shardkv.locks import Lock
+from shardkv.platform.data_directory import real_directory
+from shardkv.platform.forks import SAME_PROCESS, call_on_fork, notice_fork
+from shardkv.platform.git_ignore import STORE_NAMES, ignore_in_git
 from shardkv.queues.reports import Payload
 from shardkv.queues.sync import Queue, names_of_queues
 from shardkv.tables.records import Record

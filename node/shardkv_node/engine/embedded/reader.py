@@ -16,9 +16,9 @@ from typing import Any, Generic, Literal, Self, cast, overload
 from typing_extensions import TypeVar
 
 from shardkv.errors import InvalidArgument, InvalidRange
-from shardkv.forks import SAME_PROCESS, notice_fork
 from shardkv.limits import Limits
-from shardkv.paths import expand_home
+from shardkv.platform.forks import SAME_PROCESS, notice_fork
+from shardkv.platform.paths import expand_home
 from shardkv.units import ms_to_seconds
 from shardkv.value_codec import CheckedCodec, Item
 from shardkv.wire.checks import check_keys, check_limit, check_with_version, next_prefix, to_version

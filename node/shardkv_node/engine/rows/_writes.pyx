@@ -1,6 +1,6 @@
 # cython: language_level=3, auto_pickle=False, infer_types=True
 """The hot parts of a write: twins of `apply.apply_rows`, `entries.split_by_tablet`, `dedupe.hashed_parts`,
-`cells.put_cell` and `put_group` in log/writer.py. Optional, see shardkv/kernels.py.
+`cells.put_cell` and `put_group` in log/writer.py. Optional, see shardkv/platform/kernels.py.
 
 Invariant: no Python code runs while the cells of an entry are stored, so other threads never see half of a batch.
 """

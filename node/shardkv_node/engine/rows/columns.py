@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from shardkv.kernels import load_kernel
+from shardkv.platform.kernels import load_kernel
 
 if TYPE_CHECKING:
     from shardkv_node.engine.rows import _writes

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from shardkv.kernels import load_kernel
+from shardkv.platform.kernels import load_kernel
 from shardkv_node.engine.tables.block import malformed
 from shardkv_node.engine.tables.reader import Table
 

@@ -24,7 +24,7 @@ from operator import add
 
 import msgspec
 
-from shardkv.kernels import load_kernel
+from shardkv.platform.kernels import load_kernel
 from shardkv_node.engine.rows.columns import NO_EXPIRY, PUT, Columns, collapse, concat, join_column
 
 compiled = load_kernel("gets")[0]

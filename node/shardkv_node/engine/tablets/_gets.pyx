@@ -1,6 +1,6 @@
 # cython: language_level=3, auto_pickle=False, infer_types=True, binding=True
 """Reads without the interpreter: twins of `Tablet.get`, `Tablet.stored`, `Store.get_rows` and `decode_rows`. Optional,
-see shardkv/kernels.py.
+see shardkv/platform/kernels.py.
 
 It finds a row of any size or kind in the undecoded block. For format 1, and for any block that it cannot read, the
 lookup is repeated in Python, which reports the damage. Checksums and codecs are those of block.py.

@@ -14,7 +14,7 @@ from lupa import lua51
 from shardkv.config import RouterSection
 from shardkv.errors import UnavailableError
 from shardkv.limits import MIB, Limits
-from shardkv.system import reset_on_close
+from shardkv.platform.system import reset_on_close
 from shardkv_router.protocols.redis.draft import ABSENT
 from shardkv_router.protocols.redis.scripts.messages import Rows, Run, Settings
 from shardkv_router.protocols.redis.scripts.sandbox import Sandbox

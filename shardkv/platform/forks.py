@@ -12,7 +12,7 @@ import os
 from typing import Protocol
 from weakref import WeakSet
 
-from shardkv.system import memory_wiped_on_fork
+from shardkv.platform.system import memory_wiped_on_fork
 
 
 class ForkAware(Protocol):

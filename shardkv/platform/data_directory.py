@@ -18,8 +18,8 @@ from typing import TypeVar
 
 import msgspec
 
-from shardkv import system
 from shardkv.errors import AuthError, StorageError, StoreLocked, UnsupportedFormat
+from shardkv.platform import system
 
 T = TypeVar("T")
 

@@ -1,0 +1,1 @@
+"""The operating system and the installation: system calls, files, forks, extras and compiled modules."""
