@@ -13,12 +13,12 @@ from typing import Any, TypeVar
 
 import pytest
 
-from shardkv.config import RouterSection
 from shardkv.control.controller import Controller
 from shardkv.control.shards.node_steps import Create, Drop, required_steps
 from shardkv.control.state.cluster_state import NodeReport
 from shardkv.control.state.keyspaces import create_keyspace, drop_keyspace
 from shardkv.limits import DEFAULT_LIMITS
+from shardkv.server.config import RouterSection
 from shardkv.shared_map import SharedMap
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaTxn

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from shardkv.platform.paths import expand_home
-from shardkv.server_command import durability_option, run_server, server_options
+from shardkv.server.server_command import durability_option, run_server, server_options
 
 if TYPE_CHECKING:
-    from shardkv.config import Config
+    from shardkv.server.config import Config
     from shardkv.transport.loop import Main
 
 
@@ -45,7 +45,7 @@ def run(meta: str, data_dir: str, memtable_bytes: str | None, durability: str | 
         from dataclasses import asdict
 
         from shardkv.names import check_name
-        from shardkv.startup import share_open_files
+        from shardkv.server.startup import share_open_files
         from shardkv_node.engine.options import Options
         from shardkv_node.process import NodeProcess, NodeSettings
 

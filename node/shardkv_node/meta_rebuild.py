@@ -22,7 +22,6 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from shardkv.config import MetadataSection
 from shardkv.control.recovery import rebuilding, survivors
 from shardkv.control.recovery.rebuilding import Documents
 from shardkv.control.recovery.survivors import Survey
@@ -34,6 +33,7 @@ from shardkv.errors import Corruption, InvalidArgument, StorageError
 from shardkv.metadata.sqlite_store import SqliteStore, read_closed
 from shardkv.metadata.store import EMBEDDED, LOCK_FILE, StoreSpec, parse_store, wall_ms
 from shardkv.platform.data_directory import DirectoryLock, make_directory, sync_directory
+from shardkv.server.config import MetadataSection
 from shardkv.topology.documents import (
     NODES,
     SHARDS,

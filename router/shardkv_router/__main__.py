@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from shardkv.server_command import lua_option, run_server, server_options
+from shardkv.server.server_command import lua_option, run_server, server_options
 
 if TYPE_CHECKING:
-    from shardkv.config import Config
+    from shardkv.server.config import Config
     from shardkv.transport.loop import Main
 
 
@@ -41,7 +41,7 @@ def run(*, meta: str, reuse_port: bool, lua: bool | None, **given: Any) -> None:
     def create(config: Config, settings: dict[str, Any]) -> Main:
         from shardkv.names import check_name
         from shardkv.platform.extras import require_extras
-        from shardkv.startup import share_open_files
+        from shardkv.server.startup import share_open_files
         from shardkv_router.process import RouterProcess, RouterSettings
 
         check_name(settings["name"], "router")

@@ -13,10 +13,10 @@ import os
 from functools import partial
 from typing import Any
 
-from shardkv.config import RouterSection
 from shardkv.errors import ShardKVError
 from shardkv.metadata.client import MetaClient
-from shardkv.startup import EXIT_OK, ServerSettings, advertised, listen_on_port, listen_on_socket
+from shardkv.server.config import RouterSection
+from shardkv.server.startup import EXIT_OK, ServerSettings, advertised, listen_on_port, listen_on_socket
 from shardkv.topology.documents import FEATURES, SHARD_ID_COUNTER, RouterDocument, ShardDocument, TopologyBound
 from shardkv.topology.view import Topology
 from shardkv.transport.address import format_address

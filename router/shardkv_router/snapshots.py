@@ -18,7 +18,6 @@ from typing import Any
 
 import msgspec
 
-from shardkv.config import RouterSection
 from shardkv.errors import (
     BatchTooLarge,
     DeadlineExceeded,
@@ -28,6 +27,7 @@ from shardkv.errors import (
     SnapshotLost,
 )
 from shardkv.limits import Limits
+from shardkv.server.config import RouterSection
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.scatter import as_read, scatter
 from shardkv.topology.shard_map import ShardMap

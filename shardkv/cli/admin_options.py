@@ -15,7 +15,7 @@ import click
 from shardkv.cli.main import NOT_FOUND, UNAVAILABLE
 from shardkv.cli.options import json_option, printable, router_address, router_options, show, wants_json
 from shardkv.cli.progress import ProgressBar, cancel_slow_message, message_when_slow
-from shardkv.server_command import combined
+from shardkv.server.server_command import combined
 from shardkv.units import counted, parse_size, table
 from shardkv.units import size_text as size_text
 

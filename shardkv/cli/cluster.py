@@ -30,12 +30,12 @@ from shardkv.cli.options import (
     wants_json,
 )
 from shardkv.cli.progress import cancel_slow_message, message_when_slow
-from shardkv.server_command import config_option, durability_option, lua_option
+from shardkv.server.server_command import config_option, durability_option, lua_option
 
 if TYPE_CHECKING:
-    from shardkv.config import Config
     from shardkv.launcher.state import Layout
     from shardkv.launcher.up import Started
+    from shardkv.server.config import Config
 
 REFRESH_INTERVAL_S = 2.0
 LOG_INTERVAL_S = 0.2
@@ -120,9 +120,9 @@ def up(
       shardkv cluster up --nodes 1 --port 7500 --data-dir /tmp/one
       shardkv cluster up --partition range --split-at m --detach
     """
-    from shardkv.config import load_config
     from shardkv.launcher.last_start import lua_warning
     from shardkv.platform.data_directory import PRIVATE_UMASK
+    from shardkv.server.config import load_config
 
     if wants_json() and not detach:
         raise click.UsageError(
@@ -341,8 +341,8 @@ def _log_files(layout: Layout, name: str | None) -> list[Path]:
 
 def _layout(data_dir: str | None, config_file: str | None) -> tuple[Config, Layout]:
     from shardkv.cli.local_cluster import check_default_directory
-    from shardkv.config import load_config
     from shardkv.launcher.state import Layout
+    from shardkv.server.config import load_config
 
     if data_dir is None and config_file is None:
         check_default_directory()

@@ -11,10 +11,10 @@ import click
 from shardkv.cli.options import json_option, shape_options, wants_json
 from shardkv.cli.progress import message_when_slow
 from shardkv.platform.paths import expand_home
-from shardkv.server_command import config_option, run_server, server_options
+from shardkv.server.server_command import config_option, run_server, server_options
 
 if TYPE_CHECKING:
-    from shardkv.config import Config
+    from shardkv.server.config import Config
     from shardkv.transport.loop import Main
 
 
@@ -62,8 +62,8 @@ def rebuild(directory: str, accepted: tuple[str, ...], store: str, config_file: 
     """
     from importlib import import_module
 
-    from shardkv.config import load_config
     from shardkv.platform.data_directory import PRIVATE_UMASK
+    from shardkv.server.config import load_config
 
     if click.get_current_context().get_parameter_source("directory") is click.core.ParameterSource.DEFAULT:
         from shardkv.cli.local_cluster import check_default_directory
@@ -103,7 +103,7 @@ def run(store: str | None, data_dir: str | None, **given: Any) -> None:
         from shardkv.metadata.service import MetaSettings, run_meta
         from shardkv.metadata.store import parse_store
         from shardkv.names import check_name
-        from shardkv.startup import share_open_files
+        from shardkv.server.startup import share_open_files
         from shardkv.topology.documents import ClusterDocument
 
         cluster = config.cluster

@@ -11,7 +11,7 @@ import click
 
 from shardkv.cli.admin_options import plain, with_admin
 from shardkv.cli.options import json_option, router_address, router_options, show
-from shardkv.server_command import config_option, secure_option
+from shardkv.server.server_command import config_option, secure_option
 from shardkv.units import table
 
 if TYPE_CHECKING:
@@ -51,10 +51,10 @@ def web(
     """
     import msgspec
 
-    from shardkv.config import load_config
-    from shardkv.logs import configure_logging
     from shardkv.platform.data_directory import SECRET_VARIABLE, read_secret
     from shardkv.platform.extras import require_extras
+    from shardkv.server.config import load_config
+    from shardkv.server.logs import configure_logging
     from shardkv.transport.loop import run_program
 
     require_extras(["web"])

@@ -22,7 +22,7 @@ import click
 
 from shardkv.cli.progress import cancel_slow_message, message_when_slow
 from shardkv.cli.terminal import echo
-from shardkv.server_command import combined
+from shardkv.server.server_command import combined
 from shardkv.units import parse_size
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from shardkv.cli.admin_options import plain, with_admin
 from shardkv.cli.options import as_json, json_option, keyspaces, printable, wants_json
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.cli.terminal import echo
-from shardkv.server_command import combined
+from shardkv.server.server_command import combined
 from shardkv.topology.users import CLUSTER_RIGHTS, DATA_RIGHTS, Grant
 from shardkv.units import table
 

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from shardkv.certificates import covers, issue
-from shardkv.config import TlsSection
 from shardkv.host.join_file import JoinFile, new_join_file
+from shardkv.server.config import TlsSection
 
 PUBLIC = ("ca.pem", "cert.pem", "etcd-ca.pem", "etcd-cert.pem")
 PRIVATE = ("key.pem", "etcd-key.pem", "secret")

@@ -10,7 +10,7 @@ import time
 
 from shardkv.admin import Admin
 from shardkv.errors import DeadlineExceeded, InvalidArgument
-from shardkv.startup import EXIT_OK, guarded
+from shardkv.server.startup import EXIT_OK, guarded
 
 TIMEOUT_S = 1800.0
 POLL_INTERVAL_S = 1.0

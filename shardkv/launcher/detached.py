@@ -14,11 +14,11 @@ from typing import NoReturn
 
 import msgspec
 
-from shardkv.config import Config
 from shardkv.errors import LaunchError, ShardKVError
 from shardkv.launcher.state import Layout
 from shardkv.launcher.up import Started, run_cluster, summary
-from shardkv.logs import configure_logging, event
+from shardkv.server.config import Config
+from shardkv.server.logs import configure_logging, event
 
 LAUNCHER = "launcher"
 log = logging.getLogger(__name__)

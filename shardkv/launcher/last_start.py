@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from shardkv.config import Config
 from shardkv.errors import StorageError
 from shardkv.launcher.state import Layout, ProcessesFile, read_state
 from shardkv.platform.data_directory import is_locked
+from shardkv.server.config import Config
 
 
 def lua_warning(config: Config) -> str:

@@ -12,13 +12,13 @@ from pathlib import Path
 
 import msgspec
 
-from shardkv.config import ClusterSection, Config
 from shardkv.errors import LaunchError
 from shardkv.launcher.sockets import free_port, socket_of
 from shardkv.launcher.state import ClusterFile, Layout, ProcessesFile
 from shardkv.names import check_name, is_name
 from shardkv.platform.extras import require_extras
 from shardkv.platform.interpreter import python_executable
+from shardkv.server.config import ClusterSection, Config
 from shardkv.transport.address import format_address, is_loopback
 from shardkv.units import counted
 

@@ -16,12 +16,12 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from shardkv.config import SECURE_FILES, Config, load_config
 from shardkv.errors import ConfigError, LaunchError
 from shardkv.launcher.plan import ClusterPlan
 from shardkv.launcher.processes import is_running
 from shardkv.launcher.state import ClusterFile, Layout, ProcessRecord, read_state
 from shardkv.platform.git_ignore import ignore_in_git
+from shardkv.server.config import SECURE_FILES, Config, load_config
 from shardkv.transport.address import parse_address
 
 

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 
 from shardkv import __version__
-from shardkv.config import LauncherSection
 from shardkv.errors import InvalidArgument, LaunchError, StorageError
 from shardkv.launcher.lost_data import check_metadata
 from shardkv.launcher.plan import ClusterPlan, ProcessSpec, node_spec, process_specs
@@ -33,7 +32,8 @@ from shardkv.launcher.processes import (
     wait_for_end,
 )
 from shardkv.launcher.state import ProcessesFile, ProcessRecord, as_text, write_state
-from shardkv.startup import EXIT_NOT_STARTABLE, EXIT_OK, EXIT_USAGE
+from shardkv.server.config import LauncherSection
+from shardkv.server.startup import EXIT_NOT_STARTABLE, EXIT_OK, EXIT_USAGE
 
 if TYPE_CHECKING:
     from shardkv.launcher.readiness import Registered

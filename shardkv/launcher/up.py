@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from shardkv.config import Config
 from shardkv.errors import LaunchError, StorageError, StoreLocked, UnsupportedFormat
 from shardkv.launcher.lost_data import check_metadata, displaced_error
 from shardkv.launcher.plan import WEB, WEB_HOST, ClusterPlan, make_plan
@@ -39,7 +38,8 @@ from shardkv.launcher.supervisor import Report, Supervisor
 from shardkv.platform.data_directory import DirectoryLock, make_secret
 from shardkv.platform.interpreter import python_executable
 from shardkv.platform.system import wakeup_pipe
-from shardkv.startup import check_bind, open_files_max
+from shardkv.server.config import Config
+from shardkv.server.startup import check_bind, open_files_max
 from shardkv.transport.address import SOCKET
 from shardkv.units import table
 

@@ -12,10 +12,10 @@ from typing import Any, cast
 import uvicorn
 
 from shardkv.client.target import to_target
-from shardkv.config import Config
 from shardkv.errors import InvalidArgument
-from shardkv.server_command import tls_of
-from shardkv.startup import EXIT_OK, port_problem
+from shardkv.server.config import Config
+from shardkv.server.server_command import tls_of
+from shardkv.server.startup import EXIT_OK, port_problem
 from shardkv.transport.address import format_address, is_loopback
 from shardkv.transport.loop import until_first
 from shardkv.web.app import create_app

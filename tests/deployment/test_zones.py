@@ -10,11 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 import msgspec
 import pytest
 
-from shardkv.config import load_config
 from shardkv.errors import ConfigError, InvalidArgument
 from shardkv.host import files, up
 from shardkv.host.layout import Host
 from shardkv.names import check_zone
+from shardkv.server.config import load_config
 from tests.worlds.cluster import until
 from tests.worlds.commands import forked_command
 from tests.worlds.hosts import hosts_world

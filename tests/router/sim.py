@@ -21,7 +21,6 @@ from typing import Any
 
 import msgspec
 
-from shardkv.config import RouterSection
 from shardkv.errors import (
     Draining,
     OutcomeUnknown,
@@ -31,6 +30,7 @@ from shardkv.errors import (
     UnavailableError,
 )
 from shardkv.limits import DEFAULT_LIMITS
+from shardkv.server.config import RouterSection
 from shardkv.topology.documents import KeyspaceDocument, NodeDocument, ShardDocument, encode_document
 from shardkv.topology.view import Topology
 from shardkv.transport.channel import OnReply

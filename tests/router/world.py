@@ -9,9 +9,9 @@ from typing import Any
 
 import msgspec
 
-from shardkv.config import RouterSection
 from shardkv.errors import ShardKVError
 from shardkv.limits import DEFAULT_LIMITS, Limits
+from shardkv.server.config import RouterSection
 from shardkv.topology.documents import (
     KeyspaceDocument,
     NodeDocument,

@@ -7,7 +7,7 @@ from shardkv.cli.cluster_status import seen_by_router
 from shardkv.cli.options import with_secret
 from shardkv.errors import MetadataUnavailable
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.startup import ServerSettings
+from shardkv.server.startup import ServerSettings
 
 
 @pytest.fixture

@@ -11,10 +11,10 @@ import pytest
 
 from shardkv import Admin, AsyncClient, Client
 from shardkv.client.tls_socket import TlsSocket
-from shardkv.config import load_config
 from shardkv.control.status.certificate_expiry import expiry_warnings
 from shardkv.errors import AuthError, ConfigError, Overloaded, UnknownOperation
 from shardkv.limits import Limits
+from shardkv.server.config import load_config
 from shardkv.topology.users import Credential
 from shardkv.transport import passwords
 from shardkv.transport.server import Server

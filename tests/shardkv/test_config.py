@@ -11,9 +11,9 @@ from typing import Any, get_type_hints
 
 import pytest
 
-from shardkv.config import SECTIONS, Config, load_config
 from shardkv.errors import ConfigError
 from shardkv.limits import Limits
+from shardkv.server.config import SECTIONS, Config, load_config
 from shardkv.units import parse_size
 from shardkv_node.engine.options import Options
 

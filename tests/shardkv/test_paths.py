@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shardkv import ConfigError
-from shardkv.config import load_config
+from shardkv.server.config import load_config
 from shardkv_node.engine import Engine
 
 

@@ -12,9 +12,10 @@ from typing import cast
 
 import pytest
 
-from shardkv import Client, startup
+from shardkv import Client
 from shardkv.errors import InvalidArgument, ShardKVError
-from shardkv.startup import advertised, listen_on_port
+from shardkv.server import startup
+from shardkv.server.startup import advertised, listen_on_port
 from shardkv.transport.server import Server
 from tests.worlds.cluster import shardkv
 from tests.worlds.ports import free_port

@@ -10,9 +10,9 @@ from typing import Annotated, get_args, get_type_hints
 
 import msgspec
 
-from shardkv.config import EngineSection
 from shardkv.errors import ConfigError
 from shardkv.limits import KIB, MIB
+from shardkv.server.config import EngineSection
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

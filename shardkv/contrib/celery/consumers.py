@@ -23,7 +23,7 @@ from shardkv.client.blocking_watch import Watch
 from shardkv.client.sync import Client
 from shardkv.contrib.celery.routes import MessageBox
 from shardkv.errors import ClientClosed, CursorExpired, LeaseLost, OutcomeUnknown, ShardKVError, TryAgain
-from shardkv.logs import event
+from shardkv.server.logs import event
 
 log = logging.getLogger(__name__)
 

@@ -25,7 +25,7 @@ from shardkv.contrib.celery.chords import ChordProgress
 from shardkv.contrib.celery.urls import split_password, with_password
 from shardkv.contrib.clients import shared_client
 from shardkv.errors import ConditionFailed, OutcomeUnknown, TryAgain
-from shardkv.logs import event
+from shardkv.server.logs import event
 from shardkv.units import counted
 
 log = logging.getLogger(__name__)

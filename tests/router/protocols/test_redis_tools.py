@@ -13,9 +13,9 @@ from types import SimpleNamespace
 import pytest
 import redis as redis_py
 
-from shardkv.config import RouterSection
 from shardkv.errors import ShardUnavailable
 from shardkv.limits import Limits
+from shardkv.server.config import RouterSection
 from shardkv.transport.server import Server
 from shardkv.wire.hello import Identity
 from shardkv.wire.redis import RedisTotals

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from shardkv.config import LauncherSection
 from shardkv.launcher.supervisor import RestartPolicy, describe_exit
+from shardkv.server.config import LauncherSection
 
 SECTION = LauncherSection(
     restart_first_ms=100, restart_most_ms=10_000, crash_loop_starts=4, crash_loop_window_ms=60_000

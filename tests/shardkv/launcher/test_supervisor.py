@@ -15,7 +15,6 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.config import load_config
 from shardkv.launcher.plan import make_plan
 from shardkv.launcher.processes import find_running, is_running, take_over
 from shardkv.launcher.readiness import Registered
@@ -23,6 +22,7 @@ from shardkv.launcher.running_cluster import stop_cluster
 from shardkv.launcher.sockets import remove_folder, socket_folder
 from shardkv.launcher.state import Layout, ProcessesFile, read_state, write_state
 from shardkv.launcher.supervisor import Supervisor
+from shardkv.server.config import load_config
 from shardkv.topology.documents import DesiredNodeDocument
 from tests.worlds.cluster import until
 

@@ -6,8 +6,8 @@ from functools import partial
 from itertools import repeat
 
 from shardkv import AsyncClient, Client, WriteBatch, errors
-from shardkv.config import NodeSection
 from shardkv.limits import Limits
+from shardkv.server.config import NodeSection
 from shardkv.transport import open_requests
 from shardkv.wire.features import WATCH
 from shardkv_node import process

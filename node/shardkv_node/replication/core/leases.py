@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from math import inf
 from typing import NamedTuple
 
-from shardkv.config import READ_LEASE_MS_MAX
+from shardkv.server.config import READ_LEASE_MS_MAX
 from shardkv.wire.frames import route_of, shard_of
 from shardkv_node.replication.core.messages import Replicate
 from shardkv_node.replication.core.state import Leader, NodeState, Progress

@@ -11,10 +11,10 @@ import psutil
 import pytest
 from lupa import lua51
 
-from shardkv.config import RouterSection
 from shardkv.errors import UnavailableError
 from shardkv.limits import MIB, Limits
 from shardkv.platform.system import reset_on_close
+from shardkv.server.config import RouterSection
 from shardkv_router.protocols.redis.draft import ABSENT
 from shardkv_router.protocols.redis.scripts.messages import Rows, Run, Settings
 from shardkv_router.protocols.redis.scripts.sandbox import Sandbox

@@ -12,7 +12,7 @@ from shardkv.errors import ConfigError
 from shardkv.platform.paths import expand_home
 
 if TYPE_CHECKING:
-    from shardkv.config import Config
+    from shardkv.server.config import Config
     from shardkv.transport.loop import Main
     from shardkv.transport.tls import Tls
 
@@ -72,7 +72,7 @@ def tls_of(config: Config) -> Tls | None:
     section = config.tls
     if not section.cert_file and not config.cluster.secure:
         return None
-    from shardkv.config import SECURE_FILES
+    from shardkv.server.config import SECURE_FILES
     from shardkv.transport.tls import Tls
 
     files = (section.ca_file, section.cert_file, section.key_file) if section.cert_file else SECURE_FILES
@@ -95,10 +95,10 @@ def run_server(
 
     import msgspec
 
-    from shardkv.config import load_config
-    from shardkv.logs import configure_logging
     from shardkv.platform.data_directory import make_secret, read_secret
-    from shardkv.startup import advertised, check_bind, guarded
+    from shardkv.server.config import load_config
+    from shardkv.server.logs import configure_logging
+    from shardkv.server.startup import advertised, check_bind, guarded
     from shardkv.transport.loop import run_program
 
     def prepare_and_start() -> int:

@@ -9,7 +9,7 @@ from shardkv.limits import KIB, SHARDS_MAX
 from shardkv.names import check_zone
 
 if TYPE_CHECKING:
-    from shardkv.config import Config
+    from shardkv.server.config import Config
 
 
 def broken_rules(config: Config) -> list[str]:

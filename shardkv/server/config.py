@@ -30,10 +30,10 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
-from shardkv.config_rules import broken_rules
 from shardkv.errors import ConfigError
 from shardkv.limits import KIB, MIB, SHARDS_MAX, Count, Limits
 from shardkv.platform.paths import expand_home
+from shardkv.server.config_rules import broken_rules
 from shardkv.units import parse_size
 
 STANDARD_INPUT = "-"

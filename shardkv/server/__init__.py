@@ -1,0 +1,1 @@
+"""What the node, router and metadata programs share: their configuration, options, start and log."""
