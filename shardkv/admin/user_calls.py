@@ -8,8 +8,8 @@ from shardkv.admin.admin_connection import AdminConnection
 from shardkv.client.arguments import to_column
 from shardkv.client.target import to_password
 from shardkv.control.commands.users import User
-from shardkv.credentials import new_credential, new_token
 from shardkv.errors import InvalidArgument, OutcomeUnknown
+from shardkv.security.credentials import new_credential, new_token
 from shardkv.write_batch import Text
 
 

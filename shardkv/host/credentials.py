@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from shardkv.certificates import covers, issue
 from shardkv.host.join_file import JoinFile, new_join_file
+from shardkv.security.certificates import covers, issue
 from shardkv.server.config import TlsSection
 
 PUBLIC = ("ca.pem", "cert.pem", "etcd-ca.pem", "etcd-cert.pem")

@@ -12,11 +12,11 @@ from typing import Annotated
 
 import msgspec
 
-from shardkv.certificates import KeyPair, create_authority
 from shardkv.errors import InvalidArgument
 from shardkv.host.layout import parse_host
 from shardkv.limits import KIB, SHARDS_MAX
 from shardkv.platform.data_directory import SECRET_BYTES
+from shardkv.security.certificates import KeyPair, create_authority
 
 FORMAT = 1
 BYTES_MAX = 64 * KIB

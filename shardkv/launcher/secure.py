@@ -80,7 +80,7 @@ def how_to_connect(plan: ClusterPlan, command: str) -> list[str]:
 
 def ensure_certificates(directory: Path, config: Config) -> None:
     """Create what is missing, and renew a certificate that lacks an address or expires soon. Raises ShardKVError."""
-    from shardkv.certificates import KeyPair, covers, create_authority, issue
+    from shardkv.security.certificates import KeyPair, covers, create_authority, issue
 
     ca_file, cert_file, key_file = (directory / name for name in SECURE_FILES)
     ca_key_file, names = ca_file.with_suffix(".key"), _names(config)

@@ -1,4 +1,4 @@
-"""The document of a user, under `users/<name>` in the metadata store. `shardkv.access` says what its grants allow."""
+"""The document of a user, under `users/<name>` in the metadata store. `shardkv.security.access` says what its grants allow."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Grant(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Credential(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The hash of a token or password; see `shardkv.credentials`."""
+    """The hash of a token or password; see `shardkv.security.credentials`."""
 
     kind: str
     """`token` or `password`."""

@@ -14,8 +14,8 @@ from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from shardkv.access import OPEN_RIGHTS, OPERATION_RIGHTS, OWNER, Rights, range_of, right_of
 from shardkv.errors import AuthError, InvalidArgument, ShardKVError, StaleEpoch, UnavailableError
+from shardkv.security.access import OPEN_RIGHTS, OPERATION_RIGHTS, OWNER, Rights, range_of, right_of
 from shardkv.topology.users import ANONYMOUS, CLUSTER_RIGHTS, DATA_RIGHTS, Credential
 from shardkv.topology.view import Topology
 from shardkv.wire.checks import check_keys

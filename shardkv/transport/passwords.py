@@ -14,8 +14,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from time import monotonic
 
-from shardkv.credentials import find_credential, is_token
 from shardkv.errors import AuthError, Overloaded
+from shardkv.security.credentials import find_credential, is_token
 from shardkv.topology.users import Credential
 from shardkv.transport.refusal_log import RefusalLog
 from shardkv.wire.frames import encode

@@ -10,8 +10,8 @@ import os
 import socket
 from typing import TYPE_CHECKING
 
-from shardkv.access import Rights
 from shardkv.errors import AuthError, RemoteProtocolError, ShardKVError
+from shardkv.security.access import Rights
 from shardkv.topology.users import Credential
 from shardkv.transport.address import is_beside, link_to
 from shardkv.wire.frames import Call, Request

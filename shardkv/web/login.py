@@ -13,8 +13,8 @@ from contextlib import suppress
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 
-from shardkv.access import Rights
 from shardkv.errors import AuthError, UnavailableError
+from shardkv.security.access import Rights
 from shardkv.topology.users import ANONYMOUS, UserDocument
 from shardkv.transport.address import is_loopback
 from shardkv.transport.passwords import Passwords

@@ -11,10 +11,10 @@ import msgspec
 import pytest
 
 from shardkv import Admin, AsyncClient, Client
-from shardkv.access import Rights
 from shardkv.admin import Grant
 from shardkv.client.target import to_target
 from shardkv.errors import AuthError, DeadlineExceeded, InvalidArgument, ShardKVError, UnavailableError
+from shardkv.security.access import Rights
 from shardkv.wire.frames import decode_reply
 from shardkv.wire.messages import Op
 from tests.cases import long_only

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.certificates import create_authority, issue
+from shardkv.security.certificates import create_authority, issue
 from tests.worlds.cluster import until
 from tests.worlds.network import network
 

@@ -16,8 +16,8 @@ from shardkv.backup import cluster as cluster_module
 from shardkv.backup import list_backups, prune_backups, s3_lease, s3_requests, verify_backups
 from shardkv.backup import s3 as s3_module
 from shardkv.backup.repository import open_objects
-from shardkv.certificates import create_authority, issue
 from shardkv.errors import InvalidArgument, StorageError, StoreLocked
+from shardkv.security.certificates import create_authority, issue
 from tests.shardkv.backup.world import GOLDEN, cluster, contents, fill, states
 from tests.worlds.cluster import until
 from tests.worlds.s3_mock import HANG_UP, LOCATION, mock_s3

@@ -1,0 +1,1 @@
+"""Rights, password hashes and certificates. `shardkv.transport` applies them to connections."""
