@@ -1,4 +1,4 @@
-"""`LockTurns`: answers LOCK_TURN from the queues that a node keeps in memory. See `shardkv.lock_queues`."""
+"""`LockTurns`: answers LOCK_TURN from the queues that a node keeps in memory. See `shardkv.locks.queues`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import xxhash
 
 from shardkv.errors import InvalidArgument
 from shardkv.limits import Limits
-from shardkv.lock_queues import LockQueues
+from shardkv.locks.queues import LockQueues
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.checks import check_keys
 from shardkv.wire.frames import Answer, Call

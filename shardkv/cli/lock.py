@@ -17,7 +17,7 @@ from shardkv.cli.lock_guard import STOP_GRACE_S, GuardedCommand
 from shardkv.cli.options import BYTES, ClientOptions, printable, with_target
 from shardkv.cli.progress import cancel_slow_message, message_when_slow
 from shardkv.errors import LockLost, ShardKVError
-from shardkv.locks import Lock
+from shardkv.locks.lock import Lock
 from shardkv.platform.system import IS_UNIX
 
 LOST_GRACE_S = 0.1

@@ -12,7 +12,7 @@ from typing_extensions import TypeVar
 from shardkv.errors import InvalidArgument
 from shardkv.layers.sync import RawStore, RawTransaction
 from shardkv.layers.views import view_of
-from shardkv.locks import Lock
+from shardkv.locks.lock import Lock
 from shardkv.queues.reports import Payload
 from shardkv.queues.sync import TransactionQueue
 from shardkv.tables.records import Record

@@ -1,4 +1,4 @@
-"""The payload of LOCK_TURN. See PROTOCOL.md, and `shardkv.lock_queues`."""
+"""The payload of LOCK_TURN. See PROTOCOL.md, and `shardkv.locks.queues`."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from shardkv.locks import AsyncLock
+from shardkv.locks.lock import AsyncLock
 
 
 class SlowStore:

@@ -1,7 +1,7 @@
 """The rules of the queues of locks, each as the arguments of a `Removal`."""
 
-from shardkv.lock_queues import LockQueues
-from shardkv.lock_waiting import LockWaiter
+from shardkv.locks.queues import LockQueues
+from shardkv.locks.waiting import LockWaiter
 
 TURNS, FREEZE = "workers_take_turns_at_a_lock", "waiters_for_a_lock_freeze"
 

@@ -11,7 +11,7 @@ import greenlet
 
 from tests.simulation import scheduler, threads
 
-LIBRARY = ("shardkv.client.", "shardkv.transactions.", "shardkv.admin.", "shardkv.locks", "shardkv.queues.")
+LIBRARY = ("shardkv.client.", "shardkv.transactions.", "shardkv.admin.", "shardkv.locks.lock", "shardkv.queues.")
 
 
 class Lock:

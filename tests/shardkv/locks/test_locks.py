@@ -49,7 +49,7 @@ def test_waiters_take_turns_and_leave_the_key_alone(db, monkeypatch):
             order.append(number)
 
     monkeypatch.setattr(db, "_ask_lock_turn", ask_and_note)
-    monkeypatch.setattr("shardkv.lock_queues.GRACE_S", 60)
+    monkeypatch.setattr("shardkv.locks.queues.GRACE_S", 60)
     with ThreadPoolExecutor(4) as pool:
         with db.lock("l", ttl=600) as lock:
             for number in range(1, 4):

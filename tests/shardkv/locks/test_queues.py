@@ -2,8 +2,8 @@
 
 import random
 
-from shardkv import lock_queues
-from shardkv.lock_queues import ASK_INTERVAL_S, GRACE_S, LockQueues
+from shardkv.locks import queues as lock_queues
+from shardkv.locks.queues import ASK_INTERVAL_S, GRACE_S, LockQueues
 
 
 def test_a_free_lock_without_waiters_leaves_no_trace():

@@ -25,7 +25,7 @@ from shardkv.errors import ConfigError, InvalidArgument, ShardKVError, StoreClos
 from shardkv.layers.sync import RawStore
 from shardkv.layers.views import view_of
 from shardkv.limits import Limits
-from shardkv.locks import Lock
+from shardkv.locks.lock import Lock
 from shardkv.platform.data_directory import real_directory
 from shardkv.platform.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.platform.git_ignore import STORE_NAMES, ignore_in_git

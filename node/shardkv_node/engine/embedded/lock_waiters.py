@@ -1,11 +1,11 @@
-"""`LockWaiters`: the threads that wait for the locks of an engine. See `shardkv.lock_queues`."""
+"""`LockWaiters`: the threads that wait for the locks of an engine. See `shardkv.locks.queues`."""
 
 from __future__ import annotations
 
 import threading
 import time
 
-from shardkv.lock_queues import LockQueues
+from shardkv.locks.queues import LockQueues
 
 
 class LockWaiters:

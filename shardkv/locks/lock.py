@@ -25,15 +25,15 @@ from typing import Any, Generic, Protocol, Self, TypeVar
 from weakref import WeakKeyDictionary, WeakMethod
 
 from shardkv.errors import ClientClosed, ConditionFailed, InvalidArgument, LockLost, ShardKVError, StoreClosed
-from shardkv.lock_blocks import LockBlock, is_inside_block
-from shardkv.lock_waiting import Calls, Face, LockWaiter, WantedLock, holder_value
+from shardkv.locks.blocks import LockBlock, is_inside_block
+from shardkv.locks.waiting import Calls, Face, LockWaiter, WantedLock, holder_value
 from shardkv.units import DEFAULT_TIMEOUT_S, Ttl, seconds_to_ms, to_seconds, to_timeout_s
 from shardkv.write_batch import Text, pack_text
 
 EXTEND_TIMEOUT_S = 30.0
 """Of an automatic extension. It is long, because one with an unknown outcome loses the lock."""
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("shardkv.locks")
 
 Number = TypeVar("Number", covariant=True)
 Flag = TypeVar("Flag", covariant=True)

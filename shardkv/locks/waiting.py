@@ -26,7 +26,7 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 from weakref import WeakValueDictionary
 
 from shardkv.errors import ConditionFailed, InvalidArgument, LockHeld, ShardKVError
-from shardkv.lock_queues import ASK_INTERVAL_S
+from shardkv.locks.queues import ASK_INTERVAL_S
 from shardkv.value_codec import LockValue
 from shardkv.write_batch import Text, pack_text
 

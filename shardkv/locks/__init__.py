@@ -1,0 +1,1 @@
+"""Locks that all programs of a keyspace share, built on conditional writes."""
