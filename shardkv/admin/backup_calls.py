@@ -12,8 +12,8 @@ if TYPE_CHECKING:
 
     from shardkv.backup.cluster import Cluster
     from shardkv.backup.follow import Stop
-    from shardkv.backup.format import SavedKeyspace
-    from shardkv.backup.repository import Location
+    from shardkv.backup.location.format import SavedKeyspace
+    from shardkv.backup.location.repository import Location
     from shardkv.backup.results import Backup, OnProgress, Restored, RestorePlan
     from shardkv.backup.times import When
     from shardkv.client.sync import Client

@@ -13,8 +13,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 
 from shardkv.backup.cluster import Cluster
-from shardkv.backup.format import Damage, Manifest
-from shardkv.backup.repository import Location, Repository, open_objects
+from shardkv.backup.location.format import Damage, Manifest
+from shardkv.backup.location.repository import Location, Repository, open_objects
 from shardkv.backup.results import OnProgress, Progress
 from shardkv.backup.states import SavedStates, State, states_of
 from shardkv.backup.times import format_time

@@ -17,13 +17,13 @@ from functools import partial
 import google_crc32c
 import msgspec
 
-from shardkv.backup import format, records
 from shardkv.backup.cluster import PAUSE_MAX_S, RETRIED, Cluster, NodeLink
 from shardkv.backup.cut import Cut, CutBudget, PinnedNode, cut_patiently, existing_keyspaces, prepare
-from shardkv.backup.format import Manifest, SavedFile, SavedKeyspace, SavedShard
-from shardkv.backup.new_location import concerns_about
-from shardkv.backup.objects import Outage, UploadCut
-from shardkv.backup.repository import Location, Repository, describe, open_objects, unless_outage
+from shardkv.backup.location import format, records
+from shardkv.backup.location.format import Manifest, SavedFile, SavedKeyspace, SavedShard
+from shardkv.backup.location.new_location import concerns_about
+from shardkv.backup.location.objects import Outage, UploadCut
+from shardkv.backup.location.repository import Location, Repository, describe, open_objects, unless_outage
 from shardkv.backup.results import Backup, Progress
 from shardkv.backup.transfer import Transfer
 from shardkv.control.commands.losses import losses_of

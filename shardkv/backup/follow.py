@@ -23,13 +23,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from shardkv.backup.background import Job
-from shardkv.backup.changes import FOLLOW_LOCK
 from shardkv.backup.cluster import RETRIED, Cluster
 from shardkv.backup.create import checked_keyspaces
 from shardkv.backup.cut import Cut, CutBudget, cut_patiently, saved_keyspaces, take_cut
-from shardkv.backup.ends import End, write_ends
-from shardkv.backup.new_location import concerns_about
-from shardkv.backup.repository import Location, open_objects
+from shardkv.backup.location.changes_format import FOLLOW_LOCK
+from shardkv.backup.location.ends import End, write_ends
+from shardkv.backup.location.new_location import concerns_about
+from shardkv.backup.location.repository import Location, open_objects
 from shardkv.backup.results import Progress
 from shardkv.backup.series_upkeep import BackupIndex, Checked, Started, check_series, resume_series, start_series
 from shardkv.backup.series_writer import LATE_S, SeriesEnded, SeriesWriter, WriterContext

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from shardkv.backup.changes import Versions
 from shardkv.backup.choice import Choice, doubts_of, own_id
+from shardkv.backup.location.changes_format import Versions
 from shardkv.backup.put_back import BATCH_BYTES, BATCH_KEYS, join_rows, rows_with_ttl
 from shardkv.backup.replay import Spool
 from shardkv.backup.results import Differences, OnProgress, Progress

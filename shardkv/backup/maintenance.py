@@ -9,13 +9,13 @@ from itertools import pairwise
 
 from msgspec.structs import replace
 
-from shardkv.backup.changes import Stored
-from shardkv.backup.ends import End, lost_ends, read_format_1_ends
-from shardkv.backup.format import Damage, Missing, SavedFile
-from shardkv.backup.objects import Objects, Outage
-from shardkv.backup.repository import Location, Repository, describe, open_objects, unless_outage
+from shardkv.backup.location.changes_format import Stored
+from shardkv.backup.location.ends import End, lost_ends, read_format_1_ends
+from shardkv.backup.location.format import Damage, Missing, SavedFile
+from shardkv.backup.location.objects import Objects, Outage
+from shardkv.backup.location.repository import Location, Repository, describe, open_objects, unless_outage
+from shardkv.backup.location.series import StoredChanges
 from shardkv.backup.results import Backup, OnProgress, Period, Progress, Verified
-from shardkv.backup.series import StoredChanges
 from shardkv.backup.transfer import Transfer, ignore
 from shardkv.errors import StorageError
 

@@ -10,13 +10,13 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext, suppress
 
-from shardkv.backup.ends import obsolete_ends
-from shardkv.backup.format import COMPLETE, DELETING, MANIFEST, STARTED, Damage, Manifest, name_in, record_of
-from shardkv.backup.objects import Outage
-from shardkv.backup.records import doubts
-from shardkv.backup.repository import Location, Repository, open_objects
+from shardkv.backup.location.ends import obsolete_ends
+from shardkv.backup.location.format import COMPLETE, DELETING, MANIFEST, STARTED, Damage, Manifest, name_in, record_of
+from shardkv.backup.location.objects import Outage
+from shardkv.backup.location.records import doubts
+from shardkv.backup.location.repository import Location, Repository, open_objects
+from shardkv.backup.location.series import StoredChanges
 from shardkv.backup.results import OnProgress, Pruned
-from shardkv.backup.series import StoredChanges
 from shardkv.backup.transfer import ignore
 from shardkv.errors import DiskFull, InvalidArgument, StorageError, UnsupportedFormat
 

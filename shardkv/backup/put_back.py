@@ -19,7 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from shardkv.backup.cluster import PAUSE_MIN_S
-from shardkv.backup.format import SavedKeyspace, SavedShard
+from shardkv.backup.location.format import SavedKeyspace, SavedShard
 from shardkv.backup.replay import Spool
 from shardkv.backup.results import Differences, OnProgress, Progress
 from shardkv.errors import UnknownKeyspace

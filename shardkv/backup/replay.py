@@ -21,10 +21,10 @@ import zstandard
 from msgspec.structs import replace
 
 from shardkv.backup.background import read_ahead
-from shardkv.backup.changes import LENGTH_BYTES, Change, Stored, Versions, encode_frame
-from shardkv.backup.format import Damage, Manifest, SavedKeyspace, SavedShard, number_of
+from shardkv.backup.location.changes_format import LENGTH_BYTES, Change, Stored, Versions, encode_frame
+from shardkv.backup.location.format import Damage, Manifest, SavedKeyspace, SavedShard, number_of
+from shardkv.backup.location.series import Moment, StoredChanges
 from shardkv.backup.results import OnProgress, Progress
-from shardkv.backup.series import Moment, StoredChanges
 from shardkv.errors import StorageError
 from shardkv.limits import DEFAULT_LIMITS, KIB, MIB, Limits
 from shardkv.topology.tokens import TOKEN_OF

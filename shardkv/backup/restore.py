@@ -20,11 +20,11 @@ import msgspec
 from shardkv.backup import switch
 from shardkv.backup.choice import Choice, choose_backup, choose_latest, choose_moment, held, saved_states
 from shardkv.backup.cluster import PAUSE_MAX_S, PAUSE_MIN_S, RETRIED, Cluster
-from shardkv.backup.format import Damage, Manifest, SavedKeyspace
+from shardkv.backup.location.format import Damage, Manifest, SavedKeyspace
+from shardkv.backup.location.repository import Location, Repository, describe
 from shardkv.backup.lost_keys import LostKeys, choose_before, narrow_to_losses, pending_losses
 from shardkv.backup.put_back import only_needed, put_back, wait_usable
 from shardkv.backup.replay import Replay, Spool
-from shardkv.backup.repository import Location, Repository, describe
 from shardkv.backup.results import Differences, Progress, Restored, RestoredKeyspace, RestorePlan
 from shardkv.backup.scratch import Scratch
 from shardkv.backup.states import FOREIGN_TERM_GAP, State

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from shardkv.backup.changes import (
+from shardkv.backup.cut import Cut, existing_keyspaces
+from shardkv.backup.location.changes_format import (
     Header,
     Identity,
     Mark,
@@ -23,9 +24,8 @@ from shardkv.backup.changes import (
     encode_object,
     sized,
 )
-from shardkv.backup.cut import Cut, existing_keyspaces
-from shardkv.backup.ends import End
-from shardkv.backup.objects import Objects
+from shardkv.backup.location.ends import End
+from shardkv.backup.location.objects import Objects
 from shardkv.control.commands.losses import losses_of
 from shardkv.errors import ShardUnavailable, StorageError
 from shardkv.limits import MIB

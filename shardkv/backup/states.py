@@ -9,14 +9,14 @@ from functools import cached_property
 
 from msgspec.structs import replace
 
-from shardkv.backup.changes import Versions
 from shardkv.backup.cluster import Cluster
-from shardkv.backup.ends import lost_ends
-from shardkv.backup.format import Damage, Manifest, SavedKeyspace, number_of
-from shardkv.backup.objects import Objects, Outage
+from shardkv.backup.location.changes_format import Versions
+from shardkv.backup.location.ends import lost_ends
+from shardkv.backup.location.format import Damage, Manifest, SavedKeyspace, number_of
+from shardkv.backup.location.objects import Objects, Outage
+from shardkv.backup.location.repository import Repository
+from shardkv.backup.location.series import Moment, StoredChanges, Stretch
 from shardkv.backup.replay import Replay, Spool
-from shardkv.backup.repository import Repository
-from shardkv.backup.series import Moment, StoredChanges, Stretch
 from shardkv.backup.times import format_time
 from shardkv.control.recovery.terms import skip_terms
 from shardkv.errors import StorageError, UnsupportedFormat

@@ -10,9 +10,9 @@ from functools import partial
 import google_crc32c
 
 from shardkv.backup.cluster import Cluster, NodeLink
-from shardkv.backup.format import SavedShard
+from shardkv.backup.location.format import SavedShard
+from shardkv.backup.location.repository import Repository
 from shardkv.backup.replay import ReplayedShard
-from shardkv.backup.repository import Repository
 from shardkv.backup.transfer import Transfer
 from shardkv.topology.documents import SHARDS
 from shardkv.topology.view import Topology

@@ -18,9 +18,9 @@ from types import SimpleNamespace
 import msgspec
 from msgspec.structs import replace
 
-from shardkv.backup import format
-from shardkv.backup.ends import write_ends
-from shardkv.backup.repository import Repository, open_objects
+from shardkv.backup.location import format
+from shardkv.backup.location.ends import write_ends
+from shardkv.backup.location.repository import Repository, open_objects
 from shardkv.backup.series_writer import SeriesWriter, WriterContext
 from shardkv.backup.times import format_time
 from shardkv.wire import watch as wire

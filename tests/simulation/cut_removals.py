@@ -2,10 +2,10 @@
 
 from shardkv.backup.cut import CutBudget
 from shardkv.backup.follow import Follower
+from shardkv.backup.location.series import StoredChanges
 from shardkv.backup.put_back import put_back
 from shardkv.backup.replay import Replay
 from shardkv.backup.scratch import Scratch
-from shardkv.backup.series import StoredChanges
 from shardkv.backup.series_upkeep import start_series
 from shardkv.backup.series_writer import SeriesWriter
 from shardkv_node.claims.queue import ClaimQueue

@@ -1,4 +1,4 @@
-"""The rows of a pinned tablet that are only in memory, as a file of a backup. See shardkv/backup/format.py."""
+"""The rows of a pinned tablet that are only in memory, as a file of a backup. See shardkv/backup/location/format.py."""
 
 from __future__ import annotations
 

@@ -5,7 +5,7 @@ import os
 import signal
 import sys
 
-from shardkv.backup import objects
+from shardkv.backup.location import objects
 from shardkv.cli.main import main
 
 

@@ -11,12 +11,13 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from shardkv import Admin
-from shardkv.backup import list_backups, prune_backups, s3_lease, verify_backups
-from shardkv.backup.format import Missing
-from shardkv.backup.objects import Directory
-from shardkv.backup.repository import Repository, open_objects
-from shardkv.backup.s3 import Bucket
-from shardkv.backup.s3_requests import Requests
+from shardkv.backup import list_backups, prune_backups, verify_backups
+from shardkv.backup.location import s3_lease
+from shardkv.backup.location.format import Missing
+from shardkv.backup.location.objects import Directory
+from shardkv.backup.location.repository import Repository, open_objects
+from shardkv.backup.location.s3 import Bucket
+from shardkv.backup.location.s3_requests import Requests
 from shardkv.backup.transfer import Transfer
 from shardkv.errors import InvalidArgument, StorageError, StoreLocked
 from tests.shardkv.backup.world import contents

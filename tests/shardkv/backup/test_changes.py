@@ -13,14 +13,22 @@ import pytest
 from msgspec.structs import replace
 
 from shardkv.backup import list_periods, prune_backups, verify_backups
-from shardkv.backup.changes import Stored, Versions, decode_object, encode_changes, encode_frame, encode_object, sized
 from shardkv.backup.choice import choose_moment
-from shardkv.backup.ends import read_ends
-from shardkv.backup.format import Damage
-from shardkv.backup.objects import Directory
+from shardkv.backup.location.changes_format import (
+    Stored,
+    Versions,
+    decode_object,
+    encode_changes,
+    encode_frame,
+    encode_object,
+    sized,
+)
+from shardkv.backup.location.ends import read_ends
+from shardkv.backup.location.format import Damage
+from shardkv.backup.location.objects import Directory
+from shardkv.backup.location.repository import Repository, open_objects
+from shardkv.backup.location.series import StoredChanges
 from shardkv.backup.replay import LaterRows, Replay, Spool
-from shardkv.backup.repository import Repository, open_objects
-from shardkv.backup.series import StoredChanges
 from shardkv.backup.times import format_time
 from shardkv.backup.transfer import ignore
 from shardkv.cli.main import main

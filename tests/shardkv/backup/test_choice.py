@@ -5,11 +5,11 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from shardkv.backup import format
 from shardkv.backup.choice import choose_backup, choose_latest, saved_states
-from shardkv.backup.format import Manifest, SavedFile, SavedKeyspace, SavedShard
+from shardkv.backup.location import format
+from shardkv.backup.location.format import Manifest, SavedFile, SavedKeyspace, SavedShard
+from shardkv.backup.location.objects import Directory
 from shardkv.backup.lost_keys import choose_before, narrow_to_losses, pending_losses
-from shardkv.backup.objects import Directory
 from shardkv.backup.states import FOREIGN_TERM_GAP
 from shardkv.backup.transfer import ignore
 from shardkv.errors import InvalidArgument

@@ -18,9 +18,9 @@ from pathlib import Path
 import pytest
 
 from shardkv.backup import Differences, list_backups, list_periods, prune_backups, unlock_backups, verify_backups
-from shardkv.backup.objects import Directory
-from shardkv.backup.repository import open_objects
-from shardkv.backup.series import StoredChanges
+from shardkv.backup.location.objects import Directory
+from shardkv.backup.location.repository import open_objects
+from shardkv.backup.location.series import StoredChanges
 from shardkv.backup.times import format_time
 from shardkv.cli.main import main
 from shardkv.errors import InvalidArgument, StorageError, StoreLocked, UnknownKeyspace
@@ -455,7 +455,9 @@ def test_a_location_that_cannot_be_written_ends_it_only_at_the_start(world, tmp_
     changes = tmp_path / "backups" / "changes"
     with world.client(timeout=60) as db, following(world, changes.parent) as moment:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("shardkv.backup.objects.sync_file", lambda _: (_ for _ in ()).throw(OSError(28, "No space")))
+            patch.setattr(
+                "shardkv.backup.location.objects.sync_file", lambda _: (_ for _ in ()).throw(OSError(28, "No space"))
+            )
             db.put("key", "x")
             seen = len(moment.reports)
             until(lambda: sum("No space" in each.problem for each in moment.reports[seen:]) > 1)

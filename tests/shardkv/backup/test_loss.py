@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from shardkv.backup import Differences, prune_backups
-from shardkv.backup.changes import Stored
+from shardkv.backup.location.changes_format import Stored
 from shardkv.backup.times import read_time
 from shardkv.cli.main import main
 from shardkv.errors import InvalidArgument

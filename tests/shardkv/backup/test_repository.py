@@ -9,8 +9,8 @@ import shutil
 import pytest
 
 from shardkv.backup import list_backups, prune_backups, unlock_backups, verify_backups
-from shardkv.backup.format import Damage, decode_manifest
-from shardkv.backup.objects import Directory
+from shardkv.backup.location.format import Damage, decode_manifest
+from shardkv.backup.location.objects import Directory
 from shardkv.cli.main import main
 from shardkv.errors import InvalidArgument, StorageError, StoreLocked, UnsupportedFormat
 from tests.shardkv.backup.world import GOLDEN, Interrupted, states

@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 
 from shardkv.backup import list_backups, prune_backups, unlock_backups, verify_backups
-from shardkv.backup.repository import open_objects
+from shardkv.backup.location.repository import open_objects
 from shardkv.errors import StorageError, StoreLocked
 from tests.shardkv.backup.test_failures import killed_at
 from tests.shardkv.backup.test_follow import following, restored

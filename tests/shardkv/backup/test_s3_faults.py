@@ -13,9 +13,10 @@ import time
 import pytest
 
 from shardkv.backup import cluster as cluster_module
-from shardkv.backup import list_backups, prune_backups, s3_lease, s3_requests, verify_backups
-from shardkv.backup import s3 as s3_module
-from shardkv.backup.repository import open_objects
+from shardkv.backup import list_backups, prune_backups, verify_backups
+from shardkv.backup.location import s3 as s3_module
+from shardkv.backup.location import s3_lease, s3_requests
+from shardkv.backup.location.repository import open_objects
 from shardkv.errors import InvalidArgument, StorageError, StoreLocked
 from shardkv.security.certificates import create_authority, issue
 from tests.shardkv.backup.world import GOLDEN, cluster, contents, fill, states

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 import zstandard
 
-from shardkv.backup.repository import Repository, open_objects
+from shardkv.backup.location.repository import Repository, open_objects
 from shardkv.errors import InvalidArgument, UnsupportedFormat
 from shardkv.limits import MIB, Limits
 from shardkv_node.backup.dump_file import read_slices

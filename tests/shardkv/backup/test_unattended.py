@@ -8,10 +8,11 @@ import sys
 import msgspec
 import pytest
 
-from shardkv.backup import format, list_backups, prune_backups, verify_backups
-from shardkv.backup.new_location import concerns_about
-from shardkv.backup.objects import Directory
-from shardkv.backup.repository import Repository
+from shardkv.backup import list_backups, prune_backups, verify_backups
+from shardkv.backup.location import format
+from shardkv.backup.location.new_location import concerns_about
+from shardkv.backup.location.objects import Directory
+from shardkv.backup.location.repository import Repository
 from shardkv.backup.transfer import Transfer
 from shardkv.cli.main import main
 from shardkv.errors import DiskFull, InvalidArgument, StorageError

@@ -19,9 +19,9 @@ from typing import Annotated
 
 import msgspec
 
-from shardkv.backup.format import READERS, Missing
+from shardkv.backup.location.format import READERS, Missing
+from shardkv.backup.location.s3_requests import Conflict, Requests, Unimplemented
 from shardkv.backup.results import Progress
-from shardkv.backup.s3_requests import Conflict, Requests, Unimplemented
 from shardkv.errors import StorageError, StoreLocked
 
 LEASE_S = 180.0

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from shardkv.backup import format
-from shardkv.backup.format import COMPLETE, DELETING, OPEN, STRAYS, name_in, record_of
-from shardkv.backup.repository import Repository
+from shardkv.backup.location import format
+from shardkv.backup.location.format import COMPLETE, DELETING, OPEN, STRAYS, name_in, record_of
+from shardkv.backup.location.repository import Repository
 from shardkv.backup.results import OnProgress, Progress
 from shardkv.units import counted
 

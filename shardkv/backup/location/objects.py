@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from pathlib import Path
 from typing import Protocol
 
-from shardkv.backup.format import BACKUPS, LOCK, MANIFEST, PART, RECORDS, TABLES, Damage, Missing, name_in
+from shardkv.backup.location.format import BACKUPS, LOCK, MANIFEST, PART, RECORDS, TABLES, Damage, Missing, name_in
 from shardkv.errors import DiskFull, StorageError, StoreLocked
 from shardkv.limits import MIB
 from shardkv.platform.data_directory import PRIVATE, check_directory, make_directory, open_private, sync_directory

@@ -40,7 +40,7 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 import zstandard
 
-from shardkv.backup.format import ID, Damage, SavedKeyspace
+from shardkv.backup.location.format import ID, Damage, SavedKeyspace
 from shardkv.errors import StorageError, UnsupportedFormat
 from shardkv.limits import DEFAULT_LIMITS, MIB, Limits
 from shardkv.topology.documents import Loss, Partition, TopologyBound

@@ -16,10 +16,10 @@ from typing import Any, TypeVar, cast
 from obstore.exceptions import AlreadyExistsError, PreconditionError
 from obstore.store import S3Store
 
-from shardkv.backup.format import Missing
-from shardkv.backup.objects import Outage
+from shardkv.backup.location.format import Missing
+from shardkv.backup.location.objects import Outage
+from shardkv.backup.location.s3_settings import SET_KEYS, read_settings
 from shardkv.backup.results import OnProgress, Progress
-from shardkv.backup.s3_settings import SET_KEYS, read_settings
 from shardkv.errors import DiskFull, InvalidArgument, StorageError
 
 OUTAGE_S = 90.0

@@ -6,7 +6,7 @@ import os
 import re
 from pathlib import Path
 
-from shardkv.backup.repository import Location
+from shardkv.backup.location.repository import Location
 
 _REMOTE = re.compile(r"[\w.@\[\]:-]+:|//|\\\\")
 """user@host:path of scp and borg, remote:path of rclone and restic, and the shares of Windows."""

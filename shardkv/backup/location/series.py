@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from itertools import groupby
 
 from shardkv.backup.background import read_ahead
-from shardkv.backup.changes import (
+from shardkv.backup.location.changes_format import (
     CHANGES,
     Change,
     Header,
@@ -25,10 +25,10 @@ from shardkv.backup.changes import (
     decode_object,
     first_backup_of,
 )
-from shardkv.backup.ends import End, read_ends
-from shardkv.backup.format import DAMAGED, PART, Damage, Manifest, Missing, number_of
-from shardkv.backup.objects import Objects, Outage
-from shardkv.backup.repository import Repository
+from shardkv.backup.location.ends import End, read_ends
+from shardkv.backup.location.format import DAMAGED, PART, Damage, Manifest, Missing, number_of
+from shardkv.backup.location.objects import Objects, Outage
+from shardkv.backup.location.repository import Repository
 from shardkv.backup.results import Period
 from shardkv.errors import StorageError, UnsupportedFormat
 from shardkv.limits import DEFAULT_LIMITS, MIB, Limits

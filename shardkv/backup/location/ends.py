@@ -18,10 +18,10 @@ from contextlib import suppress
 
 import msgspec
 
-from shardkv.backup.changes import ENDS, FORMAT, HEADER_BYTES_MAX, Stored
-from shardkv.backup.format import ID, Damage, Missing
-from shardkv.backup.objects import Objects
-from shardkv.backup.repository import Repository, unless_outage
+from shardkv.backup.location.changes_format import ENDS, FORMAT, HEADER_BYTES_MAX, Stored
+from shardkv.backup.location.format import ID, Damage, Missing
+from shardkv.backup.location.objects import Objects
+from shardkv.backup.location.repository import Repository, unless_outage
 from shardkv.backup.times import format_time
 from shardkv.errors import UnsupportedFormat
 

@@ -9,9 +9,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 
-from shardkv.backup import format
-from shardkv.backup.format import Damage, Manifest, Missing, SavedFile
-from shardkv.backup.objects import Directory, Objects, Outage
+from shardkv.backup.location import format
+from shardkv.backup.location.format import Damage, Manifest, Missing, SavedFile
+from shardkv.backup.location.objects import Directory, Objects, Outage
 from shardkv.backup.results import Backup, OnProgress, Progress
 from shardkv.backup.transfer import ignore
 from shardkv.errors import InvalidArgument, StorageError
@@ -25,7 +25,7 @@ def open_objects(location: Location, on_progress: OnProgress = ignore) -> Object
     text = os.fspath(location)
     if address := re.fullmatch(r"s3://([\w.-]+)(?:/(.*))?", text, re.ASCII):
         try:
-            from shardkv.backup.s3 import Bucket
+            from shardkv.backup.location.s3 import Bucket
         except ImportError as error:
             raise InvalidArgument("S3 needs the package obstore.", hint=f"Run `{install_command('s3')}`.") from error
         return Bucket(address[1], (address[2] or "").strip("/"), on_progress)

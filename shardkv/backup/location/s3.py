@@ -13,12 +13,12 @@ from functools import partial
 import obstore
 from obstore.store import S3Store
 
-from shardkv.backup.changes import FOLLOW_LOCK
-from shardkv.backup.format import LOCK, READER_NAME, READERS, Damage
-from shardkv.backup.objects import CHUNK_BYTES, Outage, UploadCut
+from shardkv.backup.location.changes_format import FOLLOW_LOCK
+from shardkv.backup.location.format import LOCK, READER_NAME, READERS, Damage
+from shardkv.backup.location.objects import CHUNK_BYTES, Outage, UploadCut
+from shardkv.backup.location.s3_lease import Lease, read_lease, server_time
+from shardkv.backup.location.s3_requests import Requests, Transient
 from shardkv.backup.results import OnProgress, Progress
-from shardkv.backup.s3_lease import Lease, read_lease, server_time
-from shardkv.backup.s3_requests import Requests, Transient
 from shardkv.errors import StorageError
 from shardkv.limits import KIB, MIB
 
