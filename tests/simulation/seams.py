@@ -34,7 +34,7 @@ def install():
         "tests.simulation.scenarios",
         "tests.simulation.schedule",
         "shardkv.backup.follow",
-        "shardkv.backup.restore",
+        "shardkv.backup.restoring.restore",
     ):
         importlib.import_module(name)
     program_threads = importlib.import_module("tests.simulation.program_threads")

@@ -13,7 +13,6 @@ import pytest
 from msgspec.structs import replace
 
 from shardkv.backup import list_periods, prune_backups, verify_backups
-from shardkv.backup.choice import choose_moment
 from shardkv.backup.location.changes_format import (
     Stored,
     Versions,
@@ -28,7 +27,8 @@ from shardkv.backup.location.format import Damage
 from shardkv.backup.location.objects import Directory
 from shardkv.backup.location.repository import Repository, open_objects
 from shardkv.backup.location.series import StoredChanges
-from shardkv.backup.replay import LaterRows, Replay, Spool
+from shardkv.backup.restoring.choice import choose_moment
+from shardkv.backup.restoring.replay import LaterRows, Replay, Spool
 from shardkv.backup.times import format_time
 from shardkv.backup.transfer import ignore
 from shardkv.cli.main import main
@@ -243,7 +243,7 @@ def test_a_time_after_the_last_moment_is_refused_once_the_next_is_overdue(
     [period], slept = list_periods(location), []
     clock = SimpleNamespace(sleep=slept.append, monotonic=lambda: sum(slept))
     clock.time_ns = lambda: (period.to_ms + ago_ms + round(1000 * sum(slept))) * 1_000_000
-    monkeypatch.setattr("shardkv.backup.choice.time", clock)
+    monkeypatch.setattr("shardkv.backup.restoring.choice.time", clock)
     cluster = SimpleNamespace(on_progress=ignore, timeout_s=timeout_s)
     assert choose_moment(cluster, location, period.to_ms, "then", "2", None).states[0].taken_ms == period.to_ms
     with pytest.raises(InvalidArgument, match=f"pass `--at {format_time(period.to_ms)}`"):

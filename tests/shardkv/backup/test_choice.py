@@ -5,12 +5,12 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from shardkv.backup.choice import choose_backup, choose_latest, saved_states
 from shardkv.backup.location import format
 from shardkv.backup.location.format import Manifest, SavedFile, SavedKeyspace, SavedShard
 from shardkv.backup.location.objects import Directory
-from shardkv.backup.lost_keys import choose_before, narrow_to_losses, pending_losses
-from shardkv.backup.states import FOREIGN_TERM_GAP
+from shardkv.backup.restoring.choice import choose_backup, choose_latest, saved_states
+from shardkv.backup.restoring.lost_keys import choose_before, narrow_to_losses, pending_losses
+from shardkv.backup.restoring.states import FOREIGN_TERM_GAP
 from shardkv.backup.transfer import ignore
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import ClusterDocument, KeyspaceDocument, Loss, ShardDocument, encode_document

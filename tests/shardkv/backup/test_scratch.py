@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardkv.backup import restore, switch
+from shardkv.backup.restoring import restore, switch
 from shardkv.cli.main import main
 from shardkv.errors import ShardUnavailable
 from tests.shardkv.backup.test_repository import flip

@@ -3,7 +3,7 @@
 import pytest
 
 from shardkv import Admin
-from shardkv.backup.restore import _Run
+from shardkv.backup.restoring.restore import _Run
 from shardkv.control.commands.restore import shards_of
 from shardkv.errors import ShardKVError
 from tests.shardkv.backup.world import cluster

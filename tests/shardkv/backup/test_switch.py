@@ -6,8 +6,8 @@ import pytest
 
 from shardkv import Admin
 from shardkv.admin import Step, advice_of
-from shardkv.backup import switch
-from shardkv.backup.restore import _Run
+from shardkv.backup.restoring import switch
+from shardkv.backup.restoring.restore import _Run
 from shardkv.control.shards.node_report import NodeReport, ShardReport
 from shardkv.errors import InvalidArgument, ShardUnavailable
 from tests.shardkv.backup.world import Interrupted, cluster, contents, fill

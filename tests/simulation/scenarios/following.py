@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from shardkv import Client
 from shardkv.backup import list_backups, list_periods
 from shardkv.backup.background import Job
-from shardkv.backup.put_back import wait_usable
+from shardkv.backup.restoring.put_back import wait_usable
 from shardkv.backup.times import format_time
 from tests.simulation import scheduler, seams
 from tests.simulation.cluster import ROUTERS, Shape

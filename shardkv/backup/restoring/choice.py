@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from shardkv.backup.cluster import Cluster
 from shardkv.backup.location.format import Damage, Manifest
 from shardkv.backup.location.repository import Location, Repository, open_objects
+from shardkv.backup.restoring.states import SavedStates, State, states_of
 from shardkv.backup.results import OnProgress, Progress
-from shardkv.backup.states import SavedStates, State, states_of
 from shardkv.backup.times import format_time
 from shardkv.control.commands.losses import losses_of
 from shardkv.errors import InvalidArgument, StorageError

@@ -16,7 +16,7 @@ from shardkv.backup.location.format import Damage, Manifest, SavedKeyspace, numb
 from shardkv.backup.location.objects import Objects, Outage
 from shardkv.backup.location.repository import Repository
 from shardkv.backup.location.series import Moment, StoredChanges, Stretch
-from shardkv.backup.replay import Replay, Spool
+from shardkv.backup.restoring.replay import Replay, Spool
 from shardkv.backup.times import format_time
 from shardkv.control.recovery.terms import skip_terms
 from shardkv.errors import StorageError, UnsupportedFormat

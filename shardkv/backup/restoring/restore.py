@@ -17,19 +17,19 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
-from shardkv.backup import switch
-from shardkv.backup.choice import Choice, choose_backup, choose_latest, choose_moment, held, saved_states
 from shardkv.backup.cluster import PAUSE_MAX_S, PAUSE_MIN_S, RETRIED, Cluster
 from shardkv.backup.location.format import Damage, Manifest, SavedKeyspace
 from shardkv.backup.location.repository import Location, Repository, describe
-from shardkv.backup.lost_keys import LostKeys, choose_before, narrow_to_losses, pending_losses
-from shardkv.backup.put_back import only_needed, put_back, wait_usable
-from shardkv.backup.replay import Replay, Spool
+from shardkv.backup.restoring import switch
+from shardkv.backup.restoring.choice import Choice, choose_backup, choose_latest, choose_moment, held, saved_states
+from shardkv.backup.restoring.lost_keys import LostKeys, choose_before, narrow_to_losses, pending_losses
+from shardkv.backup.restoring.put_back import only_needed, put_back, wait_usable
+from shardkv.backup.restoring.replay import Replay, Spool
+from shardkv.backup.restoring.scratch import Scratch
+from shardkv.backup.restoring.states import FOREIGN_TERM_GAP, State
+from shardkv.backup.restoring.upload import Uploader
 from shardkv.backup.results import Differences, Progress, Restored, RestoredKeyspace, RestorePlan
-from shardkv.backup.scratch import Scratch
-from shardkv.backup.states import FOREIGN_TERM_GAP, State
 from shardkv.backup.times import When, is_latest, read_time
-from shardkv.backup.upload import Uploader
 from shardkv.control.commands.losses import all_losses
 from shardkv.control.commands.restore import AT_ONCE_MAX, loading, shards_of, stagings
 from shardkv.control.jobs.replica_count import is_complete

@@ -18,13 +18,13 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from shardkv.backup.choice import Choice, doubts_of, own_id
 from shardkv.backup.location.changes_format import Versions
-from shardkv.backup.put_back import BATCH_BYTES, BATCH_KEYS, join_rows, rows_with_ttl
-from shardkv.backup.replay import Spool
+from shardkv.backup.restoring.choice import Choice, doubts_of, own_id
+from shardkv.backup.restoring.put_back import BATCH_BYTES, BATCH_KEYS, join_rows, rows_with_ttl
+from shardkv.backup.restoring.replay import Spool
+from shardkv.backup.restoring.states import SavedStates, State
+from shardkv.backup.restoring.switch import SEQNO_BITS
 from shardkv.backup.results import Differences, OnProgress, Progress
-from shardkv.backup.states import SavedStates, State
-from shardkv.backup.switch import SEQNO_BITS
 from shardkv.control.commands.losses import all_losses
 from shardkv.errors import ConditionFailed, InvalidArgument
 from shardkv.topology.documents import Loss

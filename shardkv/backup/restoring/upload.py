@@ -12,7 +12,7 @@ import google_crc32c
 from shardkv.backup.cluster import Cluster, NodeLink
 from shardkv.backup.location.format import SavedShard
 from shardkv.backup.location.repository import Repository
-from shardkv.backup.replay import ReplayedShard
+from shardkv.backup.restoring.replay import ReplayedShard
 from shardkv.backup.transfer import Transfer
 from shardkv.topology.documents import SHARDS
 from shardkv.topology.view import Topology

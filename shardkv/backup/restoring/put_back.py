@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from shardkv.backup.cluster import PAUSE_MIN_S
 from shardkv.backup.location.format import SavedKeyspace, SavedShard
-from shardkv.backup.replay import Spool
+from shardkv.backup.restoring.replay import Spool
 from shardkv.backup.results import Differences, OnProgress, Progress
 from shardkv.errors import UnknownKeyspace
 from shardkv.limits import MIB

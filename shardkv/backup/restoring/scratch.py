@@ -15,8 +15,8 @@ import hashlib
 import os
 from dataclasses import dataclass
 
-from shardkv.backup import switch
 from shardkv.backup.cluster import Cluster
+from shardkv.backup.restoring import switch
 from shardkv.control.commands.restore import SCRATCH, is_scratch, shards_of
 from shardkv.errors import ShardUnavailable
 from shardkv.topology.documents import RESTORED
