@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from shardkv.backup.cluster import Cluster
-    from shardkv.backup.follow import Stop
+    from shardkv.backup.following.follow import Stop
     from shardkv.backup.location.format import SavedKeyspace
     from shardkv.backup.location.repository import Location
     from shardkv.backup.results import Backup, OnProgress, Restored, RestorePlan
@@ -80,7 +80,7 @@ class BackupCalls:
         It reports failures to `on_progress` and retries; in the meantime, it keeps storing the keyspaces that are
         available. Raises StoreLocked if another one is using the location.
         """
-        from shardkv.backup.follow import Following, follow
+        from shardkv.backup.following.follow import Following, follow
 
         how = Following.checked(every, keep, keyspaces)
         follow(self._for_backup(rate_bytes_s, on_progress), location, how, self._backup_client, stop)
@@ -91,7 +91,7 @@ class BackupCalls:
         The stored changes remain. A later `follow_backup` starts over with a new backup, and so does a running one.
         Other watches with the same `keep` may expire. Returns False if none has ever reported.
         """
-        from shardkv.backup.history import unfollow
+        from shardkv.backup.following.history import unfollow
 
         followed = self.status().followed
         if followed is not None:

@@ -24,7 +24,7 @@ class HistoryCalls:
 
     def history(self, keyspace: str | None = None) -> list[RecordedRange]:
         """Return the ranges that are recorded for watches, largest first; by default those of all keyspaces."""
-        from shardkv.backup.history import list_ranges
+        from shardkv.backup.following.history import list_ranges
 
         return list_ranges(self._for_backup(0, None), keyspace, self.status().followed)
 
@@ -34,7 +34,7 @@ class HistoryCalls:
         Their watches and cursors get CursorExpired, unless another range has their keys. Returns the ranges. Raises
         InvalidArgument, and frees nothing, if an id is not listed.
         """
-        from shardkv.backup.history import chosen, free_ranges
+        from shardkv.backup.following.history import chosen, free_ranges
 
         ranges = chosen(self.history(keyspace), ids)
         free_ranges(self._for_backup(0, None), ranges)

@@ -54,7 +54,7 @@ def free_history(admin: Admin, ids: tuple[str, ...], keyspace: str | None, *, fr
     Example:
       shardkv cluster free-history --all --keyspace sessions
     """
-    from shardkv.backup.history import chosen
+    from shardkv.backup.following.history import chosen
 
     if frees_all == bool(ids):
         raise click.UsageError("Pass either --all, or ids from `shardkv cluster history`.")

@@ -18,10 +18,10 @@ from types import SimpleNamespace
 import msgspec
 from msgspec.structs import replace
 
+from shardkv.backup.following.series_writer import SeriesWriter, WriterContext
 from shardkv.backup.location import format
 from shardkv.backup.location.ends import write_ends
 from shardkv.backup.location.repository import Repository, open_objects
-from shardkv.backup.series_writer import SeriesWriter, WriterContext
 from shardkv.backup.times import format_time
 from shardkv.wire import watch as wire
 from tests.shardkv.backup.world import cluster

@@ -1,13 +1,13 @@
 """The rules of cuts (T17, T18) and of `backup follow` (F1 to F7): (scenario, finding, edits), as in removals.py."""
 
 from shardkv.backup.cut import CutBudget
-from shardkv.backup.follow import Follower
+from shardkv.backup.following.follow import Follower
+from shardkv.backup.following.series_upkeep import start_series
+from shardkv.backup.following.series_writer import SeriesWriter
 from shardkv.backup.location.series import StoredChanges
 from shardkv.backup.restoring.put_back import put_back
 from shardkv.backup.restoring.replay import Replay
 from shardkv.backup.restoring.scratch import Scratch
-from shardkv.backup.series_upkeep import start_series
-from shardkv.backup.series_writer import SeriesWriter
 from shardkv_node.claims.queue import ClaimQueue
 from shardkv_node.snapshots.cuts import HeldCut, HoldBudget
 from shardkv_router.snapshots import Snapshots

@@ -1,8 +1,8 @@
 """The rules of `restore --lost` (F5), and of old copies: (scenario, finding, edits), as in removals.py."""
 
+from shardkv.backup.following.series_writer import SeriesWriter
 from shardkv.backup.restoring.lost_keys import LostKeys, _states_before
 from shardkv.backup.restoring.states import State
-from shardkv.backup.series_writer import SeriesWriter
 from shardkv.control.recovery import rebuilding
 from shardkv.control.shards import shard_changes
 

@@ -33,7 +33,7 @@ def install():
     for name in (
         "tests.simulation.scenarios",
         "tests.simulation.schedule",
-        "shardkv.backup.follow",
+        "shardkv.backup.following.follow",
         "shardkv.backup.restoring.restore",
     ):
         importlib.import_module(name)

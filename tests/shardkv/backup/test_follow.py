@@ -283,8 +283,8 @@ def test_it_stores_moments_during_a_check(world, tmp_path, monkeypatch):
         return real(self, prefix)
 
     listing, released = threading.Event(), threading.Event()
-    monkeypatch.setattr("shardkv.backup.follow.CHECK_INTERVAL_S", 0)
-    monkeypatch.setattr("shardkv.backup.follow.CHECK_REST", 0)
+    monkeypatch.setattr("shardkv.backup.following.follow.CHECK_INTERVAL_S", 0)
+    monkeypatch.setattr("shardkv.backup.following.follow.CHECK_REST", 0)
     with world.client(timeout=60) as db, following(world, tmp_path) as moment:
         monkeypatch.setattr(Directory, "sizes", sizes)
         assert listing.wait(60)
@@ -351,8 +351,8 @@ def test_the_backups_for_new_keyspaces_do_not_use_up_the_retention(world, tmp_pa
 @pytest.mark.long
 @pytest.mark.parametrize("lost", ["changes/*/000000003-*", "changes/*/*[0-9]", "tables/*/*"])
 def test_it_starts_over_when_it_misses_what_it_has_stored(world, tmp_path, monkeypatch, lost):
-    monkeypatch.setattr("shardkv.backup.follow.CHECK_INTERVAL_S", 0)
-    monkeypatch.setattr("shardkv.backup.follow.CHECK_REST", 0)
+    monkeypatch.setattr("shardkv.backup.following.follow.CHECK_INTERVAL_S", 0)
+    monkeypatch.setattr("shardkv.backup.following.follow.CHECK_REST", 0)
     fill(world, "default")
     with world.client(timeout=60) as db, following(world, tmp_path) as moment:
         for value in "xy":

@@ -10,6 +10,7 @@ from shardkv.backup.background import read_ahead
 from shardkv.backup.cluster import RETRIED, Cluster
 from shardkv.backup.create import create
 from shardkv.backup.cut import CutBudget, cut_patiently, saved_keyspaces
+from shardkv.backup.following.series_writer import LATE_S, SeriesWriter, WriterContext, cluster_id_of
 from shardkv.backup.location.changes_format import first_backup_of, is_format_1
 from shardkv.backup.location.ends import End, lost_ends
 from shardkv.backup.location.format import (
@@ -29,7 +30,6 @@ from shardkv.backup.location.objects import Objects
 from shardkv.backup.location.repository import Location, Repository, unless_outage
 from shardkv.backup.location.series import StoredChanges
 from shardkv.backup.results import OnProgress, Progress
-from shardkv.backup.series_writer import LATE_S, SeriesWriter, WriterContext, cluster_id_of
 from shardkv.errors import ShardKVError, StoreLocked, UnknownKeyspace
 from shardkv.topology.view import Topology
 

@@ -26,13 +26,20 @@ from shardkv.backup.background import Job
 from shardkv.backup.cluster import RETRIED, Cluster
 from shardkv.backup.create import checked_keyspaces
 from shardkv.backup.cut import Cut, CutBudget, cut_patiently, saved_keyspaces, take_cut
+from shardkv.backup.following.series_upkeep import (
+    BackupIndex,
+    Checked,
+    Started,
+    check_series,
+    resume_series,
+    start_series,
+)
+from shardkv.backup.following.series_writer import LATE_S, SeriesEnded, SeriesWriter, WriterContext
 from shardkv.backup.location.changes_format import FOLLOW_LOCK
 from shardkv.backup.location.ends import End, write_ends
 from shardkv.backup.location.new_location import concerns_about
 from shardkv.backup.location.repository import Location, open_objects
 from shardkv.backup.results import Progress
-from shardkv.backup.series_upkeep import BackupIndex, Checked, Started, check_series, resume_series, start_series
-from shardkv.backup.series_writer import LATE_S, SeriesEnded, SeriesWriter, WriterContext
 from shardkv.errors import (
     CursorExpired,
     InvalidArgument,

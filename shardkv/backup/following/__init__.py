@@ -1,0 +1,1 @@
+"""`backup follow`: stores the changes of a cluster between its backups."""
