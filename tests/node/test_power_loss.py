@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.cli.export import open_output
+from shardkv.cli.data.export import open_output
 from shardkv.control.shards.node_steps import Fence
 from shardkv.launcher.state import ClusterFile, Layout, read_state, write_state
 from shardkv.metadata.sqlite_store import SqliteStore

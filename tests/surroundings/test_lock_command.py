@@ -8,7 +8,7 @@ from contextlib import suppress
 import psutil
 import pytest
 
-from shardkv.cli.lock_guard import EXIT_GUARD_FAILED
+from shardkv.cli.data.lock_guard import EXIT_GUARD_FAILED
 from shardkv.cli.main import main
 from shardkv.platform.system import birth_of
 from tests.worlds.cluster import shardkv

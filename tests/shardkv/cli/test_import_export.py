@@ -14,9 +14,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardkv.cli.importing import command, storing
-from shardkv.cli.importing.lines import ROW_BYTES_MAX
-from shardkv.cli.importing.reader import Reader, ReadOptions
+from shardkv.cli.data.importing import command, storing
+from shardkv.cli.data.importing.lines import ROW_BYTES_MAX
+from shardkv.cli.data.importing.reader import Reader, ReadOptions
 from shardkv.cli.options import as_line
 from shardkv.errors import InvalidArgument, ShardUnavailable
 from shardkv.limits import DEFAULT_LIMITS

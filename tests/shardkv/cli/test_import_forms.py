@@ -15,8 +15,8 @@ import sys
 import pytest
 import xxhash
 
-from shardkv.cli.importing import command, decoding, lines, table
-from shardkv.cli.importing.reader import Reader, ReadOptions
+from shardkv.cli.data.importing import command, decoding, lines, table
+from shardkv.cli.data.importing.reader import Reader, ReadOptions
 from shardkv.errors import InvalidArgument
 
 CSV = "id,name\n1,Crème\n2,Tray\n"

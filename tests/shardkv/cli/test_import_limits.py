@@ -5,8 +5,8 @@ import tracemalloc
 
 import pytest
 
-from shardkv.cli.importing.lines import BadRow
-from shardkv.cli.importing.reader import Reader, ReadOptions
+from shardkv.cli.data.importing.lines import BadRow
+from shardkv.cli.data.importing.reader import Reader, ReadOptions
 
 pytestmark = pytest.mark.long
 

@@ -13,10 +13,10 @@ from urllib.parse import quote
 import pytest
 import redis
 
-from shardkv.cli.importing import redis_source
-from shardkv.cli.importing.reader import Reader, ReadOptions
-from shardkv.cli.importing.redis_replies import ErrorReply, Skipped, read_reply
-from shardkv.cli.importing.redis_url import is_url, parse_url
+from shardkv.cli.data.importing import redis_source
+from shardkv.cli.data.importing.reader import Reader, ReadOptions
+from shardkv.cli.data.importing.redis_replies import ErrorReply, Skipped, read_reply
+from shardkv.cli.data.importing.redis_url import is_url, parse_url
 from shardkv.errors import InvalidArgument
 from shardkv.limits import MIB
 from tests.bench.cluster_servers import _running

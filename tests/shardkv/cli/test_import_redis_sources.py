@@ -9,10 +9,10 @@ import pytest
 import redis
 from click.testing import CliRunner
 
-from shardkv.cli.importing import redis_import, redis_source
-from shardkv.cli.importing.command import import_command
-from shardkv.cli.importing.redis_server import RedisServer, parse_hello, parse_info
-from shardkv.cli.importing.redis_url import TLS_OPTIONS, parse_url
+from shardkv.cli.data.importing import redis_import, redis_source
+from shardkv.cli.data.importing.command import import_command
+from shardkv.cli.data.importing.redis_server import RedisServer, parse_hello, parse_info
+from shardkv.cli.data.importing.redis_url import TLS_OPTIONS, parse_url
 from shardkv.errors import InvalidArgument, ShardKVError
 from tests.router.protocols.peers import needs
 from tests.shardkv.cli.test_import_redis import redis_server, source, target  # noqa: F401

@@ -10,7 +10,7 @@ import click
 import pytest
 
 from shardkv.cli import progress
-from shardkv.cli.bench import percentiles_ms
+from shardkv.cli.data.bench import percentiles_ms
 from shardkv.cli.options import printable
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.units import parse_size

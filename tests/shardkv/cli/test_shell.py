@@ -8,8 +8,8 @@ from unittest.mock import Mock
 import pytest
 
 from shardkv import Admin, Client
-from shardkv.cli.shell import PUT_OPTIONS
-from shardkv.cli.shell_line import split_line
+from shardkv.cli.data.shell import PUT_OPTIONS
+from shardkv.cli.data.shell_line import split_line
 from shardkv.errors import DeadlineExceeded, ShardUnavailable
 
 

@@ -23,7 +23,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import NoReturn
 
-from shardkv.cli.process_tree import ProcessTree, reap_children
+from shardkv.cli.data.process_tree import ProcessTree, reap_children
 from shardkv.platform.system import wait_ready, wakeup_pipe
 
 STOP_GRACE_S = 5.0

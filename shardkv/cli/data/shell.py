@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from shardkv.cli.key_commands import put
+from shardkv.cli.data.key_commands import put
+from shardkv.cli.data.shell_line import split_line
 from shardkv.cli.main import COMMANDS, INTERRUPTED, USAGE, cli, exit_code, main
 from shardkv.cli.options import DEFAULT_KEYSPACE, ClientOptions, with_target
 from shardkv.cli.progress import cancel_slow_message
-from shardkv.cli.shell_line import split_line
 from shardkv.cli.terminal import echo
 from shardkv.errors import AuthError, DeadlineExceeded, ShardKVError, ShardUnavailable
 

@@ -78,7 +78,7 @@ def _compare(
 ) -> int:
     from rich.console import Console
 
-    from shardkv.cli import bench_peer
+    from shardkv.cli.data import bench_peer
 
     chosen = click.get_current_context().get_parameter_source("workload") is not click.core.ParameterSource.DEFAULT
     if options.pop("operations") is not None or (chosen and workload not in PEER_OPERATIONS):

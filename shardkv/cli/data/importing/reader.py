@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from pathlib import PurePath
 from typing import BinaryIO
 
-from shardkv.cli.importing.header import DELIMITERS, Header, find_header
-from shardkv.cli.importing.json_records import array_records, line_records
-from shardkv.cli.importing.lines import Lines
-from shardkv.cli.importing.rows import Columns, Row, check_sizes, stored_row, templated
-from shardkv.cli.importing.table import Table
+from shardkv.cli.data.importing.header import DELIMITERS, Header, find_header
+from shardkv.cli.data.importing.json_records import array_records, line_records
+from shardkv.cli.data.importing.lines import Lines
+from shardkv.cli.data.importing.rows import Columns, Row, check_sizes, stored_row, templated
+from shardkv.cli.data.importing.table import Table
 
 SUFFIXES = {".csv": "csv", ".tsv": "tsv", ".jsonl": "jsonl", ".ndjson": "jsonl", ".json": "jsonl"}
 

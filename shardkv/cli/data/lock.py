@@ -13,7 +13,7 @@ from contextlib import ExitStack
 
 import click
 
-from shardkv.cli.lock_guard import STOP_GRACE_S, GuardedCommand
+from shardkv.cli.data.lock_guard import STOP_GRACE_S, GuardedCommand
 from shardkv.cli.options import BYTES, ClientOptions, printable, with_target
 from shardkv.cli.progress import cancel_slow_message, message_when_slow
 from shardkv.errors import LockLost, ShardKVError

@@ -14,9 +14,9 @@ from itertools import islice
 
 import msgspec
 
-from shardkv.cli.importing.header import Header
-from shardkv.cli.importing.lines import BOM, ROW_BYTES_MAX, BadRow, Lines
-from shardkv.cli.importing.rows import COLUMNS_MAX, Columns, check_sizes, first_duplicate, folded, listed, quoted
+from shardkv.cli.data.importing.header import Header
+from shardkv.cli.data.importing.lines import BOM, ROW_BYTES_MAX, BadRow, Lines
+from shardkv.cli.data.importing.rows import COLUMNS_MAX, Columns, check_sizes, first_duplicate, folded, listed, quoted
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.units import counted
 

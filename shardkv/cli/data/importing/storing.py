@@ -7,7 +7,7 @@ import time
 from itertools import compress
 from typing import TYPE_CHECKING
 
-from shardkv.cli.importing.rows import Row
+from shardkv.cli.data.importing.rows import Row
 from shardkv.cli.progress import RowProgress
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError, from_wire
 from shardkv.units import TTL_MS_MAX

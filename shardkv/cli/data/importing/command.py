@@ -12,14 +12,14 @@ from typing import Any, BinaryIO
 
 import click
 
-from shardkv.cli.importing.checkpoint import Checkpoint
-from shardkv.cli.importing.lines import BadRow
-from shardkv.cli.importing.reader import Reader, ReadOptions
-from shardkv.cli.importing.redis_import import import_redis
-from shardkv.cli.importing.redis_url import RedisUrl, is_url, parse_url
-from shardkv.cli.importing.repeated_keys import RepeatedKeys
-from shardkv.cli.importing.rows import Row
-from shardkv.cli.importing.storing import store_rows, with_progress
+from shardkv.cli.data.importing.checkpoint import Checkpoint
+from shardkv.cli.data.importing.lines import BadRow
+from shardkv.cli.data.importing.reader import Reader, ReadOptions
+from shardkv.cli.data.importing.redis_import import import_redis
+from shardkv.cli.data.importing.redis_url import RedisUrl, is_url, parse_url
+from shardkv.cli.data.importing.repeated_keys import RepeatedKeys
+from shardkv.cli.data.importing.rows import Row
+from shardkv.cli.data.importing.storing import store_rows, with_progress
 from shardkv.cli.options import (
     ClientOptions,
     announce,

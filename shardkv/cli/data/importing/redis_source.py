@@ -15,11 +15,11 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any, Self
 
-from shardkv.cli.importing.redis_progress import RedisTally
-from shardkv.cli.importing.redis_replies import ErrorReply, Skipped, read_reply
-from shardkv.cli.importing.redis_server import RedisServer, parse_hello, parse_info
-from shardkv.cli.importing.redis_url import RedisUrl
-from shardkv.cli.importing.rows import Row, check_sizes
+from shardkv.cli.data.importing.redis_progress import RedisTally
+from shardkv.cli.data.importing.redis_replies import ErrorReply, Skipped, read_reply
+from shardkv.cli.data.importing.redis_server import RedisServer, parse_hello, parse_info
+from shardkv.cli.data.importing.redis_url import RedisUrl
+from shardkv.cli.data.importing.rows import Row, check_sizes
 from shardkv.errors import AuthError, InvalidArgument, ShardKVError, UnavailableError
 
 PASSWORD_VARIABLE = "REDISCLI_AUTH"
@@ -160,7 +160,7 @@ class RedisSource:
                 return local.dup()
         if url.tls is None:
             return socket.create_connection((url.host, url.port), TIMEOUT_S)
-        from shardkv.cli.importing.redis_tls import tls_context
+        from shardkv.cli.data.importing.redis_tls import tls_context
 
         context = tls_context(url.tls)
         with socket.create_connection((url.host, url.port), TIMEOUT_S) as plain:

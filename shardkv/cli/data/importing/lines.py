@@ -12,7 +12,7 @@ from typing import BinaryIO
 
 import xxhash
 
-from shardkv.cli.importing.decoding import CHUNK_BYTES, ENCODING_HINT, Undecodable, utf8_chunks
+from shardkv.cli.data.importing.decoding import CHUNK_BYTES, ENCODING_HINT, Undecodable, utf8_chunks
 from shardkv.errors import InvalidArgument
 
 BOM = "\ufeff"

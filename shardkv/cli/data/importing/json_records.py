@@ -14,8 +14,8 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from shardkv.cli.importing.lines import BOM, Lines
-from shardkv.cli.importing.rows import COLUMNS_MAX, Columns, check_sizes, first_duplicate, quoted, stored_row
+from shardkv.cli.data.importing.lines import BOM, Lines
+from shardkv.cli.data.importing.rows import COLUMNS_MAX, Columns, check_sizes, first_duplicate, quoted, stored_row
 from shardkv.json_values import DEPTH_CHANGE, structure_of
 from shardkv.limits import DEFAULT_LIMITS
 

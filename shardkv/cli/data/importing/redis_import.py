@@ -9,10 +9,10 @@ from collections import Counter
 
 import click
 
-from shardkv.cli.importing.redis_progress import RedisProgressFile, RedisTally
-from shardkv.cli.importing.redis_source import RedisSource
-from shardkv.cli.importing.redis_url import RedisUrl
-from shardkv.cli.importing.storing import store_rows, with_progress
+from shardkv.cli.data.importing.redis_progress import RedisProgressFile, RedisTally
+from shardkv.cli.data.importing.redis_source import RedisSource
+from shardkv.cli.data.importing.redis_url import RedisUrl
+from shardkv.cli.data.importing.storing import store_rows, with_progress
 from shardkv.cli.options import ClientOptions, announce, as_json, wants_json
 from shardkv.cli.progress import RowProgress
 from shardkv.cli.terminal import echo
