@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from shardkv.cli.cluster_status import seen_by_router, serves
+from shardkv.cli.admin.cluster_status import seen_by_router, serves
 from shardkv.errors import InvalidArgument, MetadataUnavailable
 from tests.worlds.cluster import until
 from tests.worlds.hosts import ROUTER_PORT, Hosts, hosts_world

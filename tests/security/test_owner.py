@@ -3,7 +3,7 @@
 import pytest
 
 from shardkv import Admin
-from shardkv.cli.cluster_status import seen_by_router
+from shardkv.cli.admin.cluster_status import seen_by_router
 from shardkv.cli.options import with_secret
 from shardkv.errors import MetadataUnavailable
 from shardkv.limits import DEFAULT_LIMITS
@@ -34,7 +34,7 @@ def test_the_status_comes_from_the_router_while_the_metadata_is_down(world, as_o
         raise MetadataUnavailable("It is down.")
 
     monkeypatch.setattr(Admin, "status", fail)
-    monkeypatch.setattr("shardkv.cli.cluster_status.ROUTER_TIMEOUT_S", 60)
+    monkeypatch.setattr("shardkv.cli.admin.cluster_status.ROUTER_TIMEOUT_S", 60)
     assert [node["name"] for node in seen_by_router(world.addresses[0])["nodes"]] == ["node-1", "node-2"]
 
 

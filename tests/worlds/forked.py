@@ -36,12 +36,12 @@ TEST_PROGRAMS = ("tests.worlds.", "tests.node.engine.")
 """Prefixes."""
 PRELOADED = (
     "shardkv.admin.admin",
-    "shardkv.cli.admin_commands",
-    "shardkv.cli.cluster",
+    "shardkv.cli.admin.admin_commands",
+    "shardkv.cli.admin.cluster",
     "shardkv.cli.data.importing.command",
     "shardkv.cli.data.key_commands",
     "shardkv.cli.main",
-    "shardkv.cli.meta",
+    "shardkv.cli.admin.meta",
     "shardkv.client.sync",
     "shardkv.launcher.readiness",
     "shardkv.launcher.up",

@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardkv.cli.backup_status import backup_lines
+from shardkv.cli.admin.backup_status import backup_lines
 
 NOW_S = 100_000
 

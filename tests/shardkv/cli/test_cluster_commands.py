@@ -172,7 +172,7 @@ def test_status_is_shown_again_until_it_is_interrupted(commands: Commands, monke
         if interrupted is not None:
             raise interrupted
 
-    monkeypatch.setattr("shardkv.cli.cluster.pause", pause)
+    monkeypatch.setattr("shardkv.cli.admin.cluster.pause", pause)
     shown = commands("cluster", "status", "--watch", "--json").lines
     assert [json.loads(line)["cluster"]["nodes"][0]["name"] for line in shown] == ["node-1", "node-1"]
 

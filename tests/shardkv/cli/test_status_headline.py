@@ -5,8 +5,8 @@ import signal
 import pytest
 
 from shardkv.admin import Keyspace, Node, Status
+from shardkv.cli.admin.cluster_status import cluster_text, serves
 from shardkv.cli.admin_options import plain
-from shardkv.cli.cluster_status import cluster_text, serves
 from shardkv.control.status.status import Process
 from tests.worlds.cluster import cluster_world, until
 

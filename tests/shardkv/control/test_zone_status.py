@@ -7,8 +7,8 @@ import random
 import pytest
 from msgspec.structs import replace
 
+from shardkv.cli.admin.cluster_status import cluster_text
 from shardkv.cli.admin_options import plain
-from shardkv.cli.cluster_status import cluster_text
 from shardkv.control.status.status import Process, describe_job, describe_status
 from shardkv.topology.documents import FEATURES, MetaDocument, RouterDocument
 from shardkv.topology.remedies import Step

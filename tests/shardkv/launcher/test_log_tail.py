@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from shardkv.cli.cluster import follow, last_lines
+from shardkv.cli.admin.cluster import follow, last_lines
 
 
 def test_the_last_lines_of_a_long_log(tmp_path: Path) -> None:

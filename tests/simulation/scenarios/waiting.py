@@ -4,7 +4,7 @@ import asyncio
 from functools import partial
 
 from shardkv import Admin, AsyncClient, Client, ShardKVError
-from shardkv.cli import cluster_status
+from shardkv.cli.admin import cluster_status
 from shardkv.limits import Limits
 from shardkv.wire.messages import Op
 from shardkv.wire.transactions import CLIENT_BYTES, ClaimKind, ClaimRequest, Release

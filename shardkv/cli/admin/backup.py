@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from shardkv.cli.admin.restore import run_restore
 from shardkv.cli.admin_options import parse_rate, plain, size_text, with_admin
 from shardkv.cli.ending_signals import unwinding_on_signals
 from shardkv.cli.main import NOT_FOUND, UNAVAILABLE
 from shardkv.cli.options import BYTES, confirm, in_shell, json_option, show, yes_option
 from shardkv.cli.progress import ProgressBar, cancel_slow_message, message_when_slow
-from shardkv.cli.restore import run_restore
 from shardkv.cli.terminal import escaped
 from shardkv.units import counted, table
 

@@ -20,7 +20,7 @@ from shardkv.units import table
 if TYPE_CHECKING:
     from shardkv.admin import Admin
     from shardkv.backup import Restored, RestoredKeyspace, RestorePlan
-    from shardkv.cli.backup import BackupProgress
+    from shardkv.cli.admin.backup import BackupProgress
 
 
 def run_restore(

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING
 
 import click
 
+from shardkv.cli.admin.replica_commands import confirm_clocks
 from shardkv.cli.admin_options import exit_code_of, job_line, plain, selected_address, size_text, watch, with_admin
 from shardkv.cli.options import confirm, json_option, show, wants_json, yes_option
 from shardkv.cli.progress import cancel_slow_message
-from shardkv.cli.replica_commands import confirm_clocks
 from shardkv.units import counted, table
 
 if TYPE_CHECKING:

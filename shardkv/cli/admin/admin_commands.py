@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from shardkv.cli.admin.replica_commands import set_keyspace
 from shardkv.cli.admin_options import (
     about,
     exit_code_of,
@@ -35,7 +36,6 @@ from shardkv.cli.options import (
     wants_json,
     yes_option,
 )
-from shardkv.cli.replica_commands import set_keyspace
 from shardkv.units import counted, table
 
 if TYPE_CHECKING:

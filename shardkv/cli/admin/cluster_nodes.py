@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from shardkv.cli.admin.replica_commands import RESTORE_HINT
 from shardkv.cli.admin_options import (
     exit_code_of,
     follow_job,
@@ -25,7 +26,6 @@ from shardkv.cli.main import UNAVAILABLE
 from shardkv.cli.options import confirm, json_option, show, wants_json, yes_option
 from shardkv.cli.options import nodes as node_names
 from shardkv.cli.progress import ProgressBar, cancel_slow_message
-from shardkv.cli.replica_commands import RESTORE_HINT
 from shardkv.units import counted, parse_size, table
 
 if TYPE_CHECKING:

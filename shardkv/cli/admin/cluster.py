@@ -64,7 +64,7 @@ class ClusterGroup(click.Group):
         if cmd_name not in LAZY_COMMANDS:
             return super().get_command(ctx, cmd_name)
         command: click.Command = getattr(
-            import_module(f"shardkv.cli.{LAZY_COMMANDS[cmd_name]}"), cmd_name.replace("-", "_")
+            import_module(f"shardkv.cli.admin.{LAZY_COMMANDS[cmd_name]}"), cmd_name.replace("-", "_")
         )
         return command
 
@@ -193,7 +193,7 @@ def status(
     """
     import json
 
-    from shardkv.cli.cluster_status import cluster_text, serves
+    from shardkv.cli.admin.cluster_status import cluster_text, serves
 
     while True:
         with message_when_slow("Waiting for the cluster's processes ..."):
@@ -215,8 +215,8 @@ def status(
 
 def _status(ctx: click.Context, data_dir: str | None, config_file: str | None, router: str | None) -> dict[str, Any]:
     """Return the status of the selected cluster; with its processes if it runs in the data directory."""
-    from shardkv.cli.cluster_status import seen_by_meta, seen_by_router, serves
-    from shardkv.cli.local_cluster import is_default_cluster
+    from shardkv.cli.admin.cluster_status import seen_by_meta, seen_by_router, serves
+    from shardkv.cli.admin.local_cluster import is_default_cluster
 
     if router and data_dir:
         raise click.UsageError("--router and --data-dir both select a cluster; pass only one of them.")
@@ -340,7 +340,7 @@ def _log_files(layout: Layout, name: str | None) -> list[Path]:
 
 
 def _layout(data_dir: str | None, config_file: str | None) -> tuple[Config, Layout]:
-    from shardkv.cli.local_cluster import check_default_directory
+    from shardkv.cli.admin.local_cluster import check_default_directory
     from shardkv.launcher.state import Layout
     from shardkv.server.config import load_config
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from typing import Any
 
+from shardkv.cli.admin.backup_status import backup_lines
 from shardkv.cli.admin_options import plain, size_text, time_text
-from shardkv.cli.backup_status import backup_lines
 from shardkv.metrics import duration_text
 from shardkv.units import counted, table
 

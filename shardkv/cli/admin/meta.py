@@ -66,7 +66,7 @@ def rebuild(directory: str, accepted: tuple[str, ...], store: str, config_file: 
     from shardkv.server.config import load_config
 
     if click.get_current_context().get_parameter_source("directory") is click.core.ParameterSource.DEFAULT:
-        from shardkv.cli.local_cluster import check_default_directory
+        from shardkv.cli.admin.local_cluster import check_default_directory
 
         check_default_directory("the argument DIR")
     os.umask(PRIVATE_UMASK)
