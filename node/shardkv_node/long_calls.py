@@ -28,16 +28,16 @@ from shardkv.transport.turns import Turns
 from shardkv.wire.checks import check_range
 from shardkv.wire.frames import Call, shard_of
 from shardkv.wire.messages import Compact, CompactReply, Count, CountReply, DeleteRange, DeleteRangeReply
-from shardkv_node.claims.doubt import PartialWait
-from shardkv_node.claims.table import LockWait
-from shardkv_node.committer import Committer
 from shardkv_node.engine.rows.columns import DELETE
 from shardkv_node.engine.rows.source import ScanPage
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.ownership import Ownership
 from shardkv_node.read_gate import ReadGate
-from shardkv_node.write_frames import to_reported_error
+from shardkv_node.writes.claims.doubt import PartialWait
+from shardkv_node.writes.claims.table import LockWait
+from shardkv_node.writes.committer import Committer
+from shardkv_node.writes.write_frames import to_reported_error
 
 log = logging.getLogger(__name__)
 

@@ -14,11 +14,11 @@ import uvloop
 
 from shardkv.errors import ShardKVError
 from shardkv.transport.loop import GC_THRESHOLDS
-from shardkv_node.committer import Committer
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import WriteRequest
+from shardkv_node.writes.committer import Committer
 from tests.bench.engine_contenders import FILTER_BITS, L0_STOP, L0_TRIGGER, Budget
 from tests.bench.engine_data import key_chunks, values
 from tests.bench.engine_works import Figures, Spec

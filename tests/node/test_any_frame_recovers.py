@@ -13,10 +13,10 @@ import pytest
 from shardkv.errors import ShardKVError
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.wire.frames import Refused, Write, decode_request, encode, refused, route_of
-from shardkv_node.committer import Committer
 from shardkv_node.engine.store import Store
 from shardkv_node.ownership import Ownership
 from shardkv_node.service import NodeService
+from shardkv_node.writes.committer import Committer
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything
 from tests.node.engine.store_driver import TINY, open_store, scan
 

@@ -13,11 +13,11 @@ from shardkv.limits import Limits
 from shardkv.transport.server import Server
 from shardkv.wire.frames import WANT_EXISTED, Read, Refused, Reply, Request, Values, Write, Written, route_of
 from shardkv.wire.hello import Identity
-from shardkv_node.committer import Committer
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.store import Store
 from shardkv_node.ownership import Ownership
 from shardkv_node.service import NodeService
+from shardkv_node.writes.committer import Committer
 from tests.shardkv.transport.test_server_time import Raw
 
 ONE, OTHER = route_of(1, 1), route_of(2, 1)

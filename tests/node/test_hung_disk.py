@@ -17,12 +17,12 @@ from shardkv.transport.server import Server
 from shardkv.wire.frames import Values
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op
-from shardkv_node.committer import Committer
 from shardkv_node.engine.log.syncer import InlineSyncer
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.store import Store
 from shardkv_node.ownership import Ownership
 from shardkv_node.service import NodeService
+from shardkv_node.writes.committer import Committer
 from tests.node.engine.crash_vfs import CrashVfs, keep_some
 from tests.node.test_process import error_of, put, read, sent
 

@@ -15,12 +15,12 @@ from shardkv.transport.channel import Channel
 from shardkv.transport.server import Server
 from shardkv.wire.frames import Refused, Values, Written
 from shardkv.wire.hello import Identity
-from shardkv_node import write_queue
-from shardkv_node.committer import Committer
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.store import Store
 from shardkv_node.ownership import Ownership
 from shardkv_node.service import NodeService
+from shardkv_node.writes import write_queue
+from shardkv_node.writes.committer import Committer
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.test_committer import HeldSyncer
 from tests.node.test_process import error_of, put, read

@@ -49,11 +49,11 @@ from shardkv.wire.frames import (
 )
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Kind
-from shardkv_node.committer import Committer
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteGroup
 from shardkv_node.ownership import Ownership
 from shardkv_node.service import NodeService
+from shardkv_node.writes.committer import Committer
 from shardkv_router.client_request import ClientRequest
 from shardkv_router.forwarding import Forwarder
 from shardkv_router.node_calls import NodeLinks

@@ -5,13 +5,13 @@ import asyncio
 import pytest
 
 from shardkv.limits import Limits
-from shardkv_node.claims import table
-from shardkv_node.claims.queue import Claim, Purpose
-from shardkv_node.committer import Committer
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.store import Store
 from shardkv_node.ownership import Ownership
 from shardkv_node.service import NodeService
+from shardkv_node.writes.claims import table
+from shardkv_node.writes.claims.queue import Claim, Purpose
+from shardkv_node.writes.committer import Committer
 from tests.router.test_combining import gets, send, sets
 from tests.router.world import Node, read, router_world, until, write
 

@@ -8,8 +8,6 @@ from shardkv.transactions.retries import Retries
 from shardkv_node.changes.change_task import SplitMergeTask
 from shardkv_node.changes.reconciler import Reconciler
 from shardkv_node.changes.replica_changes import ReplicaSplitMerge
-from shardkv_node.claims.queue import Claim, ClaimQueue
-from shardkv_node.claims.table import ClaimTable, LockWait
 from shardkv_node.long_calls import RangeSteps
 from shardkv_node.replication.core.primary import Primary
 from shardkv_node.snapshots.cuts import HeldCut
@@ -21,6 +19,8 @@ from shardkv_node.transactions.parts import Parts
 from shardkv_node.transactions.reserved_reads import ReservedRead
 from shardkv_node.transactions.shards import Shards
 from shardkv_node.transactions.slow_peers import SlowPeers
+from shardkv_node.writes.claims.queue import Claim, ClaimQueue
+from shardkv_node.writes.claims.table import ClaimTable, LockWait
 from shardkv_router.claims import Claims
 
 

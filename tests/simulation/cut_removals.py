@@ -8,8 +8,8 @@ from shardkv.backup.location.series import StoredChanges
 from shardkv.backup.restoring.put_back import put_back
 from shardkv.backup.restoring.replay import Replay
 from shardkv.backup.restoring.scratch import Scratch
-from shardkv_node.claims.queue import ClaimQueue
 from shardkv_node.snapshots.cuts import HeldCut, HoldBudget
+from shardkv_node.writes.claims.queue import ClaimQueue
 from shardkv_router.snapshots import Snapshots
 
 HALF, TWO = "half a transaction", "two moments"

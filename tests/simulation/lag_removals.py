@@ -1,9 +1,9 @@
 """The rules S8 to S10 of REPLICATION.md, clause by clause: (scenario, finding, edits), as in removals.py."""
 
-from shardkv_node.committer import Committer
-from shardkv_node.lanes import Lanes
 from shardkv_node.replication.core.link_watch import LinkWatch
 from shardkv_node.replication.core.primary import Primary
+from shardkv_node.writes.committer import Committer
+from shardkv_node.writes.lanes import Lanes
 from tests.simulation.commit_removals import _returns
 
 PACE, FREEZES = "other_shards_keep_their_pace_beside_a_slow_link", "follower_freezes_during_a_shared_group"

@@ -4,9 +4,9 @@ from shardkv.client import dialer
 from shardkv.client.blocking_transport import BlockingTransport
 from shardkv.transport import overlap
 from shardkv.transport.open_requests import OpenRequests
-from shardkv_node import write_frames
-from shardkv_node.claims import doubt
 from shardkv_node.transactions.leased_claims import LeasedClaims
+from shardkv_node.writes import write_frames
+from shardkv_node.writes.claims import doubt
 from shardkv_router import scanner
 from shardkv_router.forwarding import Forwarder
 

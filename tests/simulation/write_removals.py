@@ -1,10 +1,10 @@
 """Promises about writes, removed by edits of the real code. They show that the checks of these promises work."""
 
 from shardkv.control.recovery import survivors
-from shardkv_node.committer import Committer
 from shardkv_node.engine.log.store_log import StoreLog
 from shardkv_node.engine.writes.sequencing import _Sequencer
 from shardkv_node.replication.log.storage import Storage
+from shardkv_node.writes.committer import Committer
 
 WRITE_REMOVALS = {
     "applied-once": (

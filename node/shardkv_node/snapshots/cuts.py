@@ -15,8 +15,8 @@ from math import inf
 from typing import TypeVar
 
 from shardkv.errors import ShardUnavailable
-from shardkv_node.claims.queue import Claim
 from shardkv_node.runtime.node_context import NodeContext
+from shardkv_node.writes.claims.queue import Claim
 
 HOLD_S = 0.5
 HOLD_SHARE = 0.1

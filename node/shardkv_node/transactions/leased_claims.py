@@ -25,13 +25,13 @@ from shardkv.wire.transactions import (
     Release,
     fit_into_frame,
 )
-from shardkv_node.claims.queue import Claim, Purpose
 from shardkv_node.ownership import Period
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.transactions.locking import Locker
 from shardkv_node.transactions.parts import TICKET_BYTES
 from shardkv_node.transactions.reserved_reads import ReservedRead
 from shardkv_node.transactions.shards import Shards
+from shardkv_node.writes.claims.queue import Claim, Purpose
 
 SILENT_AFTER_S = 0.25
 """A client that has sent no claim or release for this long may be frozen. One that is only busy sends many."""

@@ -13,12 +13,12 @@ from functools import partial
 from shardkv.errors import OutcomeUnknown, ShardFenced, ShardKVError, ShardUnavailable
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.view import KeyspaceView
-from shardkv_node.claims.queue import Claim
 from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.ownership import Period
 from shardkv_node.runtime.node_context import NodeContext, called_back
 from shardkv_node.transactions.stored import Slots, StoredPart
-from shardkv_node.write_frames import to_reported_error
+from shardkv_node.writes.claims.queue import Claim
+from shardkv_node.writes.write_frames import to_reported_error
 
 DRAIN_POLL_INTERVAL_S = 0.002
 

@@ -10,13 +10,13 @@ from math import inf
 from typing import Any, TypeVar
 
 from shardkv.errors import ShardKVError
-from shardkv_node.committer import Committer
 from shardkv_node.engine.rows.columns import DELETE
 from shardkv_node.engine.rows.source import ScanPage
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.history import History, Upkeep
 from shardkv_node.watch.pace import Pace
 from shardkv_node.watch.reader import NotSorted, scan
+from shardkv_node.writes.committer import Committer
 
 log = logging.getLogger(__name__)
 

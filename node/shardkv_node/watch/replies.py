@@ -15,9 +15,9 @@ from shardkv.errors import ShardFenced, ShardKVError, UnavailableError
 from shardkv.transport.loop import tick_of
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.watch import PAGE_BYTES_MAX, WatchAnswer
-from shardkv_node.committer import Committer
 from shardkv_node.engine.store import Store
 from shardkv_node.ownership import Period
+from shardkv_node.writes.committer import Committer
 
 HELD_BYTES_MAX = 16 * PAGE_BYTES_MAX
 ROOM_CHECK_INTERVAL_S = 0.02

@@ -5,7 +5,7 @@ from itertools import combinations
 
 import pytest
 
-from shardkv_node.claims.queue import Claim, ClaimQueue, Purpose
+from shardkv_node.writes.claims.queue import Claim, ClaimQueue, Purpose
 
 KEYS = [bytes([letter]) for letter in b"abcdef"]
 

@@ -6,7 +6,7 @@ from contextlib import suppress
 from shardkv import AsyncClient, Client, errors
 from shardkv.wire.messages import Op
 from shardkv.wire.transactions import ClaimKind, ClaimRequest
-from shardkv_node.committer import LINGER_S
+from shardkv_node.writes.committer import LINGER_S
 from tests.simulation import scheduler
 from tests.simulation.cluster import ROUTERS
 from tests.simulation.scenarios.commits import ADD

@@ -11,10 +11,10 @@ from shardkv.server.config import NodeSection
 from shardkv.transport import open_requests
 from shardkv.wire.features import WATCH
 from shardkv_node import process
-from shardkv_node.claims.queue import Claim, Purpose
 from shardkv_node.engine.writes import history_rows
 from shardkv_node.replication.core import primary
 from shardkv_node.watch import expiries, hands, keepers
+from shardkv_node.writes.claims.queue import Claim, Purpose
 from tests.simulation import cluster, scheduler, threads
 from tests.simulation.cluster import ROUTERS, Shape
 from tests.simulation.operations import attempt

@@ -15,7 +15,7 @@ from typing import TypeVar
 
 from shardkv.errors import ShardFenced
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteGroup, WriteRequest
-from shardkv_node.write_queue import WriteQueue
+from shardkv_node.writes.write_queue import WriteQueue
 
 Writes = WriteRequest | PlainWrites
 T = TypeVar("T")

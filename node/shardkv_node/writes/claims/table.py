@@ -18,10 +18,10 @@ from shardkv.metrics import Span
 from shardkv.transactions.footprint import contains
 from shardkv.transport.loop import tick_of
 from shardkv.wire.transactions import Range
-from shardkv_node.claims.queue import Claim, ClaimQueue, Purpose
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
 from shardkv_node.ownership import Period
-from shardkv_node.write_queue import complete
+from shardkv_node.writes.claims.queue import Claim, ClaimQueue, Purpose
+from shardkv_node.writes.write_queue import complete
 
 WAIT_S = 1.5
 """How long a commit waits for its turn, and a plain request for a lock in doubt, or without a deadline."""

@@ -25,12 +25,12 @@ from typing import Protocol
 from shardkv.errors import InvalidArgument, OutcomeUnknown, Overloaded, ShardKVError, StorageError
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.transport.loop import tick_of
-from shardkv_node.claims.table import ClaimTable
 from shardkv_node.engine.log.entries import RowsEntry, select_rows
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteGroup, WriteRequest
-from shardkv_node.lanes import Lanes
-from shardkv_node.write_queue import WriteQueue, complete
+from shardkv_node.writes.claims.table import ClaimTable
+from shardkv_node.writes.lanes import Lanes
+from shardkv_node.writes.write_queue import WriteQueue, complete
 
 log = logging.getLogger(__name__)
 

@@ -15,8 +15,8 @@ from time import monotonic
 
 from shardkv.errors import ShardUnavailable
 from shardkv.wire.messages import ShardProblem
-from shardkv_node.claims.table import ClaimTable, still_locked
 from shardkv_node.engine.rows.source import ScanPage
+from shardkv_node.writes.claims.table import ClaimTable, still_locked
 
 IN_DOUBT_AFTER_S = 1.0
 """A commit on a healthy cluster holds its locks for a few syncs."""

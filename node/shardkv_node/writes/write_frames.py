@@ -22,13 +22,13 @@ from shardkv.wire.frames import KEEP_TTL, WANT_EXISTED, WANT_SOON, WANT_TURN, WA
 from shardkv.wire.frames import Write as WriteFrame
 from shardkv.wire.messages import Kind
 from shardkv.wire.rows import Gathered, join
-from shardkv_node.committer import Committer
 from shardkv_node.engine.rows.columns import DELETE, NO_EXPIRY, PUT, PUT_EXPIRING, expand_kinds, pack_u64
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
-from shardkv_node.lanes import Lanes, must_go_alone
 from shardkv_node.ownership import Ownership
-from shardkv_node.write_queue import OPERATION_BYTES, SHARED_GROUP_BYTES
+from shardkv_node.writes.committer import Committer
+from shardkv_node.writes.lanes import Lanes, must_go_alone
+from shardkv_node.writes.write_queue import OPERATION_BYTES, SHARED_GROUP_BYTES
 
 Submitted = tuple[ServerConnection, WriteFrame, float | None]
 """A connection, a frame from it, and the deadline. The frame was checked, and its rows have routes."""

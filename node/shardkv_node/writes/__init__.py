@@ -1,0 +1,1 @@
+"""The way of a write through a node: from its frame, past the claims of transactions, into a group commit."""
