@@ -10,7 +10,7 @@ import msgspec
 
 from shardkv.wire.frames import Call
 from shardkv.wire.messages import Compact, CompactReply, Op
-from shardkv_node.long_calls import CompactService
+from shardkv_node.reads.long_calls import CompactService
 from tests.node.test_committer import new_world, turn
 
 

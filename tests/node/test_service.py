@@ -36,7 +36,7 @@ from shardkv.wire.messages import (
     Op,
     ScanRequest,
 )
-from shardkv_node.long_calls import COUNT_STEPS, STEP_ROWS
+from shardkv_node.reads.long_calls import COUNT_STEPS, STEP_ROWS
 from tests.node.test_process import World, call, error_of, node_world, put, read, sent
 
 

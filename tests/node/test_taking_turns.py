@@ -5,7 +5,7 @@ import asyncio
 from shardkv.limits import DEFAULT_LIMITS, KIB, MIB
 from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.engine.writes.write_request import WriteRequest
-from shardkv_node.long_calls import Steps
+from shardkv_node.reads.long_calls import Steps
 from shardkv_node.writes import write_queue
 from shardkv_node.writes.write_queue import WriteQueue
 

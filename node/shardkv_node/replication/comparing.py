@@ -23,7 +23,7 @@ from shardkv.wire.frames import Call, Message
 from shardkv.wire.messages import Name, Op
 from shardkv_node.engine.rows.columns import pack_u64
 from shardkv_node.engine.store import Store
-from shardkv_node.long_calls import STEP_BYTES, STEP_ROWS
+from shardkv_node.reads.long_calls import STEP_BYTES, STEP_ROWS
 from shardkv_node.replication.core.state import WAIT_S, Leader
 from shardkv_node.replication.host import NodeHost
 from shardkv_node.replication.links import peer_name

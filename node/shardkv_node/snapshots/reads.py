@@ -11,8 +11,8 @@ from shardkv.wire.frames import Call, Message, Read, shard_of
 from shardkv.wire.messages import Count, CountReply, Op, ScanRequest
 from shardkv.wire.snapshot import CutPlan
 from shardkv_node.engine.readable_store import StoreSnapshot, too_large
-from shardkv_node.long_calls import COUNT_STEPS, STEP_BYTES, STEP_ROWS
-from shardkv_node.row_reads import PageBuilder, values_with_metadata
+from shardkv_node.reads.long_calls import COUNT_STEPS, STEP_BYTES, STEP_ROWS
+from shardkv_node.reads.row_reads import PageBuilder, values_with_metadata
 
 
 class PinnedShards:

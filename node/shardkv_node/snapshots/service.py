@@ -22,7 +22,7 @@ from shardkv.wire.features import TRANSACTIONS
 from shardkv.wire.frames import Call, route_of
 from shardkv.wire.messages import Op
 from shardkv.wire.snapshot import RENEW_S, CutPlan, EndCut, InSnapshot, Keep, snapshot_lost
-from shardkv_node.long_calls import Steps
+from shardkv_node.reads.long_calls import Steps
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.snapshots.cuts import HeldCut, HoldBudget
 from shardkv_node.snapshots.reads import PinnedShards

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Sequence
 
 from shardkv.wire.transactions import ClaimedRows, Part, check_key_count
-from shardkv_node.long_calls import STEP_ROWS
 from shardkv_node.ownership import Period
+from shardkv_node.reads.long_calls import STEP_ROWS
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.transactions.locking import keys_in
 from shardkv_node.writes.claims.queue import Claim

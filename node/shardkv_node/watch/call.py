@@ -31,8 +31,8 @@ from shardkv.wire.watch import (
     has_tokens_like,
     problem_of,
 )
-from shardkv_node.long_calls import STEP_BYTES, Steps
 from shardkv_node.ownership import Period
+from shardkv_node.reads.long_calls import STEP_BYTES, Steps
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.watch.keeper import Keeper
 from shardkv_node.watch.keepers import Keepers

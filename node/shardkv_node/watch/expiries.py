@@ -21,7 +21,7 @@ from shardkv.wire.spans import Span
 from shardkv_node.engine.rows.source import ScanPage
 from shardkv_node.engine.writes.history import Timer
 from shardkv_node.engine.writes.history_rows import TIMERS, TIMERS_END, decode_timer
-from shardkv_node.long_calls import STEP_ROWS
+from shardkv_node.reads.long_calls import STEP_ROWS
 from shardkv_node.watch.hands import Hands
 
 NEAR_MIN = 1024

@@ -16,7 +16,7 @@ from shardkv_node.engine.writes.history_rows import (
     encode,
     parse_change_key,
 )
-from shardkv_node.long_calls import STEP_BYTES
+from shardkv_node.reads.long_calls import STEP_BYTES
 from shardkv_node.watch.hands import Hands
 
 SAMPLES = 8

@@ -21,7 +21,7 @@ from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.history import CHANGE_BYTES, ORDER, History
 from shardkv_node.engine.writes.history_rows import CHANGES_END, ChangeRow, change_key, decode_change_row
 from shardkv_node.engine.writes.history_rows import parse_change_key as parse_key
-from shardkv_node.long_calls import STEP_BYTES, STEP_ROWS
+from shardkv_node.reads.long_calls import STEP_BYTES, STEP_ROWS
 
 LINKS_BEFORE_SCAN = 8
 """After this many change rows, a scan is cheaper than a lookup for each."""

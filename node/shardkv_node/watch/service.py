@@ -15,7 +15,7 @@ from shardkv.wire.frames import Call
 from shardkv.wire.history import EndHistory, LimitHistory, ListedHistory, ListHistory
 from shardkv.wire.messages import Op
 from shardkv.wire.watch import WatchRequest, check_watch
-from shardkv_node.long_calls import Steps
+from shardkv_node.reads.long_calls import Steps
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.transactions.peers import Peers
 from shardkv_node.watch.call import Surroundings, WatchCall

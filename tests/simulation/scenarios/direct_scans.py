@@ -5,7 +5,7 @@ import asyncio
 from shardkv import AsyncClient, Client
 from shardkv.client.calls import CountCall
 from shardkv.client.direct import CALLS_BEFORE_DIRECT
-from shardkv_node import long_calls
+from shardkv_node.reads import long_calls
 from tests.simulation import scheduler
 from tests.simulation.cluster import ROUTERS, Shape
 from tests.simulation.story import Story, expect

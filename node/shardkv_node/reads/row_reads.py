@@ -9,7 +9,7 @@ from shardkv.wire.frames import WANT_NO_VALUES, WANT_TTLS, WANT_VERSIONS, Read, 
 from shardkv.wire.messages import Page, ScanRequest
 from shardkv_node.engine.readable_store import ReadableStore
 from shardkv_node.engine.rows.source import ScanPage
-from shardkv_node.long_calls import STEP_BYTES, STEP_ROWS
+from shardkv_node.reads.long_calls import STEP_BYTES, STEP_ROWS
 
 PAGE_BYTES_MAX = 1024 * 1024
 PAGE_STEPS_MAX = 16

@@ -33,7 +33,7 @@ from shardkv_node.engine.rows.source import ScanPage
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.ownership import Ownership
-from shardkv_node.read_gate import ReadGate
+from shardkv_node.reads.read_gate import ReadGate
 from shardkv_node.writes.claims.doubt import PartialWait
 from shardkv_node.writes.claims.table import LockWait
 from shardkv_node.writes.committer import Committer
