@@ -57,7 +57,7 @@ COMMANDS = {
     "node": ("shardkv_node.__main__:node", "Run a single storage node."),
     "router": ("shardkv_router.__main__:router", "Run a single router."),
     "completion": ("shardkv.cli.options:completion", "Set up completion for bash, zsh or fish."),
-    "store": ("shardkv_node.store_command:store", "Inspect, verify, repair and compact a store offline."),
+    "store": ("shardkv_node.offline.store_command:store", "Inspect, verify, repair and compact a store offline."),
 }
 """The location of each command, as `module:function`, and its line in `shardkv --help`."""
 SUGGESTIONS = {"set": "put", "up": "cluster up", "down": "cluster down", "status": "cluster status"}

@@ -30,7 +30,7 @@ from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaPut
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.store import Store
-from shardkv_node.meta_rebuild import rebuild
+from shardkv_node.offline.meta_rebuild import rebuild
 from shardkv_node.state_files import TOPOLOGY_FILE, FenceFile, NodeIdentity, encode_topology
 
 REVISION = 50

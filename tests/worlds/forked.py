@@ -49,7 +49,7 @@ PRELOADED = (
     "shardkv.metadata.service",
     "shardkv.server.server_command",
     "shardkv_node.process",
-    "shardkv_node.store_command",
+    "shardkv_node.offline.store_command",
     "shardkv_router.process",
     "tomllib",
     "uvloop",

@@ -71,7 +71,9 @@ def rebuild(directory: str, accepted: tuple[str, ...], store: str, config_file: 
         check_default_directory("the argument DIR")
     os.umask(PRIVATE_UMASK)
     with message_when_slow(f"Reading the directories of the nodes in {directory} ..."):
-        rebuilding = import_module("shardkv_node.meta_rebuild")  # by name: this package must not import the node
+        rebuilding = import_module(
+            "shardkv_node.offline.meta_rebuild"
+        )  # by name: this package must not import the node
         report = rebuilding.rebuild(directory, accepted, store=store, metadata=load_config(config_file).metadata)
     click.echo(report.as_json() if wants_json() else report.as_text())
     return 1 if report.missing or report.kept_is_unreadable else 0

@@ -24,7 +24,7 @@ from shardkv_node.engine.tools.dump import store_stats
 from shardkv_node.engine.tools.repair import repair_store
 from shardkv_node.engine.tools.store_paths import StoreKind
 from shardkv_node.engine.tools.verify import verify_file, verify_store
-from shardkv_node.store_command import store as store_command
+from shardkv_node.offline.store_command import store as store_command
 from tests.node.engine.crash_vfs import CrashVfs, keep_some
 from tests.node.engine.store_driver import STORE, commit, open_store, scan
 from tests.node.engine.test_crash import SnapshotVfs

@@ -9,8 +9,8 @@ import click
 import pytest
 
 from shardkv.errors import InvalidArgument, StoreLocked, UnsupportedFormat
+from shardkv_node.offline.store_command import store
 from shardkv_node.replication.log.recovery import DIRECTORY, REPAIR_MARK
-from shardkv_node.store_command import store
 from tests.node.engine.tools.stores import Made, copy_of, flip, image, make_store, open_at, rows_of
 
 

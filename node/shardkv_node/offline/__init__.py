@@ -1,0 +1,1 @@
+"""Commands that work on the directories of stopped nodes."""
