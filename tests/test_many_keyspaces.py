@@ -22,8 +22,8 @@ from shardkv.server.config import RouterSection
 from shardkv.shared_map import SharedMap
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaTxn
-from shardkv_node.changes.tablet_index import TabletIndex
-from shardkv_node.changes.topology_diff import diff_topology
+from shardkv_node.shard_changes.tablet_index import TabletIndex
+from shardkv_node.shard_changes.topology_diff import diff_topology
 from shardkv_router.forwarding import Forwarder
 from shardkv_router.node_calls import NodeLinks
 from tests.shardkv.control.world import Book

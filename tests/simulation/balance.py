@@ -10,7 +10,7 @@ from shardkv.control.planning.size_moves import EMPTY_BYTES
 from shardkv.control.state import busy_shards
 from shardkv.control.state.balance_holds import is_balancing, pinned_nodes, pinned_shards
 from shardkv.metadata import control_loop
-from shardkv_node.changes import shard_reporter
+from shardkv_node.shard_changes import shard_reporter
 from tests.simulation import scheduler
 from tests.simulation.disk import DISK_RESERVE_BYTES
 from tests.simulation.operations import attempt

@@ -5,11 +5,11 @@ from shardkv.transactions.marks import OldKeys
 from shardkv.transactions.pinned_rows import PinnedRows
 from shardkv.transactions.reads import AttemptReads
 from shardkv.transactions.retries import Retries
-from shardkv_node.changes.change_task import SplitMergeTask
-from shardkv_node.changes.reconciler import Reconciler
-from shardkv_node.changes.replica_changes import ReplicaSplitMerge
 from shardkv_node.reads.long_calls import RangeSteps
 from shardkv_node.replication.core.primary import Primary
+from shardkv_node.shard_changes.change_task import SplitMergeTask
+from shardkv_node.shard_changes.reconciler import Reconciler
+from shardkv_node.shard_changes.replica_changes import ReplicaSplitMerge
 from shardkv_node.snapshots.cuts import HeldCut
 from shardkv_node.transactions import home, locking, parts
 from shardkv_node.transactions.home import Home

@@ -63,7 +63,7 @@ def _replace_threads_and_sockets():
     loop.run_in_executor = threads.run_in_executor
     importlib.import_module("shardkv_node.runtime.node_context").ThreadPoolExecutor = threads.Pool
     importlib.import_module("shardkv_node.engine.log.writer").threading = threads
-    importlib.import_module("shardkv_node.changes.shard_reporter").thread_time = lambda: 0.0
+    importlib.import_module("shardkv_node.shard_changes.shard_reporter").thread_time = lambda: 0.0
     service.open_store = store.open_store
     transfer.Transfer.run = _run_in_turn
     disk_room.ROOM_BYTES = 4096

@@ -16,7 +16,6 @@ from typing import Any
 import msgspec
 
 from shardkv_node.__main__ import node
-from shardkv_node.changes.reconciler import Reconciler
 from shardkv_node.engine.rows.columns import Columns
 from shardkv_node.engine.transfer.incoming import Incoming
 from shardkv_node.engine.transfer.memtable_dump import DumpSlice
@@ -24,6 +23,7 @@ from shardkv_node.engine.transfer.staging import StagingImport
 from shardkv_node.ownership import Ownership, Period
 from shardkv_node.replication.log.storage import Storage
 from shardkv_node.service import NodeService
+from shardkv_node.shard_changes.reconciler import Reconciler
 
 
 def reads_while_fenced() -> None:

@@ -47,12 +47,12 @@ from shardkv.topology.history import REBUILD_COUNTER, history_of, lost_change, r
 from shardkv.topology.view import Topology
 from shardkv.units import counted
 from shardkv.wire.messages import MetaPut
-from shardkv_node.changes.tablet_index import tablet_report
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.manifest.identity import read_identity
 from shardkv_node.engine.manifest.manifest import read_current, read_manifest
 from shardkv_node.engine.tools.store_paths import NODE_FILE, NODE_STORE, offline
 from shardkv_node.replication.offline import is_repaired, read_chains
+from shardkv_node.shard_changes.tablet_index import tablet_report
 from shardkv_node.state_files import TOPOLOGY_FILE, FenceFile, NodeFile, NodeIdentity, read_topology
 
 META = "meta"

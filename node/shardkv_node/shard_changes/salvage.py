@@ -14,10 +14,10 @@ from functools import partial
 from shardkv.control.shards.node_steps import Piece, Salvage
 from shardkv.errors import ShardKVError, ShardUnavailable
 from shardkv.topology.documents import TopologyBound
-from shardkv_node.changes.change_task import STORE_POLL_INTERVAL_S, flush
 from shardkv_node.engine.split_merge.rewrite import TabletRewrite
 from shardkv_node.replication.replication import Replication
 from shardkv_node.runtime.node_context import NodeContext
+from shardkv_node.shard_changes.change_task import STORE_POLL_INTERVAL_S, flush
 
 log = logging.getLogger(__name__)
 

@@ -45,16 +45,22 @@ from shardkv.transport.loop import Tasks, until_first
 from shardkv.transport.server import reply_with
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call
-from shardkv_node.changes.change_task import ChangeTask, SplitMergeTask
-from shardkv_node.changes.replica_changes import ChangeReady, ChangeStep, ReplicaChange, ReplicaMove, ReplicaSplitMerge
-from shardkv_node.changes.salvage import Salvager
-from shardkv_node.changes.sweeper import Sweeper
-from shardkv_node.changes.tablet_index import TabletIndex, tablet_report
-from shardkv_node.changes.topology_diff import TopologyDiff, diff_topology, full_diff
 from shardkv_node.replication.links import peer_name
 from shardkv_node.replication.replication import Replication
 from shardkv_node.runtime.failpoints import failpoint
 from shardkv_node.runtime.node_context import NodeContext
+from shardkv_node.shard_changes.change_task import ChangeTask, SplitMergeTask
+from shardkv_node.shard_changes.replica_changes import (
+    ChangeReady,
+    ChangeStep,
+    ReplicaChange,
+    ReplicaMove,
+    ReplicaSplitMerge,
+)
+from shardkv_node.shard_changes.salvage import Salvager
+from shardkv_node.shard_changes.sweeper import Sweeper
+from shardkv_node.shard_changes.tablet_index import TabletIndex, tablet_report
+from shardkv_node.shard_changes.topology_diff import TopologyDiff, diff_topology, full_diff
 from shardkv_node.state_files import TopologyFile
 
 log = logging.getLogger(__name__)

@@ -13,7 +13,7 @@ from shardkv.control.shards.node_steps import (
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.shard_map import ShardMap
 from shardkv.topology.view import Topology
-from shardkv_node.changes.tablet_index import TabletIndex
+from shardkv_node.shard_changes.tablet_index import TabletIndex
 
 
 class TopologyDiff(msgspec.Struct, frozen=True):

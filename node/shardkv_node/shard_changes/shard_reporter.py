@@ -28,9 +28,9 @@ from shardkv.transport.server import reply_with
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call, route_of
 from shardkv.wire.messages import ReportRequest
-from shardkv_node.changes.reconciler import Reconciler
-from shardkv_node.changes.request_sample import RequestSample
 from shardkv_node.runtime.node_context import NodeContext
+from shardkv_node.shard_changes.reconciler import Reconciler
+from shardkv_node.shard_changes.request_sample import RequestSample
 from shardkv_node.writes.claims.doubt import ages_in_doubt
 
 log = logging.getLogger(__name__)

@@ -23,7 +23,6 @@ from shardkv.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError, Shard
 from shardkv.topology.documents import ShardDocument
 from shardkv.wire.frames import Message
 from shardkv.wire.messages import Name, Op
-from shardkv_node.changes.change_task import ChangeTask, SplitMergeTask
 from shardkv_node.engine.rows.columns import SEQNO_MAX
 from shardkv_node.replication.core.state import LocalReplica
 from shardkv_node.replication.log.chain import Chain
@@ -31,6 +30,7 @@ from shardkv_node.replication.log.records import Position
 from shardkv_node.replication.replication import POLL_INTERVAL_S, Replication
 from shardkv_node.runtime.failpoints import failpoint
 from shardkv_node.runtime.node_context import NodeContext, called_back
+from shardkv_node.shard_changes.change_task import ChangeTask, SplitMergeTask
 
 log = logging.getLogger(__name__)
 

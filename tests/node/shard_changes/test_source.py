@@ -15,7 +15,6 @@ from shardkv.topology.documents import Change, JobDocument, NodeDocument, encode
 from shardkv.transport.channel import Channel
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaPut, Op
-from shardkv_node.changes.change_task import Fencer, SplitMergeTask
 from shardkv_node.engine.compaction.runner import JobRunner
 from shardkv_node.engine.transfer.memtable_dump import decode_slice
 from shardkv_node.replication import snapshots
@@ -24,6 +23,7 @@ from shardkv_node.replication.links import Piece
 from shardkv_node.replication.log.records import NO_ROWS, Group, Link
 from shardkv_node.replication.snapshots import SnapshotBegin, SnapshotDump, SnapshotFile
 from shardkv_node.runtime.pacing import ChangeProgress, Pacing
+from shardkv_node.shard_changes.change_task import Fencer, SplitMergeTask
 from tests.node.test_process import error_of, node_world, put, read
 from tests.shardkv.metadata.world import meta_client
 from tests.worlds.ports import kept_port

@@ -34,8 +34,8 @@ from shardkv.topology.documents import (
 )
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaTxn
-from shardkv_node.changes.tablet_index import TabletIndex
-from shardkv_node.changes.topology_diff import diff_topology, full_diff
+from shardkv_node.shard_changes.tablet_index import TabletIndex
+from shardkv_node.shard_changes.topology_diff import diff_topology, full_diff
 from tests.cases import long_only
 from tests.shardkv.control.world import commit
 
