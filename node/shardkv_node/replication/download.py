@@ -21,7 +21,7 @@ from shardkv_node.engine.transfer.outgoing import decode_manifest
 from shardkv_node.engine.transfer.staging import StagingImport
 from shardkv_node.replication.links import Piece, piece_bytes
 from shardkv_node.replication.log.records import Position
-from shardkv_node.replication.snapshots import SnapshotBegin, SnapshotBegun, SnapshotDump, SnapshotFile
+from shardkv_node.replication.tablet_source import SnapshotBegin, SnapshotBegun, SnapshotDump, SnapshotFile
 from shardkv_node.runtime.clock_shift import measure_shift
 from shardkv_node.runtime.failpoints import failpoint
 from shardkv_node.runtime.node_context import NodeContext

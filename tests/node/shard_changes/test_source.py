@@ -17,11 +17,11 @@ from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaPut, Op
 from shardkv_node.engine.compaction.runner import JobRunner
 from shardkv_node.engine.transfer.memtable_dump import decode_slice
-from shardkv_node.replication import snapshots
+from shardkv_node.replication import tablet_source
 from shardkv_node.replication.download import Download
 from shardkv_node.replication.links import Piece
 from shardkv_node.replication.log.records import NO_ROWS, Group, Link
-from shardkv_node.replication.snapshots import SnapshotBegin, SnapshotDump, SnapshotFile
+from shardkv_node.replication.tablet_source import SnapshotBegin, SnapshotDump, SnapshotFile
 from shardkv_node.runtime.pacing import ChangeProgress, Pacing
 from shardkv_node.shard_changes.change_task import Fencer, SplitMergeTask
 from tests.node.test_process import error_of, node_world, put, read

@@ -1,4 +1,4 @@
-"""`SnapshotSource`: sends the tablet of a shard to a learner, at the exact position that the engine has applied.
+"""`TabletSource`: sends the tablet of a shard to a learner, at the exact position that the engine has applied.
 
     SNAPSHOT_BEGIN   pin the files and memtables
     SNAPSHOT_DUMP, SNAPSHOT_FILE     return them, piece by piece
@@ -74,7 +74,7 @@ class SnapshotFile(Message):
     size: Annotated[int, msgspec.Meta(ge=1, le=PIECE_BYTES_MAX)]
 
 
-class SnapshotSource:
+class TabletSource:
     """The outgoing snapshots of one node. `handlers` are for its server."""
 
     def __init__(self, context: NodeContext, node: NodeState) -> None:
