@@ -24,7 +24,7 @@ from shardkv.errors import (
 )
 from shardkv.limits import MIB, Limits
 from shardkv.transactions.arguments import changes_of, to_incr_ttl_ms, to_put_ttl_ms
-from shardkv.transactions.changes import Change
+from shardkv.transactions.buffered_write import Change
 from shardkv.units import Ttl, Ttls, format_number, ms_to_seconds, to_ttl_ms
 from shardkv.value_codec import CheckedCodec, Item
 from shardkv.wire.checks import check_bounded, check_keys, check_limit, check_values, to_amount, to_bounds, to_version

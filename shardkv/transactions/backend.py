@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Generator
 from typing import Any, Protocol, TypeAlias, TypeVar, TypeVarTuple
 
-from shardkv.transactions.changes import StoredRow
+from shardkv.transactions.buffered_write import StoredRow
 from shardkv.transactions.footprint import Footprint
 from shardkv.wire.frames import Message
 from shardkv.wire.messages import Page, ScanRequest

@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 
-from shardkv.transactions.changes import ABSENT, StoredRow
+from shardkv.transactions.buffered_write import ABSENT, StoredRow
 from shardkv.transactions.footprint import Footprint, contains
 from shardkv.wire.messages import Page, ScanRequest
 from shardkv.wire.transactions import ClaimedRows, Range

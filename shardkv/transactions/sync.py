@@ -22,7 +22,7 @@ from shardkv.transactions import arguments
 from shardkv.transactions.arguments import Conversion
 from shardkv.transactions.attempt import Attempt, RangeRead
 from shardkv.transactions.backend import Result, Steps
-from shardkv.transactions.changes import DELETION, Change, StoredRow
+from shardkv.transactions.buffered_write import DELETION, BufferedWrite, StoredRow
 from shardkv.transactions.inner_writes import InnerWrites
 from shardkv.transactions.retries import Retries
 from shardkv.transactions.unfinished import refuse_lazy
@@ -219,7 +219,7 @@ class Transaction(Generic[Out, Value, In]):
 
         If the value is no number, the commit or an earlier call raises InvalidNumber.
         """
-        change = Change(INCR, format_number(to_amount(by)), arguments.to_incr_ttl_ms(ttl, ttl_if_new))
+        change = BufferedWrite(INCR, format_number(to_amount(by)), arguments.to_incr_ttl_ms(ttl, ttl_if_new))
         self._attempt.write({pack_text(key, "key"): change})
 
     # Writes that read first

@@ -94,7 +94,7 @@ async def call(peer, op, message):
 
 
 async def test_a_request_that_is_ahead_of_the_view_gets_its_snapshot(tmp_path, monkeypatch):
-    monkeypatch.setattr(snapshots, "VIEW_WAIT_S", 20)
+    monkeypatch.setattr(tablet_source, "VIEW_WAIT_S", 20)
     async with running(tmp_path) as source:
         peer = await source.connect()
         await asyncio.gather(call(peer, Op.SNAPSHOT_BEGIN, BEGIN), source.begin_move())
@@ -123,7 +123,7 @@ async def test_a_snapshot_larger_than_a_frame_arrives(tmp_path, monkeypatch, flu
 
 
 async def test_only_the_listed_replica_gets_data(tmp_path, monkeypatch):
-    monkeypatch.setattr(snapshots, "VIEW_WAIT_S", 0)
+    monkeypatch.setattr(tablet_source, "VIEW_WAIT_S", 0)
     async with running(tmp_path) as source:
         await source.begin_move()
         for who, request, error in [

@@ -8,7 +8,7 @@ import pytest
 from shardkv import BatchTooLarge, Limits, Overloaded
 from shardkv.transactions import reads
 from shardkv.transactions.attempt import Attempt
-from shardkv.transactions.changes import Change
+from shardkv.transactions.buffered_write import BufferedWrite
 from shardkv.transactions.cluster import ClusterBackend
 from shardkv.transactions.footprint import Footprint, contains, span_of
 from shardkv.transactions.pinned_rows import PinnedRequest
@@ -59,9 +59,9 @@ def test_the_write_that_passes_the_limit_in_bytes_is_refused_and_not_buffered():
     limits = Limits(frame_bytes_max=3000)
     attempt = Attempt(ClusterBackend(bytes(24), limits, 1), limits)
     for _ in range(3):  # only the last value of a key counts
-        attempt.write({b"a": Change(PUT, bytes(2000), 0)})
+        attempt.write({b"a": BufferedWrite(PUT, bytes(2000), 0)})
     with pytest.raises(BatchTooLarge, match="frame_bytes_max"):
-        attempt.write({b"b": Change(PUT, bytes(1000), 0)})
+        attempt.write({b"b": BufferedWrite(PUT, bytes(1000), 0)})
     assert [*attempt.footprint.writes] == [b"a"]
 
 

@@ -36,7 +36,7 @@ from shardkv.tables.sync import TableStore
 from shardkv.tables.table import Table
 from shardkv.transactions.arguments import Conversion, to_put_ttl_ms
 from shardkv.transactions.backend import Arguments, Result
-from shardkv.transactions.changes import Change
+from shardkv.transactions.buffered_write import BufferedWrite
 from shardkv.transactions.inner_writes import RUNNING, check_inner_writes
 from shardkv.transactions.retries import Retries
 from shardkv.transactions.sync import Transaction, TransactionLoop, drive
@@ -257,7 +257,7 @@ class Engine(EngineReader[Value], Generic[Value, In]):
         if if_absent or if_version is not None:
             write.conditions = [pack_condition(packed, if_version, if_absent=if_absent)]
         if keep_ttl:  # a commit can depend on the row that it replaces
-            change = Change(PUT, values[0], to_put_ttl_ms(ttl, keep_ttl=True))
+            change = BufferedWrite(PUT, values[0], to_put_ttl_ms(ttl, keep_ttl=True))
             retries = self._retries(EngineBackend(self._parts), None)
             return cast(int, drive(retries.write({packed: change}, dict(write.conditions or ())), send_nothing))
         if ttl is not None:

@@ -1,6 +1,6 @@
 """The buffered write of a key, and the row that it leaves.
 
-Invariant: a key has one `Change`, which has the effect of all its writes in their order.
+Invariant: a key has one `BufferedWrite`, which has the effect of all its writes in their order.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class StoredRow(NamedTuple):
     """0: it never expires."""
 
 
-class Change(NamedTuple):
+class BufferedWrite(NamedTuple):
     """A PUT, DELETE or INCR, with the value and TTL of such a row of a WRITE."""
 
     kind: int
@@ -40,10 +40,10 @@ class Change(NamedTuple):
 
 
 ABSENT = StoredRow(None, 0, 0)
-DELETION = Change(DELETE, b"", 0)
+DELETION = BufferedWrite(DELETE, b"", 0)
 
 
-def applied(key: bytes, row: StoredRow, change: Change) -> StoredRow:
+def applied(key: bytes, row: StoredRow, change: BufferedWrite) -> StoredRow:
     """Return the row after a change. Raises InvalidNumber."""
     if change.kind == DELETE:
         return StoredRow(None, UNCOMMITTED, 0)
@@ -55,17 +55,17 @@ def applied(key: bytes, row: StoredRow, change: Change) -> StoredRow:
     return StoredRow(sum_of(key, b"0" if row.value is None else row.value, change.value), UNCOMMITTED, ttl_ms)
 
 
-def combined(key: bytes, earlier: Change | None, later: Change) -> Change:
+def combined(key: bytes, earlier: BufferedWrite | None, later: BufferedWrite) -> BufferedWrite:
     """Return one change with the effect of two. Raises InvalidNumber."""
     if earlier is None or not later.needs_row:
         return later
     if earlier.kind == DELETE:
         value, _, ttl_ms = applied(key, ABSENT, later)
-        return Change(PUT, value or b"", ttl_ms)
+        return BufferedWrite(PUT, value or b"", ttl_ms)
     ttl_ms = earlier.ttl_ms if later.ttl_ms <= KEEP_TTL else later.ttl_ms
     if later.kind == PUT:
-        return Change(PUT, later.value, ttl_ms)
-    return Change(earlier.kind, sum_of(key, earlier.value, later.value), ttl_ms)
+        return BufferedWrite(PUT, later.value, ttl_ms)
+    return BufferedWrite(earlier.kind, sum_of(key, earlier.value, later.value), ttl_ms)
 
 
 def sum_of(key: bytes, text: bytes, amount: bytes) -> bytes:
