@@ -15,7 +15,7 @@ from typing import Any, NoReturn, Self, cast
 from shardkv.client import requests
 from shardkv.client.async_transport import AsyncTransport
 from shardkv.client.calls import ClientCall, State, WriteCall, raise_failure
-from shardkv.client.connection_pool import closed_error
+from shardkv.client.connecting import closed_error
 from shardkv.client.inner_calls import check_inner_calls
 from shardkv.client.retries import Attempts, SessionPool
 from shardkv.client.scan import ScanPlan

@@ -23,9 +23,8 @@ from weakref import WeakSet
 
 import msgspec
 
-from shardkv.client.blocking_connection import CTX
 from shardkv.client.calls import ClientCall, RowsCall, State, complete
-from shardkv.client.dialer import REFUSED_S, closed_error, no_router_error, nothing_runs, nothing_runs_error
+from shardkv.client.connecting import CTX, REFUSED_S, closed_error, no_router_error, nothing_runs, nothing_runs_error
 from shardkv.client.direct import (
     CALLS_BEFORE_DIRECT,
     COOLDOWN_MAX_S,

@@ -13,8 +13,7 @@ from math import inf
 from typing import Any, Generic, Self
 
 from shardkv.client.async_transport import AsyncTransport
-from shardkv.client.blocking_connection import CTX
-from shardkv.client.connection_pool import closed_error
+from shardkv.client.connecting import CTX, closed_error
 from shardkv.client.watch import Event, Key, Value, WatchPlan
 from shardkv.client.watch_groups import Group
 from shardkv.client.watch_state import FIRST_ANSWERS_S, WatchState, closed_watch_error, to_wait_s

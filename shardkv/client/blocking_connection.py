@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 
 from shardkv.client.blocking_socket import ReceiveBuffer, open_socket
+from shardkv.client.connecting import CTX, deadline_to_send_ms
 from shardkv.client.outcome import ConnectionLost, Outcome
 from shardkv.errors import BatchTooLarge, FrameTooLarge, RouterUnavailable, ShardKVError
 from shardkv.hybrid_clock import COUNTER_BITS
@@ -48,20 +49,6 @@ from shardkv.wire.messages import NOTHING, Context, Hello, Op, raw
 
 if TYPE_CHECKING:
     from shardkv.client.tls_socket import TlsSocket
-
-CTX = 1
-"""Context id of the client's keyspace on each of its connections."""
-ANSWER_MARGIN_S = 0.1
-"""The deadline sent to the server is earlier than ours by this much, or by a third of the remaining time if that is
-less. So the server's own timeout error, which says more than ours, still arrives in time."""
-
-
-def deadline_to_send_ms(remaining_s: float) -> int:
-    """Return the time in milliseconds to allow the server, if `remaining_s` remains here. At least 1 ms."""
-    allowed_s = remaining_s - ANSWER_MARGIN_S if remaining_s > 3 * ANSWER_MARGIN_S else remaining_s * 2 / 3
-    allowed_ms = int(allowed_s * 1000)
-    return allowed_ms if allowed_ms > 0 else 1
-
 
 SILENCE_BEFORE_PING_S = 0.4
 """Silence of a replaceable peer before it is pinged, and then again before the connection is closed."""

@@ -17,7 +17,7 @@ from typing import Generic, Self
 
 from shardkv.client.blocking_connection import BlockingConnection, reason_of
 from shardkv.client.blocking_transport import BlockingTransport
-from shardkv.client.connection_pool import closed_error
+from shardkv.client.connecting import closed_error
 from shardkv.client.watch import Event, Key, Value, WatchPlan
 from shardkv.client.watch_groups import Group
 from shardkv.client.watch_state import FIRST_ANSWERS_S, WatchState, closed_watch_error, to_wait_s

@@ -19,11 +19,10 @@ import weakref
 from typing import TypeVar
 
 from shardkv.client.blocking_connection import BlockingConnection
-from shardkv.client.dialer import Dialer, closed_error
+from shardkv.client.connecting import closed_error
+from shardkv.client.dialer import Dialer
 from shardkv.platform.forks import call_on_fork
 from shardkv.transport.address import Address
-
-__all__ = ["QUIET_S", "Pool", "closed_error"]
 
 QUIET_S = 0.1
 """A connection that received data this recently is assumed to be open; checking it costs a system call."""

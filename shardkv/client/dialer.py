@@ -8,7 +8,6 @@ Invariant: of the connections that the attempts open, one is returned and all ot
 
 from __future__ import annotations
 
-import errno
 import itertools
 import logging
 import queue
@@ -21,10 +20,11 @@ from typing import NamedTuple
 
 from shardkv.client import threads
 from shardkv.client.blocking_connection import BlockingConnection, reason_of
+from shardkv.client.connecting import REFUSED_S, closed_error, no_router_error, nothing_runs, nothing_runs_error
 from shardkv.client.retries import CONNECT_NEEDS_S, pause_s
-from shardkv.errors import ClientClosed, DeadlineExceeded, RouterUnavailable, ShardKVError
+from shardkv.errors import DeadlineExceeded, ShardKVError
 from shardkv.limits import Limits
-from shardkv.transport.address import Address, format_address, is_loopback
+from shardkv.transport.address import Address, format_address
 from shardkv.transport.overlap import ATTEMPT_TIMEOUT_S, overlap_after_s
 from shardkv.wire.hello import Identity, TlsError
 
@@ -34,9 +34,6 @@ ALONE_TIMEOUT_S = 0.5
 """Timeout of an attempt in the calling thread, but at most half of the remaining time."""
 AVOID_SILENT_ROUTER_S = 10.0
 """Time for which a silent router is tried last."""
-REFUSED_S = 0.3
-"""How long a client that has never reached a router retries while all addresses on this machine refuse connections:
-most likely no cluster is running. A client that has reached a router before retries until the timeout of the call."""
 
 
 class Dialer:
@@ -228,34 +225,3 @@ class _Search:
             elif isinstance(error, ShardKVError):
                 reasons[format_address(*address)] = error.message.rstrip(".")
         return reasons
-
-
-def closed_error() -> ClientClosed:
-    return ClientClosed("This client was closed.", hint="Create a new one.")
-
-
-def no_router_error(reasons: dict[str, str], timeout_s: float) -> RouterUnavailable:
-    """Return the error for a failed connect. `reasons`: the last error of each address."""
-    address_texts = "; ".join(f"{address}: {reason}" for address, reason in reasons.items())
-    return RouterUnavailable(
-        f"No router could be reached within {timeout_s:g} s ({address_texts}).",
-        detail={"addresses": list(reasons)},
-        hint="Is the cluster running? `shardkv cluster up` starts one.",
-    )
-
-
-def nothing_runs(address: Address, error: BaseException | None) -> bool:
-    """Return whether `error` proves that no process listens on `address`: this machine refused the connection."""
-    # For a name with several addresses, such as localhost, asyncio combines their errors to one string.
-    refused = isinstance(error, ConnectionRefusedError) or f"[Errno {errno.ECONNREFUSED}]" in str(error)
-    return refused and is_loopback(address[0])
-
-
-def nothing_runs_error(addresses: Sequence[Address]) -> RouterUnavailable:
-    """Return the error for a client that has never reached a router and finds none running on this machine."""
-    address_texts = [format_address(*address) for address in addresses]
-    return RouterUnavailable(
-        f"No shardkv router is running at {' or '.join(address_texts)}: connection refused.",
-        detail={"addresses": address_texts},
-        hint="Start a cluster with `shardkv cluster up`, or pass the address of a running one.",
-    )

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, cast
 
 import msgspec
 
-from shardkv.client.blocking_connection import CTX, deadline_to_send_ms
+from shardkv.client.connecting import CTX, deadline_to_send_ms
 from shardkv.client.direct import DirectRows
 from shardkv.client.outcome import ConnectionLost, Outcome
 from shardkv.errors import (

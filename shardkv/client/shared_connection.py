@@ -19,7 +19,8 @@ from contextlib import suppress
 
 from shardkv.client import threads
 from shardkv.client.calls import ClientCall, complete
-from shardkv.client.dialer import Dialer, closed_error
+from shardkv.client.connecting import closed_error
+from shardkv.client.dialer import Dialer
 from shardkv.client.outcome import ConnectionLost, Outcome
 from shardkv.errors import RouterUnavailable, ShardKVError
 from shardkv.platform.forks import call_on_fork
