@@ -253,7 +253,7 @@ def _admin(address: str, *, timeout: float = TIMEOUT_S) -> Admin:
 
 def _wait_serving(launcher: subprocess.Popen[bytes], data_dir: Path, output: Path, nodes: int) -> str:
     """Wait until all nodes are serving, and return the address of the cluster. Raises LaunchError."""
-    from shardkv.client.arguments import address_in
+    from shardkv.client.core.arguments import address_in
     from shardkv.errors import LaunchError, ShardKVError
 
     deadline = time.monotonic() + TIMEOUT_S

@@ -16,9 +16,9 @@ from typing import Any, TypeVar
 import msgspec
 
 from shardkv.client.blocking_connection import BlockingConnection
+from shardkv.client.core.outcome import ConnectionLost
+from shardkv.client.core.retries import pause_s
 from shardkv.client.dialer import Dialer
-from shardkv.client.outcome import ConnectionLost
-from shardkv.client.retries import pause_s
 from shardkv.errors import (
     ClientClosed,
     DeadlineExceeded,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from shardkv.admin.admin_connection import AdminConnection
-from shardkv.client.arguments import to_column
-from shardkv.client.target import to_password
+from shardkv.client.core.arguments import to_column
+from shardkv.client.core.target import to_password
 from shardkv.control.commands.users import User
 from shardkv.errors import InvalidArgument, OutcomeUnknown
 from shardkv.security.credentials import new_credential, new_token

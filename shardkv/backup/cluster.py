@@ -13,7 +13,7 @@ import msgspec
 
 from shardkv.backup.results import OnProgress
 from shardkv.client.blocking_connection import BlockingConnection, reason_of
-from shardkv.client.outcome import ConnectionLost
+from shardkv.client.core.outcome import ConnectionLost
 from shardkv.errors import (
     DeadlineExceeded,
     InvalidArgument,

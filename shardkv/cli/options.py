@@ -84,7 +84,7 @@ router_options = combined(
 
 def router_address(ctx: click.Context, router: str | None, data_dir: str | None) -> str:
     """Return the router address of the selected cluster. Raises UsageError, LaunchError, StorageError."""
-    from shardkv.client.arguments import address_in, default_router
+    from shardkv.client.core.arguments import address_in, default_router
 
     if router and data_dir:
         raise click.UsageError("--router and --data-dir both select a cluster; pass only one of them.")
@@ -102,7 +102,7 @@ def without_password(address: str) -> str:
     """Return an address that messages may show. A URL becomes a `Target`, from which clients get its other parts."""
     if "://" not in address and "@" not in address:
         return address
-    from shardkv.client.target import to_target
+    from shardkv.client.core.target import to_target
 
     return to_target(address)
 
@@ -114,7 +114,7 @@ def with_secret(address: str) -> str:
     """
     if not (path := os.environ.get("SHARDKV_SECRET_FILE")):
         return address
-    from shardkv.client.target import to_target
+    from shardkv.client.core.target import to_target
     from shardkv.platform.data_directory import read_secret
     from shardkv.platform.paths import expand_home
 

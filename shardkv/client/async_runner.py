@@ -12,13 +12,13 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from typing import Any, NoReturn, Self, cast
 
-from shardkv.client import requests
 from shardkv.client.async_transport import AsyncTransport
-from shardkv.client.calls import ClientCall, State, WriteCall, raise_failure
-from shardkv.client.connecting import closed_error
-from shardkv.client.inner_calls import check_inner_calls
-from shardkv.client.retries import Attempts, SessionPool
-from shardkv.client.scan import ScanPlan
+from shardkv.client.core import requests
+from shardkv.client.core.calls import ClientCall, State, WriteCall, raise_failure
+from shardkv.client.core.connecting import closed_error
+from shardkv.client.core.inner_calls import check_inner_calls
+from shardkv.client.core.retries import Attempts, SessionPool
+from shardkv.client.core.scan import ScanPlan
 from shardkv.transactions.inner_writes import RUNNING
 from shardkv.units import DEFAULT_TIMEOUT_S, to_timeout_s
 from shardkv.wire.messages import Page

@@ -23,9 +23,16 @@ from weakref import WeakSet
 
 import msgspec
 
-from shardkv.client.calls import ClientCall, RowsCall, State, complete
-from shardkv.client.connecting import CTX, REFUSED_S, closed_error, no_router_error, nothing_runs, nothing_runs_error
-from shardkv.client.direct import (
+from shardkv.client.core.calls import ClientCall, RowsCall, State, complete
+from shardkv.client.core.connecting import (
+    CTX,
+    REFUSED_S,
+    closed_error,
+    no_router_error,
+    nothing_runs,
+    nothing_runs_error,
+)
+from shardkv.client.core.direct import (
     CALLS_BEFORE_DIRECT,
     COOLDOWN_MAX_S,
     NodeDirectory,
@@ -34,7 +41,7 @@ from shardkv.client.direct import (
     request_to_one_node,
     scatter_direct,
 )
-from shardkv.client.outcome import Outcome
+from shardkv.client.core.outcome import Outcome
 from shardkv.client.request_batcher import NOT_CONNECTED, RequestBatcher
 from shardkv.errors import InvalidArgument, RouterUnavailable, ShardKVError, UnavailableError
 from shardkv.limits import Limits
@@ -53,7 +60,7 @@ SILENCE_MS = 700
 WATCH_SILENCE_MS = 2000
 """The same for watches. They always have unanswered requests, so the router is pinged after half of it."""
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("KEEP.async_transport")
 
 _inherited: list[object] = []
 """Connections of the parent process. Finalizing them would remove them from the selector that both processes share."""

@@ -13,10 +13,10 @@ from math import inf
 from typing import Any, Generic, Self
 
 from shardkv.client.async_transport import AsyncTransport
-from shardkv.client.connecting import CTX, closed_error
-from shardkv.client.watch import Event, Key, Value, WatchPlan
-from shardkv.client.watch_groups import Group
-from shardkv.client.watch_state import FIRST_ANSWERS_S, WatchState, closed_watch_error, to_wait_s
+from shardkv.client.core.connecting import CTX, closed_error
+from shardkv.client.core.watch import Event, Key, Value, WatchPlan
+from shardkv.client.core.watch_groups import Group
+from shardkv.client.core.watch_state import FIRST_ANSWERS_S, WatchState, closed_watch_error, to_wait_s
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.transport.channel import Channel
 from shardkv.units import Ttl

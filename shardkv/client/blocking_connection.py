@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 
 from shardkv.client.blocking_socket import ReceiveBuffer, open_socket
-from shardkv.client.connecting import CTX, deadline_to_send_ms
-from shardkv.client.outcome import ConnectionLost, Outcome
+from shardkv.client.core.connecting import CTX, deadline_to_send_ms
+from shardkv.client.core.outcome import ConnectionLost, Outcome
 from shardkv.errors import BatchTooLarge, FrameTooLarge, RouterUnavailable, ShardKVError
 from shardkv.hybrid_clock import COUNTER_BITS
 from shardkv.limits import KIB, Limits

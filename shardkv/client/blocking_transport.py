@@ -25,10 +25,9 @@ from typing import Any
 import msgspec
 
 from shardkv.client.blocking_connection import BlockingConnection
-from shardkv.client.calls import ClientCall, RowsCall, State, complete
 from shardkv.client.connection_pool import QUIET_S, Pool
-from shardkv.client.dialer import Dialer
-from shardkv.client.direct import (
+from shardkv.client.core.calls import ClientCall, RowsCall, State, complete
+from shardkv.client.core.direct import (
     CALLS_BEFORE_DIRECT,
     Cooldown,
     DirectRows,
@@ -37,8 +36,9 @@ from shardkv.client.direct import (
     left_for_router,
     request_to_one_node,
 )
+from shardkv.client.core.outcome import Outcome
+from shardkv.client.dialer import Dialer
 from shardkv.client.green_turns import GreenTurns, threads_are_green
-from shardkv.client.outcome import Outcome
 from shardkv.client.shared_connection import SharedConnection
 from shardkv.errors import DeadlineExceeded, Draining, InvalidArgument, ShardKVError
 from shardkv.limits import Limits
@@ -184,7 +184,7 @@ class Prefetch(msgspec.Struct):
             self._pool.discard(self._connection)
 
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("KEEP.blocking_transport")
 
 CONNECT_TIMEOUT_S = 2.0
 """Timeout for connecting to a node, and for fetching routes from a router."""

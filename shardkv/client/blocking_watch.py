@@ -17,10 +17,10 @@ from typing import Generic, Self
 
 from shardkv.client.blocking_connection import BlockingConnection, reason_of
 from shardkv.client.blocking_transport import BlockingTransport
-from shardkv.client.connecting import closed_error
-from shardkv.client.watch import Event, Key, Value, WatchPlan
-from shardkv.client.watch_groups import Group
-from shardkv.client.watch_state import FIRST_ANSWERS_S, WatchState, closed_watch_error, to_wait_s
+from shardkv.client.core.connecting import closed_error
+from shardkv.client.core.watch import Event, Key, Value, WatchPlan
+from shardkv.client.core.watch_groups import Group
+from shardkv.client.core.watch_state import FIRST_ANSWERS_S, WatchState, closed_watch_error, to_wait_s
 from shardkv.errors import Draining, RouterUnavailable, ShardKVError
 from shardkv.units import Ttl
 from shardkv.wire.checks import check_limit

@@ -19,7 +19,7 @@ import weakref
 from typing import TypeVar
 
 from shardkv.client.blocking_connection import BlockingConnection
-from shardkv.client.connecting import closed_error
+from shardkv.client.core.connecting import closed_error
 from shardkv.client.dialer import Dialer
 from shardkv.platform.forks import call_on_fork
 from shardkv.transport.address import Address

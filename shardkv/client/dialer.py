@@ -20,15 +20,15 @@ from typing import NamedTuple
 
 from shardkv.client import threads
 from shardkv.client.blocking_connection import BlockingConnection, reason_of
-from shardkv.client.connecting import REFUSED_S, closed_error, no_router_error, nothing_runs, nothing_runs_error
-from shardkv.client.retries import CONNECT_NEEDS_S, pause_s
+from shardkv.client.core.connecting import REFUSED_S, closed_error, no_router_error, nothing_runs, nothing_runs_error
+from shardkv.client.core.retries import CONNECT_NEEDS_S, pause_s
 from shardkv.errors import DeadlineExceeded, ShardKVError
 from shardkv.limits import Limits
 from shardkv.transport.address import Address, format_address
 from shardkv.transport.overlap import ATTEMPT_TIMEOUT_S, overlap_after_s
 from shardkv.wire.hello import Identity, TlsError
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("KEEP.dialer")
 
 ALONE_TIMEOUT_S = 0.5
 """Timeout of an attempt in the calling thread, but at most half of the remaining time."""

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, cast
 
 import msgspec
 
-from shardkv.client.connecting import CTX, deadline_to_send_ms
-from shardkv.client.direct import DirectRows
-from shardkv.client.outcome import ConnectionLost, Outcome
+from shardkv.client.core.connecting import CTX, deadline_to_send_ms
+from shardkv.client.core.direct import DirectRows
+from shardkv.client.core.outcome import ConnectionLost, Outcome
 from shardkv.errors import (
     AuthError,
     BatchTooLarge,
@@ -35,7 +35,7 @@ from shardkv.wire.rows import answer_to, answers_to, join, join_key, mask_of, sp
 if TYPE_CHECKING:
     from shardkv.client.async_transport import NodeChannels
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("KEEP.request_batcher")
 
 JOINED_ROWS_MAX = 1000
 """Maximum number of rows in a joined frame: a server handles a frame without interruption."""

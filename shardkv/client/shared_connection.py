@@ -18,10 +18,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from shardkv.client import threads
-from shardkv.client.calls import ClientCall, complete
-from shardkv.client.connecting import closed_error
+from shardkv.client.core.calls import ClientCall, complete
+from shardkv.client.core.connecting import closed_error
+from shardkv.client.core.outcome import ConnectionLost, Outcome
 from shardkv.client.dialer import Dialer
-from shardkv.client.outcome import ConnectionLost, Outcome
 from shardkv.errors import RouterUnavailable, ShardKVError
 from shardkv.platform.forks import call_on_fork
 from shardkv.transport.address import format_address

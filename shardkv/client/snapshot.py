@@ -9,10 +9,10 @@ from typing import Any, Generic, Literal, Self, overload
 
 from typing_extensions import TypeVar
 
-from shardkv.client import requests, snapshot_calls
-from shardkv.client.arguments import Decode, Out
-from shardkv.client.calls import ClientCall, ReadCall
-from shardkv.client.scan import Scan, ScanPlan, keys_of, pairs_of, plan_range, plan_scan, versioned_of
+from shardkv.client.core import requests, snapshot_calls
+from shardkv.client.core.arguments import Decode, Out
+from shardkv.client.core.calls import ClientCall, ReadCall
+from shardkv.client.core.scan import Scan, ScanPlan, keys_of, pairs_of, plan_range, plan_scan, versioned_of
 from shardkv.errors import ShardKVError
 from shardkv.limits import Limits
 from shardkv.wire.messages import Page

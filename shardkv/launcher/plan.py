@@ -64,7 +64,7 @@ class ClusterPlan(msgspec.Struct, frozen=True):
     @property
     def address(self) -> str:
         """Address for clients on this machine."""
-        from shardkv.client.arguments import local_address  # after the processes have started
+        from shardkv.client.core.arguments import local_address  # after the processes have started
 
         return local_address(self.bind, self.file.port)
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from shardkv.client.arguments import local_address
+from shardkv.client.core.arguments import local_address
 from shardkv.errors import InvalidArgument, LaunchError, ShardKVError, StorageError
 from shardkv.launcher.plan import META, address_of
 from shardkv.launcher.processes import RunningProcess, find_running, is_running, take_over, wait_for_end

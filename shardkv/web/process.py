@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import uvicorn
 
-from shardkv.client.target import to_target
+from shardkv.client.core.target import to_target
 from shardkv.errors import InvalidArgument
 from shardkv.server.config import Config
 from shardkv.server.server_command import tls_of

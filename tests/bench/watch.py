@@ -211,7 +211,7 @@ def idle(scale):
     with (
         cluster(replicas=1) as (watched, _),
         cluster(replicas=1) as (plain, _),
-        mock.patch("shardkv.client.watch.WAIT_MS_MIN", WAIT_MS_MAX),  # the wait of a watch that is no longer new
+        mock.patch("shardkv.client.core.watch.WAIT_MS_MIN", WAIT_MS_MAX),  # the wait of a watch that is no longer new
     ):
         asyncio.run(_idle(watched, plain, scale * ROUND_S))
 

@@ -235,7 +235,7 @@ def test_idle_watchers_add_no_calls_to_a_put(tmp_path, monkeypatch):
 
     monkeypatch.setenv("PYTHONPATH", counting.__path__[0])
     monkeypatch.setenv("CALLS_DIRECTORY", str(tmp_path))
-    monkeypatch.setattr("shardkv.client.watch.WAIT_MS_MIN", WAIT_MS_MAX)
+    monkeypatch.setattr("shardkv.client.core.watch.WAIT_MS_MIN", WAIT_MS_MAX)
     config = '[engine]\ndurability = "interval"\n'
     with (
         cluster_world(tmp_path, "--nodes", "1", "--shards", "1", config=config) as world,

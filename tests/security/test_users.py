@@ -12,7 +12,7 @@ import pytest
 
 from shardkv import Admin, AsyncClient, Client
 from shardkv.admin import Grant
-from shardkv.client.target import to_target
+from shardkv.client.core.target import to_target
 from shardkv.errors import AuthError, DeadlineExceeded, InvalidArgument, ShardKVError, UnavailableError
 from shardkv.security.access import Rights
 from shardkv.wire.frames import decode_reply

@@ -118,9 +118,9 @@ def test_a_cluster_keeps_within_the_least_open_files_it_starts_with(tmp_path: Pa
     [
         (
             "shardkv.cli.admin.cluster, shardkv.launcher.up, shardkv.launcher.readiness",
-            "asyncio encodings.idna hashlib logging pickle shardkv.cli.admin.cluster_nodes shardkv.client.calls shutil",
+            "asyncio encodings.idna hashlib logging pickle shardkv.cli.admin.cluster_nodes shardkv.client.core.calls shutil",
         ),
-        ("shardkv.cli.admin.meta, shardkv.metadata.service", "aiohttp hashlib shardkv.client.calls tomllib"),
+        ("shardkv.cli.admin.meta, shardkv.metadata.service", "aiohttp hashlib shardkv.client.core.calls tomllib"),
         (
             "shardkv_node.__main__, shardkv_node.process",
             "hashlib shardkv.control.planning.planner shardkv.metadata.store tomllib",

@@ -28,9 +28,9 @@ CONSTANTS = {
     "shardkv_router.combining": {"ROWS_MAX": 8},
     "shardkv_router.ranges": {"SHARDS_AT_ONCE": 2, "STEP_KEYS": 7},
     "shardkv_router.scanner": {"NODE_PAGE_BYTES_MIN": 500},
-    "shardkv.client.direct": {"CALLS_BEFORE_DIRECT": 2},
+    "shardkv.client.core.direct": {"CALLS_BEFORE_DIRECT": 2},
     "shardkv.client.request_batcher": {"JOINED_ROWS_MAX": 4},
-    "shardkv.client.requests": {"REQUEST_OPERATIONS": 16},
+    "shardkv.client.core.requests": {"REQUEST_OPERATIONS": 16},
     "shardkv.transport.open_requests": {"BULK_BYTES": 1000},
 }
 """By module: the small value of each."""

@@ -4,11 +4,11 @@ An entry has the scenario, a part of what it finds, and the edits: each a functi
 That versions are never reused (W4) is the rule P2 of replication, whose tests remove it.
 """
 
-from shardkv.client import watch as client
 from shardkv.client.blocking_watch import Watch
-from shardkv.client.watch import WatchPlan
-from shardkv.client.watch_groups import Group
-from shardkv.client.watch_state import WatchState
+from shardkv.client.core import watch as client
+from shardkv.client.core.watch import WatchPlan
+from shardkv.client.core.watch_groups import Group
+from shardkv.client.core.watch_state import WatchState
 from shardkv.control.state.features import FeatureGate
 from shardkv.transport.server_connection import ServerConnection
 from shardkv_node.engine.writes import history, history_rows

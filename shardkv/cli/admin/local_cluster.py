@@ -11,7 +11,7 @@ import socket
 import click
 
 from shardkv.cli.options import without_password
-from shardkv.client.arguments import ANY_HOST, DATA_DIR, LOOPBACK, VARIABLE, address_in, listener_in, to_addresses
+from shardkv.client.core.arguments import ANY_HOST, DATA_DIR, LOOPBACK, VARIABLE, address_in, listener_in, to_addresses
 from shardkv.errors import InvalidArgument
 
 

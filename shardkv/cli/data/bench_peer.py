@@ -15,7 +15,7 @@ from urllib.parse import unquote, urlsplit
 import msgspec
 
 from shardkv.cli.options import ClientOptions
-from shardkv.client.target import to_target
+from shardkv.client.core.target import to_target
 from shardkv.errors import InvalidArgument
 from shardkv.loadgen.apart import run_load
 from shardkv.loadgen.load import Figures, Load, Server

@@ -33,7 +33,7 @@ from shardkv.units import counted
 from shardkv.wire.checks import check_bounded
 
 if TYPE_CHECKING:
-    from shardkv.client.partial import Missing
+    from shardkv.client.core.partial import Missing
     from shardkv.client.sync import Client
 
 FLAGS = {"say_prefix": "--prefix {}", "say_all": "--all"}

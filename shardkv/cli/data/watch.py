@@ -38,9 +38,9 @@ from shardkv.errors import CursorExpired, InvalidArgument
 
 if TYPE_CHECKING:
     from shardkv.client.blocking_watch import Watch
-    from shardkv.client.partial import Missing
+    from shardkv.client.core.partial import Missing
+    from shardkv.client.core.watch import Event
     from shardkv.client.sync import Client
-    from shardkv.client.watch import Event
 
 KEEP_S_WITHOUT_FILE, KEEP_S_WITH_FILE = 60, 3600
 POLL_S = 1.0
@@ -123,7 +123,7 @@ def watch(
         raise click.UsageError("--exec needs --cursor-file, to continue with the same event after a failure.")
     deliver = _print if command is None else partial(_run, command)
     lines_max = math.inf if command is None else batch or 1
-    logging.getLogger("shardkv.client.watch").addHandler(logging.NullHandler())  # `_report` says the same
+    logging.getLogger("shardkv.client.core.watch").addHandler(logging.NullHandler())  # `_report` says the same
     if keep is None:
         keep = KEEP_S_WITHOUT_FILE if cursor_file is None else KEEP_S_WITH_FILE
     file = _CursorFile(cursor_file)
@@ -139,7 +139,7 @@ def watch(
 def _start(
     db: Client[bytes], file: _CursorFile, keep: float, *, keys_only: bool, initial: bool, **keys: Any
 ) -> Watch[bytes, bytes]:
-    from shardkv.client.watch_cursor import plan_watch
+    from shardkv.client.core.watch_cursor import plan_watch
     from shardkv.limits import DEFAULT_LIMITS
 
     has_range = bool(keys["start"]) or keys["stop"] is not None or keys["prefix"] is not None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from shardkv.client.retries import PAUSE_INITIAL_S, PAUSE_MAX_S, pause_s, retry_after_s
+from shardkv.client.core.retries import PAUSE_INITIAL_S, PAUSE_MAX_S, pause_s, retry_after_s
 from shardkv.errors import Draining, Overloaded
 
 

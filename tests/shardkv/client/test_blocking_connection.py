@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from shardkv.client.blocking_connection import BlockingConnection
-from shardkv.client.outcome import ConnectionLost
+from shardkv.client.core.outcome import ConnectionLost
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.wire.frames import Answer, Call, FrameDecoder, RawAnswer, decode_request, encode, encode_frame
 from shardkv.wire.hello import Identity

@@ -28,8 +28,8 @@ from shardkv import (
     VersionMismatch,
     WriteBatch,
 )
-from shardkv.client import requests
-from shardkv.client.retries import WINDOW
+from shardkv.client.core import requests
+from shardkv.client.core.retries import WINDOW
 from shardkv.wire.frames import KEEP_TTL, Read, Write
 from shardkv.wire.messages import PROTOCOL_VERSION, Hello, Op, ShardProblem
 from tests import make_client

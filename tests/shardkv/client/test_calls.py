@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from shardkv.client.calls import (
+from shardkv.client.core.calls import (
     ClientCall,
     PageCall,
     ReadCall,
@@ -16,7 +16,7 @@ from shardkv.client.calls import (
     complete,
     raise_failure,
 )
-from shardkv.client.outcome import ConnectionLost
+from shardkv.client.core.outcome import ConnectionLost
 from shardkv.errors import (
     BatchTooLarge,
     ConditionFailed,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from shardkv.client.calls import State, complete, raise_failure
-from shardkv.client.outcome import ConnectionLost
-from shardkv.client.requests import DeleteRangeCall
+from shardkv.client.core.calls import State, complete, raise_failure
+from shardkv.client.core.outcome import ConnectionLost
+from shardkv.client.core.requests import DeleteRangeCall
 from shardkv.errors import (
     DeadlineExceeded,
     OutcomeUnknown,

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from shardkv.client import requests
-from shardkv.client.calls import ClientCall, State, complete
-from shardkv.client.direct import DirectRows, direct_rows, left_for_router
-from shardkv.client.outcome import ConnectionLost, Outcome
-from shardkv.client.retries import SessionPool
+from shardkv.client.core import requests
+from shardkv.client.core.calls import ClientCall, State, complete
+from shardkv.client.core.direct import DirectRows, direct_rows, left_for_router
+from shardkv.client.core.outcome import ConnectionLost, Outcome
+from shardkv.client.core.retries import SessionPool
 from shardkv.errors import (
     BatchTooLarge,
     Draining,

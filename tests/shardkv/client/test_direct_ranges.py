@@ -2,11 +2,11 @@
 
 import pytest
 
-from shardkv.client.calls import CountCall, PageCall, State, complete
-from shardkv.client.direct import left_for_router, request_to_one_node
-from shardkv.client.outcome import ConnectionLost
-from shardkv.client.snapshot_calls import SnapshotCount, SnapshotPage
-from shardkv.client.transaction_calls import call_for
+from shardkv.client.core.calls import CountCall, PageCall, State, complete
+from shardkv.client.core.direct import left_for_router, request_to_one_node
+from shardkv.client.core.outcome import ConnectionLost
+from shardkv.client.core.snapshot_calls import SnapshotCount, SnapshotPage
+from shardkv.client.core.transaction_calls import call_for
 from shardkv.errors import BatchTooLarge, InvalidArgument, RemoteProtocolError, StaleEpoch, TransactionConflict
 from shardkv.wire.frames import RawAnswer
 from shardkv.wire.messages import CountReply, CountSoFar, Page, ScanRequest, raw

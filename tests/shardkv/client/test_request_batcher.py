@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 
-from shardkv.client.outcome import ConnectionLost
+from shardkv.client.core.outcome import ConnectionLost
 from shardkv.client.request_batcher import Deadlines, RequestBatcher
 from shardkv.errors import BatchTooLarge
 from shardkv.transport.channel import Channel, OnReply

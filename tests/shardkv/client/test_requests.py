@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from shardkv.client import requests
-from shardkv.client.calls import WriteCall, complete
+from shardkv.client.core import requests
+from shardkv.client.core.calls import WriteCall, complete
 from shardkv.errors import (
     BatchTooLarge,
     InvalidArgument,

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardkv.client.scan import ScanPlan, decode_cursor, plan_range, plan_scan
+from shardkv.client.core.scan import ScanPlan, decode_cursor, plan_range, plan_scan
 from shardkv.errors import InvalidArgument, InvalidRange, RemoteProtocolError, ShardUnavailable
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.wire.frames import Call

@@ -6,9 +6,9 @@ import os
 
 import pytest
 
-from shardkv.client.calls import Session, State, WriteCall, complete, raise_failure
-from shardkv.client.outcome import ConnectionLost
-from shardkv.client.retries import TIMEOUT_S_MAX, SessionPool
+from shardkv.client.core.calls import Session, State, WriteCall, complete, raise_failure
+from shardkv.client.core.outcome import ConnectionLost
+from shardkv.client.core.retries import TIMEOUT_S_MAX, SessionPool
 from shardkv.errors import BatchTooLarge, InvalidArgument, OutcomeUnknown, Overloaded, ShardUnavailable
 from shardkv.wire.frames import Write
 from tests.shardkv.client.test_calls import of_shard, refusal, write, written

@@ -24,8 +24,8 @@ from shardkv import (
     UnknownKeyspace,
     WriteBatch,
 )
-from shardkv.client.scan import encode_cursor
-from shardkv.client.watch import WatchCursor
+from shardkv.client.core.scan import encode_cursor
+from shardkv.client.core.watch import WatchCursor
 from shardkv.wire.watch import Part
 from tests.worlds.cluster import until
 

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from shardkv.client.direct import CALLS_BEFORE_DIRECT
+from shardkv.client.core.direct import CALLS_BEFORE_DIRECT
 from shardkv.transport import frame_connection, open_requests
 from shardkv_node.writes import write_queue
 from tests.simulation import network, scheduler

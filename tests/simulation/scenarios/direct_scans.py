@@ -3,8 +3,8 @@
 import asyncio
 
 from shardkv import AsyncClient, Client
-from shardkv.client.calls import CountCall
-from shardkv.client.direct import CALLS_BEFORE_DIRECT
+from shardkv.client.core.calls import CountCall
+from shardkv.client.core.direct import CALLS_BEFORE_DIRECT
 from shardkv_node.reads import long_calls
 from tests.simulation import scheduler
 from tests.simulation.cluster import ROUTERS, Shape

@@ -19,8 +19,8 @@ from typing import Generic, TypeVar, cast
 
 import msgspec
 
-from shardkv.client.calls import ClientCall, NodeRequest, RowsCall, State
-from shardkv.client.outcome import ConnectionLost, Outcome
+from shardkv.client.core.calls import ClientCall, NodeRequest, RowsCall, State
+from shardkv.client.core.outcome import ConnectionLost, Outcome
 from shardkv.errors import (
     DeadlineExceeded,
     InvalidArgument,

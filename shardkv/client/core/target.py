@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any, Self
 
-from shardkv.client.arguments import default_router, to_addresses
+from shardkv.client.core.arguments import default_router, to_addresses
 from shardkv.errors import InvalidArgument
 from shardkv.platform.paths import expand_home
 from shardkv.transport.address import Address, format_address, is_socket, parse_address

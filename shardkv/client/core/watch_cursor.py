@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
-from shardkv.client.scan import unpack_cursor
+from shardkv.client.core.scan import unpack_cursor
 from shardkv.errors import InvalidArgument
 from shardkv.limits import Limits
 from shardkv.units import Ttl, to_seconds

@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from shardkv.client.outcome import ConnectionLost, Outcome
+from shardkv.client.core.outcome import ConnectionLost, Outcome
 from shardkv.errors import (
     FINAL_REFUSALS,
     BatchTooLarge,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 
-from shardkv.client.calls import ClientCall, State
-from shardkv.client.outcome import ConnectionLost
+from shardkv.client.core.calls import ClientCall, State
+from shardkv.client.core.outcome import ConnectionLost
 from shardkv.errors import OutcomeUnknown, RemoteProtocolError, RouterUnavailable, ShardKVError, from_wire
 from shardkv.wire.frames import SESSION_ID_BYTES, Request
 from shardkv.wire.messages import NOTHING, DeleteRange, DeleteRangeReply, Op

@@ -13,10 +13,10 @@ from dataclasses import replace
 from itertools import accumulate, chain, compress
 from typing import Any, TypeVar
 
-from shardkv.client.arguments import as_given, to_column
-from shardkv.client.calls import ClientCall, CountCall, PartialReadCall, ReadCall, WriteCall
-from shardkv.client.partial import Missing, PartialCount, PartialDict, missing_of
-from shardkv.client.range_delete import DeleteRangeCall
+from shardkv.client.core.arguments import as_given, to_column
+from shardkv.client.core.calls import ClientCall, CountCall, PartialReadCall, ReadCall, WriteCall
+from shardkv.client.core.partial import Missing, PartialCount, PartialDict, missing_of
+from shardkv.client.core.range_delete import DeleteRangeCall
 from shardkv.errors import (
     BatchTooLarge,
     InvalidArgument,

@@ -10,8 +10,8 @@ import os
 
 from msgspec.structs import replace
 
-from shardkv.client.calls import ClientCall, NodeRequest, PageCall, ReadCall, State, WriteCall, call_frame
-from shardkv.client.snapshot_calls import SnapshotPage, close_call, reads_in
+from shardkv.client.core.calls import ClientCall, NodeRequest, PageCall, ReadCall, State, WriteCall, call_frame
+from shardkv.client.core.snapshot_calls import SnapshotPage, close_call, reads_in
 from shardkv.errors import ShardKVError, TransactionConflict
 from shardkv.platform.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.topology.coverage import with_epochs

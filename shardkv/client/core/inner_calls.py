@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import repeat
 
-from shardkv.client.calls import ClientCall, WriteCall
-from shardkv.client.range_delete import DeleteRangeCall
+from shardkv.client.core.calls import ClientCall, WriteCall
+from shardkv.client.core.range_delete import DeleteRangeCall
 from shardkv.transactions.inner_writes import InnerWrite, check_inner_range_delete, check_inner_writes
 from shardkv.wire.frames import Write
 from shardkv.wire.messages import Kind

@@ -19,12 +19,12 @@ import os
 import random
 from collections.abc import Iterable, Sequence
 
-from shardkv.client.calls import ClientCall, Session, State, WriteCall, worst
+from shardkv.client.core.calls import ClientCall, Session, State, WriteCall, worst
 from shardkv.errors import ShardKVError
 from shardkv.platform.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.wire.frames import SESSION_ID_BYTES
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("KEEP.retries")
 
 _NUMBER_BYTES = 4
 TIMEOUT_S_MAX = 24 * 3600

@@ -29,9 +29,9 @@ from typing import Any, Generic, TypeVar, cast
 import google_crc32c
 import msgspec
 
-from shardkv.client.arguments import Decode, Out, as_given
-from shardkv.client.calls import PageCall
-from shardkv.client.partial import Missing, add_missing, missing_of, wants_partial
+from shardkv.client.core.arguments import Decode, Out, as_given
+from shardkv.client.core.calls import PageCall
+from shardkv.client.core.partial import Missing, add_missing, missing_of, wants_partial
 from shardkv.errors import InvalidArgument, RemoteProtocolError
 from shardkv.limits import KIB, MIB, Limits
 from shardkv.value_codec import Item

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import inf
 
-from shardkv.client.partial import Missing
-from shardkv.client.watch import WatchPlan
+from shardkv.client.core.partial import Missing
+from shardkv.client.core.watch import WatchPlan
 from shardkv.errors import ClientClosed, DeadlineExceeded, InvalidArgument
 from shardkv.units import Ttl, to_seconds
 

@@ -8,7 +8,7 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from shardkv.client.partial import Missing
+from shardkv.client.core.partial import Missing
 from shardkv.errors import RemoteProtocolError
 from shardkv.wire.spans import outside
 from shardkv.wire.watch import Part, WatchPage

@@ -19,11 +19,11 @@ from typing import Any, Generic, Literal, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from shardkv.client.partial import Missing, missing_of
-from shardkv.client.scan import encode_cursor
-from shardkv.client.watch_cursor import WatchCursor as WatchCursor
-from shardkv.client.watch_cursor import plan_watch as plan_watch
-from shardkv.client.watch_groups import LOW, Group, without
+from shardkv.client.core.partial import Missing, missing_of
+from shardkv.client.core.scan import encode_cursor
+from shardkv.client.core.watch_cursor import WatchCursor as WatchCursor
+from shardkv.client.core.watch_cursor import plan_watch as plan_watch
+from shardkv.client.core.watch_groups import LOW, Group, without
 from shardkv.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -46,7 +46,7 @@ from shardkv.wire.watch import (
     problem_of,
 )
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("KEEP.watch")
 
 DEFAULT_KEEP_S = 3600
 WAIT_MS_MIN = 1000

@@ -6,9 +6,9 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from shardkv.client.arguments import Decode, Out
-from shardkv.client.calls import ClientCall, CountCall, PageCall, ReadCall
-from shardkv.client.scan import RowsOf
+from shardkv.client.core.arguments import Decode, Out
+from shardkv.client.core.calls import ClientCall, CountCall, PageCall, ReadCall
+from shardkv.client.core.scan import RowsOf
 from shardkv.errors import InvalidArgument, RemoteProtocolError
 from shardkv.limits import Limits
 from shardkv.units import Ttl, ms_to_seconds, to_seconds

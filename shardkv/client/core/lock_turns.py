@@ -6,7 +6,7 @@ locks without asking for a while, and they depend on nothing but their keys.
 
 from __future__ import annotations
 
-from shardkv.client.calls import ClientCall
+from shardkv.client.core.calls import ClientCall
 from shardkv.wire.lock_turns import LockTurn
 from shardkv.wire.messages import Op, decode_any
 
