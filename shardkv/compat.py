@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Self
 
-from shardkv.client.sync import Client
+from shardkv.client.blocking.client import Client
 from shardkv.errors import ShardKVError
 from shardkv.json_values import decode_key, decode_value, encode_key, encode_value
 from shardkv.transport.address import format_address

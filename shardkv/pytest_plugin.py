@@ -24,7 +24,7 @@ import pytest
 
 if TYPE_CHECKING:
     from shardkv.admin.admin import Admin
-    from shardkv.client.sync import Client
+    from shardkv.client.blocking.client import Client
     from shardkv.launcher.processes import RunningProcess
 
 TIMEOUT_S = 60.0
@@ -56,7 +56,7 @@ class ShardkvCluster:
 
     def client(self, **options: Any) -> Client[Any]:
         """Return a client of this test's keyspace. It is closed after the test. `options`: arguments of `Client`."""
-        from shardkv.client.sync import Client
+        from shardkv.client.blocking.client import Client
 
         client: Client[Any] = Client(self.address, **{"keyspace": self.keyspace, **options})
         return self._cleanup.enter_context(client)

@@ -2,8 +2,8 @@
 
     python -m tests.make_client
 
-A test fails while they do not agree. Lines that only the blocking client has are comments that begin with `Client:`.
-Lines that it lacks end with the comment `asyncio only`.
+A twin has the same path, with `blocking` for `aio`. A test fails while they do not agree. Lines that only the blocking
+client has are comments that begin with `Client:`. Lines that it lacks end with the comment `asyncio only`.
 """
 
 from __future__ import annotations
@@ -15,26 +15,28 @@ import sys
 from pathlib import Path
 
 FOLDER = Path(__file__).resolve().parents[1] / "shardkv"
-TWINS = {
-    "client/sync.py": ("Client", "async_runner.py", "aio.py"),
-    "client/snapshot.py": ("Snapshot", "async_snapshot.py"),
-    "transactions/sync.py": ("Transaction", "aio.py"),
-    "layers/sync.py": ("RawStore", "aio.py"),
-    "tables/sync.py": ("TableClient", "async_definitions.py", "async_writes.py", "async_upkeep.py", "aio.py"),
-    "queues/sync.py": ("Queue", "async_store.py", "async_taker.py", "async_job.py", "aio.py"),
-}
-"""By generated file: its main class, and the sources beside it."""
-HEAD = """\"\"\"`{}`. Made of {} by `python -m tests.make_client`: change those.\"\"\"
-
-from __future__ import annotations
-
-"""
+TWINS = (
+    "client/blocking/client.py",
+    "client/blocking/runner.py",
+    "client/blocking/snapshot.py",
+    "layers/blocking.py",
+    "queues/blocking/job.py",
+    "queues/blocking/queue.py",
+    "queues/blocking/store.py",
+    "queues/blocking/taker.py",
+    "tables/blocking/client.py",
+    "tables/blocking/definitions.py",
+    "tables/blocking/upkeep.py",
+    "tables/blocking/writes.py",
+    "transactions/blocking.py",
+)
+HEAD = '"""Generated from {} by `python -m tests.make_client`: change that file."""\n'
 
 CHANGES = [
     (r"# Client: ", ""),
     (r" *@(opening|awaited\(writes=\w+\))\n", ""),
     (r"(?m)^[^\n]*  # asyncio only\n", ""),
-    (r"\basync_(?=snapshot)|\bAsync(?=Snapshot)", ""),
+    (r"\bAsync(?=Snapshot)", ""),
     (r"\basyncio\.get_running_loop\(\)\.time\(\)", "time.monotonic()"),
     (r"\basyncio\.Lock\(\)", "threading.Lock()"),
     (r"\basyncio\.sleep\b", "time.sleep"),
@@ -45,11 +47,9 @@ CHANGES = [
     (r"\bAwaitable\[(\w+)\]", r"\1"),
     (r"\bOpening\[(\w+\[.*?\])\]", r"\1"),
     (r"arguments\.require_awaitable\((.*?\))\)", r"\1"),
-    (r"\b(transactions|layers|tables|queues)\.aio\b", r"\1.sync"),
-    (r"\bqueues\.async_store\b", "queues.sync"),
+    (r"\b(client|transactions|layers|tables|queues)\.aio\b(?!\.opening)", r"\1.blocking"),
     (r"\bAsyncGenerator\[Page, None\]", "Iterator[Page]"),
     (r"\bAsyncGenerator, Awaitable, ", "Iterator, "),
-    (r"\basync_(?=transport|runner|watch|background)", "blocking_"),
     (r"\bAsync(?=Transport|Runner)", "Blocking"),
     (r"\basynccontextmanager\b", "contextmanager"),
     (r"\b__a(enter|exit|iter|next)__", r"__\1__"),
@@ -60,21 +60,13 @@ CHANGES = [
 
 def made(name: str) -> str:
     """Return the text of a generated file."""
-    title, *sources = TWINS[name]
-    imports, bodies = list[str](), list[str]()
-    joined = [f"shardkv.{Path(name).parent}.{Path(source).stem}" for source in sources]
-    for source in sources:
-        text = (FOLDER / name).with_name(source).read_text()
-        lines = text.splitlines(keepends=True)
-        found = [node for node in ast.parse(text).body if isinstance(node, ast.Import | ast.ImportFrom)]
-        needed = [node for node in found[1:] if getattr(node, "module", None) not in joined]
-        imports += ["".join(lines[node.lineno - 1 : node.end_lineno]) for node in needed]
-        bodies.append("".join(lines[found[-1].end_lineno or 0 :]))
-    text = "".join([*imports, *bodies])
+    source = name.replace("blocking", "aio")
+    text = (FOLDER / source).read_text()
+    docstring = ast.parse(text).body[0]
+    text = "".join(text.splitlines(keepends=True)[docstring.end_lineno :])
     for pattern, replacement in CHANGES:
         text = re.sub(pattern, replacement, text, flags=re.DOTALL)
-    origin = " and ".join(sorted(sources)) if len(sources) < 3 else "the asyncio files beside it"
-    text = HEAD.format(title, origin) + text
+    text = HEAD.format(source) + text
     ruff = [sys.executable, "-m", "ruff"]
     for command in (["check", "--fix", "--unsafe-fixes", "--select", "I,F401,F811,C416"], ["format"]):
         arguments = [*ruff, *command, "--quiet", "--stdin-filename", str(FOLDER / name), "-"]

@@ -15,10 +15,10 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from shardkv.client.blocking_connection import BlockingConnection
+from shardkv.client.blocking.connection import BlockingConnection
+from shardkv.client.blocking.dialer import Dialer
 from shardkv.client.core.outcome import ConnectionLost
 from shardkv.client.core.retries import pause_s
-from shardkv.client.dialer import Dialer
 from shardkv.errors import (
     ClientClosed,
     DeadlineExceeded,

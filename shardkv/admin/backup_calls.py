@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from shardkv.backup.location.repository import Location
     from shardkv.backup.results import Backup, OnProgress, Restored, RestorePlan
     from shardkv.backup.times import When
-    from shardkv.client.sync import Client
+    from shardkv.client.blocking.client import Client
     from shardkv.control.status.status import Status
     from shardkv.limits import Limits
     from shardkv.units import Ttl

@@ -12,7 +12,7 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 
 from shardkv.backup.results import OnProgress
-from shardkv.client.blocking_connection import BlockingConnection, reason_of
+from shardkv.client.blocking.connection import BlockingConnection, reason_of
 from shardkv.client.core.outcome import ConnectionLost
 from shardkv.errors import (
     DeadlineExceeded,

@@ -27,7 +27,7 @@ from shardkv.units import parse_size
 
 if TYPE_CHECKING:
     from shardkv.admin import Admin
-    from shardkv.client.sync import Client
+    from shardkv.client.blocking.client import Client
 
 DEFAULT_KEYSPACE = "default"
 DEFAULT_TIMEOUT_S = 5.0
@@ -58,7 +58,7 @@ class ClientOptions:
         """Return a client, which connects when it is first used."""
         if self.shell is not None:
             return nullcontext(self.shell)
-        from shardkv.client.sync import Client
+        from shardkv.client.blocking.client import Client
 
         return Client(self.router, keyspace=self.keyspace, timeout=self.timeout_s)
 
@@ -357,7 +357,7 @@ def keys(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[An
     """Complete a key."""
     from click.shell_completion import CompletionItem
 
-    from shardkv.client.sync import Client
+    from shardkv.client.blocking.client import Client
     from shardkv.errors import ShardKVError
 
     try:

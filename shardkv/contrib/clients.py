@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from shardkv.client.sync import Client
+from shardkv.client.blocking.client import Client
 
 _clients: dict[tuple[object, ...], Client[bytes]] = {}
 

@@ -18,7 +18,7 @@ from django.utils.module_loading import import_string
 
 from shardkv.contrib.clients import shared_client
 from shardkv.errors import ConditionFailed, ConfigError, InvalidArgument
-from shardkv.transactions.sync import Transaction
+from shardkv.transactions.blocking import Transaction
 from shardkv.units import format_number, in_range, parse_number
 
 DEFAULT_PREFIX = "django:"

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from shardkv.client.blocking_connection import BlockingConnection, reason_of
+from shardkv.client.blocking.connection import BlockingConnection, reason_of
 from shardkv.errors import ShardKVError, UnavailableError
 from shardkv.launcher.plan import META, WEB, WEB_HOST
 from shardkv.limits import DEFAULT_LIMITS

@@ -9,10 +9,10 @@ Without I/O:
     queries      the range of a query, and its page tokens
     reports      what `verify` and long operations report
 
-With I/O, for asyncio; `python -m tests.make_client` joins them into the blocking `sync`:
+With I/O, in `aio`; `python -m tests.make_client` generates their twins in `blocking`:
 
-    async_definitions   a client's copy of the stored definition
-    async_writes        a put or delete, with its index entries
-    async_upkeep        adding, dropping and verifying indexes
-    aio                 the objects that `db.table` and `tx.table` return
+    definitions  a client's copy of the stored definition
+    writes       a put or delete, with its index entries
+    upkeep       adding, dropping and verifying indexes
+    client       the objects that `db.table` and `tx.table` return
 """

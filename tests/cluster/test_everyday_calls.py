@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from shardkv import AsyncClient, Client, ConditionFailed, InvalidArgument, InvalidNumber, LockHeld, LockLost, WriteBatch
-from shardkv.client.blocking_connection import BlockingConnection
+from shardkv.client.blocking.connection import BlockingConnection
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.wire.frames import Write, Written
 from shardkv.wire.hello import Identity

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from shardkv import Admin
-from shardkv.client.blocking_connection import BlockingConnection
+from shardkv.client.blocking.connection import BlockingConnection
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import psutil
 import pytest
 
-from shardkv.client import blocking_transport
+from shardkv.client.blocking import transport
 from shardkv.platform.system import has_spare_descriptors
 from tests.cluster.test_direct import KEYS, goes_direct
 from tests.worlds.cluster import cluster_world, until
@@ -41,8 +41,8 @@ def test_eight_threads_reach_six_nodes_without_a_router(world):
     ("connections_max", "spare", "expected"), [(None, True, 6 * 2), (None, False, 2), (3, True, 3)]
 )
 def test_the_limits_on_connections_to_nodes(world, monkeypatch, connections_max, spare, expected):
-    monkeypatch.setattr(blocking_transport, "CONNECTIONS_DEFAULT", 2)
-    monkeypatch.setattr(blocking_transport, "has_spare_descriptors", lambda: spare)
+    monkeypatch.setattr(transport, "CONNECTIONS_DEFAULT", 2)
+    monkeypatch.setattr(transport, "has_spare_descriptors", lambda: spare)
     with world.client(timeout=30, connections_max=connections_max) as db, ThreadPoolExecutor(8) as threads:
 
         def read():

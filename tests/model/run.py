@@ -189,8 +189,8 @@ def _behind_the_proxies(world):
 def model_run(directory, setup):
     """Yield a `Run` on a new cluster. If the block succeeds, run the final checks and print the counts."""
     with (
-        mock.patch("shardkv.client.blocking_transport.CALLS_BEFORE_DIRECT", 0),
-        mock.patch("shardkv.client.async_transport.CALLS_BEFORE_DIRECT", 0),
+        mock.patch("shardkv.client.blocking.transport.CALLS_BEFORE_DIRECT", 0),
+        mock.patch("shardkv.client.aio.transport.CALLS_BEFORE_DIRECT", 0),
         setup.cluster(directory, config=setup.config) as world,
         Admin(_behind_the_proxies(world), timeout=TIMEOUT_S, **setup.admin_options) as admin,
         contextlib.closing(Run(world, admin, setup)) as run,

@@ -10,7 +10,7 @@ import time
 import pytest
 
 from shardkv import Admin, AsyncClient, Client
-from shardkv.client.tls_socket import TlsSocket
+from shardkv.client.blocking.tls_socket import TlsSocket
 from shardkv.control.status.certificate_expiry import expiry_warnings
 from shardkv.errors import AuthError, ConfigError, Overloaded, UnknownOperation
 from shardkv.limits import Limits

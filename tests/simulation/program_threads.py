@@ -11,7 +11,7 @@ import greenlet
 
 from tests.simulation import scheduler, threads
 
-LIBRARY = ("shardkv.client.", "shardkv.transactions.", "shardkv.admin.", "shardkv.locks.lock", "shardkv.queues.")
+LIBRARY = ("shardkv.client.", "shardkv.transactions.", "shardkv.admin.", "shardkv.locks.", "shardkv.queues.")
 
 
 class Lock:
@@ -158,7 +158,7 @@ def _start_loop():
 
 def install():
     """Requires: the client library is imported."""
-    sys.modules["shardkv.client.threads"].start_loop = _start_loop
+    sys.modules["shardkv.client.blocking.threads"].start_loop = _start_loop
     common = {"RLock": RLock, "get_ident": _get_ident, "TIMEOUT_MAX": threading.TIMEOUT_MAX}
     stand_ins = {
         "threading": SimpleNamespace(

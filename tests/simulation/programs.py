@@ -6,7 +6,7 @@ Both kinds of callers run the same coroutines. In a thread, each `await` blocks.
 import asyncio
 
 from shardkv import AsyncClient, Client
-from shardkv.transactions.sync import Transaction
+from shardkv.transactions.blocking import Transaction
 from tests.simulation import scheduler, threads
 from tests.simulation.cluster import ROUTERS
 from tests.simulation.program_threads import Event

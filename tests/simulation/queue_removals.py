@@ -1,10 +1,12 @@
 """The rules of job queues, each as the arguments of a `Removal`."""
 
-from shardkv.queues import aio, job_changes, sync
+from shardkv.queues import job_changes
+from shardkv.queues.aio.queue import AsyncTransactionQueue
+from shardkv.queues.blocking.queue import TransactionQueue
 
 SCENARIO = "workers_share_a_queue"
 _VERSIONS = "versions={job.key: job.version}"
-_TRANSACTIONS = aio.AsyncTransactionQueue.finish.__wrapped__, sync.TransactionQueue.finish
+_TRANSACTIONS = AsyncTransactionQueue.finish.__wrapped__, TransactionQueue.finish
 _UNDECORATED = _TRANSACTIONS[0], "@must_be_awaited", ""
 """Or the new code would be that of the decorator."""
 

@@ -53,7 +53,7 @@ def _failpoint(step):
 
 def _replace_threads_and_sockets():
     from shardkv.backup import transfer
-    from shardkv.client import blocking_connection
+    from shardkv.client.blocking import connection
     from shardkv.metadata import service
     from shardkv.platform import disk_room, system
     from tests.simulation import store
@@ -67,7 +67,7 @@ def _replace_threads_and_sockets():
     service.open_store = store.open_store
     transfer.Transfer.run = _run_in_turn
     disk_room.ROOM_BYTES = 4096
-    blocking_connection.open_socket = lambda address, tls, deadline: (network.BlockingSocket(address, deadline), None)
+    connection.open_socket = lambda address, tls, deadline: (network.BlockingSocket(address, deadline), None)
     system.has_kernel_timeouts = lambda sock: False
     system.uptime_s = lambda: scheduler.current().clock.uptime_s()
     system.wait_ready = network.wait_ready

@@ -1,8 +1,7 @@
 """The rules of TABLES.md, each as the arguments of a `Removal`."""
 
-from shardkv.tables import async_definitions as definitions
-from shardkv.tables import async_writes as writes
-from shardkv.tables.async_upkeep import AsyncTableUpkeep as Upkeep
+from shardkv.tables.aio import definitions, writes
+from shardkv.tables.aio.upkeep import AsyncTableUpkeep as Upkeep
 
 ADDED, DROPPED = "index_is_added_while_older_code_writes", "index_is_dropped_while_older_code_writes"
 SLOW = "transaction_outlasts_the_adding_of_an_index"

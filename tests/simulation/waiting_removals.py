@@ -1,7 +1,7 @@
 """The rules of TRANSACTIONS.md about waiting, removed by edits of the real code: see watch_removals.py."""
 
-from shardkv.client import dialer
-from shardkv.client.blocking_transport import BlockingTransport
+from shardkv.client.blocking import dialer
+from shardkv.client.blocking.transport import BlockingTransport
 from shardkv.transport import overlap
 from shardkv.transport.open_requests import OpenRequests
 from shardkv_node.transactions.leased_claims import LeasedClaims

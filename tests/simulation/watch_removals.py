@@ -4,7 +4,7 @@ An entry has the scenario, a part of what it finds, and the edits: each a functi
 That versions are never reused (W4) is the rule P2 of replication, whose tests remove it.
 """
 
-from shardkv.client.blocking_watch import Watch
+from shardkv.client.blocking.watch import Watch
 from shardkv.client.core import watch as client
 from shardkv.client.core.watch import WatchPlan
 from shardkv.client.core.watch_groups import Group

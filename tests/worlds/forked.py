@@ -42,7 +42,7 @@ PRELOADED = (
     "shardkv.cli.data.key_commands",
     "shardkv.cli.main",
     "shardkv.cli.admin.meta",
-    "shardkv.client.sync",
+    "shardkv.client.blocking.client",
     "shardkv.launcher.readiness",
     "shardkv.launcher.up",
     "shardkv.server.logs",

@@ -23,7 +23,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from shardkv import Client
-from shardkv.client.blocking_connection import BlockingConnection
+from shardkv.client.blocking.connection import BlockingConnection
 from shardkv.errors import OutcomeUnknown, ShardKVError
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.transport.address import parse_address

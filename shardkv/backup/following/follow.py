@@ -53,7 +53,7 @@ from shardkv.topology.view import Topology
 from shardkv.units import Ttl, to_seconds
 
 if TYPE_CHECKING:
-    from shardkv.client.sync import Client
+    from shardkv.client.blocking.client import Client
 
 EVERY_S_MIN, EVERY_S_MAX = 0.1, 86_400
 KEEP_S_MIN, KEEP_S_MAX = 10, 7 * 86_400

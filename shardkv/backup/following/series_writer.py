@@ -34,8 +34,8 @@ from shardkv.topology.view import Topology
 from shardkv.wire import watch as wire
 
 if TYPE_CHECKING:
-    from shardkv.client.blocking_watch import Watch
-    from shardkv.client.sync import Client
+    from shardkv.client.blocking.client import Client
+    from shardkv.client.blocking.watch import Watch
 
 LATE_S = 5.0
 """A mark stands for the time until the next one is this late, or two intervals if that is more."""

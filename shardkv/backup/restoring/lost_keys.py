@@ -34,7 +34,7 @@ from shardkv.wire.frames import encode
 from shardkv.write_batch import WriteBatch
 
 if TYPE_CHECKING:
-    from shardkv.client.sync import Client
+    from shardkv.client.blocking.client import Client
 
 Losses = Mapping[str, list[Loss]]
 """By keyspace, the latest first."""

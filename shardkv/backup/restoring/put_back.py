@@ -29,7 +29,7 @@ from shardkv.wire.checks import next_prefix
 from shardkv.wire.frames import encode
 
 if TYPE_CHECKING:
-    from shardkv.client.sync import Client
+    from shardkv.client.blocking.client import Client
 
 BATCH_KEYS = 1000
 BATCH_BYTES = 4 * MIB

@@ -46,7 +46,7 @@ from shardkv.wire.frames import encode
 from shardkv.wire.messages import ADMIN_BYTES_MAX
 
 if TYPE_CHECKING:
-    from shardkv.client.sync import Client
+    from shardkv.client.blocking.client import Client
 
 REFILL_BYTES_S_MIN = 4_000_000
 DROP_WAIT_S = 3.0

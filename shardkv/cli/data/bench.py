@@ -25,7 +25,7 @@ from shardkv.loadgen.workloads import INSERT, MODIFY, READ, SCAN, WORKLOADS, Cho
 from shardkv.units import counted
 
 if TYPE_CHECKING:
-    from shardkv.client.aio import AsyncClient
+    from shardkv.client.aio.client import AsyncClient
 
 DEFAULT_SECONDS = 10.0
 LOAD_BATCH = 4_000
@@ -107,7 +107,7 @@ def _measure(
     from rich.console import Console
     from rich.live import Live
 
-    from shardkv.client.aio import AsyncClient
+    from shardkv.client.aio.client import AsyncClient
     from shardkv.transport.loop import run_program
 
     if operations is None and seconds is None:

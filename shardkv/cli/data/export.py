@@ -32,7 +32,7 @@ from shardkv.platform.system import sync_file
 from shardkv.units import counted
 
 if TYPE_CHECKING:
-    from shardkv.client.sync import Client
+    from shardkv.client.blocking.client import Client
 
 ROWS_PER_UPDATE = 1_000
 """Rows between two updates of the progress bar."""

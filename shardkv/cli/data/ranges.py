@@ -33,8 +33,8 @@ from shardkv.units import counted
 from shardkv.wire.checks import check_bounded
 
 if TYPE_CHECKING:
+    from shardkv.client.blocking.client import Client
     from shardkv.client.core.partial import Missing
-    from shardkv.client.sync import Client
 
 FLAGS = {"say_prefix": "--prefix {}", "say_all": "--all"}
 

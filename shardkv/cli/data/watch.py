@@ -37,10 +37,10 @@ from shardkv.cli.terminal import echo, escaped_bytes
 from shardkv.errors import CursorExpired, InvalidArgument
 
 if TYPE_CHECKING:
-    from shardkv.client.blocking_watch import Watch
+    from shardkv.client.blocking.client import Client
+    from shardkv.client.blocking.watch import Watch
     from shardkv.client.core.partial import Missing
     from shardkv.client.core.watch import Event
-    from shardkv.client.sync import Client
 
 KEEP_S_WITHOUT_FILE, KEEP_S_WITH_FILE = 60, 3600
 POLL_S = 1.0

@@ -24,7 +24,7 @@ from shardkv.errors import ShardKVError
 from shardkv.platform.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.wire.frames import SESSION_ID_BYTES
 
-log = logging.getLogger("KEEP.retries")
+log = logging.getLogger("shardkv.client.retries")
 
 _NUMBER_BYTES = 4
 TIMEOUT_S_MAX = 24 * 3600

@@ -46,7 +46,7 @@ from shardkv.wire.watch import (
     problem_of,
 )
 
-log = logging.getLogger("KEEP.watch")
+log = logging.getLogger("shardkv.client.watch")
 
 DEFAULT_KEEP_S = 3600
 WAIT_MS_MIN = 1000

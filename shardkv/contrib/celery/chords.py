@@ -19,9 +19,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from urllib.parse import quote
 
-from shardkv.client.sync import Client
+from shardkv.client.blocking.client import Client
 from shardkv.errors import LockLost
-from shardkv.transactions.sync import Transaction
+from shardkv.transactions.blocking import Transaction
 
 SENDING_TTL_S = 10.0
 """If the worker that sends the body dies, another may send it after this long."""

@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from functools import partial
 
 from shardkv import Queue, QueueJob
-from shardkv.client.blocking_watch import Watch
-from shardkv.client.sync import Client
+from shardkv.client.blocking.client import Client
+from shardkv.client.blocking.watch import Watch
 from shardkv.contrib.celery.routes import MessageBox
 from shardkv.errors import ClientClosed, CursorExpired, LeaseLost, OutcomeUnknown, ShardKVError, TryAgain
 from shardkv.server.logs import event

@@ -21,7 +21,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from shardkv.client.sync import Client
+from shardkv.client.blocking.client import Client
 
 DEFAULT_EXCHANGE = "amq.default"
 BINDING_TTL_MIN_S = 60.0

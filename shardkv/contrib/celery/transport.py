@@ -25,7 +25,7 @@ from kombu.utils import json
 from kombu.utils.uuid import uuid
 
 from shardkv import Queue, QueueJob
-from shardkv.client.sync import Client
+from shardkv.client.blocking.client import Client
 from shardkv.contrib.celery.consumers import OUTAGES, Delivery, Inbox, JobSettler, JobTaker, MailboxReader
 from shardkv.contrib.celery.routes import BindingTable, MailboxTerms, MessageBox, StoredBinding, default_binding
 from shardkv.contrib.celery.urls import split_password, with_password

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from shardkv.client.blocking_connection import BlockingConnection
+from shardkv.client.blocking.connection import BlockingConnection
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.transport.address import parse_address
 from shardkv.wire.frames import WANT_EXISTED, WANT_VERSIONS, Refused, Write, Written

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from shardkv import Admin
-from shardkv.client.blocking_connection import BlockingConnection
+from shardkv.client.blocking.connection import BlockingConnection
 from shardkv.errors import MetadataUnavailable
 from shardkv.wire.frames import Call
 from tests.shardkv.client.dict_router import DictRouter

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 
-from shardkv.client.blocking_connection import BlockingConnection
+from shardkv.client.blocking.connection import BlockingConnection
 from shardkv.client.core.outcome import ConnectionLost
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.wire.frames import Answer, Call, FrameDecoder, RawAnswer, decode_request, encode, encode_frame

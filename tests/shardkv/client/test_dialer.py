@@ -7,14 +7,14 @@ import time
 import pytest
 
 from shardkv import Admin, AsyncClient, Client, RouterUnavailable
-from shardkv.client.blocking_connection import BlockingConnection
+from shardkv.client.blocking.connection import BlockingConnection
 from tests.worlds.cluster import until
 
 
 @pytest.fixture
 def silent(monkeypatch):
     """The address of a socket that accepts connections and never answers."""
-    monkeypatch.setattr("shardkv.client.dialer.ALONE_TIMEOUT_S", 0.02)
+    monkeypatch.setattr("shardkv.client.blocking.dialer.ALONE_TIMEOUT_S", 0.02)
     monkeypatch.setattr("shardkv.transport.overlap.OVERLAP_MIN_S", 0.02)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         yield f"127.0.0.1:{listener.getsockname()[1]}"

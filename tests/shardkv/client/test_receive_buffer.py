@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from shardkv.client.blocking_socket import BUFFER_BYTES_INITIAL, KEPT_BYTES_MAX, ReceiveBuffer
+from shardkv.client.blocking.sockets import BUFFER_BYTES_INITIAL, KEPT_BYTES_MAX, ReceiveBuffer
 from shardkv.errors import FrameTooLarge
 from shardkv.wire.frames import encode_frame
 

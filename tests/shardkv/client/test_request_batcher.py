@@ -5,8 +5,8 @@ from __future__ import annotations
 
 import asyncio
 
+from shardkv.client.aio.request_batcher import Deadlines, RequestBatcher
 from shardkv.client.core.outcome import ConnectionLost
-from shardkv.client.request_batcher import Deadlines, RequestBatcher
 from shardkv.errors import BatchTooLarge
 from shardkv.transport.channel import Channel, OnReply
 from shardkv.wire.frames import Read, Request, Values, problem

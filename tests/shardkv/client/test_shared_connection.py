@@ -62,7 +62,7 @@ def test_a_write_whose_answer_is_lost_is_applied_once(db, router):
 
 
 def test_calls_outlast_a_restart_of_the_router_although_the_connection_is_new(db, router, monkeypatch):
-    monkeypatch.setattr("shardkv.client.async_transport.REFUSED_S", 0.01)
+    monkeypatch.setattr("shardkv.client.aio.transport.REFUSED_S", 0.01)
     router.stop()
     with ThreadPoolExecutor(1) as threads:
         put = threads.submit(db.put, "k", "v")
@@ -123,7 +123,7 @@ db.ping()
 
 
 def test_green_threads_take_turns_on_the_pool_and_get_no_event_loop(router, monkeypatch):
-    monkeypatch.setattr("shardkv.client.blocking_transport.threads_are_green", lambda: True)
+    monkeypatch.setattr("shardkv.client.blocking.transport.threads_are_green", lambda: True)
     with Client(router.address, connections_max=2, direct=False, timeout=30) as db:
         with ThreadPoolExecutor(20) as threads:
             assert sorted(threads.map(db.incr, ["n"] * 60)) == [*range(1, 61)]

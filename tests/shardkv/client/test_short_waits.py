@@ -3,7 +3,7 @@
 import math
 import threading
 
-from shardkv.client.dialer import _Search
+from shardkv.client.blocking.dialer import _Search
 
 
 def test_a_search_for_a_router_never_waits_forever():

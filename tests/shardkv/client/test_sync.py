@@ -11,7 +11,7 @@ from dataclasses import replace
 import pytest
 
 from shardkv import BatchTooLarge, Client, ClientClosed, DeadlineExceeded
-from shardkv.client.blocking_connection import BlockingConnection
+from shardkv.client.blocking.connection import BlockingConnection
 from shardkv.errors import Draining, Overloaded
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.wire.frames import Write
@@ -85,7 +85,7 @@ class Watched:
 
 
 def test_a_request_takes_two_system_calls(router, monkeypatch):
-    monkeypatch.setattr("shardkv.client.connection_pool.QUIET_S", 60)
+    monkeypatch.setattr("shardkv.client.blocking.connection_pool.QUIET_S", 60)
     with Client(router.address, timeout=1000) as db:
         db.put("k", "v")
         (connection,) = db._transport._routers._idle

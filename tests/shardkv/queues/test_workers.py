@@ -11,7 +11,6 @@ from functools import partial
 import pytest
 
 from shardkv import Admin, AsyncClient, AsyncQueue, ClientClosed, InvalidArgument, LeaseLost, Overloaded
-from shardkv.queues import sync
 from tests.shardkv.queues.test_queue import LARGE, WAIT_S, end_leases, numbers
 from tests.worlds.cluster import until
 
@@ -31,7 +30,8 @@ def count_calls(db, *names):
 
 
 def shift_clock(monkeypatch, offset_us):
-    monkeypatch.setattr(sync, "wall_us", lambda: time.time_ns() // 1000 + offset_us)
+    for module in ("job", "queue", "store", "taker"):
+        monkeypatch.setattr(f"shardkv.queues.blocking.{module}.wall_us", lambda: time.time_ns() // 1000 + offset_us)
 
 
 def test_rivals_take_each_job_once(connect):

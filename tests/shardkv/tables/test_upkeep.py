@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 import pytest
 
 from shardkv import Client, InvalidArgument, Table, UniqueViolation, UnsupportedFormat
-from shardkv.tables import sync
+from shardkv.tables.blocking import definitions, upkeep
 from tests.shardkv.tables.shop import INDEXES, KEY, ORDERS, Order, numbers
 
 BARE = Table("orders", Order, key=KEY)
@@ -25,7 +25,7 @@ class Interrupted(Exception):
 
 @pytest.fixture(autouse=True)
 def _small_steps(monkeypatch):
-    monkeypatch.setattr(sync, "STEP_KEYS", 4)
+    monkeypatch.setattr(upkeep, "STEP_KEYS", 4)
 
 
 def stop_in(phase, done):
@@ -125,7 +125,7 @@ def test_a_slow_transaction_does_not_commit_by_an_old_definition(request, monkey
         attempts.append(tx)
         db.table(ORDERS).add_index("by_state", wait=0)
         if not is_embedded:
-            monkeypatch.setattr(sync, "TRUSTED_S", 0)
+            monkeypatch.setattr(definitions, "TRUSTED_S", 0)
 
     with db:
         db.transact(slow)
@@ -199,7 +199,7 @@ def test_a_client_continues_after_all_keys_of_a_table_were_deleted(options, monk
         orders.put(Order("ann", 1))
         db.delete_range(prefix="orders:")
         orders.put(Order("ann", 2))
-        monkeypatch.setattr(sync, "RECHECK_S", 0)
+        monkeypatch.setattr(definitions, "RECHECK_S", 0)
         orders.put(Order("ann", 3))
         assert numbers(orders.index("by_state").scan()) == [2, 3]
         assert db.exists("orders:!definition")

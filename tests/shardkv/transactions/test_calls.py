@@ -20,9 +20,9 @@ from shardkv import (
     WriteBatch,
 )
 from shardkv.transactions.attempt import Attempt
+from shardkv.transactions.blocking import drive
 from shardkv.transactions.cluster import ClusterBackend
 from shardkv.transactions.retries import Retries
-from shardkv.transactions.sync import drive
 from shardkv.wire.frames import WANT_UNCONFIRMED, Values, Written
 from shardkv.wire.transactions import ClaimRequest
 from shardkv_node.engine import Engine

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.client.blocking_connection import BlockingConnection
+from shardkv.client.blocking.connection import BlockingConnection
 from shardkv.errors import AuthError, InvalidArgument, RemoteProtocolError
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.transport.address import (

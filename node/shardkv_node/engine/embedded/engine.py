@@ -22,24 +22,24 @@ from contextlib import contextmanager, suppress
 from typing import Any, Generic, Self, cast, overload
 
 from shardkv.errors import ConfigError, InvalidArgument, ShardKVError, StoreClosed
-from shardkv.layers.sync import RawStore
+from shardkv.layers.blocking import RawStore
 from shardkv.layers.views import view_of
 from shardkv.limits import Limits
 from shardkv.locks.lock import Lock
 from shardkv.platform.data_directory import real_directory
 from shardkv.platform.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.platform.git_ignore import STORE_NAMES, ignore_in_git
+from shardkv.queues.blocking.queue import Queue, names_of_queues
 from shardkv.queues.reports import Payload
-from shardkv.queues.sync import Queue, names_of_queues
+from shardkv.tables.blocking.client import TableStore
 from shardkv.tables.records import Record
-from shardkv.tables.sync import TableStore
 from shardkv.tables.table import Table
 from shardkv.transactions.arguments import Conversion, to_put_ttl_ms
 from shardkv.transactions.backend import Arguments, Result
+from shardkv.transactions.blocking import Transaction, TransactionLoop, drive
 from shardkv.transactions.buffered_write import BufferedWrite
 from shardkv.transactions.inner_writes import RUNNING, check_inner_writes
 from shardkv.transactions.retries import Retries
-from shardkv.transactions.sync import Transaction, TransactionLoop, drive
 from shardkv.units import DEFAULT_TIMEOUT_S, Ttl, Ttls, from_ttl_ms, seconds_to_ms, to_timeout_s, to_ttl_ms
 from shardkv.value_codec import Codec, CodecName, Item, to_codec
 from shardkv.wire.checks import check_bounded, check_keys, check_limit, check_values, to_amount

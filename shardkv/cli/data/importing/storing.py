@@ -13,7 +13,7 @@ from shardkv.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError, from_
 from shardkv.units import TTL_MS_MAX
 
 if TYPE_CHECKING:
-    from shardkv.client.sync import Client
+    from shardkv.client.blocking.client import Client
 
 RETRY_S = 30.0
 """How long to retry a failed batch. A crashed node restarts well within this time."""

@@ -1,0 +1,151 @@
+"""Runs the calls of `AsyncClient`. `python -m tests.make_client` generates that of `Client` from it, too.
+
+Invariants: every request is answered or times out by its deadline, which covers connecting and retries; a call with
+many requests continues as long as they are answered; a write is retried only if that cannot apply it twice; after
+`close` every use raises ClientClosed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from typing import Any, NoReturn, Self, cast
+
+from shardkv.client.aio.transport import AsyncTransport
+from shardkv.client.core import requests
+from shardkv.client.core.calls import ClientCall, State, WriteCall, raise_failure
+from shardkv.client.core.connecting import closed_error
+from shardkv.client.core.inner_calls import check_inner_calls
+from shardkv.client.core.retries import Attempts, SessionPool
+from shardkv.client.core.scan import ScanPlan
+from shardkv.transactions.inner_writes import RUNNING
+from shardkv.units import DEFAULT_TIMEOUT_S, to_timeout_s
+from shardkv.wire.messages import Page
+
+Exchange = Callable[[Sequence[ClientCall], float, float], Awaitable[None]]
+"""Sends calls and completes them. Takes the calls, their timeout in seconds, and their deadline."""
+
+
+class AsyncRunner:
+    """Sends calls, and retries them until they are done. Base of the client, which creates them."""
+
+    def __init__(self, transport: AsyncTransport, *, keyspace: str, timeout: float, retry_writes: bool) -> None:
+        self.keyspace = keyspace
+        self._transport = transport
+        self._scope = (transport.addresses, keyspace)
+        """Equal for clients that are known to share their keys."""
+        self._timeout_s = to_timeout_s(timeout, DEFAULT_TIMEOUT_S)
+        self._sessions = SessionPool() if retry_writes else None
+        self._closed = False
+
+    async def close(self) -> None:
+        """Close all connections. Later calls raise ClientClosed; closing again has no effect."""
+        self._closed = True
+        await self._transport.close()
+
+    async def __aenter__(self) -> Self:
+        self._check_open()
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        await self.close()
+
+    def __repr__(self) -> str:
+        closed = " closed" if self._closed else ""
+        return f"<{type(self).__name__} of {self._transport.addresses}, keyspace {self.keyspace!r}{closed}>"
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("A client holds open connections and cannot be pickled. Create one in each process.")
+
+    # The cluster
+
+    async def ping(self, *, timeout: float | None = None) -> float:
+        """Measure the round trip to a router, in milliseconds."""
+        started = time.perf_counter()
+        await self._run_one(requests.ping(), timeout)
+        return (time.perf_counter() - started) * 1000
+
+    async def status(self, *, timeout: float | None = None) -> dict[str, Any]:
+        """Return the state of the cluster as a router sees it."""
+        call = requests.status()
+        await self._run_one(call, timeout)
+        return cast(dict[str, Any], call.result)
+
+    # Running calls
+
+    async def _run_one(self, call: ClientCall, timeout: float | None) -> None:
+        """Like `_run`, for one call. Fast path: nearly every call completes with its first exchange."""
+        if self._closed:
+            raise closed_error()
+        if RUNNING.get():
+            check_inner_calls(self._scope, [call])
+        timeout_s = self._timeout_s if timeout is None else to_timeout_s(timeout, self._timeout_s)
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        sessions = self._sessions if isinstance(call, WriteCall) else None
+        calls = (call,)
+        if sessions is not None:
+            sessions.lend(calls, timeout_s)
+        try:
+            await self._transport.exchange(calls, timeout_s, deadline)
+            if call.state is not State.DONE:
+                await self._drive(calls, timeout_s, deadline, None)
+        finally:
+            if sessions is not None:
+                sessions.take_back(calls)
+
+    async def _run(self, calls: Sequence[ClientCall], timeout: float | None, *, first: Exchange | None = None) -> None:
+        """Send `calls` and retry them until all are done. Raises the worst of their errors.
+
+        `first`: the exchange to use for the first window of calls. Default: the transport's.
+        """
+        self._check_open()
+        if RUNNING.get():
+            check_inner_calls(self._scope, calls)
+        timeout_s = self._timeout_s if timeout is None else to_timeout_s(timeout, self._timeout_s)
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        await self._drive(calls, timeout_s, deadline, first or self._transport.exchange)
+
+    async def _drive(
+        self, calls: Sequence[ClientCall], timeout_s: float, deadline: float, exchange: Exchange | None
+    ) -> None:
+        """Implement `_run`, one window of calls at a time. `exchange`: for the first one; None: it was already sent."""
+        attempts = Attempts(calls, self._sessions, timeout_s, deadline)
+        try:
+            while now := attempts.window():
+                if exchange is not None:
+                    await exchange(now, timeout_s, attempts.deadline)
+                exchange = self._transport.exchange
+                pause_s = attempts.on_exchanged(now, asyncio.get_running_loop().time())
+                if pause_s:
+                    await asyncio.sleep(pause_s)
+        finally:
+            if self._sessions is not None:
+                self._sessions.take_back(calls)
+        raise_failure(calls)
+
+    async def _pages(self, plan: ScanPlan, timeout: float | None) -> AsyncGenerator[Page, None]:
+        ahead = self._transport.ahead()
+        prefetched: ClientCall | None = None
+        first = True
+        try:
+            while not plan.finished:
+                call = prefetched or plan.call()
+                if prefetched is None:
+                    await self._run_one(call, timeout)
+                else:
+                    await self._run([call], timeout, first=ahead.complete)
+                page: Page = call.result
+                plan.take(page)
+                prefetched = None
+                if not (first or plan.finished or plan.with_ttl):  # after a second page the rest is likely wanted, too
+                    prefetched = plan.call()
+                    ahead.send(prefetched, to_timeout_s(timeout, self._timeout_s))
+                first = False
+                yield page
+        finally:
+            await ahead.drop()
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise closed_error()

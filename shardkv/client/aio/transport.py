@@ -1,0 +1,386 @@
+"""The transport of `AsyncClient`: sends calls to routers and nodes.
+
+All calls share one connection to a router and one to each node. Requests of one tick of the event loop are sent
+together, and replies may come in any order. A transport belongs to one event loop until that loop is closed.
+
+Channels to nodes connect in the background, when a call first needs them, and reconnect by themselves. Calls to a node
+without a connection go through a router. Routes are also fetched in the background.
+
+Invariants: cancelling a call does not affect other calls; its late reply is ignored. At most one request for routes is
+in flight; no call waits for routes or for a connection to a node; the retry interval of an unreachable node grows with
+the time it has been unreachable.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+from weakref import WeakSet
+
+import msgspec
+
+from shardkv.client.aio.request_batcher import NOT_CONNECTED, RequestBatcher
+from shardkv.client.core.calls import ClientCall, RowsCall, State, complete
+from shardkv.client.core.connecting import (
+    CTX,
+    REFUSED_S,
+    closed_error,
+    no_router_error,
+    nothing_runs,
+    nothing_runs_error,
+)
+from shardkv.client.core.direct import (
+    CALLS_BEFORE_DIRECT,
+    COOLDOWN_MAX_S,
+    NodeDirectory,
+    goes_direct,
+    left_for_router,
+    request_to_one_node,
+    scatter_direct,
+)
+from shardkv.client.core.outcome import Outcome
+from shardkv.errors import InvalidArgument, RouterUnavailable, ShardKVError, UnavailableError
+from shardkv.limits import Limits
+from shardkv.platform.forks import SAME_PROCESS, call_on_fork, notice_fork
+from shardkv.topology.scatter import NodeRows
+from shardkv.transport.address import Address, format_address
+from shardkv.transport.channel import Channel
+from shardkv.transport.loop import Tasks
+from shardkv.wire import frames
+from shardkv.wire.frames import Refused, Reply, Request, Rows
+from shardkv.wire.hello import Identity
+from shardkv.wire.messages import Context, Op, RoutesReply, raw
+
+SILENCE_MS = 700
+"""Silence timeout for a peer with unanswered requests, if another process could answer them instead."""
+WATCH_SILENCE_MS = 2000
+"""The same for watches. They always have unanswered requests, so the router is pinged after half of it."""
+
+log = logging.getLogger("shardkv.client.async_transport")
+
+_inherited: list[object] = []
+"""Connections of the parent process. Finalizing them would remove them from the selector that both processes share."""
+
+
+class AsyncTransport:
+    """Sends calls and completes them."""
+
+    def __init__(
+        self,
+        addresses: Sequence[Address],
+        *,
+        me: Identity,
+        keyspace: str,
+        limits: Limits,
+        retry_writes: bool,
+        direct: bool,
+    ) -> None:
+        self._addresses = [format_address(*address) for address in addresses]
+        self.addresses = ",".join(self._addresses)
+        """Addresses of the routers, separated by commas."""
+        self._me = me
+        self._keyspace = keyspace
+        self._limits = limits
+        self._failover_limits = replace(limits, silence_timeout_ms=SILENCE_MS) if retry_writes else limits
+        """Limits for connections whose requests another process could answer instead."""
+        self._direct = direct
+        self.expects_router = False
+        """Whether its owner has reached a router in another way. A refused connection is then always retried."""
+        self._closed = False
+        self._reset()
+        call_on_fork(self)
+
+    def on_fork(self) -> None:
+        """Start over in a forked child: the event loop and the connections belong to the parent."""
+        _inherited.append((self._loop, self._peer, self._nodes, self._outgoing, self._watch_peer))
+        self._reset()
+
+    def _reset(self) -> None:
+        """Start without an event loop and connections: at first, and after the loop was closed."""
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._peer: Channel | None = None
+        self._watch_peer: Channel | None = None
+        self.watches: WeakSet[Any] = WeakSet()
+        """The open watches. They share a channel of their own."""
+        self._outgoing = RequestBatcher()
+        self._nodes: NodeChannels | None = None
+        if self._direct:
+            self._nodes = NodeChannels(me=self._me, keyspace=self._keyspace, limits=self._failover_limits)
+
+    async def close(self) -> None:
+        """Close all connections."""
+        notice_fork()
+        self._closed = True
+        if self._loop is not None and self._loop.is_closed():
+            return  # the loop has closed the connections
+        for watch in list(self.watches):
+            await watch.close()
+        peers, self._peer, self._watch_peer = (self._peer, self._watch_peer), None, None
+        for peer in filter(None, peers):
+            await peer.close()
+        if self._nodes is not None and self._loop is _running():
+            await self._nodes.close()
+        self._outgoing.close()
+
+    async def exchange(self, calls: Sequence[ClientCall], timeout_s: float, deadline: float) -> None:
+        """Send the calls to nodes or a router, and complete them."""
+        if not SAME_PROCESS[0]:
+            notice_fork()
+        nodes = self._nodes if self._loop is _running() else None
+        if nodes is None or not nodes.has_routes:
+            await self._exchange_with_router(calls, timeout_s, deadline)
+            return
+        direct_calls: list[tuple[ClientCall, asyncio.Future[Outcome]]] = []
+        for_router: list[ClientCall] = []
+        unfinished: list[ClientCall] = []
+        for call in calls:
+            if isinstance(call, RowsCall) and goes_direct(call):  # split by node after they were joined with others
+                direct_calls.append((call, self._outgoing.send(nodes, call.request(), deadline)))
+            elif (direct := nodes.request_to_one(call)) is not None:
+                direct_calls.append((call, self._outgoing.send(*direct, deadline)))
+            else:
+                for_router.append(call)
+        for call, pending_outcome in direct_calls:
+            outcome = await pending_outcome
+            if outcome is NOT_CONNECTED:
+                for_router.append(call)
+            else:
+                complete(call, outcome)
+                if call.state is not State.DONE:
+                    unfinished.append(call)
+        if unfinished:
+            for_router += nodes.refused(unfinished)
+        if for_router:
+            await self._exchange_with_router(for_router, timeout_s, deadline)
+
+    async def _exchange_with_router(self, calls: Sequence[ClientCall], timeout_s: float, deadline: float) -> None:
+        try:
+            peer = self._peer
+            if peer is None or not peer.connected or self._loop is not _running():
+                peer = await self._connect(timeout_s, deadline)
+        except ShardKVError as error:
+            for call in calls:
+                call.abort(error)
+            return
+        if self._nodes is not None:
+            self._nodes.refresh_routes(peer, calls)
+        outcomes = [self._outgoing.send(peer, call.request(), deadline) for call in calls]
+        for call, outcome in zip(calls, outcomes, strict=True):
+            complete(call, await outcome)
+
+    async def send_to_router(self, requests: Sequence[Request], timeout_s: float, deadline: float) -> list[Outcome]:
+        """Send requests once, and return their outcomes. Raises the errors of `_connect`: then none was sent."""
+        peer = self._peer
+        if peer is None or not peer.connected:
+            peer = await self._connect(timeout_s, deadline)
+        outcomes = [self._outgoing.send(peer, request, deadline) for request in requests]
+        return [await outcome for outcome in outcomes]
+
+    def ahead(self) -> AsyncPrefetch:
+        """Create a prefetcher, for a call that is sent before its answer is needed."""
+        return AsyncPrefetch(self)
+
+    @property
+    def closed(self) -> bool:
+        return self._closed
+
+    async def watch_channel(self, timeout_s: float, deadline: float) -> Channel:
+        """Return the channel of the watches, connected. Raises the errors of `_connect`."""
+        notice_fork()
+        return await self._connect(timeout_s, deadline, self._started_watch_peer)
+
+    async def _connect(self, timeout_s: float, deadline: float, start: Callable[[], Channel] | None = None) -> Channel:
+        """Wait for a connection to a router. Raises RouterUnavailable, or the error of a router that rejects us."""
+        if self._closed:
+            raise closed_error()  # closing fails calls in flight: their retries must not connect again
+        peer = (start or self._started_peer)()
+        try:
+            if peer.remote is None and not self.expects_router:
+                await self._wait_first_connection(peer, deadline)
+            await peer.wait_connected(deadline - _running().time())
+        except UnavailableError as error:
+            if self._closed:
+                raise closed_error() from None
+            if isinstance(error, RouterUnavailable):
+                raise
+            reasons = dict.fromkeys(self._addresses, "no answer")
+            reasons |= {format_address(*each): why.message.rstrip(".") for each, why in peer.problems.items()}
+            raise no_router_error(reasons, timeout_s) from None
+        return peer
+
+    async def _wait_first_connection(self, peer: Channel, deadline: float) -> None:
+        """Wait briefly for the client's first connection. Raises RouterUnavailable if no router is running."""
+        with suppress(UnavailableError):
+            await peer.wait_connected(min(REFUSED_S, deadline - _running().time()))
+        refused = {address for address, problem in peer.problems.items() if nothing_runs(address, problem.__cause__)}
+        if not peer.connected and refused.issuperset(peer.addresses):
+            raise nothing_runs_error(peer.addresses)
+
+    def _use_running_loop(self) -> None:
+        if self._loop is not None and self._loop is not _running():
+            if not self._loop.is_closed():
+                raise InvalidArgument(
+                    "This AsyncClient belongs to another event loop, which has not ended.",
+                    hint="Create one in each loop and each process.",
+                )
+            self._reset()
+        self._loop = _running()
+
+    def _started_watch_peer(self) -> Channel:
+        self._use_running_loop()
+        if self._watch_peer is None:
+            self._watch_peer = peer = Channel(
+                self._addresses, me=lambda: self._me, limits=self._limits, on_up=lambda: self._on_watch_peer_up(peer)
+            )
+            peer.start()
+        return self._watch_peer
+
+    def _on_watch_peer_up(self, peer: Channel) -> None:
+        if len(peer.addresses) > 1 or (peer.remote is not None and peer.remote.shares_port):
+            silence_ms = min(self._limits.silence_timeout_ms, WATCH_SILENCE_MS)
+            peer.limits = replace(self._limits, silence_timeout_ms=silence_ms)
+        self._send_context(peer)
+
+    def _started_peer(self) -> Channel:
+        self._use_running_loop()
+        if self._peer is None:
+            limits = self._failover_limits if len(self._addresses) > 1 else self._limits
+            self._peer = Channel(self._addresses, me=lambda: self._me, limits=limits, on_up=self._register_keyspace)
+            self._peer.start()
+        return self._peer
+
+    def _register_keyspace(self) -> None:
+        """Register the keyspace, as the first request on every new connection."""
+        if self._peer is not None:
+            if self._peer.remote is not None and self._peer.remote.shares_port:
+                self._peer.limits = self._failover_limits
+            self._send_context(self._peer)
+
+    def _send_context(self, peer: Channel) -> None:
+        context = raw(Context(CTX, self._keyspace, None, None))
+        peer.send(frames.Call(0, 0, 0, None, Op.CONTEXT, context), _log_refusal)
+
+
+class AsyncPrefetch(msgspec.Struct):
+    """A prefetched call: it is sent before its answer is needed."""
+
+    _transport: AsyncTransport
+    _task: asyncio.Task[None] | None = None
+
+    def send(self, call: ClientCall, timeout_s: float) -> None:
+        """Send the call now. The server has `timeout_s` to answer it."""
+        loop = _running()
+        self._task = loop.create_task(self._transport.exchange((call,), timeout_s, loop.time() + timeout_s))
+
+    async def complete(self, calls: Sequence[ClientCall], timeout_s: float, deadline: float) -> None:
+        """Wait until the call that was sent completes."""
+        task, self._task = self._task, None
+        if task is not None:
+            await task
+
+    async def drop(self) -> None:
+        """Cancel the call."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+
+
+def _log_refusal(reply: Reply | ShardKVError) -> None:
+    """Log a failed registration. The requests that use the keyspace get their own errors."""
+    if isinstance(reply, ShardKVError | Refused):
+        log.debug("keyspace_not_registered reason=%r", reply.message)
+
+
+_running = asyncio.get_running_loop
+
+
+ROUTES_TIMEOUT_S = 5.0
+"""Timeout of a request for routes."""
+
+
+class NodeChannels(NodeDirectory[Channel]):
+    """The routes to the nodes, and a channel to each. Belongs to one event loop."""
+
+    def __init__(self, *, me: Identity, keyspace: str, limits: Limits) -> None:
+        super().__init__(keyspace)
+        self._me = me
+        self._limits = limits
+        self.has_routes = False
+        """Whether any of the nodes has an address."""
+        self._closing = Tasks()
+        self._refresh_task: asyncio.Task[None] | None = None
+        self._closed = False
+
+    async def close(self) -> None:
+        self._closed = True
+        if self._refresh_task is not None:
+            self._refresh_task.cancel()
+        if self._known is not None:
+            self._close_all(self._known[1].values())
+        await self._closing.wait()
+
+    def refused(self, calls: Sequence[ClientCall]) -> list[ClientCall]:
+        """Return those of the calls sent to nodes that must be retried through a router now."""
+        refused = left_for_router(calls)
+        if refused:
+            self._stale = True
+        return refused
+
+    def request_to_one(self, call: ClientCall) -> tuple[Channel, Request] | None:
+        """Return the next request of a call for one node, with its channel. None: it must go through a router."""
+        direct = request_to_one_node(call, self._known[0]) if self._known is not None else None
+        if direct is None:
+            return None
+        node, request = direct
+        channel = self.channel_to(node)
+        return None if channel is None else (channel, request)
+
+    # Used by the batcher
+
+    def scatter(self, rows: Rows) -> Sequence[NodeRows]:
+        """Split the rows by node. Empty: they must go through a router."""
+        return scatter_direct(self._known[0], rows) if self._known is not None else ()
+
+    def channel_to(self, node: str) -> Channel | None:
+        """Return the channel to a node, or None if it is not connected. If it never was, start to connect."""
+        channel = self._known[1].get(node) if self._known is not None else None
+        if channel is not None and channel.writable:
+            return channel
+        if channel is None or channel.started:
+            self._stale = True
+        else:
+            channel.start()
+        return None
+
+    # Routes
+
+    def refresh_routes(self, router: Channel, calls: Sequence[ClientCall]) -> None:
+        """Start to fetch newer routes from a router, if they are needed and no such request is in flight.
+
+        `calls`: those that are about to go through the router.
+        """
+        self._calls += len(calls)
+        if self._closed or self._calls <= CALLS_BEFORE_DIRECT:
+            return
+        if self._routes_due() and (self._refresh_task is None or self._refresh_task.done()):
+            self._refresh_task = asyncio.get_running_loop().create_task(self._fetch_routes(router))
+
+    async def _fetch_routes(self, router: Channel) -> None:
+        try:
+            reply = await router.call(Op.ROUTES, self._routes_request(), timeout_s=ROUTES_TIMEOUT_S, ctx=CTX)
+            self._close_all(self._take_routes(RoutesReply.decode(reply)))
+        except ShardKVError:
+            self._on_no_routes()
+        self.has_routes = self._known is not None and bool(self._known[1])
+
+    def _create_peer(self, node: str, address: str, cluster_id: str) -> Channel:
+        me, expected = replace(self._me, cluster_id=cluster_id), Identity("node", node)
+        return Channel([address], me=lambda: me, expected=expected, limits=self._limits, retry_max_s=COOLDOWN_MAX_S)
+
+    def _close_all(self, channels: Iterable[Channel]) -> None:
+        for channel in channels:
+            self._closing.start(channel.close())

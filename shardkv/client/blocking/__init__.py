@@ -1,0 +1,1 @@
+"""`Client` and its connections. client.py, runner.py and snapshot.py are generated from their twins in `aio`."""

@@ -1,0 +1,412 @@
+"""A blocking connection to a router or node. Replies are matched to requests by id.
+
+Invariants: one thread uses it at a time; after any failure `usable` is False and the connection must be closed, so a
+late reply can never answer another request. An outcome reports reliably whether its request may have arrived: a frame
+that the kernel did not take completely was not received.
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import accumulate
+from typing import TYPE_CHECKING, Any, cast
+
+import msgspec
+
+from shardkv.client.blocking.sockets import ReceiveBuffer, open_socket
+from shardkv.client.core.connecting import CTX, deadline_to_send_ms
+from shardkv.client.core.outcome import ConnectionLost, Outcome
+from shardkv.errors import BatchTooLarge, FrameTooLarge, RouterUnavailable, ShardKVError
+from shardkv.hybrid_clock import COUNTER_BITS
+from shardkv.limits import KIB, Limits
+from shardkv.platform import system
+from shardkv.transport.address import (
+    Address,
+    end_of,
+    format_address,
+    is_tcp,
+    link_to,
+)
+from shardkv.wire.frames import (
+    HEADER_BYTES,
+    UNDECODABLE,
+    Call,
+    RawAnswer,
+    Refused,
+    Reply,
+    Request,
+    decode_reply,
+    encode,
+    encode_frame,
+    malformed,
+    payload_of,
+)
+from shardkv.wire.hello import Exchange, Identity, Link, authenticate, greet
+from shardkv.wire.messages import NOTHING, Context, Hello, Op, raw
+
+if TYPE_CHECKING:
+    from shardkv.client.blocking.tls_socket import TlsSocket
+
+SILENCE_BEFORE_PING_S = 0.4
+"""Silence of a replaceable peer before it is pinged, and then again before the connection is closed."""
+SOCKET_TIMEOUT_S = 1.0
+"""Time allowed for the handshake on a Unix socket, after the one over TCP succeeded."""
+TIMEOUT_SHARE = 0.01
+"""The socket timeout is updated only if it is off by more than this share: each update costs a system call."""
+TIMERS_CHECK_INTERVAL_S = 1.0
+"""How often to check whether the process has interval timers, whose signals interrupt system calls."""
+JOINED_BYTES_MAX = 64 * KIB
+"""Maximum part of a body that is copied behind the header, so that a small frame takes one system call."""
+PING_ID = 1
+"""Request id of pings. Only the handshake used it before, so no other request can take the reply."""
+
+
+class BlockingConnection:
+    """A connection from `open`: connected, with its keyspace registered."""
+
+    address: Address
+    """The address passed to `open`."""
+
+    def __init__(self, sock: socket.socket, label: str, limits: Limits, tls: TlsSocket | None = None) -> None:
+        self.label = label
+        self.usable = True
+        self.counted = True
+        """Whether it counts towards the size of its pool, which then takes it back. False for extra connections."""
+        self.replaceable = False
+        """Whether another process could answer instead of the peer. A silent peer is then not waited for."""
+        self.shares_port = False
+        """Whether other processes listen on the same port as the peer."""
+        self.silent = False
+        """Whether the connection was closed because the peer was silent."""
+        self._pinged = False
+        """Whether nothing was received since the last ping, or since a send was blocked for as long."""
+        self._sock = sock
+        self._tls = tls
+        sock.settimeout(None)  # the kernel enforces timeouts: any other way takes more system calls
+        self._kernel_timeouts = system.has_kernel_timeouts(sock)
+        """Whether the kernel times out the calls of the socket. If not, the socket object does."""
+        self._timeout_s = 0.0
+        self._polls = False
+        """Whether to wait with `poll`: signals may interrupt system calls, which then restart their timeout."""
+        self._check_timers_at = 0.0
+        self._limits = limits
+        self._inbox = ReceiveBuffer(limits.frame_bytes_max)
+        self._next_id = 1
+        self.used_at = time.monotonic()
+        """Time (monotonic) of the last received data."""
+        self._peer_error: ShardKVError | None = None
+        self._first_id, self._sent_bytes = 0, 0
+        self._frame_ends: list[int] = []
+        self._failure: OSError | ShardKVError | None = None
+        """State of the current exchange: first request id, bytes sent, end offset of each request, and error."""
+
+    @classmethod
+    def open(
+        cls,
+        address: Address,
+        *,
+        me: Identity,
+        keyspace: str,
+        limits: Limits,
+        deadline: float,
+        expected: Identity | None = None,
+        on_hello: Callable[[], None] = lambda: None,
+    ) -> BlockingConnection:
+        """Connect and complete the handshake before `deadline` (monotonic). Raises OSError, ShardKVError.
+
+        `expected`: the node that must answer; default: any router. If a process of the same user on this machine
+        announces a Unix socket, the connection uses that. `on_hello` runs when the process has first answered.
+        """
+        who = f"{expected.role} {expected.name}" if expected is not None else "router"
+        label = f"{who} at {format_address(*address)}"
+        connection, hello = cls._greet(address, label, limits, me, expected, deadline)
+        try:
+            on_hello()
+            if hello.socket is not None:
+                # Without rights over TCP, a slow answer on the socket must be retried, not reported as a denial.
+                with suppress(OSError, OSError if hello.needs else ShardKVError):
+                    over_tcp, socket_deadline = connection, min(deadline, time.monotonic() + SOCKET_TIMEOUT_S)
+                    connection, hello = cls._greet((hello.socket, 0), label, limits, me, expected, socket_deadline)
+                    over_tcp.close()
+            connection._run(authenticate(me, hello, connection.link), deadline)
+            connection.call(Op.CONTEXT, Context(CTX, keyspace, None, None), deadline)
+        except BaseException:
+            connection.close()
+            raise
+        connection.address = address
+        connection.shares_port = hello.shares_port
+        return connection
+
+    @classmethod
+    def _greet(
+        cls, address: Address, label: str, limits: Limits, me: Identity, expected: Identity | None, deadline: float
+    ) -> tuple[BlockingConnection, Hello]:
+        """Connect and exchange hellos. Returns the connection and the peer's hello. Raises OSError, ShardKVError."""
+        sock, tls = open_socket(address, me.tls and me.tls.connect(address[0], is_entry=expected is None), deadline)
+        try:
+            connection = cls(sock, label, limits, tls)
+            connection._next_id = 0
+            return connection, connection._run(greet(me, expected, end_of(sock.getsockname())), deadline)
+        except BaseException:
+            sock.close()
+            raise
+
+    def _run(self, exchange: Exchange, deadline: float) -> Hello:
+        """Run a part of the handshake."""
+        answer: Any = None
+        try:
+            while True:
+                answer = self.call(*exchange.send(answer), deadline)
+        except StopIteration as end:
+            return cast(Hello, end.value)
+
+    @property
+    def link(self) -> Link:
+        if not is_tcp(self._sock):
+            return Link()
+        return link_to(self._sock.getpeername(), self._tls.fingerprint if self._tls else None)
+
+    def close(self) -> None:
+        self.usable = False
+        self._sock.close()
+
+    @property
+    def closed(self) -> bool:
+        return self._sock.fileno() < 0
+
+    def quiet(self) -> bool:
+        """Return whether nothing was received while idle. Any data would be an error or the end of the connection."""
+        try:
+            return self.usable and not system.wait_ready([self._sock.fileno()], 0)
+        except OSError:
+            return False
+
+    def request(self, request: Request, deadline: float) -> Outcome:
+        """Send a request and wait for its outcome. Failures of the peer or connection are outcomes, not exceptions."""
+        handed_over, size = False, 0
+        try:
+            body, request_id = self._encode(request, deadline)
+            size = HEADER_BYTES + len(body)
+            start = len(body).to_bytes(HEADER_BYTES, "big") + body[:JOINED_BYTES_MAX]
+            try:
+                sent = 0 if self._polls else (self._tls or self._sock).send(start)
+            except (BlockingIOError, TimeoutError):  # the kernel took nothing until the timeout
+                sent = 0
+            while sent < size:
+                sent += self._send(_unsent(start, body, size - sent), deadline)
+            handed_over = True
+            outcomes: dict[int, Reply] = {}
+            while not outcomes:
+                self._receive(request_id, outcomes, deadline)
+        except (OSError, ShardKVError) as error:
+            self.usable = False
+            return self._without_answer(error, size, handed_over=handed_over)
+        except BaseException:
+            self.usable = False
+            raise
+        return outcomes[request_id]
+
+    def call(self, op: Op, message: Any, deadline: float) -> msgspec.Raw:
+        """Run one operation and return its result, which must be decoded before the next request.
+
+        Raises the error that the peer reported, or RouterUnavailable if there is no answer.
+        """
+        payload = message if isinstance(message, msgspec.Raw) else raw(message)
+        outcome = self.request(Call(0, 0, 0, None, op, payload), deadline)
+        if isinstance(outcome, ConnectionLost):
+            raise self._peer_error or RouterUnavailable(outcome.reason)
+        return payload_of(outcome)
+
+    def exchange(self, requests: Sequence[Request], deadline: float) -> list[Outcome]:
+        """Send requests, wait for all answers, and return their outcomes in the same order. See `request`."""
+        self.send(requests, deadline)
+        return self.receive(deadline)
+
+    def send(self, requests: Sequence[Request], deadline: float) -> bool:
+        """Send the requests of an exchange. The connection is not `usable` until `receive` returns all answers.
+
+        Returns False if that failed; `receive` then returns the reason for each request.
+        """
+        self.usable = False
+        self._first_id, self._frame_ends, self._sent_bytes, self._failure = self._next_id, [0] * len(requests), 0, None
+        try:
+            bodies = [self._encode(request, deadline)[0] for request in requests]
+            self._frame_ends = list(accumulate([HEADER_BYTES + len(body) for body in bodies]))
+            size, last = self._frame_ends[-1], bodies.pop()
+            header = len(last).to_bytes(HEADER_BYTES, "big")
+            start = b"".join([*map(encode_frame, bodies), header, last[:JOINED_BYTES_MAX]])
+            with suppress(BlockingIOError, TimeoutError):  # as in `request`, which is spared a call
+                self._sent_bytes = 0 if self._polls else (self._tls or self._sock).send(start)
+            while self._sent_bytes < size:
+                self._sent_bytes += self._send(_unsent(start, last, size - self._sent_bytes), deadline)
+        except (OSError, ShardKVError) as error:
+            self._failure = error
+        return self._failure is None
+
+    def receive(self, deadline: float) -> list[Outcome]:
+        """Wait for the outcomes of the requests sent last. The result of a single call is valid until the next one."""
+        first, count = self._first_id, len(self._frame_ends)
+        outcomes: dict[int, Reply] = {}
+        try:
+            if self._failure is not None:
+                raise self._failure
+            while len(outcomes) < count:
+                held = len(outcomes)
+                self._receive(first, outcomes, deadline)
+                for reply in [*outcomes.values()][held:] if count > 1 else ():
+                    if type(reply) is RawAnswer:  # its payload is in the receive buffer, which is about to be reused
+                        reply.payload = reply.payload.copy()
+        except (OSError, ShardKVError) as error:
+            starts = [0, *self._frame_ends]
+            return [
+                outcomes.get(first + index)
+                or self._without_answer(error, end - starts[index], handed_over=0 < end <= self._sent_bytes)
+                for index, end in enumerate(self._frame_ends)
+            ]
+        self.usable = True
+        return [outcomes[first + index] for index in range(count)]
+
+    def post(self, op: Op, message: Any, timeout_s: float) -> int:
+        """Send a call whose answer `collect` will return, and return its id. Raises OSError, ShardKVError."""
+        if not self.send([Call(0, 0, 0, None, op, message)], time.monotonic() + timeout_s):
+            raise self._failure or ConnectionResetError("it was closed")
+        return self._first_id
+
+    def wait_for_data(self, wait_s: float) -> bool:
+        """Wait until `collect` has something to read. Another thread may `post` in the meantime."""
+        return bool(self._tls and self._tls.unread) or system.wait_ready([self._sock.fileno()], wait_s)
+
+    def collect(self, wait_s: float) -> list[Reply]:
+        """Return the answers to `post` that arrive first. They are valid until the next call. Raises like `post`."""
+        replies: dict[int, Reply] = {}
+        if self.wait_for_data(wait_s):
+            self._receive(PING_ID + 1, replies, time.monotonic() + self._limits.silence_timeout_ms / 1000)
+        return list(replies.values())
+
+    def interrupt(self) -> None:
+        """End a `collect` in another thread. The connection is then broken."""
+        with suppress(OSError):
+            self._sock.shutdown(socket.SHUT_RDWR)
+
+    def _encode(self, request: Request, deadline: float) -> tuple[bytes, int]:
+        """Encode the request and set the socket timeout. Returns the body of its frame, and its id.
+
+        Raises TimeoutError if the deadline has passed.
+        """
+        now = time.monotonic()
+        remaining_s = deadline - now
+        self._pinged = False
+        if now >= self._check_timers_at:
+            self._check_timers_at = now + TIMERS_CHECK_INTERVAL_S
+            self._polls = self._kernel_timeouts and system.has_interval_timers()
+        wait_s = SILENCE_BEFORE_PING_S if self.replaceable and remaining_s > SILENCE_BEFORE_PING_S else remaining_s
+        if not 0 <= self._timeout_s - wait_s <= wait_s * TIMEOUT_SHARE:
+            self._set_timeout(wait_s)
+        request.id = request_id = self._next_id
+        self._next_id = request_id + 1
+        request.ctx = CTX
+        request.clock = (time.monotonic_ns() + system.EPOCH_NS) // 1_000_000 << COUNTER_BITS
+        request.deadline_ms = deadline_to_send_ms(remaining_s)
+        return encode(request), request_id
+
+    def _send(self, data: bytes | memoryview, deadline: float) -> int:
+        """Send data and return how many bytes the kernel took: 0 after a timeout. Raises the errors of
+        `_on_silence`."""
+        self._set_timeout(self._wait_s(deadline))
+        if not self._polls or system.wait_ready([self._sock.fileno()], self._timeout_s, writing=True):
+            with suppress(BlockingIOError, TimeoutError):
+                sent = (self._tls or self._sock).send(data)
+                self._pinged = False
+                return sent
+        self._on_silence(deadline, sending=True)
+        return 0
+
+    def _wait_s(self, deadline: float) -> float:
+        """Return how long to wait for the peer now: until the deadline, or until it must be pinged."""
+        remaining_s = deadline - time.monotonic()
+        return min(remaining_s, SILENCE_BEFORE_PING_S) if self.replaceable else remaining_s
+
+    def _on_silence(self, deadline: float, *, sending: bool) -> None:
+        """Handle a wait in which the peer neither sent nor took data: ping it if it is replaceable.
+
+        Raises TimeoutError at the deadline, and ConnectionResetError if a replaceable peer does not answer a ping.
+        """
+        if time.monotonic() >= deadline:
+            raise TimeoutError("timed out")
+        if self.replaceable and self._pinged:
+            self.silent = True
+            raise ConnectionResetError("it fell silent")
+        if self.replaceable and not sending:  # a ping must not interrupt a half-sent frame
+            ping = encode_frame(encode(Call(PING_ID, 0, 0, None, Op.PING, NOTHING)))
+            if (self._tls or self._sock).send(ping) < len(ping):
+                raise ConnectionResetError("it fell silent")
+        self._pinged = True
+        self._set_timeout(self._wait_s(deadline))
+
+    def _set_timeout(self, remaining_s: float) -> None:
+        """Make socket calls time out after `remaining_s`, or slightly later. Raises TimeoutError if no time is left."""
+        if remaining_s <= 0:
+            raise TimeoutError("timed out")
+        self._timeout_s = remaining_s * (1 + TIMEOUT_SHARE / 2)
+        if self._kernel_timeouts:
+            system.set_kernel_timeouts(self._sock, self._timeout_s)
+        else:
+            self._sock.settimeout(self._timeout_s)
+
+    def _receive(self, first: int, outcomes: dict[int, Reply], deadline: float) -> None:
+        """Receive once, and add replies with an id of at least `first` to `outcomes`.
+
+        Raises the errors of `_on_silence`, and ConnectionResetError if the peer closed the connection.
+        """
+        tls = self._tls
+        must_poll = self._polls and not (tls and tls.unread)
+        if must_poll and not system.wait_ready([self._sock.fileno()], self._wait_s(deadline)):
+            self._on_silence(deadline, sending=False)
+            return
+        try:
+            count = (tls or self._sock).recv_into(self._inbox.room())
+        except (BlockingIOError, TimeoutError):
+            self._on_silence(deadline, sending=False)
+            return
+        if not count and tls is None:
+            raise ConnectionResetError("it was closed")
+        for body in self._inbox.add(count):
+            try:
+                reply = decode_reply(body)
+            except UNDECODABLE as error:
+                raise malformed(error) from error
+            if reply.id >= first:
+                outcomes[reply.id] = reply
+            elif reply.id == 0 and isinstance(reply, Refused):
+                self._peer_error = reply.error()
+                raise self._peer_error
+        self.used_at = time.monotonic()
+        if not outcomes:
+            self._pinged = False
+            wait_s = self._wait_s(deadline)
+            if not 0 <= self._timeout_s - wait_s <= wait_s * TIMEOUT_SHARE:
+                self._set_timeout(wait_s)
+
+    def _without_answer(self, error: OSError | ShardKVError, frame_bytes: int, *, handed_over: bool) -> Outcome:
+        """Return the outcome of a request in a frame of this size that got no answer because of this error."""
+        refused = error if isinstance(error, FrameTooLarge) and error is self._peer_error else None
+        if refused is not None and refused.detail.get("length") == frame_bytes - HEADER_BYTES:
+            return BatchTooLarge(refused.message, hint="Request less at once.")
+        if isinstance(error, TimeoutError | BlockingIOError):
+            return ConnectionLost(f"The {self.label} did not answer in time.", sent=handed_over, timed_out=True)
+        if isinstance(error, ShardKVError):
+            return ConnectionLost(f"The {self.label} broke off the connection: {error.message}", sent=handed_over)
+        return ConnectionLost(f"The connection to the {self.label} broke: {reason_of(error)}.", sent=handed_over)
+
+
+def _unsent(start: bytes, body: bytes, count: int) -> memoryview:
+    """Return what to send next if `count` bytes are left. `start` ends with the first JOINED_BYTES_MAX of `body`."""
+    behind_start = max(0, len(body) - JOINED_BYTES_MAX)
+    return memoryview(start)[behind_start - count :] if count > behind_start else memoryview(body)[-count:]
+
+
+def reason_of(error: OSError) -> str:
+    return (error.strerror or str(error)).lower()

@@ -1,0 +1,239 @@
+"""Generated from client/aio/snapshot.py by `python -m tests.make_client`: change that file."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Generic, Literal, Self, overload
+
+from typing_extensions import TypeVar
+
+from shardkv.client.core import requests, snapshot_calls
+from shardkv.client.core.arguments import Decode, Out
+from shardkv.client.core.calls import ClientCall, ReadCall
+from shardkv.client.core.scan import Scan, ScanPlan, keys_of, pairs_of, plan_range, plan_scan, versioned_of
+from shardkv.errors import ShardKVError
+from shardkv.limits import Limits
+from shardkv.wire.messages import Page
+from shardkv.wire.snapshot import SnapshotName, snapshot_lost
+from shardkv.write_batch import Text
+
+Key = TypeVar("Key", str, bytes)
+Default = TypeVar("Default")
+Value = TypeVar("Value", default=Out)
+
+CLOSE_TIMEOUT_S = 1.0
+
+
+class Snapshot(Generic[Out, Value]):
+    """The keys of a range as they were at one moment. The client's `snapshot` creates it.
+
+    Its reading calls are those of the client. TTLs stand still. A range without a start or stop ends where the snapshot
+    does, and keys outside the snapshot raise InvalidArgument. Once the snapshot has ended, they raise SnapshotLost.
+    """
+
+    def __init__(
+        self,
+        name: SnapshotName,
+        run: Callable[[Sequence[ClientCall], float | None], None],
+        pages: Callable[[ScanPlan, float | None], Iterator[Page]],
+        *,
+        keyspace: str,
+        limits: Limits,
+        decode: Decode[Out],
+        decode_value: Callable[[bytes], Any],
+    ) -> None:
+        self._name = name
+        self._run = run
+        self._pages = pages
+        self.keyspace = keyspace
+        self._limits = limits
+        self._decode: Decode[Out] = decode
+        self._decode_value = decode_value
+        self._closed = False
+
+    def close(self) -> None:
+        """Let the nodes free what only this snapshot needs. If they cannot be reached, that happens after `keep`."""
+        if not self._closed:
+            self._closed = True
+            with suppress(ShardKVError):
+                self._run([snapshot_calls.close_call(self._name)], CLOSE_TIMEOUT_S)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of keyspace {self.keyspace!r}{' closed' if self._closed else ''}>"
+
+    @overload
+    def get(self, key: Text, *, with_version: Literal[False] = ..., timeout: float | None = ...) -> Value | None: ...
+    @overload
+    def get(
+        self, key: Text, default: Default, *, with_version: Literal[False] = ..., timeout: float | None = ...
+    ) -> Value | Default: ...
+    @overload
+    def get(
+        self, key: Text, *, with_version: Literal[True], timeout: float | None = ...
+    ) -> tuple[Value, int] | None: ...
+    @overload
+    def get(
+        self, key: Text, default: Default, *, with_version: Literal[True], timeout: float | None = ...
+    ) -> tuple[Value, int] | Default: ...
+    def get(
+        self, key: Text, default: object = None, *, with_version: bool = False, timeout: float | None = None
+    ) -> object:
+        """Return the value of `key`, or `default` if the key did not exist."""
+        [call] = self._read([requests.get(key, self._limits, with_version=with_version)], timeout)
+        if (value := call.values[0]) is None:
+            return default
+        return requests.rows_with_versions(call, self._decode_value)[0] if with_version else self._decode_value(value)
+
+    def exists(self, key: Text, *, timeout: float | None = None) -> bool:
+        """Return whether `key` existed."""
+        return self.ttl(key, timeout=timeout) is not None
+
+    def ttl(self, key: Text, *, timeout: float | None = None) -> float | None:
+        """Return the seconds that `key` had left: `math.inf` if it had no TTL, None if it did not exist."""
+        [call] = self._read([requests.get_metadata(key, self._limits)], timeout)
+        return requests.ttl_of(call)
+
+    @overload
+    def get_many(
+        self, keys: Iterable[Key], *, with_version: Literal[False] = ..., timeout: float | None = ...
+    ) -> dict[Key, Value | None]: ...
+    @overload
+    def get_many(
+        self, keys: Iterable[Key], *, with_version: Literal[True], timeout: float | None = ...
+    ) -> dict[Key, tuple[Value, int] | None]: ...
+    def get_many(
+        self, keys: Iterable[Key], *, with_version: bool = False, timeout: float | None = None
+    ) -> dict[Key, Any]:
+        """Return the values of `keys` as a dict; a key that did not exist has the value None."""
+        key_list = requests.to_key_list(keys)
+        calls = self._read(requests.get_many(key_list, self._limits, with_version=with_version), timeout)
+        return requests.by_key(key_list, calls, self._decode_value, with_version=with_version)
+
+    @overload
+    def scan(
+        self,
+        start: Text = ...,
+        stop: Text | None = ...,
+        *,
+        prefix: Text | None = ...,
+        limit: int | None = ...,
+        reverse: bool = ...,
+        cursor: str | None = ...,
+        timeout: float | None = ...,
+    ) -> Scan[tuple[Out, Value]]: ...
+    @overload
+    def scan(
+        self,
+        start: Text = ...,
+        stop: Text | None = ...,
+        *,
+        prefix: Text | None = ...,
+        limit: int | None = ...,
+        reverse: bool = ...,
+        cursor: str | None = ...,
+        keys_only: Literal[True],
+        timeout: float | None = ...,
+    ) -> Scan[Out]: ...
+    @overload
+    def scan(
+        self,
+        start: Text = ...,
+        stop: Text | None = ...,
+        *,
+        prefix: Text | None = ...,
+        limit: int | None = ...,
+        reverse: bool = ...,
+        cursor: str | None = ...,
+        with_ttl: Literal[True],
+        timeout: float | None = ...,
+    ) -> Scan[tuple[Out, Value, float]]: ...
+    @overload
+    def scan(
+        self,
+        start: Text = ...,
+        stop: Text | None = ...,
+        *,
+        prefix: Text | None = ...,
+        limit: int | None = ...,
+        reverse: bool = ...,
+        cursor: str | None = ...,
+        with_version: Literal[True],
+        timeout: float | None = ...,
+    ) -> Scan[tuple[Out, Value, int]]: ...
+    def scan(
+        self,
+        start: Text = b"",
+        stop: Text | None = None,
+        *,
+        prefix: Text | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        cursor: str | None = None,
+        keys_only: bool = False,
+        with_ttl: bool = False,
+        with_version: bool = False,
+        timeout: float | None = None,
+    ) -> Scan[Any]:
+        """Iterate over (key, value) of every key in [start, stop), in key order."""
+        if cursor is None:
+            (start, stop), prefix = snapshot_calls.bounds_in(self._name, start, stop, prefix, self._limits), None
+        plan = plan_scan(
+            start,
+            stop,
+            prefix=prefix,
+            limit=limit,
+            reverse=reverse,
+            keys_only=keys_only,
+            cursor=cursor,
+            on_shard_error="fail",
+            with_ttl=with_ttl,
+            with_version=with_version,
+            keyspace=self.keyspace,
+            limits=self._limits,
+        )
+        if keys_only:
+            return Scan(plan, self._pages_of(plan, timeout), keys_of(self._decode))
+        rows_of = snapshot_calls.ttls_of if with_ttl else versioned_of if with_version else pairs_of
+        return Scan(plan, self._pages_of(plan, timeout), rows_of(self._decode, self._decode_value))
+
+    def get_range(
+        self, start: Text, last: Text, *, limit: int | None = None, reverse: bool = False, timeout: float | None = None
+    ) -> Scan[tuple[Out, Value]]:
+        """Iterate over (key, value) of every key from `start` to `last`, both included, in key order."""
+        plan = plan_range(
+            start, last, limit=limit, reverse=reverse, keys_only=False, keyspace=self.keyspace, limits=self._limits
+        )
+        return Scan(plan, self._pages_of(plan, timeout), pairs_of(self._decode, self._decode_value))
+
+    def count(
+        self, start: Text = b"", stop: Text | None = None, *, prefix: Text | None = None, timeout: float | None = None
+    ) -> int:
+        """Return the number of keys in [start, stop)."""
+        self._check_open()
+        low, high = snapshot_calls.bounds_in(self._name, start, stop, prefix, self._limits)
+        calls = [] if low == high else [snapshot_calls.SnapshotCount(self._name, low, high)]
+        self._run(calls, timeout)
+        return requests.counted(calls, partial=False)
+
+    def _read(self, calls: Sequence[ReadCall], timeout: float | None) -> list[ReadCall]:
+        self._check_open()
+        reads = snapshot_calls.reads_in(self._name, calls)
+        self._run(reads, timeout)
+        return reads
+
+    def _pages_of(self, plan: ScanPlan, timeout: float | None) -> Iterator[Page]:
+        self._check_open()
+        plan.new_call = partial(snapshot_calls.SnapshotPage, self._name)
+        return self._pages(plan, timeout)
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise snapshot_lost("it was closed")

@@ -1,0 +1,1 @@
+"""The parts of queues that call a store, written for asyncio."""

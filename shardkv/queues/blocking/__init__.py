@@ -1,0 +1,1 @@
+"""Except for background.py, generated from `aio` by `python -m tests.make_client`."""

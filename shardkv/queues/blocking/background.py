@@ -1,0 +1,33 @@
+"""Threads, for the background work of a blocking queue. Its asyncio twin has the same names."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable
+
+
+class Wakeup:
+    """An event that one thread waits for."""
+
+    def __init__(self) -> None:
+        self._event = threading.Event()
+        self.set = self._event.set
+        self.clear = self._event.clear
+
+    def wait(self, seconds: float) -> None:
+        self._event.wait(max(0, min(seconds, threading.TIMEOUT_MAX)))
+
+
+def new_turn_lock() -> threading.Lock:
+    """Return a lock that may be held during a request."""
+    return threading.Lock()
+
+
+def spawn(work: Callable[[], None], name: str) -> None:
+    threading.Thread(target=work, name=name, daemon=True).start()
+
+
+def current_owner() -> object:
+    """Return what background work belongs to. A forked child has none of its parent's."""
+    return os.getpid()

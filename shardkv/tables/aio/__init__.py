@@ -1,0 +1,1 @@
+"""The parts of tables that call a store, written for asyncio."""

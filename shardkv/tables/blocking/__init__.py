@@ -1,0 +1,1 @@
+"""Generated from `aio` by `python -m tests.make_client`."""

@@ -1,0 +1,276 @@
+"""Generated from tables/aio/upkeep.py by `python -m tests.make_client`: change that file."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from functools import partial
+from math import ceil, inf
+from typing import Any, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from shardkv.errors import InvalidArgument, UniqueViolation
+from shardkv.layers.blocking import RawStore, RawTransaction
+from shardkv.tables.blocking.definitions import WAIT_S, read_copy, stored_copy
+from shardkv.tables.blocking.writes import GRACE_S_MAX, entry_ttl, other_holder, unique_violation
+from shardkv.tables.definition import IndexDefinition, IndexState, TableDefinition, parse_definition
+from shardkv.tables.reports import OnProgress, TableProblem, TableProgress, TableReport
+from shardkv.tables.table import Table, check_name
+from shardkv.units import Ttl, to_seconds
+from shardkv.wire.checks import next_prefix
+
+STEP_KEYS = 200
+"""Keys that one transaction checks. Writers of these keys wait for it after a conflict."""
+TTL_TOLERANCE_S = 10.0
+"""A record and its entry are read at different moments."""
+
+
+class TableUpkeep:
+    """One call of `add_index`, `drop_index` or `verify`."""
+
+    def __init__(self, store: RawStore, table: Table[Any], progress: OnProgress | None) -> None:
+        self._store = store
+        self._table = table
+        self._keys = table._keys
+        self._progress = progress
+
+    def add_index(self, name: str, wait: Ttl | None) -> None:
+        self._table._index(name)
+        wait_s = self._to_wait_s(wait)
+        stored_copy(self._store, self._table)
+        index = self._store.transact(self._start_adding, name)
+        if index.state == "building":
+            position = self._store.get(self._keys.progress(name))
+            if position is None:
+                self._wait(wait_s)
+            resume_at = self._keys.prefix + (position or b"") + b"\0"
+            for keys in self._steps("records", *self._keys.records, resume_at=resume_at):
+                self._store.transact(self._fill, name, index, keys)
+            for keys in self._steps("entries", *self._entries_of(name)):  # written during the wait, then outdated
+                self._store.transact(partial(self._check_entries, repair=True), keys)
+            self._store.transact(self._finish_adding, name, index)
+        read_copy(self._store, self._table)
+
+    def drop_index(self, name: str, wait: Ttl | None) -> bool:
+        check_name(name, "an index")
+        wait_s = self._to_wait_s(wait)
+        copy = read_copy(self._store, self._table)
+        index = copy.definition.indexes.get(name)
+        if index is None or not copy.version:
+            return False
+        for state in ("hidden", "dropping"):  # first the readers stop, then the writers
+            if self._store.transact(self._advance_dropping, name, index, state):
+                self._wait(wait_s)
+        for keys in self._steps("entries", *self._entries_of(name)):
+            if not self._store.transact(self._delete_entries, name, index, keys):
+                break
+        self._store.transact(self._finish_dropping, name, index)
+        read_copy(self._store, self._table)
+        return True
+
+    def verify(self, *, repair: bool) -> TableReport:
+        copy = (stored_copy if repair else read_copy)(self._store, self._table)
+        report = TableReport(
+            unchecked=[name for name, each in copy.definition.indexes.items() if each.state != "ready"]
+        )
+        for keys in self._steps("records", *self._keys.records):
+            report._add(self._store.transact(partial(self._check_records, repair=repair), keys))
+            report.records += len(keys)
+        for keys in self._steps("entries", *self._keys.entries):
+            report._add(self._store.transact(partial(self._check_entries, repair=repair), keys))
+        return report
+
+    # Changes of the definition
+
+    def _definition(self, tx: RawTransaction) -> TableDefinition:
+        data = tx.get(self._keys.definition)
+        if data is None:
+            return replace(self._table._declared, indexes={})
+        return parse_definition(data, self._keys.definition)
+
+    def _same_index(self, tx: RawTransaction, name: str, index: IndexDefinition) -> IndexDefinition | None:
+        """Return the stored state of an index, or None if it has been dropped."""
+        stored = (self._definition(tx)).indexes.get(name)
+        return stored if stored is not None and stored.added == index.added else None
+
+    def _store_index(self, tx: RawTransaction, name: str, index: IndexDefinition | None) -> None:
+        definition = self._definition(tx)
+        tx.put(self._keys.definition, msgspec.json.encode(definition.with_index(name, index)))
+        tx.delete(self._keys.progress(name))
+
+    def _start_adding(self, tx: RawTransaction, name: str) -> IndexDefinition:
+        definition = self._definition(tx)
+        index = definition.indexes.get(name)
+        if index is None:
+            index = replace(self._table._index(name), state="building", added=definition.revision + 1)
+            self._store_index(tx, name, index)
+        self._is_building(tx, name, index)
+        self._table._require_like(name, index)
+        return index
+
+    def _is_building(self, tx: RawTransaction, name: str, index: IndexDefinition) -> bool:
+        """Return False if another call has finished the index. Raises InvalidArgument if one drops it."""
+        stored = self._same_index(tx, name, index)
+        if stored is None or stored.state not in ("building", "ready"):
+            raise InvalidArgument(
+                f"The index {name} of the table {self._table.name} is being dropped.",
+                hint=f"Call drop_index({name!r}) to finish that, and then add it again.",
+            )
+        return stored.state == "building"
+
+    def _fill(self, tx: RawTransaction, name: str, index: IndexDefinition, keys: list[bytes]) -> None:
+        if not self._is_building(tx, name, index):
+            return
+        for problem in self._check_records(tx, keys, repair=True, only=name):
+            if not problem.is_repaired:
+                error = UniqueViolation if problem.kind == "duplicate" else InvalidArgument
+                raise error(
+                    problem.message,
+                    detail={"table": self._table.name, "index": name, "key": problem.key},
+                    hint="Change or delete that record and call add_index again, or call drop_index.",
+                )
+        tx.put(self._keys.progress(name), keys[-1].removeprefix(self._keys.prefix))
+
+    def _finish_adding(self, tx: RawTransaction, name: str, index: IndexDefinition) -> None:
+        if self._is_building(tx, name, index):
+            self._store_index(tx, name, replace(index, state="ready"))
+
+    def _advance_dropping(self, tx: RawTransaction, name: str, index: IndexDefinition, state: IndexState) -> bool:
+        """Move an index to `state`, unless it is further. Returns whether it is in that state now."""
+        stored = self._same_index(tx, name, index)
+        if stored is None or stored.state in (state, "dropping"):
+            return stored is not None and stored.state == state
+        self._store_index(tx, name, replace(stored, state=state))
+        return True
+
+    def _delete_entries(self, tx: RawTransaction, name: str, index: IndexDefinition, keys: list[bytes]) -> bool:
+        is_stored = self._same_index(tx, name, index) is not None
+        if is_stored:
+            tx.delete(*keys)
+        return is_stored
+
+    def _finish_dropping(self, tx: RawTransaction, name: str, index: IndexDefinition) -> None:
+        if self._same_index(tx, name, index) is not None:
+            self._store_index(tx, name, None)
+
+    # Checks
+
+    def _check_records(
+        self, tx: RawTransaction, keys: list[bytes], *, repair: bool, only: str | None = None
+    ) -> list[TableProblem]:
+        """Check that these records have their entries in the index `only`; by default in all that are ready."""
+        indexes = {
+            name: index
+            for name, index in (self._definition(tx)).indexes.items()
+            if (index.state == "ready" if only is None else name == only)
+        }
+        problems, wanted = list[TableProblem](), dict[bytes, dict[str, bytes]]()
+        for key, data in (tx.get_many(keys)).items():
+            try:
+                if data is not None:
+                    wanted[key] = self._entries_of_valid(indexes, key, data)
+            except InvalidArgument as error:
+                problems.append(TableProblem("invalid", key, error.message))
+        holders = tx.get_many([entry for entries in wanted.values() for entry in entries.values()])
+        tx.get_many([self._keys.prefix + holder for holder in holders.values() if holder is not None])
+        for key, entries in wanted.items():
+            for name, entry in entries.items():
+                if problem := self._check_entry_of(tx, key, name, indexes[name], entry, repair=repair):
+                    problems.append(problem)
+        return problems
+
+    def _entries_of_valid(self, indexes: dict[str, IndexDefinition], key: bytes, data: bytes) -> dict[str, bytes]:
+        """Return the entries for a record. Raises InvalidArgument if it is not valid."""
+        record_id = key.removeprefix(self._keys.prefix)
+        record = self._table._codec.decode(data, key)
+        try:
+            if self._table._id_of(record) != record_id:
+                raise InvalidArgument("Its key fields do not match its key.")
+            return self._keys.entries_for(indexes, record_id, data)
+        except InvalidArgument as error:
+            raise InvalidArgument(f"The record {key!r:.200} is not valid. {error.message}") from None
+
+    def _check_entry_of(
+        self, tx: RawTransaction, key: bytes, name: str, index: IndexDefinition, entry: bytes, *, repair: bool
+    ) -> TableProblem | None:
+        record_id = key.removeprefix(self._keys.prefix)
+        if holder := other_holder(tx, self._table, {name: index}, entry, record_id):
+            return TableProblem("duplicate", key, unique_violation(self._table, name, record_id, holder).message)
+        record_ttl_s, entry_ttl_s = tx.ttl(key) or inf, tx.ttl(entry) or inf
+        if tx.get(entry) != record_id:
+            problem = TableProblem("missing", entry, f"The index {name} lacks the record {key!r:.200}.", repair)
+        elif not record_ttl_s - TTL_TOLERANCE_S <= entry_ttl_s <= record_ttl_s + GRACE_S_MAX + TTL_TOLERANCE_S:
+            problem = TableProblem("ttl", entry, f"The entry of {key!r:.200} in {name} has another TTL.", repair)
+        else:
+            return None
+        if repair:
+            tx.put(entry, record_id, ttl=entry_ttl(record_ttl_s))
+        return problem
+
+    def _check_entries(self, tx: RawTransaction, keys: list[bytes], *, repair: bool) -> list[TableProblem]:
+        """Check that these entries name matching records."""
+        definition = self._definition(tx)
+        if not tx.get(self._keys.definition):
+            return []  # nothing says which entries are right
+        indexes = definition.maintained()
+        ignored = {None, *(definition.indexes.keys() - indexes.keys())}
+        found = tx.get_many([key for key in keys if self._keys.index_of(key) not in ignored])
+        holders = {entry: holder for entry, holder in found.items() if holder is not None}
+        records = tx.get_many([self._keys.prefix + holder for holder in holders.values()])
+        problems = []
+        for entry, holder in holders.items():
+            name, data = self._keys.index_of(entry) or "", records[self._keys.prefix + holder]
+            if name in indexes and entry in self._keys.entries_if_any({name: indexes[name]}, holder, data):
+                continue
+            if (tx.ttl(entry) or inf) <= GRACE_S_MAX + TTL_TOLERANCE_S:
+                continue  # its record may have expired
+            problems.append(TableProblem("stale", entry, f"An entry in {name} names no matching record.", repair))
+            if repair:
+                tx.delete(entry)
+        return problems
+
+    # Steps and progress
+
+    def _entries_of(self, name: str) -> tuple[bytes, bytes]:
+        prefix = self._keys.index_prefix(name)
+        return prefix, next_prefix(prefix) or b""
+
+    def _steps(
+        self, phase: Literal["records", "entries"], start: bytes, stop: bytes, *, resume_at: bytes = b""
+    ) -> Iterator[list[bytes]]:
+        """Yield the keys of a range, in steps. They are read outside the transactions, so inserts do not conflict.
+
+        It ends at the key that is the last one now. Otherwise, it would follow a writer of ascending keys forever.
+        """
+        last = list(self._store.scan(start, stop, limit=1, reverse=True, keys_only=True))
+        stop = last[0] + b"\0" if last else start
+        position = min(max(start, resume_at), stop)
+        done = total = 0
+        if self._progress is not None:
+            done = self._store.count(start, position)
+            total = done + self._store.count(position, stop)
+            self._progress(TableProgress(phase, done, total))
+        while keys := list(self._store.scan(position, stop, limit=STEP_KEYS, keys_only=True)):
+            yield keys
+            position = keys[-1] + b"\0"
+            done += len(keys)
+            if self._progress is not None:
+                self._progress(TableProgress(phase, done, total))
+
+    def _to_wait_s(self, wait: Ttl | None) -> float:
+        if wait is None:
+            return 0 if self._store._is_embedded else WAIT_S
+        seconds = to_seconds(wait)
+        if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 <= seconds < inf:
+            raise InvalidArgument(f"`wait` must be a number of seconds >= 0, got {wait!r}.")
+        return seconds
+
+    def _wait(self, seconds: float) -> None:
+        """Wait until no program acts on an earlier definition."""
+        read_copy(self._store, self._table)
+        for second in range(ceil(seconds)):
+            if self._progress is not None:
+                self._progress(TableProgress("waiting", second, ceil(seconds)))
+            time.sleep(min(1, seconds - second))

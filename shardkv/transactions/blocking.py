@@ -1,0 +1,371 @@
+"""Generated from transactions/aio.py by `python -m tests.make_client`: change that file."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from math import inf
+from typing import Any, Generic, Literal, Self, cast, overload
+
+from typing_extensions import TypeVar
+
+from shardkv.errors import InvalidArgument
+from shardkv.layers.blocking import RawStore, RawTransaction
+from shardkv.layers.views import view_of
+from shardkv.locks.lock import Lock
+from shardkv.queues.blocking.queue import TransactionQueue
+from shardkv.queues.reports import Payload
+from shardkv.tables.blocking.client import TransactionTable
+from shardkv.tables.records import Record
+from shardkv.tables.table import Table
+from shardkv.transactions import arguments
+from shardkv.transactions.arguments import Conversion
+from shardkv.transactions.attempt import Attempt, RangeRead
+from shardkv.transactions.backend import Result, Steps
+from shardkv.transactions.buffered_write import DELETION, BufferedWrite, StoredRow
+from shardkv.transactions.inner_writes import InnerWrites
+from shardkv.transactions.retries import Retries
+from shardkv.transactions.unfinished import refuse_lazy
+from shardkv.units import Ttl, format_number, ms_to_seconds, seconds_to_ms
+from shardkv.value_codec import Codec, CodecName
+from shardkv.wire.checks import INCR, check_bounded, check_limit, to_amount, to_bounds
+from shardkv.wire.frames import Message
+from shardkv.write_batch import In, Text, pack_text
+
+Key = TypeVar("Key", str, bytes)
+Default = TypeVar("Default")
+Out = TypeVar("Out", default=bytes)
+"""The type of the keys that a scan returns."""
+Value = TypeVar("Value", default=Out)
+"""The type of the values that a program reads."""
+
+Send = Callable[[Message, float], Any]
+"""Sends a request of `Steps` with a timeout in seconds, and returns the answer."""
+
+
+def drive(steps: Steps[Result], send: Send) -> Result:
+    """Run an operation, and return its result."""
+    try:
+        request = next(steps)
+        while True:
+            try:
+                answer = send(*request)
+            except BaseException as error:  # noqa: BLE001 - the operation raises it again, after its cleanup
+                request = steps.throw(error)
+            else:
+                request = steps.send(answer)
+    except StopIteration as stop:
+        return cast(Result, stop.value)
+
+
+class Transaction(Generic[Out, Value, In]):
+    """One attempt of a transaction. Its reads show one moment and its own writes, which are buffered until the commit.
+
+    Methods take and return what those of the client do. Each may raise TransactionConflict: let it pass, and the
+    attempt is repeated. BatchTooLarge names a limit of transactions that the call would exceed.
+    """
+
+    def __init__(self, attempt: Attempt, send: Send, conversion: Conversion, owner: Any) -> None:
+        self._attempt, self._send, self._conversion = attempt, send, conversion
+        self._owner = owner
+        self._layer_state: dict[Any, Any] = {}
+        self._is_retry = False
+        self._timeout_s = inf
+        self._late_conditions: dict[bytes, Callable[[], int | None]] = {}
+        self._locks: list[Lock] = []
+
+    @property
+    def _raw(self) -> RawTransaction:
+        """This transaction, with bytes as keys and values."""
+        return cast(RawTransaction, view_of(self, _conversion=Conversion(bytes, bytes, None)))
+
+    @property
+    def _store(self) -> RawStore:
+        return cast(RawStore, self._owner._raw)
+
+    # Reads
+
+    @overload
+    def get(self, key: Text, *, with_version: Literal[False] = ...) -> Value | None: ...
+    @overload
+    def get(self, key: Text, default: Default, *, with_version: Literal[False] = ...) -> Value | Default: ...
+    @overload
+    def get(self, key: Text, *, with_version: Literal[True]) -> tuple[Value, int] | None: ...
+    @overload
+    def get(self, key: Text, default: Default, *, with_version: Literal[True]) -> tuple[Value, int] | Default: ...
+    def get(self, key: Text, default: object = None, *, with_version: bool = False) -> object:
+        """Return the value of `key`, or `default`. `with_version` is an error for a key that this attempt wrote."""
+        return self._conversion.result(self._row(key), default, with_version=with_version)
+
+    @overload
+    def get_many(self, keys: Iterable[Key], *, with_version: Literal[False] = ...) -> dict[Key, Value | None]: ...
+    @overload
+    def get_many(self, keys: Iterable[Key], *, with_version: Literal[True]) -> dict[Key, tuple[Value, int] | None]: ...
+    def get_many(self, keys: Iterable[Key], *, with_version: bool = False) -> dict[Key, Any]:
+        """Return the values of `keys` as a dict; None for a key that does not exist. Cheaper than a `get` for each."""
+        given = arguments.to_keys(keys)
+        rows = drive(self._attempt.get_many([pack_text(key, "key") for key in given]), self._send)
+        result = self._conversion.result
+        return {key: result(row, None, with_version=with_version) for key, row in zip(given, rows, strict=True)}
+
+    def exists(self, key: Text) -> bool:
+        """Return whether `key` exists."""
+        return (self._row(key)).value is not None
+
+    def ttl(self, key: Text) -> float | None:
+        """Return the seconds until `key` expires, as of its first read: `math.inf` if never, None if it is absent."""
+        row = self._row(key)
+        return None if row.value is None else ms_to_seconds(row.ttl_ms)
+
+    @overload
+    def scan(
+        self,
+        start: Text = ...,
+        stop: Text | None = ...,
+        *,
+        prefix: Text | None = ...,
+        limit: int | None = ...,
+        reverse: bool = ...,
+    ) -> Iterator[tuple[Out, Value]]: ...
+    @overload
+    def scan(
+        self,
+        start: Text = ...,
+        stop: Text | None = ...,
+        *,
+        prefix: Text | None = ...,
+        limit: int | None = ...,
+        reverse: bool = ...,
+        keys_only: Literal[True],
+    ) -> Iterator[Out]: ...
+    @overload
+    def scan(
+        self,
+        start: Text = ...,
+        stop: Text | None = ...,
+        *,
+        prefix: Text | None = ...,
+        limit: int | None = ...,
+        reverse: bool = ...,
+        with_ttl: Literal[True],
+    ) -> Iterator[tuple[Out, Value, float]]: ...
+    @overload
+    def scan(
+        self,
+        start: Text = ...,
+        stop: Text | None = ...,
+        *,
+        prefix: Text | None = ...,
+        limit: int | None = ...,
+        reverse: bool = ...,
+        with_version: Literal[True],
+    ) -> Iterator[tuple[Out, Value, int]]: ...
+    def scan(
+        self,
+        start: Text = b"",
+        stop: Text | None = None,
+        *,
+        prefix: Text | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        with_ttl: bool = False,
+        with_version: bool = False,
+    ) -> Iterator[Any]:
+        """Iterate over (key, value) of every key in [start, stop), with the writes that were made before this call.
+
+        Every page that it fetches counts as read, also its rows that you do not use, so pass `limit` if you can.
+        """
+        shape = self._conversion.shape(keys_only=keys_only, with_ttl=with_ttl, with_version=with_version)
+        span = to_bounds(start, stop, prefix, self._attempt.limits)
+        read = RangeRead(self._attempt, span, check_limit(limit), reverse=bool(reverse), keys_only=bool(keys_only))
+        return _Rows(read, self._send, shape)
+
+    def get_range(
+        self, start: Text, last: Text, *, limit: int | None = None, reverse: bool = False
+    ) -> Iterator[tuple[Out, Value]]:
+        """Iterate over (key, value) of every key from `start` to `last`, both included. See `scan`."""
+        low, high = to_bounds(start, pack_text(last, "range end"), None, self._attempt.limits)
+        return self.scan(low, (high or b"") + b"\0", limit=limit, reverse=reverse)
+
+    def count(self, start: Text = b"", stop: Text | None = None, *, prefix: Text | None = None) -> int:
+        """Return the number of keys in [start, stop). Each of them counts as read."""
+        return len(drive(self._attempt.keys_in(to_bounds(start, stop, prefix, self._attempt.limits)), self._send))
+
+    def require_lock(self, lock: Lock) -> None:
+        """Commit only while the caller holds `lock`, a lock in this keyspace. The commit raises LockLost otherwise."""
+        self._attempt.require_open()
+        if not hasattr(lock, "_confirm"):
+            message = f"require_lock needs a lock, not {type(lock).__name__}."
+            raise InvalidArgument(message, hint="Pass the object that db.lock() returns.")
+        self._locks.append(lock)
+
+    # Writes that only buffer
+
+    def put(self, key: Text, value: In, *, ttl: Ttl | None = None, keep_ttl: bool = False) -> None:
+        """Store `value` under `key`. `ttl`: expire it this many seconds after the commit. `keep_ttl`: keep its TTL."""
+        self._attempt.write(self._conversion.puts([(key, value)], ttl, keep_ttl=keep_ttl))
+
+    def put_many(self, mapping: Mapping[Key, In], *, ttl: Ttl | None = None) -> None:
+        """Store all pairs of `mapping`."""
+        self._attempt.write(self._conversion.puts(arguments.to_pairs(mapping), ttl))
+
+    def delete(self, *keys: Text) -> None:
+        """Delete the keys, which need not exist."""
+        self._attempt.write({pack_text(key, "key"): DELETION for key in keys})
+
+    def add(self, key: Text, by: int = 1, *, ttl: Ttl | None = None, ttl_if_new: Ttl | None = None) -> None:
+        """Add `by` to a number, like `incr`, without reading it: other writes of the key do not outdate the attempt.
+
+        If the value is no number, the commit or an earlier call raises InvalidNumber.
+        """
+        change = BufferedWrite(INCR, format_number(to_amount(by)), arguments.to_incr_ttl_ms(ttl, ttl_if_new))
+        self._attempt.write({pack_text(key, "key"): change})
+
+    # Writes that read first
+
+    def incr(self, key: Text, by: int = 1, *, ttl: Ttl | None = None, ttl_if_new: Ttl | None = None) -> int:
+        """Add `by` to the integer stored under `key`, and return the sum. Raises InvalidNumber."""
+        ttl_ms = arguments.to_incr_ttl_ms(ttl, ttl_if_new)
+        return drive(self._attempt.incr(pack_text(key, "key"), to_amount(by), ttl_ms), self._send)
+
+    @overload
+    def pop(self, key: Text) -> Value | None: ...
+    @overload
+    def pop(self, key: Text, default: Default) -> Value | Default: ...
+    def pop(self, key: Text, default: object = None) -> object:
+        """Delete `key` and return its value, or `default` if the key does not exist."""
+        value = drive(self._attempt.pop(pack_text(key, "key")), self._send)
+        return default if value is None else self._conversion.decode_value(value)
+
+    def expire(self, key: Text, seconds: Ttl) -> bool:
+        """Expire `key` this many seconds after the commit; return whether it exists."""
+        return drive(self._attempt.expire(pack_text(key, "key"), seconds_to_ms(seconds)), self._send)
+
+    def persist(self, key: Text) -> bool:
+        """Remove the TTL of `key`; return whether it exists."""
+        return drive(self._attempt.expire(pack_text(key, "key"), 0), self._send)
+
+    def delete_range(
+        self,
+        start: Text = b"",
+        stop: Text | None = None,
+        *,
+        prefix: Text | None = None,
+        limit: int | None = None,
+        all: bool = False,
+    ) -> int:
+        """Delete the first `limit` keys in [start, stop), by default all of them, and return their number.
+
+        `all`: allow a range without `start` or `stop`, and an empty prefix.
+        """
+        check_bounded(start, stop, prefix, open_wanted=all)
+        span = to_bounds(start, stop, prefix, self._attempt.limits)
+        return drive(self._attempt.delete_range(span, check_limit(limit)), self._send)
+
+    # Layers
+
+    def table(self, table: Table[Record]) -> TransactionTable[Record]:
+        """Return the records of a table, as this transaction reads and writes them."""
+        return TransactionTable(table, self._raw)
+
+    def queue(self, name: str, *, codec: CodecName | Codec[Payload] | None = None) -> TransactionQueue[Payload]:
+        """Return a queue whose jobs are put and finished by the commit. `codec`: as for the client's `queue`."""
+        return TransactionQueue(self._raw, name, codec=codec)
+
+    # The end
+
+    def commit(self) -> None:
+        """Apply all writes, or none. After OutcomeUnknown it is not known which."""
+        for lock in self._locks:  # only now, or each extension of a lock would be a conflict
+            lock._confirm((self._row(lock.name)).version)
+        for key, condition in self._late_conditions.items():
+            if (version := condition()) is not None and self._attempt.footprint.expected(key) is None:
+                self._attempt.footprint.add_reads({key: version})
+        drive(self._attempt.commit(), self._send)
+
+    def abort(self) -> None:
+        """Discard the writes, and end the transaction."""
+        self._attempt.has_ended = True
+
+    def _row(self, key: Text) -> StoredRow:
+        return drive(self._attempt.get(pack_text(key, "key")), self._send)
+
+
+class _Rows(Iterator[Any]):
+    """The rows of a scan. Unlike a generator, it continues after an error of the codec."""
+
+    def __init__(self, read: RangeRead, send: Send, shape: Callable[[bytes, StoredRow], Any]) -> None:
+        self._read, self._send, self._shape = read, send, shape
+        self._page: Iterator[tuple[bytes, StoredRow]] = iter(())
+
+    def __next__(self) -> Any:
+        while (row := next(self._page, None)) is None:
+            if self._read.is_finished:
+                raise StopIteration
+            self._page = iter(drive(self._read.next_rows(), self._send))
+        return self._shape(*row)
+
+
+class TransactionLoop(Generic[Out, Value, In]):
+    """The attempts of a transaction. Each is a context manager that returns the transaction."""
+
+    def __init__(
+        self,
+        retries: Retries,
+        send: Send,
+        conversion: Conversion,
+        owner: Any,
+    ) -> None:
+        self._owner = owner
+        """The client or engine."""
+        self._inner_writes = InnerWrites(owner._scope)
+        self._state: Literal["new", "offered", "running", "conflict", "done"] = "new"
+        self._retries, self._send, self._conversion = retries, send, conversion
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Self:
+        if self._state == "done":
+            raise StopIteration
+        if self._state not in ("new", "conflict"):
+            raise arguments.misused_loop()
+        self._is_retry = self._state == "conflict"
+        self._state = "offered"
+        return self
+
+    def __enter__(self) -> Transaction[Out, Value, In]:
+        if self._state != "offered":
+            raise arguments.misused_loop()
+        self._state = "running"
+        self._attempt = drive(self._retries.begin(), self._send)
+        self._inner_writes.enter(self._attempt)
+        self._tx: Transaction[Out, Value, In] = Transaction(self._attempt, self._send, self._conversion, self._owner)
+        self._tx._is_retry = self._is_retry
+        self._tx._timeout_s = self._retries._timeout_s
+        return self._tx
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        self._state = "done"
+        try:
+            if drive(self._retries.end(error), self._send):
+                self._state = "conflict"
+        finally:
+            self._inner_writes.leave()
+        return self._state == "conflict"
+
+    def __del__(self) -> None:
+        if self._state == "conflict":
+            message = "The loop of a transaction was left after a conflict, so nothing was written."
+            warnings.warn(message, RuntimeWarning, stacklevel=2)
+
+    def run(self, function: Callable[..., Result], *args: object) -> Result:
+        """Call `function(tx, *args)` and commit, in each attempt. Returns the result of the last call."""
+        for attempt in self:
+            with attempt as tx:
+                result = arguments.require_result(function(tx, *args))
+                refuse_lazy(result, tx)
+                if not self._attempt.has_ended:
+                    tx.commit()
+        return result
