@@ -2,7 +2,8 @@
 
 Invariant: the node only gets views that contain its current start and every change of shards that it has seen, in this
 start or an earlier one. The revision of such a view may be lower than that of the last one, if the store was restored.
-After a rebuild that the node has missed, it first adds those changes to the metadata (`shardkv.control.recovery.rebuilding`).
+After a rebuild that the node has missed, it first adds those changes to the metadata
+(`shardkv.control.recovery.rebuilding`).
 """
 
 from __future__ import annotations

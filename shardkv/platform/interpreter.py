@@ -17,8 +17,6 @@ from pathlib import Path
 
 import msgspec
 
-import shardkv
-
 
 def _absolute(paths: Iterable[str]) -> list[str]:
     found = []
@@ -48,7 +46,7 @@ def python_environment() -> dict[str, str]:
     An ordinary installation gets no further paths, so that restarted processes load an upgrade wherever it is.
     """
     paths = _absolute(os.environ.get("PYTHONPATH", "").split(os.pathsep))
-    roots = [str(Path(package.__file__).parents[1]) for package in (shardkv, msgspec)]
+    roots = [str(Path(__file__).parents[2]), str(Path(msgspec.__file__).parents[1])]
     if not {*roots} <= {*paths, *_installed_paths()}:
         library = os.path.dirname(os.__file__)  # before the program's folders, whose modules must not hide it
         paths += [library, os.path.join(library, "lib-dynload"), *roots, *_PATH_AT_IMPORT]

@@ -1,4 +1,7 @@
-"""The document of a user, under `users/<name>` in the metadata store. `shardkv.security.access` says what its grants allow."""
+"""The document of a user, under `users/<name>` in the metadata store.
+
+`shardkv.security.access` says what its grants allow.
+"""
 
 from __future__ import annotations
 

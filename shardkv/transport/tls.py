@@ -1,7 +1,7 @@
 """TLS without I/O: certificates that follow their files, and the encryption of one connection.
 
-`tls_transport.py` runs a `TlsStream` on an event loop, and `client/blocking/tls_socket.py` on a blocking socket. `ssl` takes
-time and memory to load, so import these modules only when TLS is on.
+`tls_transport.py` runs a `TlsStream` on an event loop, and `client/blocking/tls_socket.py` on a blocking socket.
+`ssl` takes time and memory to load, so import these modules only when TLS is on.
 
 Invariants: a peer's certificate is always verified. Files that cannot be loaded never replace those in use, and neither
 does a certificate that clients would refuse while they accept the current one.

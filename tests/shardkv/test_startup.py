@@ -118,7 +118,8 @@ def test_a_cluster_keeps_within_the_least_open_files_it_starts_with(tmp_path: Pa
     [
         (
             "shardkv.cli.admin.cluster, shardkv.launcher.up, shardkv.launcher.readiness",
-            "asyncio encodings.idna hashlib logging pickle shardkv.cli.admin.cluster_nodes shardkv.client.core.calls shutil",
+            "asyncio encodings.idna hashlib logging pickle shardkv.cli.admin.cluster_nodes "
+            "shardkv.client.core.calls shutil",
         ),
         ("shardkv.cli.admin.meta, shardkv.metadata.service", "aiohttp hashlib shardkv.client.core.calls tomllib"),
         (

@@ -1,8 +1,8 @@
 """`shardkv meta rebuild`: rebuilds the metadata store of a cluster from the data directories of its nodes.
 
-It merges the topologies that the nodes have saved (`shardkv.control.recovery.rebuilding`), which puts every shard in doubt. Then
-it ends the doubts that the directories here resolve, as the controller would (`shardkv.control.recovery.survivors`). The others
-stay until the missing nodes start, or their loss is accepted.
+It merges the topologies that the nodes have saved (`shardkv.control.recovery.rebuilding`), which puts every shard in
+doubt. Then it ends the doubts that the directories here resolve, as the controller would (`survivors` beside it). The
+others stay until the missing nodes start, or their loss is accepted.
 
 Invariant: the new store is installed by a single rename, and the old one is kept. In etcd, it is written only where no
 cluster is, and becomes usable with its last transaction.

@@ -1,4 +1,4 @@
-"""`ShardReporter`: reports the shards and changes of a node, as part of its status (`shardkv.control.shards.node_report`).
+"""`ShardReporter`: reports a node's shards and changes, as part of its status (`shardkv.control.shards.node_report`).
 
 Sizes are measured for a few shards at a time, so with thousands of shards they may be some seconds old. Invariant: a
 report only assembles earlier measurements, unless the set of shards has changed.

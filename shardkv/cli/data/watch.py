@@ -123,7 +123,7 @@ def watch(
         raise click.UsageError("--exec needs --cursor-file, to continue with the same event after a failure.")
     deliver = _print if command is None else partial(_run, command)
     lines_max = math.inf if command is None else batch or 1
-    logging.getLogger("shardkv.client.core.watch").addHandler(logging.NullHandler())  # `_report` says the same
+    logging.getLogger("shardkv.client.watch").addHandler(logging.NullHandler())  # `_report` says the same
     if keep is None:
         keep = KEEP_S_WITHOUT_FILE if cursor_file is None else KEEP_S_WITH_FILE
     file = _CursorFile(cursor_file)

@@ -24,7 +24,7 @@ from shardkv.errors import (
 )
 from shardkv.limits import MIB, Limits
 from shardkv.transactions.arguments import changes_of, to_incr_ttl_ms, to_put_ttl_ms
-from shardkv.transactions.buffered_write import Change
+from shardkv.transactions.buffered_write import BufferedWrite
 from shardkv.units import Ttl, Ttls, format_number, ms_to_seconds, to_ttl_ms
 from shardkv.value_codec import CheckedCodec, Item
 from shardkv.wire.checks import check_bounded, check_keys, check_limit, check_values, to_amount, to_bounds, to_version
@@ -92,10 +92,10 @@ def put(
 
 def put_keeping_ttl(
     key: Text, value: object, *, ttl: Ttl | None, if_version: int | None, if_absent: bool
-) -> tuple[dict[bytes, Change], dict[bytes, int]]:
+) -> tuple[dict[bytes, BufferedWrite], dict[bytes, int]]:
     """Return the change and condition of a put with `keep_ttl`, for `Retries.write`: only commits can keep a TTL."""
     packed = pack_text(key, "key")
-    change = Change(PUT, pack_text(value, "value"), to_put_ttl_ms(ttl, keep_ttl=True))
+    change = BufferedWrite(PUT, pack_text(value, "value"), to_put_ttl_ms(ttl, keep_ttl=True))
     (version,) = _expected(if_version, if_absent=if_absent) or [None]
     return {packed: change}, {} if version is None else {packed: version}
 
@@ -259,7 +259,7 @@ def write(
 
 def atomic_write(
     batch: WriteBatch[Any], limits: Limits, *, if_versions: Mapping[str, int] | Mapping[bytes, int] | None
-) -> tuple[dict[bytes, Change], dict[bytes, int]]:
+) -> tuple[dict[bytes, BufferedWrite], dict[bytes, int]]:
     """Return the changes and conditions of an atomic batch, for `Retries.write`."""
     _require_batch(batch)
     return changes_of(batch), {} if if_versions is None else _checked_versions(if_versions, limits)

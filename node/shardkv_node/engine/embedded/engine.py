@@ -29,7 +29,8 @@ from shardkv.locks.lock import Lock
 from shardkv.platform.data_directory import real_directory
 from shardkv.platform.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.platform.git_ignore import STORE_NAMES, ignore_in_git
-from shardkv.queues.blocking.queue import Queue, names_of_queues
+from shardkv.queues.blocking.queue import Queue
+from shardkv.queues.blocking.store import names_of_queues
 from shardkv.queues.reports import Payload
 from shardkv.tables.blocking.client import TableStore
 from shardkv.tables.records import Record
