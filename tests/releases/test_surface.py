@@ -2,7 +2,9 @@
 
 import pytest
 
+from shardkv import __version__
 from tests.releases import surface
+from tests.worlds.releases import ROOT
 
 PROMISED = set(surface.LIST.read_text().splitlines())
 JSON_FIELDS = {fact for fact in PROMISED if fact.startswith("json ")}
@@ -23,3 +25,8 @@ def test_no_json_field_is_gone(shared_cluster, tmp_path):
 @pytest.mark.timeout(300)
 def test_no_json_field_of_a_command_that_changes_a_cluster_is_gone(tmp_path):
     assert OF_CHANGES and sorted(OF_CHANGES - surface.printed_in_changes(tmp_path)) == []
+
+
+def test_the_chart_has_the_version_of_the_release():
+    chart = (ROOT / "configs/helm/shardkv/Chart.yaml").read_text().splitlines()
+    assert {f"version: {__version__}", f'appVersion: "{__version__}"'} <= {*chart}

@@ -25,6 +25,8 @@ FIRST, SECOND = "c7a054f", "84aae8c"
 """Both call themselves 0.1.0. They speak versions 1 and 2 of the wire protocol."""
 THIRD = "a31cc32d"
 """Version 0.2.0, the first with replication."""
+FOURTH = "5da0e0c8"
+"""Version 0.3.0, the first with transactions and watches."""
 
 
 @dataclass(frozen=True)
