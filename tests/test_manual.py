@@ -51,3 +51,11 @@ def test_no_install_command_takes_shardkv_from_pypi():
     files += [path for folder in ("shardkv", "node", "router", "tests/bench") for path in (ROOT / folder).rglob("*.py")]
     by_name = re.compile(rb"""pip install (-\S+ )*['"]?shardkv(?!(\[[^]]*\])? @|[-/])""")
     assert [str(path) for path in files if path.suffix != ".pyc" and by_name.search(path.read_bytes())] == []
+
+
+def test_each_benchmark_is_cited_or_used():
+    texts = [path.read_text("utf-8") for path in (*DOCUMENTS, *(ROOT / "tests").rglob("*.py"))]
+    lines = [line for text in texts for line in text.splitlines() if "tests.bench" in line]
+    uses = "\n".join(line for line in lines if re.match(r"\s*from tests\.bench|.*`python -m", line))
+    names = [path.stem for path in (ROOT / "tests/bench").glob("[a-z]*.py")]
+    assert [name for name in names if not re.search(rf"tests\.bench(\.| import .*\b){name}\b", uses)] == []

@@ -34,8 +34,6 @@ class Server(msgspec.Struct, kw_only=True, omit_defaults=True):
     database: int = 0
     keyspace: str = "default"
     shards: list[ShardDocument] | None = None
-    minimal: list[str] = []
-    """Sockets for the clients of minimal.py: that of a router, or those of all nodes. Empty: it is no such server."""
 
     def dialect(self) -> Dialect:
         """How to speak to it."""

@@ -1,6 +1,6 @@
 """The cluster beside redis and twemproxy, in one run: servers, routers and Python clients.
 
-    python -m tests.bench.cluster [--quick] [--rounds 3] [--only ROW ...] [--values 100 ...] [--minimal] [--json]
+    python -m tests.bench.cluster [--quick] [--rounds 3] [--only ROW ...] [--values 100 ...] [--json]
 
 Starts redis-server and nutcracker (Debian packages of these names) and our processes on loopback, in directories of
 its own, and stops them at the end, also after Ctrl-C. In each round, the contenders do the same work, when
@@ -35,14 +35,13 @@ from shardkv.loadgen.apart import run_load
 from shardkv.loadgen.load import Figures, Load
 from tests.bench import cluster_report as report
 from tests.bench.cluster_clients import ONCE, ClientWork
-from tests.bench.cluster_report import CONTENDERS, MINIMAL, OURS, PEER, ROWS, UNPINNED, Row
+from tests.bench.cluster_report import CONTENDERS, OURS, PEER, ROWS, UNPINNED, Row
 from tests.bench.cluster_servers import (
     FLUSH_AFTER_S,
     NUTCRACKER,
     REDIS,
     Contender,
     by_hand,
-    minimal,
     missing,
     ours,
     redis,
@@ -75,22 +74,18 @@ STARTS: dict[str, dict[str, Start]] = {
     "direct": {
         OURS: lambda place: ours(place, "interval", nodes=1, direct=True),
         PEER: lambda place: redis(place, "everysec"),
-        MINIMAL: lambda place: minimal(place, "interval", nodes=1),
     },
     "durable": {
         OURS: lambda place: ours(place, "always", nodes=1, direct=True),
         PEER: lambda place: redis(place, "always"),
-        MINIMAL: lambda place: minimal(place, "always", nodes=1),
     },
     "router": {
         OURS: lambda place: ours(place, "interval", nodes=2),
         PEER: lambda place: twemproxy(place, "everysec", servers=2),
-        MINIMAL: lambda place: minimal(place, "interval", nodes=2),
     },
     "nodes": {
         OURS: lambda place: ours(place, "interval", nodes=3),
         PEER: lambda place: twemproxy(place, "everysec", servers=3),
-        MINIMAL: lambda place: minimal(place, "interval", nodes=3, direct=True),
     },
     "tcp": {
         OURS: lambda place: by_hand(place, "interval", nodes=3),
@@ -141,7 +136,7 @@ class Bench:
     def run(self, rows: list[Row]) -> None:
         groups = list(dict.fromkeys(row.group for row in rows))
         for group in groups:
-            with started(group, self._root / group, with_minimal=self.options.minimal) as contenders:
+            with started(group, self._root / group) as contenders:
                 for value_bytes in self.options.values:
                     self._run_group(group, [row for row in rows if row.group == group], contenders, value_bytes)
             shutil.rmtree(self._root / group)
@@ -243,15 +238,13 @@ def _settle(contenders: dict[str, Contender]) -> None:
 
 
 @contextlib.contextmanager
-def started(group: str, place: Path, *, with_minimal: bool) -> Iterator[dict[str, Contender]]:
+def started(group: str, place: Path) -> Iterator[dict[str, Contender]]:
     """The contenders of a group, running; while they are being stopped, Ctrl-C has to wait."""
     waiting: list[int] = []
     with contextlib.ExitStack() as stack:
         try:
             contenders = {}
             for name, start in STARTS[group].items():
-                if name == MINIMAL and not with_minimal:
-                    continue
                 note(f"{group}: starting {name}")
                 contenders[name] = stack.enter_context(start(place / name))
             yield contenders
@@ -288,7 +281,6 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--rows", type=int, help="rows of the scan")
     parser.add_argument("--values", type=int, nargs="+", help="bytes of a value; default 100 1024 16384")
     parser.add_argument("--only", nargs="+", metavar="ROW", choices=[row.name for row in ROWS])
-    parser.add_argument("--minimal", action="store_true", help="also measure what any solution in Python could reach")
     parser.add_argument("--directory", help="where data is kept; default: the directory for temporary files")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
@@ -342,7 +334,7 @@ def _print_json(facts: dict[str, object], known: dict[str, str], settings: list[
     rows = []
     for value_bytes in bench.options.values:
         for row in ROWS:
-            rounds = {name: report.rounds_of(bench.found, value_bytes, row, name) for name in (*CONTENDERS, MINIMAL)}
+            rounds = {name: report.rounds_of(bench.found, value_bytes, row, name) for name in CONTENDERS}
             if any(rounds.values()):
                 bar = report.bar_of(row, value_bytes, bench.options.values[0])
                 told = {"value_bytes": value_bytes, "row": row.name, "bar": bar, "kind": row.kind}

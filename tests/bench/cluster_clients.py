@@ -2,8 +2,8 @@
 it works for one turn, and prints the figures as JSON.
 
 Ours is `shardkv.Client` or `AsyncClient`, the other `redis.Redis` or `redis.asyncio.Redis`, all with the defaults
-(the standard event loop, redis-py's own parser unless hiredis is there); or one of minimal.py. What is read is
-compared with what was written. Keys are those of the load generator, and so are their values.
+(the standard event loop, redis-py's own parser unless hiredis is there). What is read is compared with what was
+written. Keys are those of the load generator, and so are their values.
 """
 
 from __future__ import annotations
@@ -30,7 +30,6 @@ from shardkv.loadgen.histogram import STEP_BITS, Histogram
 from shardkv.loadgen.load import VALUE_VARIANTS, Figures, Server, value_of
 from shardkv.loadgen.workloads import KEY_PREFIX, key_of
 from shardkv.transport.address import format_address, is_socket
-from tests.bench import minimal
 
 BATCH = 100
 LOAD_BATCH = 1000
@@ -132,8 +131,6 @@ class Records:
 
 def sync_client(server: Server, *, direct: bool = True) -> Any:
     """A blocking client of this server. `direct`: as for ours."""
-    if server.minimal:
-        return minimal.Client(server.minimal)
     if server.protocol == "shardkv":
         return Client(address_of(server), timeout=TIMEOUT_S, direct=direct)
     redis: Any = import_module("redis")  # it must say nothing that twemproxy does not know
@@ -143,10 +140,6 @@ def sync_client(server: Server, *, direct: bool = True) -> Any:
 
 
 async def async_client(server: Server) -> Any:
-    if server.minimal:
-        client = minimal.AsyncClient()
-        await client.open(server.minimal)
-        return client
     if server.protocol == "shardkv":
         return AsyncClient(address_of(server), timeout=TIMEOUT_S)
     redis: Any = import_module("redis.asyncio")

@@ -10,9 +10,9 @@ from typing import Literal
 from shardkv.loadgen.load import Figures
 from tests.bench.report import LESS, RATE, TITLE_WIDTH, heading, row_line, short
 
-OURS, PEER, MINIMAL = "shardkv", "peer", "minimal"
+OURS, PEER = "shardkv", "peer"
 CONTENDERS = (OURS, PEER)
-"""Whom the ratios compare. MINIMAL is shown beside them: what any solution in Python could reach (minimal.py)."""
+"""Whom the ratios compare."""
 GROUPS = {
     "one": "one redis-server, AOF always, with hiredis (shardkv: three nodes, all defaults, so Unix sockets)",
     "one_node": "the same (shardkv: one node)",
@@ -137,9 +137,9 @@ def figure(found: Found, value_bytes: int, row: Row, contender: str) -> list[flo
     return [sum(one.cpu_us.values()) if row.of else one.per_s for one in rounds]
 
 
-def ratios(found: Found, value_bytes: int, row: Row, name: str = OURS) -> list[float]:
-    """Ours, or that of `name`, / the peer's in each round; empty when there is nothing to compare."""
-    ours, theirs = (figure(found, value_bytes, row, one) for one in (name, PEER))
+def ratios(found: Found, value_bytes: int, row: Row) -> list[float]:
+    """Ours / the peer's in each round; empty when there is nothing to compare."""
+    ours, theirs = (figure(found, value_bytes, row, one) for one in (OURS, PEER))
     return [one / other for one, other in zip(ours, theirs, strict=False) if other]
 
 
@@ -149,11 +149,8 @@ def bar_of(row: Row, value_bytes: int, first: int) -> float | None:
 
 
 def main_table(found: Found, value_bytes: int, first: int) -> Iterator[str]:
-    """Ratios with their bars, then operations per second of all; group by group. The last column is the ratio that
-    MINIMAL reached."""
-    has_minimal = any(name == MINIMAL for _, _, name in found)
-    shown = (*CONTENDERS, MINIMAL) if has_minimal else CONTENDERS
-    yield heading(f"values of {value_bytes} B, operations per second", shown) + ("  its ratio" if has_minimal else "")
+    """Ratios with their bars, then operations per second of all; group by group."""
+    yield heading(f"values of {value_bytes} B, operations per second", CONTENDERS)
     group = ""
     for row in ROWS:
         if not any(rounds_of(found, value_bytes, row, name) for name in CONTENDERS):
@@ -161,13 +158,11 @@ def main_table(found: Found, value_bytes: int, first: int) -> Iterator[str]:
         if row.group != group:
             group = row.group
             yield f"compared with {GROUPS[group]}"
-        cells = [figure(found, value_bytes, row, name) for name in shown]
+        cells = [figure(found, value_bytes, row, name) for name in CONTENDERS]
         bar = bar_of(row, value_bytes, first)
-        line = row_line("  " + row.title, row.kind, bar, ratios(found, value_bytes, row), cells)
-        possible = ratios(found, value_bytes, row, MINIMAL)
-        yield line + (f"{statistics.median(possible):>11.2f}" if possible else "")
+        yield row_line("  " + row.title, row.kind, bar, ratios(found, value_bytes, row), cells)
     for row in ROWS:
-        for name in shown:
+        for name in CONTENDERS:
             for number, one in enumerate(rounds_of(found, value_bytes, row, name), 1):
                 if not row.of and (reason := void_reason(row, one)):
                     yield f"void: {row.name}, {name}, round {number}: {reason}"

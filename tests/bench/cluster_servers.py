@@ -138,29 +138,6 @@ def _told(address: Address) -> str:
 
 
 @contextlib.contextmanager
-def minimal(directory: Path, durability: str, *, nodes: int, direct: bool = False) -> Iterator[Contender]:
-    """The servers of minimal.py, with a router if there are several nodes. `direct`: clients go to the nodes."""
-    directory.mkdir(parents=True)
-    module = [sys.executable, "-m", "tests.bench.minimal"]
-    sockets: list[str] = []
-    pids = {}
-    with contextlib.ExitStack() as stack:
-        for name in (f"node-{number}" for number in range(1, nodes + 1)):
-            sockets.append(f"unix:{directory}/{free_port()}")
-            command = [*module, "node", sockets[-1], str(directory / f"{name}.log"), durability]
-            pids[name] = stack.enter_context(_running(command, directory, parse_address(sockets[-1])))
-        server = Server(protocol="shardkv", host=parse_address(sockets[0])[0], port=0, minimal=sockets)
-        if nodes > 1:
-            port = free_port()
-            address = f"unix:{directory}/{port}"
-            pids["router"] = stack.enter_context(
-                _running([*module, "router", address, *sockets], directory, (HOST, port))
-            )
-            server = Server(protocol="shardkv", host=HOST, port=port, minimal=sockets if direct else [address])
-        yield Contender(server, pids)
-
-
-@contextlib.contextmanager
 def by_hand(directory: Path, durability: str, *, nodes: int) -> Iterator[Contender]:
     """A cluster whose processes are started one by one, as on several machines: they speak TCP."""
     directory.mkdir(parents=True)

@@ -2,7 +2,7 @@
 
     python -m tests.bench.replicas [--scale 1] [PART...]
 
-`--scale` multiplies sizes and durations, for a quick trial. See also failover.py, overload.py and replica_planning.py.
+`--scale` multiplies sizes and durations, for a quick trial. See also failover.py.
 """
 
 import argparse
