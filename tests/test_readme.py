@@ -20,6 +20,7 @@ GUIDE = (ROOT / "docs" / "getting-started.md").read_text(encoding="utf-8")
 DOCUMENTS = [
     *sorted(ROOT.glob("*.md")),
     *sorted((ROOT / "docs").glob("*.md")),
+    ROOT / "examples/shop/README.md",
     ROOT / "shardkv/wire/PROTOCOL.md",
     ROOT / "shardkv/control/SHARD_CHANGES.md",
     ROOT / "shardkv/tables/TABLES.md",
@@ -28,7 +29,7 @@ DOCUMENTS = [
 TUTORIAL = ROOT / "docs" / "tutorial"
 PYTHON_BLOCKS = re.findall(r"^```python\n(.*?)^```", GUIDE, re.M | re.S)
 
-NOT_RUN = ("$ . .venv/bin/activate", "$ pip install")
+NOT_RUN = "$ pip install"
 """The environment of the test run is used as it is."""
 
 
@@ -51,10 +52,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterWorld]:
 
 def test_the_tutorial_prints_what_it_shows(world: ClusterWorld, tmp_path: Path) -> None:
     binaries = Path(sys.executable).parent
-    scripts = tmp_path / "docs" / "tutorial"
-    shutil.copytree(TUTORIAL, scripts)
-    for script in scripts.glob("*.py"):
-        script.write_text(script.read_text().replace("127.0.0.1:7400", world.address))
+    shutil.copytree(TUTORIAL, tmp_path, dirs_exist_ok=True)
     environment = {**os.environ, "SHARDKV_ROUTER": world.address, "PATH": f"{binaries}:{os.environ['PATH']}"}
     seen = 0
     for command, output in steps():
@@ -108,7 +106,7 @@ def test_links_lead_somewhere(document: Path) -> None:
 @pytest.fixture(scope="module")
 def sources() -> set[str]:
     """Every file of the project, by its path and by each end of that path."""
-    folders = ("shardkv", "router", "node", "tests", "configs", "docs")
+    folders = ("shardkv", "router", "node", "tests", "configs", "docs", "examples")
     files = [path.relative_to(ROOT) for folder in folders for path in (ROOT / folder).rglob("*.*")]
     files += [path.relative_to(ROOT) for path in ROOT.glob("*.*")]
     return {"/".join(path.parts[start:]) for path in files for start in range(len(path.parts))}

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
@@ -98,7 +97,7 @@ async def work(db: AsyncClient) -> None:
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    async with AsyncClient(os.environ.get("SHOP_DATABASE", "127.0.0.1:7400")) as db:
+    async with AsyncClient() as db:  # SHARDKV_ROUTER, else ./shardkv-data, else 127.0.0.1:7400
         app.state.db = db
         worker = asyncio.create_task(work(db))
         yield

@@ -11,7 +11,7 @@ TEA = {"sku": "tea", "name": "Green tea", "price": "4.50", "stock": 5}
 
 @pytest.fixture
 def web(shardkv_cluster, monkeypatch):
-    monkeypatch.setenv("SHOP_DATABASE", f"shardkv://{shardkv_cluster.address}/{shardkv_cluster.keyspace}")
+    monkeypatch.setenv("SHARDKV_ROUTER", f"shardkv://{shardkv_cluster.address}/{shardkv_cluster.keyspace}")
     with TestClient(app) as client:
         client.put("/products", json=TEA).raise_for_status()
         yield client

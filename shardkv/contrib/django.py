@@ -1,4 +1,4 @@
-"""A cache backend for Django: `"BACKEND": "shardkv.contrib.django.ShardKVCache"`. See docs/django.md.
+"""A cache backend for Django: `"BACKEND": "shardkv.contrib.django.ShardKVCache"`. See docs/web-applications.md.
 
 Stored format 1: the key is the option `prefix` and Django's key. The value is a 64-bit integer in decimal, or a pickle.
 

@@ -1,21 +1,33 @@
-"""The recipes, each by itself: its code is run, and its session shows what comes out."""
+"""The sections of the guides, each by itself: its code is run, and its session shows what comes out."""
 
 from __future__ import annotations
 
 import doctest
+import functools
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from shardkv import Client
 from tests.worlds.cluster import ClusterWorld
 
 DOCS = Path(__file__).parents[2] / "docs"
+ADDRESS = "127.0.0.1:7400"
 PAGES = {
     page: re.split(r"^## ", (DOCS / page).read_text(encoding="utf-8"), flags=re.M)
-    for page in ("recipes.md", "data-modeling.md", "transactions.md", "watch.md", "tables.md", "queues.md")
+    for page in (
+        "client-guide.md",
+        "client-reference.md",
+        "recipes.md",
+        "data-modeling.md",
+        "transactions.md",
+        "watch.md",
+        "tables.md",
+        "queues.md",
+    )
 }
 SECTIONS = [(page, section) for page, (_, *sections) in PAGES.items() for section in sections if "```py" in section]
 
@@ -25,29 +37,35 @@ def blocks(text: str, language: str) -> str:
 
 
 @pytest.fixture(scope="module")
-def keyspace(shared_cluster: ClusterWorld) -> str:
-    return shared_cluster.new_keyspace()
+def url_of(shared_cluster: ClusterWorld) -> Callable[[str], str]:
+    """Return the URL that replaces the address on a page. Each page has its own keyspace."""
+    return functools.cache(lambda page: f"shardkv://{shared_cluster.address}/{shared_cluster.new_keyspace()}")
 
 
 @pytest.fixture
-def names(shared_cluster: ClusterWorld, keyspace: str, page: str) -> Iterator[dict[str, Any]]:
+def names(url_of: Callable[[str], str], page: str) -> Iterator[dict[str, Any]]:
     """What the introduction defines."""
-    here = f'"{shared_cluster.address}", keyspace="{keyspace}"'
     found: dict[str, Any] = {}
-    code = blocks(PAGES[page][0], "python").replace('"127.0.0.1:7400"', here)
+    code = blocks(PAGES[page][0], "python").replace(ADDRESS, url_of(page))
     exec(compile(code, page, "exec", dont_inherit=True), found)  # without this file's postponed annotations
     yield found
     found["db"].close()
 
 
 @pytest.mark.parametrize(("page", "section"), SECTIONS, ids=lambda section: section.partition("\n")[0])
-def test_a_recipe_does_what_it_shows(
-    shared_cluster: ClusterWorld, keyspace: str, names: dict[str, Any], page: str, section: str
+def test_a_section_does_what_it_shows(
+    url_of: Callable[[str], str], names: dict[str, Any], page: str, section: str
 ) -> None:
-    here = f'"{shared_cluster.address}", keyspace="{keyspace}"'
-    exec(blocks(section, "python").replace('"127.0.0.1:7400"', here), names)
+    section = section.replace(ADDRESS, url_of(page))
+    exec(compile(blocks(section, "python"), page, "exec", dont_inherit=True), names)
     session = doctest.DocTestParser().get_doctest(blocks(section, "pycon"), names, page, str(DOCS / page), 0)
-    assert session.examples or "def test_" in section
-    told: list[str] = []
-    outcome = doctest.DocTestRunner(verbose=False).run(session, out=told.append, clear_globs=False)
-    assert not outcome.failed, "".join(told)
+    assert session.examples
+    report: list[str] = []
+    outcome = doctest.DocTestRunner(verbose=False).run(session, out=report.append, clear_globs=False)
+    assert not outcome.failed, "".join(report)
+
+
+def test_the_reference_lists_every_call_of_the_client() -> None:
+    (table,) = [section for section in PAGES["client-reference.md"] if section.startswith("The calls\n")]
+    calls = [name for name in dir(Client) if not name.startswith("_") and callable(getattr(Client, name))]
+    assert [name for name in calls if f"`{name}(" not in table] == []

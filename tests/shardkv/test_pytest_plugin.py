@@ -9,7 +9,7 @@ import pytest
 
 pytest_plugins = ["pytester"]
 
-RECIPES = Path(__file__).parents[2] / "docs" / "recipes.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "testing.md"
 
 TESTS = """
 import pytest
@@ -46,7 +46,7 @@ def test_and_removed_after_the_test(shardkv_cluster):
 
 @pytest.mark.long
 def test_each_test_gets_the_cluster_as_new(pytester: pytest.Pytester) -> None:
-    (example,) = re.findall(r"^```python\n(def test_.*?)^```", RECIPES.read_text(), re.M | re.S)
+    (example,) = re.findall(r"^```python\n(def test_.*?)^```", GUIDE.read_text(), re.M | re.S)
     pytester.makeini("[pytest]\nshardkv_nodes = 1\n")
     pytester.makepyfile(TESTS + example)
     pytester.runpytest_subprocess("-p", "no:xdist").assert_outcomes(passed=5)

@@ -12,7 +12,7 @@ from tests.worlds.cluster import until
 pytest_plugins = ["pytester"]
 pytestmark = pytest.mark.long
 
-GUIDE = Path(__file__).parents[2] / "docs/recipes.md"
+GUIDE = Path(__file__).parents[2] / "docs/testing.md"
 TESTS = """
 import os, sys
 from shardkv.platform.system import raise_open_files_limit

@@ -18,16 +18,16 @@ from shardkv import Client
 from shardkv.contrib.django import ShardKVCache
 from tests.worlds.cluster import until
 
-PAGE = Path(__file__).parents[3] / "docs" / "django.md"
+PAGE = Path(__file__).parents[3] / "docs" / "web-applications.md"
 RUN_PAGE = r"""
 import doctest, re, sys
 from django.conf import settings
 
 page = sys.stdin.read()
 names = {}
-exec("".join(re.findall(r"(?ms)^```python\n(.*?)^```", page)), names)
+exec("".join(re.findall(r"(?ms)^```python\n# settings.py\n(.*?)^```", page)), names)
 settings.configure(SECRET_KEY="test", **{name: value for name, value in names.items() if name.isupper()})
-outcome = doctest.DocTestRunner().run(doctest.DocTestParser().get_doctest(page, {}, "django.md", None, 0))
+outcome = doctest.DocTestRunner().run(doctest.DocTestParser().get_doctest(page, {}, "Django", None, 0))
 sys.exit(outcome.failed or not outcome.attempted)
 """
 _numbers = itertools.count()
