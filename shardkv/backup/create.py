@@ -22,7 +22,7 @@ from shardkv.backup.cut import Cut, CutBudget, PinnedNode, cut_patiently, existi
 from shardkv.backup.location import format, records
 from shardkv.backup.location.format import Manifest, SavedFile, SavedKeyspace, SavedShard
 from shardkv.backup.location.new_location import concerns_about
-from shardkv.backup.location.objects import Outage, UploadCut
+from shardkv.backup.location.objects import Outage, UploadInterrupted
 from shardkv.backup.location.repository import Location, Repository, describe, open_objects, unless_outage
 from shardkv.backup.results import Backup, Progress
 from shardkv.backup.transfer import Transfer
@@ -160,7 +160,7 @@ class _Run:
                         manifest = self._copy_cut(cut)
                         if (error := self._lost_file(manifest)) is None:
                             return manifest
-                    except (*RETRIED, UploadCut) as failure:
+                    except (*RETRIED, UploadInterrupted) as failure:
                         error = failure
             except _DamagedSource as damage:
                 if (damage.node, damage.shard) in damaged or not self._wait_for_other_primary(damage):

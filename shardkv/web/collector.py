@@ -49,7 +49,7 @@ class ProcessState:
 
 
 @dataclass(frozen=True)
-class Snapshot:
+class ClusterSample:
     """The cluster at one moment."""
 
     at_ms: int
@@ -68,11 +68,11 @@ class Collector:
         self._entry = Channel(addresses, me=lambda: self._me)
         self._entry.start()
         self._channels: dict[Target, Channel] = {}
-        self._last = Snapshot(0, [], None, [])
+        self._last = ClusterSample(0, [], None, [])
         self._fresh_until = 0.0
         self._lock = asyncio.Lock()
 
-    async def snapshot(self) -> Snapshot:
+    async def snapshot(self) -> ClusterSample:
         """Return a snapshot that is at most CACHE_S old."""
         async with self._lock:
             if monotonic() >= self._fresh_until:
@@ -88,7 +88,7 @@ class Collector:
     async def close(self) -> None:
         await asyncio.gather(*(channel.close() for channel in (self._entry, *self._channels.values())))
 
-    async def _collect(self) -> Snapshot:
+    async def _collect(self) -> ClusterSample:
         (status, problem), (shards, _), states = await asyncio.gather(
             self.query("status", Status), self.query("shards", list[Shard]), self._ask_all([*self._channels])
         )
@@ -104,7 +104,7 @@ class Collector:
         states |= await self._ask_all([target for target in targets if target not in states])
         processes = [*(states[target] for target in targets), *members]
         shards = self._last.shards if shards is None else shards
-        return Snapshot(time_ns() // 1_000_000, processes, status, shards, problem)
+        return ClusterSample(time_ns() // 1_000_000, processes, status, shards, problem)
 
     async def query(self, verb: str, kind: type[T]) -> tuple[T | None, str]:
         """Return the result of an admin query, or None and the reason."""

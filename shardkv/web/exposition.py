@@ -21,7 +21,7 @@ from shardkv.control.state.job_documents import ENDED
 from shardkv.control.status.status import Status
 from shardkv.metrics import BOUNDS_S, Histogram, ProcessMetrics
 from shardkv.topology.documents import JobState
-from shardkv.web.collector import Snapshot
+from shardkv.web.collector import ClusterSample
 from shardkv.web.health import shard_states
 
 Labels = dict[str, str]
@@ -100,7 +100,7 @@ class _Families(Collector):
         return self._families.values()
 
 
-def exposition(snapshot: Snapshot, addresses: set[str] | None = None) -> bytes:
+def exposition(snapshot: ClusterSample, addresses: set[str] | None = None) -> bytes:
     """Return the metrics in the text format. `addresses`: of the processes to include; None: all."""
     out, status = _Families(), None if snapshot.problem else snapshot.status
     is_reached = status is not None and not status.store_problem
@@ -165,7 +165,7 @@ def _add_details(out: _Families, labels: Labels, details: Mapping[str, Any]) -> 
             out.add(f"replica_lag_{unit}", "Lag of the follower that is furthest behind this primary.", labels, worst)
 
 
-def _add_cluster(out: _Families, snapshot: Snapshot, status: Status) -> None:
+def _add_cluster(out: _Families, snapshot: ClusterSample, status: Status) -> None:
     shards = Counter(shard_states(snapshot).values())
     for state in ("healthy", "under_replicated", "unavailable"):
         out.add("shards", "Shards of all keyspaces.", {"state": state}, shards[state])

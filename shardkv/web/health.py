@@ -11,7 +11,7 @@ import msgspec
 from shardkv.control.status.certificate_expiry import expiry_warnings, reload_warnings
 from shardkv.control.status.slow_nodes import slow_nodes
 from shardkv.units import counted
-from shardkv.web.collector import ProcessState, Snapshot
+from shardkv.web.collector import ClusterSample, ProcessState
 
 DISK_FREE_SHARE_MIN = 0.05
 
@@ -31,7 +31,7 @@ class Health(msgspec.Struct, frozen=True):
     """The most serious first."""
 
 
-def shard_states(snapshot: Snapshot) -> dict[int, str]:
+def shard_states(snapshot: ClusterSample) -> dict[int, str]:
     """Return "healthy", "under_replicated" or "unavailable" for each shard."""
     up = {process.name for process in snapshot.processes if process.role == "node" and process.up}
     nodes = snapshot.status.nodes if snapshot.status is not None else []
@@ -54,14 +54,14 @@ def shard_states(snapshot: Snapshot) -> dict[int, str]:
     return states
 
 
-def slow_nodes_of(snapshot: Snapshot) -> dict[str, str]:
+def slow_nodes_of(snapshot: ClusterSample) -> dict[str, str]:
     """Return the slow nodes with the reasons. Only slow links need the metadata process."""
     nodes = [process for process in snapshot.processes if process.role == "node"]
     slow = slow_nodes({node.name: node.metrics.latency for node in nodes if node.metrics is not None})
     return slow | {node.name: node.slow for node in (snapshot.status.nodes if snapshot.status else ()) if node.slow}
 
 
-def health_of(snapshot: Snapshot) -> Health:
+def health_of(snapshot: ClusterSample) -> Health:
     if snapshot.status is None or (snapshot.problem and not any(process.up for process in snapshot.processes)):
         return Health("bad", "Unreachable", [Finding("bad", "The cluster does not answer.", snapshot.problem)])
     states = Counter(shard_states(snapshot).values())
@@ -87,7 +87,7 @@ def health_of(snapshot: Snapshot) -> Health:
     return Health("ok", "Healthy", [])
 
 
-def _verdict(snapshot: Snapshot, states: Counter[str]) -> str:
+def _verdict(snapshot: ClusterSample, states: Counter[str]) -> str:
     if states["unavailable"]:
         return f"Outage: {states['unavailable']:,} of {counted(states.total(), 'shard')} unavailable"
     if not _has_router(snapshot):
@@ -95,7 +95,7 @@ def _verdict(snapshot: Snapshot, states: Counter[str]) -> str:
     return "Degraded: a spare copy is missing" if states["under_replicated"] else "Degraded"
 
 
-def _has_router(snapshot: Snapshot) -> bool:
+def _has_router(snapshot: ClusterSample) -> bool:
     return any(process.role == "router" and process.up for process in snapshot.processes)
 
 
@@ -110,7 +110,7 @@ def _process_findings(process: ProcessState) -> Iterator[Finding]:
         yield Finding("warn", f"The disk of {process.name} is nearly full.", f"{disk['free'] / 1e9:.1f} GB are free.")
 
 
-def _cluster_findings(snapshot: Snapshot, states: Counter[str], metadata_problem: str) -> Iterator[Finding]:
+def _cluster_findings(snapshot: ClusterSample, states: Counter[str], metadata_problem: str) -> Iterator[Finding]:
     total = counted(len(snapshot.shards), "shard")
     if states["unavailable"]:
         yield Finding("bad", f"{states['unavailable']:,} of {total} cannot be read or written.")

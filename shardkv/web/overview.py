@@ -11,14 +11,14 @@ from shardkv.control.status.status import Job, Shard
 from shardkv.metrics import CAUSES, HISTORY_S
 from shardkv.topology.documents import TopologyBound
 from shardkv.transport.meter import CONFLICTS
-from shardkv.web.collector import ProcessState, Snapshot
+from shardkv.web.collector import ClusterSample, ProcessState
 from shardkv.web.health import health_of, shard_states, slow_nodes_of
 
 SLOW_REQUESTS_SHOWN = 50
 BOUND_BYTES_SHOWN = 80
 
 
-def overview(snapshot: Snapshot) -> bytes:
+def overview(snapshot: ClusterSample) -> bytes:
     status, states, slow = snapshot.status, shard_states(snapshot), slow_nodes_of(snapshot)
     requests = [
         msgspec.structs.replace(request, error="") if request.error in CONFLICTS else request

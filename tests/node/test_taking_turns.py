@@ -5,7 +5,7 @@ import asyncio
 from shardkv.limits import DEFAULT_LIMITS, KIB, MIB
 from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.engine.writes.write_request import WriteRequest
-from shardkv_node.reads.long_calls import Steps
+from shardkv_node.reads.long_calls import LongCalls
 from shardkv_node.writes import write_queue
 from shardkv_node.writes.write_queue import WriteQueue
 
@@ -115,7 +115,7 @@ class Connection:
 
 async def run_calls(calls):
     """Start (name, steps, options of `start`) on one connection. Returns the names in the order of the steps."""
-    steps, order, connection = Steps(lambda: 0, print), [], Connection()
+    steps, order, connection = LongCalls(lambda: 0, print), [], Connection()
 
     def call(name, count):
         for _ in range(count):

@@ -55,7 +55,7 @@ Stepped = Iterator["asyncio.Future[None] | None"]
 _Waiting = tuple[ServerConnection, int, Stepped, int | None]
 
 
-class Steps:
+class LongCalls:
     """The long calls of a node. `row_requests`: returns the number of requests for rows so far."""
 
     def __init__(self, row_requests: Callable[[], int], on_error: Callable[[ShardKVError], None]) -> None:
@@ -148,7 +148,7 @@ class RangeSteps:
         ownership: Ownership,
         committer: Committer,
         limits: Limits,
-        steps: Steps,
+        steps: LongCalls,
         gate: ReadGate,
         topology: Callable[[], Topology],
     ) -> None:

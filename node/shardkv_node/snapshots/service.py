@@ -22,7 +22,7 @@ from shardkv.wire.features import TRANSACTIONS
 from shardkv.wire.frames import Call, route_of
 from shardkv.wire.messages import Op
 from shardkv.wire.snapshot import RENEW_S, CutPlan, EndCut, InSnapshot, Keep, snapshot_lost
-from shardkv_node.reads.long_calls import Steps
+from shardkv_node.reads.long_calls import LongCalls
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.snapshots.cuts import HeldCut, HoldBudget
 from shardkv_node.snapshots.reads import PinnedShards
@@ -45,7 +45,7 @@ class _Snapshot:
 class SnapshotService:
     """`handlers` are for the node's server."""
 
-    def __init__(self, context: NodeContext, steps: Callable[[], Steps]) -> None:
+    def __init__(self, context: NodeContext, steps: Callable[[], LongCalls]) -> None:
         self._context = context
         self._steps = steps
         self._node = context.me().name

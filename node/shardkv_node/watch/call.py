@@ -32,7 +32,7 @@ from shardkv.wire.watch import (
     problem_of,
 )
 from shardkv_node.ownership import Period
-from shardkv_node.reads.long_calls import STEP_BYTES, Steps
+from shardkv_node.reads.long_calls import STEP_BYTES, LongCalls
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.watch.keeper import Keeper
 from shardkv_node.watch.keepers import Keepers
@@ -50,7 +50,7 @@ class Surroundings:
     """What all calls of a node share."""
 
     context: NodeContext
-    steps: Steps
+    steps: LongCalls
     keepers: Keepers
     replies: Replies
 
@@ -111,7 +111,7 @@ class WatchCall:
         self._lock_wait = around.context.committer.claims.new_wait()
         self._timer: asyncio.TimerHandle | None = None
         self._is_running = False
-        """Whether it is in `Steps`, or has ended."""
+        """Whether it is in `LongCalls`, or has ended."""
         self._is_due = request.wait_ms == 0
 
     def wake(self, _: object = None) -> None:

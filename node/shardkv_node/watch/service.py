@@ -15,7 +15,7 @@ from shardkv.wire.frames import Call
 from shardkv.wire.history import EndHistory, LimitHistory, ListedHistory, ListHistory
 from shardkv.wire.messages import Op
 from shardkv.wire.watch import WatchRequest, check_watch
-from shardkv_node.reads.long_calls import Steps
+from shardkv_node.reads.long_calls import LongCalls
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.transactions.peers import Peers
 from shardkv_node.watch.call import Surroundings, WatchCall
@@ -30,7 +30,7 @@ HISTORY_OPS = (Op.LIST_HISTORY, Op.END_HISTORY, Op.LIMIT_HISTORY)
 class WatchService:
     """The watches of one node. With `history_bytes` 0 it refuses them."""
 
-    def __init__(self, context: NodeContext, steps: Steps, peers: Peers, history_bytes: int) -> None:
+    def __init__(self, context: NodeContext, steps: LongCalls, peers: Peers, history_bytes: int) -> None:
         store, committer = context.store, context.committer
         self._context, self._history_bytes = context, history_bytes
         self.keepers = Keepers(context, peers, history_bytes)

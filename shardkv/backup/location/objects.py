@@ -26,7 +26,7 @@ class Outage(StorageError):
     """The location as a whole does not answer, so there is no point in trying its other objects."""
 
 
-class UploadCut(StorageError):
+class UploadInterrupted(StorageError):
     """An upload broke off, and its data cannot be replayed. A new one may succeed."""
 
 

@@ -15,7 +15,7 @@ from obstore.store import S3Store
 
 from shardkv.backup.location.changes_format import FOLLOW_LOCK
 from shardkv.backup.location.format import LOCK, READER_NAME, READERS, Damage
-from shardkv.backup.location.objects import CHUNK_BYTES, Outage, UploadCut
+from shardkv.backup.location.objects import CHUNK_BYTES, Outage, UploadInterrupted
 from shardkv.backup.location.s3_lease import Lease, read_lease, server_time
 from shardkv.backup.location.s3_requests import Requests, Transient
 from shardkv.backup.results import OnProgress, Progress
@@ -86,12 +86,12 @@ class Bucket:
             try:
                 self._upload(name, [bytes(start)])
                 return
-            except UploadCut:
+            except UploadInterrupted:
                 if not attempts_left:
                     raise
 
     def _upload(self, name: str, chunks: Iterable[bytes]) -> None:
-        """obstore retries the parts, for as long as `Requests` would. Raises UploadCut if the server still answers."""
+        """obstore retries the parts, for as long as `Requests` would. Raises UploadInterrupted if the server still answers."""
         timeout_s, started, once = self._upload_timeout_s, time.monotonic(), partial(self._requests.once, "write", name)
         if timeout_s not in self._upload_stores:
             timeouts = {"timeout": timedelta(seconds=timeout_s)}
@@ -105,7 +105,7 @@ class Bucket:
             read_lease(self._requests, LOCK)
             if time.monotonic() - started >= timeout_s:
                 self._upload_timeout_s = min(UPLOAD_TIMEOUT_GROWTH * timeout_s, UPLOAD_TIMEOUT_MAX_S)
-            raise UploadCut(error.message, hint=error.hint) from error
+            raise UploadInterrupted(error.message, hint=error.hint) from error
 
     def delete(self, names: list[str]) -> None:
         if names:

@@ -16,7 +16,7 @@ from shardkv.control.status.status import describe_job, describe_status
 from shardkv.errors import InvalidArgument, StoreMismatch
 from shardkv.metadata.service import _check_shape
 from shardkv.topology.documents import JobDocument
-from shardkv.web.collector import Snapshot
+from shardkv.web.collector import ClusterSample
 from shardkv.web.overview import overview
 from tests.shardkv.admin.world import after, made, situation
 from tests.worlds.cluster import cluster_world
@@ -71,7 +71,7 @@ def test_status_and_page_name_what_has_one_copy_beside_replicas():
     status = describe_status(situation(topology))
     (note,) = status.notes
     assert note.startswith("Keyspace cache has one copy. New keyspaces and Redis databases get one copy.")
-    assert note in json.loads(overview(Snapshot(at_ms=0, status=status, shards=[], processes=[])))["advice"]
+    assert note in json.loads(overview(ClusterSample(at_ms=0, status=status, shards=[], processes=[])))["advice"]
     assert "New keyspaces" not in one_copy_notes(set_to(topology, 3)[0])[0]
 
 

@@ -12,7 +12,7 @@ from shardkv.cli.admin_options import plain
 from shardkv.control.status.status import Process, describe_job, describe_status
 from shardkv.topology.documents import FEATURES, MetaDocument, RouterDocument
 from shardkv.topology.remedies import Step
-from shardkv.web.collector import Snapshot
+from shardkv.web.collector import ClusterSample
 from shardkv.web.overview import overview
 from tests.shardkv.control.replica_world import ReplicaWorld
 
@@ -58,8 +58,8 @@ def test_three_zones_survive_the_loss_of_any_one():
 
 def test_the_page_shows_no_verdict_from_before_the_metadata_was_lost():
     status = status_of(zoned_world("abc"))
-    assert json.loads(overview(Snapshot(0, [], status, [])))["zones"]["loss"] == "survived"
-    assert json.loads(overview(Snapshot(0, [], status, [], problem="No answer.")))["zones"] is None
+    assert json.loads(overview(ClusterSample(0, [], status, [])))["zones"]["loss"] == "survived"
+    assert json.loads(overview(ClusterSample(0, [], status, [], problem="No answer.")))["zones"] is None
 
 
 def test_a_cluster_without_zones_hears_nothing_of_them():

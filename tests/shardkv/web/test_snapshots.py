@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from shardkv.control.status.status import ChangeStatus, Keyspace, ReplicaStatus, Shard, Status
 from shardkv.metrics import SlowRequest
 from shardkv.transport.meter import Meter
-from shardkv.web.collector import ProcessState, Snapshot
+from shardkv.web.collector import ClusterSample, ProcessState
 from shardkv.web.exposition import exposition
 from shardkv.web.health import health_of, shard_states
 from shardkv.web.overview import overview
@@ -34,7 +34,7 @@ def snapshot(details, *, in_sync=True, down="", change=None, min_isr=1):
         min_isr=min_isr,
         replicas=[ReplicaStatus("a", True), ReplicaStatus("b", in_sync)],
     )
-    return Snapshot(0, processes, Status("id", 1, [], [], []), [shard])
+    return ClusterSample(0, processes, Status("id", 1, [], [], []), [shard])
 
 
 @pytest.mark.parametrize(
@@ -89,5 +89,5 @@ def test_a_local_scrape_omits_other_machines():
 
 
 def test_a_cluster_that_never_answered():
-    seen = Snapshot(0, [], None, [], "Nothing listens there.")
+    seen = ClusterSample(0, [], None, [], "Nothing listens there.")
     assert (health_of(seen).title, total(exposition(seen).decode(), "metadata_up")) == ("Unreachable", 0)
