@@ -136,9 +136,9 @@ class ShardkvCluster:
         """Wait until the process of a node is running, and return it."""
         from shardkv.errors import InvalidArgument, LaunchError
         from shardkv.launcher.processes import take_over
-        from shardkv.launcher.state import Layout, ProcessesFile, read_state
+        from shardkv.launcher.state import ClusterPaths, ProcessesFile, read_state
 
-        layout, deadline = Layout(self.data_dir), time.monotonic() + TIMEOUT_S
+        layout, deadline = ClusterPaths(self.data_dir), time.monotonic() + TIMEOUT_S
         while time.monotonic() < deadline:
             file = read_state(layout.processes_file, ProcessesFile)
             records = {record.name: record for record in file.processes if record.role == "node"} if file else {}
@@ -167,7 +167,7 @@ def _shardkv_running(
     """Start the cluster. Returns its address, its data directory, and numbers for its keyspaces."""
     from shardkv.errors import LaunchError
     from shardkv.launcher.running_cluster import stop_cluster
-    from shardkv.launcher.state import Layout
+    from shardkv.launcher.state import ClusterPaths
     from shardkv.launcher.up import PARENT_VARIABLE
     from shardkv.platform.interpreter import python_environment, python_executable
 
@@ -195,7 +195,7 @@ def _shardkv_running(
             launcher.terminate()
             launcher.wait()
             with contextlib.suppress(LaunchError):  # its data directory was deleted
-                stop_cluster(Layout(data_dir), grace_s=10)  # a killed launcher leaves its processes running
+                stop_cluster(ClusterPaths(data_dir), grace_s=10)  # a killed launcher leaves its processes running
 
 
 ClusterFactory = Callable[[], contextlib.AbstractContextManager[ShardkvCluster]]
@@ -224,9 +224,9 @@ def shardkv_cluster(shardkv_cluster_factory: ClusterFactory) -> Iterator[Shardkv
 @contextlib.contextmanager
 def _with_new_keyspace(address: str, data_dir: Path, numbers: Iterator[int]) -> Iterator[ShardkvCluster]:
     from shardkv.errors import LaunchError
-    from shardkv.launcher.state import Layout
+    from shardkv.launcher.state import ClusterPaths
 
-    if not Layout(data_dir).lock.exists():
+    if not ClusterPaths(data_dir).lock.exists():
         raise LaunchError(f"The data directory {data_dir} of the cluster for the tests was deleted or moved.")
     pid, cleanup = os.getpid(), contextlib.ExitStack()
     keyspace = f"test-{pid}-{next(numbers)}"  # forked children continue with the same numbers

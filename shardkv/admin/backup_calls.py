@@ -135,10 +135,12 @@ class BackupCalls:
         Raises InvalidArgument without `id` if the newest backup is probably not the one that is meant, and StorageError
         if the backup is damaged. After any error, the same call continues the restore.
         """
-        from shardkv.backup.restoring.restore import Keyspaces, Request, restore
+        from shardkv.backup.restoring.restore import Keyspaces, RestoreRequest, restore
 
         packed = None if prefix is None else pack_text(prefix, "prefix")
-        request = Request(id, keyspace, as_name, replace, replicas, users, settings, on_plan, at, packed, dry_run, lost)
+        request = RestoreRequest(
+            id, keyspace, as_name, replace, replicas, users, settings, on_plan, at, packed, dry_run, lost
+        )
         keyspaces = Keyspaces(self._backup_client, self._create_like, self.drop_keyspace)
         return restore(self._for_backup(rate_bytes_s, on_progress), location, request, keyspaces)
 

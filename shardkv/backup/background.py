@@ -1,4 +1,4 @@
-"""`Job`: a function that runs in a thread of its own, so that a slow one delays nothing else."""
+"""`BackgroundCall`: a function that runs in a thread of its own, so that a slow one delays nothing else."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def start_thread(run: Callable[[], None]) -> None:
     threading.Thread(target=run, name="backup", daemon=True).start()
 
 
-class Job(Generic[R]):
+class BackgroundCall(Generic[R]):
     def __init__(self, work: Callable[[], R]) -> None:
         self._work = work
         self._done = threading.Event()
@@ -53,11 +53,11 @@ def read_ahead(
     read: Callable[[T], R], items: Iterable[T], share_of: Callable[[T], float] = lambda item: 0.0
 ) -> Iterator[R]:
     """Like `map`, but with several calls in flight. `share_of`: how much of the allowed memory a result takes."""
-    jobs: deque[tuple[Job[R], float]] = deque()
+    jobs: deque[tuple[BackgroundCall[R], float]] = deque()
     for item in items:
         share = max(share_of(item), 1 / READS_IN_FLIGHT_MAX)
         while jobs and share + sum(taken for _, taken in jobs) > 1:
             yield jobs.popleft()[0].result()
-        jobs.append((Job(partial(read, item)), share))
+        jobs.append((BackgroundCall(partial(read, item)), share))
     while jobs:
         yield jobs.popleft()[0].result()

@@ -85,14 +85,14 @@ def create(
             report(Progress("preparing", notice=f"Starting a new backup location in {objects.location}."))
             for concern in concerns:
                 report(Progress("preparing", warning=concern))
-        manifest = _Run(cluster, repository, check_lock, full=full).run(keyspaces, by_follow=by_follow)
+        manifest = _BackupRun(cluster, repository, check_lock, full=full).run(keyspaces, by_follow=by_follow)
     if not manifest.omitted:  # else it would hide how old the backups of the others are
         with suppress(*RETRIED, StorageError):  # the backup is complete; only its reported age stays too high
             cluster.change("backup_done", id=manifest.id, taken_ms=manifest.taken_ms)
     return msgspec.structs.replace(describe(manifest, []), warnings=warnings)
 
 
-class _Run:
+class _BackupRun:
     def __init__(self, cluster: Cluster, repository: Repository, check_lock: Callable[[], None], *, full: bool) -> None:
         self._cluster = cluster
         self._repository = repository

@@ -10,8 +10,8 @@ from itertools import pairwise
 from msgspec.structs import replace
 
 from shardkv.backup.location.changes_format import Stored
-from shardkv.backup.location.ends import End, lost_ends, read_format_1_ends
-from shardkv.backup.location.format import Damage, Missing, SavedFile
+from shardkv.backup.location.ends import SeriesEnd, lost_ends, read_format_1_ends
+from shardkv.backup.location.format import BackupDamage, MissingObject, SavedFile
 from shardkv.backup.location.objects import Objects, Outage
 from shardkv.backup.location.repository import Location, Repository, describe, open_objects, unless_outage
 from shardkv.backup.location.series import StoredChanges
@@ -60,7 +60,7 @@ def _check(repository: Repository, id: str, error_of: Callable[[SavedFile], Stor
         return backup
     if repository.is_pruned(id):
         return None
-    is_damaged = any(isinstance(error, Damage) for error in errors)
+    is_damaged = any(isinstance(error, BackupDamage) for error in errors)
     return replace(backup, state="damaged" if is_damaged else "unreadable", problems=[*map(str, errors)])
 
 
@@ -85,13 +85,15 @@ def verify_backups(
     backups = [found for each in ids if (found := _check(repository, each, error_of))]
     failures = [] if id is not None else _check_changes(repository.objects, on_progress, quick=quick)
     is_ok = not failures and {backup.state for backup in backups} - {"incomplete"} == {"complete"}
-    damaged = [error.message for error in failures if isinstance(error, Damage)]
-    return Verified(is_ok, backups, damaged, [error.message for error in failures if not isinstance(error, Damage)])
+    damaged = [error.message for error in failures if isinstance(error, BackupDamage)]
+    return Verified(
+        is_ok, backups, damaged, [error.message for error in failures if not isinstance(error, BackupDamage)]
+    )
 
 
 def _check_changes(location: Objects, on_progress: OnProgress, *, quick: bool) -> list[StorageError]:
     errors: list[StorageError] = []
-    ends: list[End] = []
+    ends: list[SeriesEnd] = []
     damaged_ends: list[str] = []
     try:
         ends = read_format_1_ends(location, damaged_ends)
@@ -101,17 +103,17 @@ def _check_changes(location: Objects, on_progress: OnProgress, *, quick: bool) -
         errors.append(error)
     changes = StoredChanges(location)
     ends += changes.ends.values()
-    errors += [*map(Damage, damaged_ends), *filter(None, [changes.ends_error])]
+    errors += [*map(BackupDamage, damaged_ends), *filter(None, [changes.ends_error])]
     if changes.series or ends:
         with unless_outage():  # a new listing: `prune` records the backups that it deletes before it deletes changes
-            errors += map(Damage, lost_ends(ends, changes.series, repository := Repository(location)).values())
-            errors += map(Damage, changes.lost_starts(repository))
+            errors += map(BackupDamage, lost_ends(ends, changes.series, repository := Repository(location)).values())
+            errors += map(BackupDamage, changes.lost_starts(repository))
     transfer, objects = Transfer("verifying", on_progress), list(changes.sizes)
 
     def read(share: list[Stored]) -> None:
         for stored in share:
             try:
-                with suppress(Missing):  # `prune` is running
+                with suppress(MissingObject):  # `prune` is running
                     changes.read(stored)
             except Outage:
                 raise
@@ -120,13 +122,15 @@ def _check_changes(location: Objects, on_progress: OnProgress, *, quick: bool) -
             transfer.count(changes.sizes[stored])
 
     if quick:
-        errors += [Damage(f"{changes.location}/{each.name} is damaged.") for each in sorted(changes.damaged)]
+        errors += [BackupDamage(f"{changes.location}/{each.name} is damaged.") for each in sorted(changes.damaged)]
     elif objects:
         transfer.expect(sum(changes.sizes.values()))
         transfer.run([partial(read, objects[first::CHANGE_READERS]) for first in range(CHANGE_READERS)])
     for before, after in (pair for series in changes.series.values() for pair in pairwise(series)):
         if after.number > before.number + 1:
-            errors.append(Damage(f"Changes are missing between {changes.location}/{before.name} and the next ones."))
+            errors.append(
+                BackupDamage(f"Changes are missing between {changes.location}/{before.name} and the next ones.")
+            )
     return errors
 
 

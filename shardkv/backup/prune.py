@@ -11,7 +11,16 @@ from collections.abc import Callable, Iterable
 from contextlib import nullcontext, suppress
 
 from shardkv.backup.location.ends import obsolete_ends
-from shardkv.backup.location.format import COMPLETE, DELETING, MANIFEST, STARTED, Damage, Manifest, name_in, record_of
+from shardkv.backup.location.format import (
+    COMPLETE,
+    DELETING,
+    MANIFEST,
+    STARTED,
+    BackupDamage,
+    Manifest,
+    name_in,
+    record_of,
+)
 from shardkv.backup.location.objects import Outage
 from shardkv.backup.location.records import doubts
 from shardkv.backup.location.repository import Location, Repository, open_objects
@@ -142,7 +151,7 @@ def _retained(repository: Repository, retention: _Retention, unwanted: set[str])
             if not retention.admits(manifest):
                 continue
             for file in manifest.files.values():
-                if isinstance(known := repository.known_error(file), Damage):
+                if isinstance(known := repository.known_error(file), BackupDamage):
                     raise known
                 if known is not None:  # that failure may have passed
                     deque(repository.read(file), maxlen=0)
@@ -150,7 +159,7 @@ def _retained(repository: Repository, retention: _Retention, unwanted: set[str])
             raise
         except StorageError as error:
             advice = f"To delete the damaged backup too, add `--id {id}`."
-            if not isinstance(error, Damage):
+            if not isinstance(error, BackupDamage):
                 advice = error.hint or f"To delete the unreadable backup too, add `--id {id}`."
             error.hint = f"Nothing was deleted. {advice}"
             raise

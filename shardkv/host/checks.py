@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
 
-from shardkv.host.layout import CONFIG_FILE, HOST_FILE, PORTS, USER, Host, is_host_name, unit_file
+from shardkv.host.layout import CONFIG_FILE, HOST_FILE, PORTS, USER, HostRecord, is_host_name, unit_file
 from shardkv.host.machine import output_of, unit_property
-from shardkv.host.members import Survey
+from shardkv.host.members import FounderSurvey
 from shardkv.platform.extras import install_command
 from shardkv.transport.address import is_loopback
 
@@ -24,7 +24,7 @@ CLOCK_SKEW_MAX_S = 1.0
 """Replicas follow the clock that is furthest ahead, so a machine with a wrong clock would expire keys early."""
 
 
-def find_problems(host: Host, survey: Survey) -> list[str]:
+def find_problems(host: HostRecord, survey: FounderSurvey) -> list[str]:
     problems = [*_system_problems(), *_network_problems(host), *(_etcd_problems() if host.member else ())]
     for address, skew in survey.clocks.items():
         if abs(skew) > CLOCK_SKEW_MAX_S:
@@ -35,7 +35,7 @@ def find_problems(host: Host, survey: Survey) -> list[str]:
     return problems
 
 
-def bind_address(host: Host) -> str:
+def bind_address(host: HostRecord) -> str:
     """Return the address to listen on. For a host name, that is a wildcard: etcd cannot bind names, their addresses
     may change, and Debian resolves a machine's own name to 127.0.1.1."""
     if not is_host_name(host.address):
@@ -83,7 +83,7 @@ def _etcd_problems() -> Iterator[str]:
         yield "`etcd --version` does not report 3.4 or later. Install a newer etcd."
 
 
-def _network_problems(host: Host) -> Iterator[str]:
+def _network_problems(host: HostRecord) -> Iterator[str]:
     unknown = [address for address in dict.fromkeys((host.address, *host.founders)) if not _resolve(address)]
     for address in unknown:
         yield f"The name {address} cannot be resolved. Add it to DNS or to /etc/hosts."

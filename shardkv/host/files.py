@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 
 from shardkv.host import layout
-from shardkv.host.layout import DATA, ETC, ETCD_DATA, ETCD_PEER_PORT, ETCD_PORT, Host, url_of, with_port
+from shardkv.host.layout import DATA, ETC, ETCD_DATA, ETCD_PEER_PORT, ETCD_PORT, HostRecord, url_of, with_port
 
 ETCD_FILE = f"{ETC}/etcd.env"
 
@@ -51,7 +51,7 @@ EnvironmentFile={ETCD_FILE}
 ExecStart={{etcd}}"""
 
 
-def configuration(host: Host) -> str:
+def configuration(host: HostRecord) -> str:
     return f"""\
 # The configuration of all processes on this machine. Restart them after a change; `shardkv host up` keeps it.
 
@@ -76,7 +76,7 @@ required = true
 """
 
 
-def admin_variables(host: Host) -> str:
+def admin_variables(host: HostRecord) -> str:
     return f"""\
 # To run commands as the owner of the cluster: . {layout.ADMIN_FILE}
 export SHARDKV_ROUTER='{with_port(host.founders, layout.ROUTER_PORT)}'
@@ -85,7 +85,7 @@ export SHARDKV_SECRET_FILE={ETC}/secret
 """
 
 
-def etcd_variables(host: Host, bind: str, etcd_version: tuple[int, ...]) -> str:
+def etcd_variables(host: HostRecord, bind: str, etcd_version: tuple[int, ...]) -> str:
     stage = "EXPERIMENTAL_" if etcd_version < (3, 6) else ""  # 3.7 ignores the old name
     members = ",".join(f"{name}={url_of(address, ETCD_PEER_PORT)}" for address, name in host.founders.items())
     variables = {
@@ -112,7 +112,7 @@ def etcd_variables(host: Host, bind: str, etcd_version: tuple[int, ...]) -> str:
     return "".join(f"ETCD_{name}={value}\n" for name, value in variables.items())
 
 
-def unit(host: Host, role: str, bind: str, etcd_program: str) -> str:
+def unit(host: HostRecord, role: str, bind: str, etcd_program: str) -> str:
     if role == "etcd":
         service = _ETCD.format(etcd=_quoted(etcd_program))
     else:
@@ -120,7 +120,7 @@ def unit(host: Host, role: str, bind: str, etcd_program: str) -> str:
     return _UNIT.format(role=role, data=DATA, user=layout.USER, service=service)
 
 
-def _arguments(host: Host, role: str, bind: str) -> str:
+def _arguments(host: HostRecord, role: str, bind: str) -> str:
     metas = with_port(host.founders, layout.META_PORT)
     own = {
         "meta": f"--name {host.name_of('meta')} --store etcds://{with_port(host.founders, ETCD_PORT)}/default",

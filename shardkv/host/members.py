@@ -42,7 +42,7 @@ class Member(msgspec.Struct, frozen=True):
         return parse_host(urlsplit(self.peer_urls[0]).hostname or "")
 
 
-class Survey(msgspec.Struct, frozen=True):
+class FounderSurvey(msgspec.Struct, frozen=True):
     """What the founders have answered."""
 
     members: list[Member] = []
@@ -65,18 +65,18 @@ class Members:
                 hint="Delete /etc/shardkv/etcd-*.pem, and repeat the command with --join FILE.",
             ) from None
 
-    def survey(self, addresses: Iterable[str]) -> Survey:
+    def survey(self, addresses: Iterable[str]) -> FounderSurvey:
         """Ask these machines, and the members that they name. Raises InvalidArgument if one is in another cluster."""
-        answers: dict[str, Survey] = {}
+        answers: dict[str, FounderSurvey] = {}
         while new := [address for address in dict.fromkeys(addresses) if address not in answers]:
             with ThreadPoolExecutor(len(new)) as pool:
                 answers.update(zip(new, pool.map(self._ask, new), strict=True))
             addresses = [member.address for answer in answers.values() for member in answer.members]
         lists = [answer.members for answer in answers.values() if answer.members]
         clocks = {address: skew for answer in answers.values() for address, skew in answer.clocks.items()}
-        return Survey(max(lists, key=lists.count) if lists else [], clocks)
+        return FounderSurvey(max(lists, key=lists.count) if lists else [], clocks)
 
-    def _ask(self, address: str) -> Survey:
+    def _ask(self, address: str) -> FounderSurvey:
         before = time.time()
         try:
             body, date = self._request(address, ETCD_PEER_PORT, "/members")
@@ -87,9 +87,9 @@ class Members:
                 hint="If it is already set up, pass its cluster's join file with --join. Otherwise, check the clocks.",
             ) from None
         except _FAILURES:
-            return Survey()
+            return FounderSurvey()
         there = parsedate_to_datetime(date).timestamp() if date else before  # rounded down to seconds
-        return Survey(members, {address: max(there - time.time(), 0) + min(there + 1 - before, 0)})
+        return FounderSurvey(members, {address: max(there - time.time(), 0) + min(there + 1 - before, 0)})
 
     def replace(self, others: Sequence[str], old_id: int | None, address: str) -> None:
         """Remove a member, then add one at `address`, unless that was done before. Raises UnavailableError."""

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from shardkv.control.status.status import Node
 from shardkv.errors import InvalidArgument, UnavailableError
-from shardkv.host.layout import ETCD_PEER_PORT, Host
-from shardkv.host.members import Survey
+from shardkv.host.layout import ETCD_PEER_PORT, HostRecord
+from shardkv.host.members import FounderSurvey
 from shardkv.transport.address import parse_address
 
 
@@ -22,7 +22,7 @@ from shardkv.transport.address import parse_address
 class Role:
     """What a machine becomes, and what that changes in the cluster. A node is added if `host.node` is empty."""
 
-    host: Host
+    host: HostRecord
     adds_member: bool = False
     removed_member: int | None = None
     moved_member: int | None = None
@@ -30,7 +30,11 @@ class Role:
 
 
 def choose_role(
-    host: Host, survey: Survey, nodes: Callable[[], list[Node]], directories: set[str], replaces: str | None
+    host: HostRecord,
+    survey: FounderSurvey,
+    nodes: Callable[[], list[Node]],
+    directories: set[str],
+    replaces: str | None,
 ) -> Role:
     """Return the role of a machine. Raises InvalidArgument, UnavailableError.
 
@@ -60,7 +64,13 @@ def choose_role(
 
 
 def moved_role(
-    host: Host, address: str, survey: Survey, nodes: Callable[[], list[Node]], directories: set[str], *, has_both: bool
+    host: HostRecord,
+    address: str,
+    survey: FounderSurvey,
+    nodes: Callable[[], list[Node]],
+    directories: set[str],
+    *,
+    has_both: bool,
 ) -> Role:
     """Return the role of a machine that keeps its data under a new address. Raises InvalidArgument, UnavailableError.
 
@@ -90,7 +100,7 @@ def moved_role(
     return Role(replace(host, address=address, founders=_by_name(founders)), moved_member=member.id if member else None)
 
 
-def _repeated(host: Host, survey: Survey, replaces: str | None) -> Host:
+def _repeated(host: HostRecord, survey: FounderSurvey, replaces: str | None) -> HostRecord:
     """Return the record of a machine that is set up, with today's founders."""
     current = replace(host, founders=_founders(host, survey))
     if current.member != host.member:
@@ -102,7 +112,7 @@ def _repeated(host: Host, survey: Survey, replaces: str | None) -> Host:
     return current
 
 
-def _replacement(host: Host, survey: Survey, nodes: list[Node], old: str) -> Role:
+def _replacement(host: HostRecord, survey: FounderSurvey, nodes: list[Node], old: str) -> Role:
     node = _node_at(nodes, old)
     if old in survey.clocks or (old != host.address and node is not None and node.state == "serving"):
         raise _still_answers(old)
@@ -124,7 +134,7 @@ def _replacement(host: Host, survey: Survey, nodes: list[Node], old: str) -> Rol
     return Role(host, adds_member=True, removed_member=member.id if member else None)
 
 
-def _founders(host: Host, survey: Survey) -> dict[str, str]:
+def _founders(host: HostRecord, survey: FounderSurvey) -> dict[str, str]:
     """Return today's founders. A member that has not started has no name yet, and gets the one that is free."""
     free = iter(sorted({*host.founders.values()} - {member.name for member in survey.members}))
     return _by_name({member.address: member.name or next(free, "etcd") for member in survey.members} or host.founders)
@@ -142,7 +152,7 @@ def _address_of(node: Node) -> str:
     return parse_address(node.address)[0] if node.address else node.host
 
 
-def _no_etcd(host: Host) -> UnavailableError:
+def _no_etcd(host: HostRecord) -> UnavailableError:
     return UnavailableError(
         f"etcd answers on none of {', '.join(host.founders)} (port {ETCD_PEER_PORT}).",
         hint="Set up or start these machines first, and check the firewall.",

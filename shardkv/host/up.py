@@ -22,9 +22,9 @@ from shardkv.host import files, layout
 from shardkv.host.checks import bind_address, etcd_version, find_problems, is_own_address, move_command
 from shardkv.host.credentials import PRIVATE, PUBLIC, credentials_for
 from shardkv.host.join_file import SHARDS, JoinFile, new_join_file, read_join_file
-from shardkv.host.layout import DATA, ETC, ETCD_DATA, HOST_FILE, USER, Host, unit_of, with_port
+from shardkv.host.layout import DATA, ETC, ETCD_DATA, HOST_FILE, USER, HostRecord, unit_of, with_port
 from shardkv.host.machine import Machine, output_of, unit_property
-from shardkv.host.members import Members, Survey
+from shardkv.host.members import FounderSurvey, Members
 from shardkv.host.roles import Role, choose_role, moved_role
 from shardkv.platform.data_directory import decode_state
 
@@ -32,7 +32,7 @@ PROGRESS_INTERVAL_S = 3.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Request:
+class HostUpRequest:
     """The arguments of the command, with addresses in canonical form."""
 
     address: str
@@ -62,7 +62,7 @@ class Result(msgspec.Struct, kw_only=True):
     zone: str = ""
 
 
-def host_up(request: Request, report: Callable[[str], object]) -> Result:
+def host_up(request: HostUpRequest, report: Callable[[str], object]) -> Result:
     """Set up this machine. `report` gets lines of progress. Raises ShardKVError."""
     try:
         with tempfile.TemporaryDirectory() as directory:
@@ -75,7 +75,7 @@ def host_up(request: Request, report: Callable[[str], object]) -> Result:
 class _Setup:
     """One run. `private`: a directory for the credentials, which are needed before they may be installed."""
 
-    def __init__(self, request: Request, report: Callable[[str], object], private: Path) -> None:
+    def __init__(self, request: HostUpRequest, report: Callable[[str], object], private: Path) -> None:
         self._request, self._report, self._private = request, report, private
         self._machine = Machine(report, dry_run=request.dry_run)
         self._host, self._join = _starting_point(request)
@@ -84,7 +84,7 @@ class _Setup:
             (private / name).touch(0o600)
             (private / name).write_text(text)
         self._members = Members(private)
-        self._survey = Survey()
+        self._survey = FounderSurvey()
 
     def run(self) -> Result:
         request = self._request
@@ -123,7 +123,7 @@ class _Setup:
         with self._admin() as admin:
             return admin.nodes()
 
-    def _enroll(self, role: Role) -> Host:
+    def _enroll(self, role: Role) -> HostRecord:
         """Record the machine's place, here and in the cluster.
 
         The directory of etcd says that its member may start. So a replacement creates it after the member was added.
@@ -160,7 +160,7 @@ class _Setup:
         if installed := [unit_of(each) for each in host.roles if os.path.exists(layout.unit_file(each))]:
             self._machine.run("systemctl", "stop", *installed)
 
-    def _save_join_file(self, host: Host) -> None:
+    def _save_join_file(self, host: HostRecord) -> None:
         """Create the join file, or update its founders."""
         join, path = self._join, self._request.join_file
         if join is None or path is None or len(host.founders) != len(join.peers):
@@ -176,7 +176,7 @@ class _Setup:
         if os.path.exists(ETCD_DATA):
             self._machine.run("mv", ETCD_DATA, f"{ETCD_DATA}.replaced-{int(time.time())}")
 
-    def _install(self, host: Host) -> list[str]:
+    def _install(self, host: HostRecord) -> list[str]:
         """Write all files, and return the roles whose units have changed."""
         machine, bind = self._machine, bind_address(host)
         for name in (*PRIVATE, *PUBLIC):
@@ -189,7 +189,7 @@ class _Setup:
         units = {role: files.unit(host, role, bind, shutil.which("etcd") or "etcd") for role in host.roles}
         return [role for role, text in units.items() if machine.write(layout.unit_file(role), text)]
 
-    def _start(self, host: Host, changed: list[str]) -> None:
+    def _start(self, host: HostRecord, changed: list[str]) -> None:
         machine = self._machine
         changed = [role for role in host.roles if role in changed or unit_property(role, "NeedDaemonReload") == "yes"]
         if changed:
@@ -204,7 +204,7 @@ class _Setup:
                 if not machine.dry_run:
                     _check_running(host)
 
-    def _wait(self, host: Host) -> None:
+    def _wait(self, host: HostRecord) -> None:
         next_at, shown = time.monotonic() + PROGRESS_INTERVAL_S, ""
 
         def on_wait(reason: str) -> None:
@@ -223,7 +223,7 @@ class _Setup:
                 admin.wait_ready(timeout=self._request.timeout_s, on_wait=on_wait)
 
 
-def _check_running(host: Host) -> None:
+def _check_running(host: HostRecord) -> None:
     """Raise LaunchError, with the end of its log, if a service has exited."""
     for role in host.roles:
         if unit_property(role, "SubState") in ("failed", "auto-restart"):
@@ -231,12 +231,14 @@ def _check_running(host: Host) -> None:
             raise LaunchError(f"{unit_of(role)} has failed:\n{log}\n", hint="Correct that, and repeat the command.")
 
 
-def _starting_point(request: Request) -> tuple[Host, JoinFile | None]:
+def _starting_point(request: HostUpRequest) -> tuple[HostRecord, JoinFile | None]:
     """Return the record of this machine, or a first draft of it, and the join file."""
     hint = f"Move {ETC} and the units shardkv-* away, and repeat the command with --join FILE."
     host = None
     if os.path.exists(HOST_FILE):
-        host = decode_state(Path(HOST_FILE).read_bytes(), HOST_FILE, Host, format_max=layout.HOST_FORMAT, hint=hint)
+        host = decode_state(
+            Path(HOST_FILE).read_bytes(), HOST_FILE, HostRecord, format_max=layout.HOST_FORMAT, hint=hint
+        )
     path, join = request.join_file, None
     if path is not None and (path.exists() or not request.peers):
         join = read_join_file(path)
@@ -252,14 +254,14 @@ def _starting_point(request: Request) -> tuple[Host, JoinFile | None]:
                 f"{path} belongs to a cluster of {', '.join(join.peers)}.", hint="Move it away to create another one."
             )
         founders = {address: f"etcd-{number}" for number, address in enumerate(join.peers, 1)}
-        host = Host(cluster=join.cluster, shards=join.shards, address=request.address, founders=founders)
+        host = HostRecord(cluster=join.cluster, shards=join.shards, address=request.address, founders=founders)
     _check_same(host, join, request)
     if request.zone is not None:
         host = msgspec.structs.replace(host, zone=request.zone)
     return host, join
 
 
-def _check_same(host: Host, join: JoinFile | None, request: Request) -> None:
+def _check_same(host: HostRecord, join: JoinFile | None, request: HostUpRequest) -> None:
     """Raise InvalidArgument if the request contradicts what exists."""
     if join is not None and join.cluster != host.cluster:
         problem = f"This machine belongs to another cluster than {request.join_file}."

@@ -15,7 +15,7 @@ from typing import NoReturn
 import msgspec
 
 from shardkv.errors import LaunchError, ShardKVError
-from shardkv.launcher.state import Layout
+from shardkv.launcher.state import ClusterPaths
 from shardkv.launcher.up import Started, run_cluster, summary
 from shardkv.server.config import Config
 from shardkv.server.logs import configure_logging, event
@@ -33,7 +33,7 @@ def run_detached(config: Config, *, config_file: str | None) -> tuple[str, bool]
 
     This returns only once the cluster serves or has failed. Raises the error with which the launcher failed.
     """
-    Layout(config.cluster.data_dir).create_directories()
+    ClusterPaths(config.cluster.data_dir).create_directories()
     reader, writer = os.pipe()
     sys.stdout.flush()
     sys.stderr.flush()
@@ -44,7 +44,7 @@ def run_detached(config: Config, *, config_file: str | None) -> tuple[str, bool]
     with open(reader, "rb") as pipe:
         data = pipe.read()
     if not data:
-        log_file = Layout(config.cluster.data_dir).log_of(LAUNCHER)
+        log_file = ClusterPaths(config.cluster.data_dir).log_of(LAUNCHER)
         raise LaunchError("The launcher exited before the cluster was ready.", hint=f"See {log_file}.")
     result: StartResult = pickle.loads(data)
     if isinstance(result, ShardKVError):
@@ -74,7 +74,9 @@ def _become_launcher(config: Config, config_file: str | None, writer: int) -> No
         with open(os.devnull) as null:
             os.dup2(null.fileno(), 0)
         configure_logging(
-            LAUNCHER, log_file=Layout(config.cluster.data_dir).log_of(LAUNCHER), **msgspec.structs.asdict(config.logs)
+            LAUNCHER,
+            log_file=ClusterPaths(config.cluster.data_dir).log_of(LAUNCHER),
+            **msgspec.structs.asdict(config.logs),
         )
         run_cluster(config, config_file=config_file, report=log.warning, on_ready=on_ready)
         code = 0

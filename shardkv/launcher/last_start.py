@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from shardkv.errors import StorageError
-from shardkv.launcher.state import Layout, ProcessesFile, read_state
+from shardkv.launcher.state import ClusterPaths, ProcessesFile, read_state
 from shardkv.platform.data_directory import is_locked
 from shardkv.server.config import Config
 
@@ -13,7 +13,7 @@ def lua_warning(config: Config) -> str:
 
     Unlike --secure, --lua is not remembered: running the code of callers takes a request at each start.
     """
-    layout = Layout(config.cluster.data_dir)
+    layout = ClusterPaths(config.cluster.data_dir)
     if config.router.lua or is_locked(layout.lock):  # a second launcher changes nothing
         return ""
     try:

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from shardkv.errors import LaunchError
 from shardkv.launcher.plan import META, ClusterPlan
-from shardkv.launcher.state import Layout, ProcessRecord
+from shardkv.launcher.state import ClusterPaths, ProcessRecord
 from shardkv.topology.remedies import Step, refusal
 
 
@@ -40,7 +40,7 @@ def check_metadata(plan: ClusterPlan, records: Iterable[ProcessRecord]) -> None:
         )
 
 
-def displaced_error(layout: Layout) -> LaunchError:
+def displaced_error(layout: ClusterPaths) -> LaunchError:
     """Return the error with which a launcher ends if its lock is no longer in the data directory."""
     return LaunchError(
         f"The data directory {layout.directory}, or {layout.from_inside(layout.lock)} in it, was deleted, moved or "

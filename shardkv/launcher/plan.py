@@ -14,7 +14,7 @@ import msgspec
 
 from shardkv.errors import LaunchError
 from shardkv.launcher.sockets import free_port, socket_of
-from shardkv.launcher.state import ClusterFile, Layout, ProcessesFile
+from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile
 from shardkv.names import check_name, is_name
 from shardkv.platform.extras import require_extras
 from shardkv.platform.interpreter import python_executable
@@ -42,7 +42,7 @@ class ProcessSpec(msgspec.Struct, frozen=True):
 class ClusterPlan(msgspec.Struct, frozen=True):
     """All settings that a launcher needs."""
 
-    layout: Layout
+    layout: ClusterPaths
     file: ClusterFile
     routers: int
     bind: str
@@ -76,7 +76,7 @@ def address_of(file: ClusterFile, process: str) -> str:
 
 def make_plan(
     config: Config,
-    layout: Layout,
+    layout: ClusterPaths,
     known: ClusterFile | None,
     config_file: str | None,
     before: ProcessesFile | None = None,
@@ -125,7 +125,7 @@ def _web_port(section: ClusterSection, routers_port: int, nodes: tuple[str, ...]
     return section.web_port or free_port(WEB_HOST, near=routers_port + 1)
 
 
-def _node_names(initial_count: int, before: ProcessesFile | None, layout: Layout) -> tuple[str, ...]:
+def _node_names(initial_count: int, before: ProcessesFile | None, layout: ClusterPaths) -> tuple[str, ...]:
     """Return the nodes of the first start, with later additions and removals as the last launcher recorded them."""
     names = [f"node-{number}" for number in range(1, initial_count + 1)]
     if before is not None:
@@ -135,7 +135,7 @@ def _node_names(initial_count: int, before: ProcessesFile | None, layout: Layout
     return tuple(names)
 
 
-def _has_directory(layout: Layout, node: str) -> bool:
+def _has_directory(layout: ClusterPaths, node: str) -> bool:
     """Whether the node has run here. It is then started even if its name is no longer allowed."""
     return any(path.parent.name == node for path in layout.directory.glob("*/node.json"))
 
@@ -152,7 +152,7 @@ def _shape_of(section: ClusterSection) -> ClusterFile:
     )
 
 
-def _check_shape(config: Config, known: ClusterFile, layout: Layout, nodes_now: int) -> None:
+def _check_shape(config: Config, known: ClusterFile, layout: ClusterPaths, nodes_now: int) -> None:
     requested, given = _shape_of(config.cluster), config.given
     where = f"The cluster in {layout.directory} was created with"
     if "cluster.nodes" in given and requested.nodes not in (known.nodes, nodes_now):

@@ -19,7 +19,7 @@ import psutil
 
 from shardkv.errors import LaunchError
 from shardkv.launcher.plan import ProcessSpec
-from shardkv.launcher.state import Layout, ProcessRecord, as_text
+from shardkv.launcher.state import ClusterPaths, ProcessRecord, as_text
 from shardkv.platform import system
 from shardkv.platform.data_directory import make_directory, open_private
 from shardkv.platform.interpreter import python_environment
@@ -109,7 +109,7 @@ def _open_log(path: Path) -> IO[bytes]:
         return open(os.devnull, "ab")
 
 
-def recognize(pid: int, layout: Layout) -> ProcessRecord | None:
+def recognize(pid: int, layout: ClusterPaths) -> ProcessRecord | None:
     """Return the record of process `pid` if it belongs to the cluster in `layout`, else None.
 
     It belongs to the cluster if it has a command line as launchers write them, and its working directory is the data
@@ -129,13 +129,13 @@ def recognize(pid: int, layout: Layout) -> ProcessRecord | None:
     return ProcessRecord(name=name, role=role, command=command, pid=pid, birth=birth, state="starting")
 
 
-def is_running(record: ProcessRecord, layout: Layout) -> bool:
+def is_running(record: ProcessRecord, layout: ClusterPaths) -> bool:
     """Whether the recorded process still runs; another one with the same pid does not count."""
     current = recognize(record.pid, layout) if record.pid > 0 else None
     return current is not None and (current.name, current.birth) == (record.name, record.birth)
 
 
-def take_over(record: ProcessRecord, layout: Layout) -> RunningProcess | None:
+def take_over(record: ProcessRecord, layout: ClusterPaths) -> RunningProcess | None:
     """Adopt the recorded process. Returns None if it does not run any more."""
     if not is_running(record, layout):
         return None
@@ -149,7 +149,7 @@ def take_over(record: ProcessRecord, layout: Layout) -> RunningProcess | None:
     return None
 
 
-def find_running(layout: Layout) -> list[ProcessRecord]:
+def find_running(layout: ClusterPaths) -> list[ProcessRecord]:
     """Return all running processes of the cluster in `layout`.
 
     The recorded list is not enough: it lacks a process that was started just before its launcher was killed, and that

@@ -18,7 +18,7 @@ from shardkv.errors import InvalidArgument, LaunchError, ShardKVError, StorageEr
 from shardkv.launcher.plan import META, address_of
 from shardkv.launcher.processes import RunningProcess, find_running, is_running, take_over, wait_for_end
 from shardkv.launcher.sockets import remove_folder
-from shardkv.launcher.state import ClusterFile, Layout, ProcessesFile, ProcessRecord, read_state, write_state
+from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, ProcessRecord, read_state, write_state
 from shardkv.launcher.supervisor import KILL_WAIT_S, stop_in_order
 from shardkv.platform.data_directory import holds_lock, is_locked, lock_holder
 from shardkv.platform.system import birth_of, memory_of
@@ -31,7 +31,7 @@ HUNG_GRACE_S = 2.0
 SERVING, DEGRADED, ENDED, STOPPED = "serving", "degraded", "ended", "stopped"
 
 
-def cluster_status(layout: Layout, *, memory: bool = True) -> dict[str, Any]:
+def cluster_status(layout: ClusterPaths, *, memory: bool = True) -> dict[str, Any]:
     """Return the status of the cluster in `layout` as plain data. `state` is "serving", "degraded" or "stopped".
 
     `memory`: include the memory use of each process, which takes a while to measure. Raises LaunchError if there is no
@@ -115,7 +115,7 @@ def _state(record: ProcessRecord, pid: int, problem: str | None, *, launched: bo
     return record.state if record.state in ("starting", "failed") else "not answering"
 
 
-def _files(layout: Layout) -> tuple[ClusterFile, ProcessesFile]:
+def _files(layout: ClusterPaths) -> tuple[ClusterFile, ProcessesFile]:
     cluster = read_state(layout.cluster_file, ClusterFile)
     processes = read_state(layout.processes_file, ProcessesFile)
     if cluster is None or processes is None:
@@ -126,13 +126,13 @@ def _files(layout: Layout) -> tuple[ClusterFile, ProcessesFile]:
     return cluster, processes
 
 
-def launcher_pid(layout: Layout) -> int | None:
+def launcher_pid(layout: ClusterPaths) -> int | None:
     """Return the pid of the launcher of this directory, or None if none runs or it is not visible from here."""
     pid = lock_holder(layout.lock) if is_locked(layout.lock) else None
     return pid if pid is not None and holds_lock(pid, layout.lock) else None
 
 
-def reachable_launcher(layout: Layout) -> int | None:
+def reachable_launcher(layout: ClusterPaths) -> int | None:
     """Return the pid of the launcher of this directory, to signal it, or None if none runs.
 
     Raises LaunchError if one runs that is not visible from here.
@@ -159,7 +159,7 @@ class Restarted:
     seconds: float
 
 
-def restart_rolling(layout: Layout, *, timeout_s: float) -> Iterator[Restarted]:
+def restart_rolling(layout: ClusterPaths, *, timeout_s: float) -> Iterator[Restarted]:
     """Restart all processes, one after the other, while the cluster serves. Yields each when it is done.
 
     Each process gets SIGTERM, answers its open requests and exits; the launcher restarts it. In the meantime, routers
@@ -178,7 +178,7 @@ def restart_rolling(layout: Layout, *, timeout_s: float) -> Iterator[Restarted]:
             yield Restarted(record.name, pid, time.monotonic() - started)
 
 
-def restart_one(layout: Layout, name: str, *, timeout_s: float, grace_s: float) -> Restarted:
+def restart_one(layout: ClusterPaths, name: str, *, timeout_s: float, grace_s: float) -> Restarted:
     """Restart one process, whatever state it and the others are in, and wait until it serves.
 
     It is killed if it does not stop within `grace_s`, or within HUNG_GRACE_S if it does not answer. Raises LaunchError.
@@ -205,14 +205,14 @@ def restart_one(layout: Layout, name: str, *, timeout_s: float, grace_s: float) 
     return Restarted(name, status["pid"], time.monotonic() - started)
 
 
-def _status_of(layout: Layout, name: str) -> dict[str, Any]:
+def _status_of(layout: ClusterPaths, name: str) -> dict[str, Any]:
     for process in cluster_status(layout, memory=False)["processes"]:
         if process["name"] == name:
             return dict(process)
     raise LaunchError(f"{name} was removed from the cluster.")
 
 
-def _check_launcher(layout: Layout) -> None:
+def _check_launcher(layout: ClusterPaths) -> None:
     if reachable_launcher(layout) is None:
         raise LaunchError(
             f"The cluster in {layout.directory} has no running launcher to restart its processes.",
@@ -225,7 +225,7 @@ def _check_launcher(layout: Layout) -> None:
         )
 
 
-def _end(record: ProcessRecord, layout: Layout, *, grace_s: float) -> None:
+def _end(record: ProcessRecord, layout: ClusterPaths, *, grace_s: float) -> None:
     """Send SIGTERM to a process, if it runs. With `grace_s`, kill it if it still runs after that time."""
     process = take_over(record, layout)
     if process is None:
@@ -237,7 +237,7 @@ def _end(record: ProcessRecord, layout: Layout, *, grace_s: float) -> None:
         process.release()
 
 
-def _wait_restarted(layout: Layout, record: ProcessRecord, end: float, timeout_s: float) -> int:
+def _wait_restarted(layout: ClusterPaths, record: ProcessRecord, end: float, timeout_s: float) -> int:
     """Wait until the launcher has started a process again, and return its pid."""
     while True:
         current = next((other for other in _records(layout) if other.name == record.name), None)
@@ -251,7 +251,7 @@ def _wait_restarted(layout: Layout, record: ProcessRecord, end: float, timeout_s
         time.sleep(POLL_INTERVAL_S)
 
 
-def _wait_serving(layout: Layout, end: float, complaint: str) -> None:
+def _wait_serving(layout: ClusterPaths, end: float, complaint: str) -> None:
     """Wait until all processes and shards serve, and are in sync. Raises LaunchError after `end` (monotonic)."""
     while True:
         status = cluster_status(layout, memory=False)
@@ -286,7 +286,7 @@ def _replica_problem(status: dict[str, Any]) -> str:
     return f"The replicas on {', '.join(sorted(behind))} are not in sync." if behind else ""
 
 
-def _records(layout: Layout) -> list[ProcessRecord]:
+def _records(layout: ClusterPaths) -> list[ProcessRecord]:
     file = read_state(layout.processes_file, ProcessesFile)
     return file.processes if file is not None else []
 
@@ -294,7 +294,7 @@ def _records(layout: Layout) -> list[ProcessRecord]:
 # Stopping
 
 
-def stop_cluster(layout: Layout, *, grace_s: float) -> list[str]:
+def stop_cluster(layout: ClusterPaths, *, grace_s: float) -> list[str]:
     """Stop all processes, through the launcher if one runs. Return the names of those that ran.
 
     `grace_s`: time for the processes of each role to stop before they are killed. Raises LaunchError.
@@ -313,7 +313,7 @@ def stop_cluster(layout: Layout, *, grace_s: float) -> list[str]:
     return sorted(names | {record.name for record in remaining})
 
 
-def _record_stopped(layout: Layout) -> None:
+def _record_stopped(layout: ClusterPaths) -> None:
     """Mark all processes as stopped in `processes.json`, and remove the sockets. Raises StorageError."""
     file = read_state(layout.processes_file, ProcessesFile)
     if file is None:
@@ -328,7 +328,7 @@ def _record_stopped(layout: Layout) -> None:
         remove_folder(layout, cluster.sockets)
 
 
-def _stop_launcher(layout: Layout, pid: int, grace_s: float) -> None:
+def _stop_launcher(layout: ClusterPaths, pid: int, grace_s: float) -> None:
     """Send SIGTERM to the launcher, which then stops its cluster; SIGKILL if it does not end in time."""
     try:
         launcher = RunningProcess(pid, birth_of(pid) or "")

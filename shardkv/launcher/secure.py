@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from shardkv.errors import ConfigError, LaunchError
 from shardkv.launcher.plan import ClusterPlan
 from shardkv.launcher.processes import is_running
-from shardkv.launcher.state import ClusterFile, Layout, ProcessRecord, read_state
+from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessRecord, read_state
 from shardkv.platform.git_ignore import ignore_in_git
 from shardkv.server.config import SECURE_FILES, Config, load_config
 from shardkv.transport.address import parse_address
@@ -27,7 +27,7 @@ from shardkv.transport.address import parse_address
 
 def with_last_security(config: Config) -> Config:
     """Return the configuration with `secure` set if the last start had it, unless it is turned off explicitly."""
-    layout = Layout(config.cluster.data_dir)
+    layout = ClusterPaths(config.cluster.data_dir)
     known = read_state(layout.cluster_file, ClusterFile) if os.path.exists(layout.cluster_file) else None
     was_secure = os.path.exists(layout.directory / SECURE_FILES[0]) if known is None else known.secure
     if not was_secure or "cluster.secure" in config.given:

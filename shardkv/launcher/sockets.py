@@ -19,7 +19,7 @@ from pathlib import Path
 from xxhash import xxh3_128_hexdigest
 
 from shardkv.errors import LaunchError
-from shardkv.launcher.state import Layout
+from shardkv.launcher.state import ClusterPaths
 from shardkv.names import NAME_BYTES_MAX
 from shardkv.platform.data_directory import close_to_others, make_directory
 from shardkv.platform.system import first_ephemeral_port
@@ -30,7 +30,7 @@ _PROBE = "p" * NAME_BYTES_MAX
 _FALLBACK_PREFIX = "shardkv-"
 
 
-def socket_folder(layout: Layout, known: str = "") -> Path:
+def socket_folder(layout: ClusterPaths, known: str = "") -> Path:
     """Return the folder for the sockets of the cluster in `layout`, and create it if necessary. Raises LaunchError.
 
     `known`: the folder of the last start.
@@ -49,7 +49,7 @@ def socket_folder(layout: Layout, known: str = "") -> Path:
     )
 
 
-def _candidates(layout: Layout) -> Iterator[Path]:
+def _candidates(layout: ClusterPaths) -> Iterator[Path]:
     """Generate the folders to try, best first."""
     yield layout.run
     import tempfile  # rarely needed
@@ -66,14 +66,14 @@ def socket_of(folder: str | Path, process: str) -> str:
     return os.path.join(folder, f"{process}{SUFFIX}")
 
 
-def restore_folder(layout: Layout, folder: str) -> None:
+def restore_folder(layout: ClusterPaths, folder: str) -> None:
     """Create the folder outside of the data directory again if it was deleted. The processes restore their sockets."""
     if not os.path.lexists(folder) and _is_fallback(folder, layout):
         with suppress(OSError):
             make_directory(Path(folder))
 
 
-def remove_folder(layout: Layout, folder: str) -> None:
+def remove_folder(layout: ClusterPaths, folder: str) -> None:
     """Remove the socket folder if it is outside of the data directory. Call this once all processes have ended.
 
     A folder that belongs to another data directory, of which this one is a copy, is not removed.
@@ -85,13 +85,13 @@ def remove_folder(layout: Layout, folder: str) -> None:
             os.rmdir(folder)
 
 
-def _is_fallback(folder: str, layout: Layout) -> bool:
+def _is_fallback(folder: str, layout: ClusterPaths) -> bool:
     """Return whether `folder` is the one outside of the data directory that belongs to `layout`."""
     name = os.path.basename(folder)
     return name.startswith(_FALLBACK_PREFIX) and name == _fallback_name(layout)
 
 
-def _fallback_name(layout: Layout) -> str:
+def _fallback_name(layout: ClusterPaths) -> str:
     """Return the name of the folder outside of the data directory. It is the same for every user, including root."""
     from hashlib import blake2b  # loads OpenSSL, more than 1 MB
 

@@ -31,7 +31,7 @@ FORMAT = 1
 State = TypeVar("State", "ClusterFile", "ProcessesFile")
 
 
-class Layout:
+class ClusterPaths:
     """The paths in the data directory of a cluster."""
 
     def __init__(self, directory: str | Path) -> None:

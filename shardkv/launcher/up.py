@@ -33,7 +33,7 @@ from shardkv.launcher.secure import (
     with_last_security,
 )
 from shardkv.launcher.sockets import check_port, remove_folder, restore_folder, socket_folder
-from shardkv.launcher.state import ClusterFile, Layout, ProcessesFile, read_state, write_private, write_state
+from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, read_state, write_private, write_state
 from shardkv.launcher.supervisor import Report, Supervisor
 from shardkv.platform.data_directory import DirectoryLock, make_secret
 from shardkv.platform.interpreter import python_executable
@@ -141,7 +141,7 @@ def run_cluster(
     config = with_last_security(config)
     check_bind(config.cluster.bind, insecure=config.cluster.insecure or config.is_secure)
     open_files_max()
-    layout = Layout(config.cluster.data_dir)
+    layout = ClusterPaths(config.cluster.data_dir)
     lock = _lock(layout)
     try:
         with _signals() as signals:
@@ -175,7 +175,7 @@ def run_cluster(
         lock.release()
 
 
-def _lock(layout: Layout) -> DirectoryLock:
+def _lock(layout: ClusterPaths) -> DirectoryLock:
     layout.create_directories()
     try:
         return DirectoryLock(layout.lock)
@@ -187,7 +187,7 @@ def _lock(layout: Layout) -> DirectoryLock:
         ) from error
 
 
-def _read_processes(layout: Layout, report: Report) -> ProcessesFile | None:
+def _read_processes(layout: ClusterPaths, report: Report) -> ProcessesFile | None:
     """Read the processes of the last launcher. Reports a damaged file, and returns None."""
     try:
         return read_state(layout.processes_file, ProcessesFile)

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from shardkv.loadgen.exchange import Dialect, Exchange, ReplyReader, WrongReply
-from shardkv.loadgen.histogram import STEP_BITS, Histogram
+from shardkv.loadgen.histogram import STEP_BITS, LatencyHistogram
 from shardkv.transport.address import connected_socket, is_socket
 
 CONNECT_TIMEOUT_S = 5.0
@@ -26,7 +26,7 @@ clock = time.perf_counter_ns
 NextExchange = Callable[[], Exchange | None]
 
 
-class Lane:
+class LoadConnection:
     """A connection, and what it waits for."""
 
     __slots__ = ("expected", "fd", "reader", "sent_at", "sock", "unsent")
@@ -44,8 +44,8 @@ class Lane:
 class Driver:
     """Drives `lanes`. `answered` counts exchanges and `latencies` their times since the last `reset`."""
 
-    def __init__(self, lanes: Sequence[Lane], receive_bytes: int) -> None:
-        self.latencies = Histogram()
+    def __init__(self, lanes: Sequence[LoadConnection], receive_bytes: int) -> None:
+        self.latencies = LatencyHistogram()
         self.answered = 0
         self.busy = 0
         """Lanes that wait for an answer."""
@@ -57,7 +57,7 @@ class Driver:
 
     def reset(self) -> None:
         """Count from zero."""
-        self.latencies = Histogram()
+        self.latencies = LatencyHistogram()
         self.answered = 0
 
     def close(self) -> None:
@@ -104,7 +104,7 @@ class Driver:
                 else:
                     self._send(lane, exchange)
 
-    def _send(self, lane: Lane, exchange: Exchange) -> None:
+    def _send(self, lane: LoadConnection, exchange: Exchange) -> None:
         request, lane.expected, _ = exchange
         lane.sent_at = clock()
         try:
@@ -115,7 +115,7 @@ class Driver:
             lane.unsent = memoryview(request)[sent:]
             self._poll.modify(lane.fd, select.POLLIN | select.POLLOUT)
 
-    def _unusual(self, lane: Lane, event: int) -> bool:
+    def _unusual(self, lane: LoadConnection, event: int) -> bool:
         """Go on sending; whether there is something to read."""
         if event & select.POLLOUT and lane.unsent is not None:
             lane.unsent = lane.unsent[os.write(lane.fd, lane.unsent) :]
@@ -125,7 +125,7 @@ class Driver:
         return bool(event & ~select.POLLOUT)
 
 
-def connect(host: str, port: int, dialect: Dialect) -> Lane:
+def connect(host: str, port: int, dialect: Dialect) -> LoadConnection:
     """A connection on which the greetings were exchanged. Raises OSError, WrongReply."""
     if is_socket(host):
         sock = connected_socket(host)
@@ -143,7 +143,7 @@ def connect(host: str, port: int, dialect: Dialect) -> Lane:
     except BaseException:
         sock.close()
         raise
-    return Lane(sock, dialect.reader())
+    return LoadConnection(sock, dialect.reader())
 
 
 def _received(sock: socket.socket) -> bytes:

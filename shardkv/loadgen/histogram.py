@@ -14,7 +14,7 @@ STEPS = 1 << 17
 """So many steps, about 134 ms, are counted."""
 
 
-class Histogram:
+class LatencyHistogram:
     """How often each latency came. A driver in a hurry adds one to `counts[ns >> STEP_BITS]` by itself, and calls
     `note_long` when that raises IndexError."""
 

@@ -23,7 +23,7 @@ REQUEST_BYTES = 100
 """What a request takes beside its value, about."""
 
 
-class Server(msgspec.Struct, kw_only=True, omit_defaults=True):
+class LoadTarget(msgspec.Struct, kw_only=True, omit_defaults=True):
     """Who is loaded. Either a redis, or a router of ours, or with `shards` a node that owns them."""
 
     protocol: Literal["redis", "shardkv"]
@@ -45,7 +45,7 @@ class Server(msgspec.Struct, kw_only=True, omit_defaults=True):
 class Load(msgspec.Struct, kw_only=True):
     """So many connections, each with `depth` requests under way: all are answered, then the next ones leave."""
 
-    server: Server
+    server: LoadTarget
     operation: Literal["set", "get"]
     connections: int = 50
     depth: int = 1

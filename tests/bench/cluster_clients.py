@@ -26,8 +26,8 @@ import msgspec
 from shardkv import AsyncClient, Client
 from shardkv.loadgen.cpu import cpu_s_of
 from shardkv.loadgen.generator import SHARES
-from shardkv.loadgen.histogram import STEP_BITS, Histogram
-from shardkv.loadgen.load import VALUE_VARIANTS, Figures, Server, value_of
+from shardkv.loadgen.histogram import STEP_BITS, LatencyHistogram
+from shardkv.loadgen.load import VALUE_VARIANTS, Figures, LoadTarget, value_of
 from shardkv.loadgen.workloads import KEY_PREFIX, key_of
 from shardkv.transport.address import format_address, is_socket
 
@@ -50,7 +50,7 @@ class ClientWork(msgspec.Struct, kw_only=True):
     """One work to be done."""
 
     work: str
-    server: Server
+    server: LoadTarget
     seconds: float
     """Of one turn."""
     keys: int
@@ -64,14 +64,14 @@ class Measured:
 
     def __init__(self, work: ClientWork) -> None:
         self._work = work
-        self.latencies = Histogram()
+        self.latencies = LatencyHistogram()
         self.operations = 0
         self._began = 0
         self._mine = 0.0
         self._used: dict[str, float] = {}
 
     def begin(self) -> None:
-        self.latencies = Histogram()
+        self.latencies = LatencyHistogram()
         self.operations = 0
         self._used = cpu_s_of(self._work.watch)
         self._mine, self._began = time.process_time(), clock()
@@ -129,7 +129,7 @@ class Records:
             yield dict(map(self.pair, self.numbers[start : start + size]))
 
 
-def sync_client(server: Server, *, direct: bool = True) -> Any:
+def sync_client(server: LoadTarget, *, direct: bool = True) -> Any:
     """A blocking client of this server. `direct`: as for ours."""
     if server.protocol == "shardkv":
         return Client(address_of(server), timeout=TIMEOUT_S, direct=direct)
@@ -139,7 +139,7 @@ def sync_client(server: Server, *, direct: bool = True) -> Any:
     return redis.Redis(server.host, server.port, protocol=2, **_quiet(redis))
 
 
-async def async_client(server: Server) -> Any:
+async def async_client(server: LoadTarget) -> Any:
     if server.protocol == "shardkv":
         return AsyncClient(address_of(server), timeout=TIMEOUT_S)
     redis: Any = import_module("redis.asyncio")
@@ -152,7 +152,7 @@ def _quiet(redis: Any) -> dict[str, Any]:
     return {"driver_info": None} if "driver_info" in known else {"lib_name": None, "lib_version": None}
 
 
-def address_of(server: Server) -> str:
+def address_of(server: LoadTarget) -> str:
     return format_address(server.host, server.port)
 
 

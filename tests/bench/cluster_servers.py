@@ -30,7 +30,7 @@ import psutil
 
 from shardkv import Client
 from shardkv.loadgen.cpu import cpu_s
-from shardkv.loadgen.load import Server
+from shardkv.loadgen.load import LoadTarget
 from shardkv.metadata.client import MetaClient
 from shardkv.topology.view import Topology
 from shardkv.transport.address import Address, is_socket, parse_address
@@ -55,7 +55,7 @@ PR_SET_PDEATHSIG = 1
 class Contender:
     """Running processes, and where they take requests."""
 
-    server: Server
+    server: LoadTarget
     pids: dict[str, int]
     """By name."""
 
@@ -108,7 +108,7 @@ def versions() -> dict[str, str]:
 def redis(directory: Path, appendfsync: str) -> Iterator[Contender]:
     """A redis-server with an append-only file."""
     with _redis(directory, appendfsync) as (address, pid):
-        yield Contender(Server(protocol="redis", host=address[0], port=address[1]), {REDIS: pid})
+        yield Contender(LoadTarget(protocol="redis", host=address[0], port=address[1]), {REDIS: pid})
 
 
 @contextlib.contextmanager
@@ -129,7 +129,7 @@ def twemproxy(directory: Path, appendfsync: str, servers: int, *, sockets: bool 
         command += ["-s", str(free_port()), "-p", str(directory / "nutcracker.pid")]
         pid = stack.enter_context(_running(command, directory, address))
         pids = {"twemproxy": pid} | {f"redis-{n}": one for n, (_, one) in enumerate(started, 1)}
-        yield Contender(Server(protocol="redis", host=address[0], port=address[1]), pids)
+        yield Contender(LoadTarget(protocol="redis", host=address[0], port=address[1]), pids)
 
 
 def _told(address: Address) -> str:
@@ -159,7 +159,7 @@ def by_hand(directory: Path, durability: str, *, nodes: int) -> Iterator[Contend
         pids["router"] = start("router", port, *known, "router-1")
         with Client(f"{HOST}:{port}", timeout=START_TIMEOUT_S) as db:
             db.get_many([str(number) for number in range(200)])
-        yield Contender(Server(protocol="shardkv", host=HOST, port=port), pids)
+        yield Contender(LoadTarget(protocol="shardkv", host=HOST, port=port), pids)
 
 
 @contextlib.contextmanager
@@ -174,7 +174,7 @@ def ours(
         world.start()
         records = world.records()
         pids = {name: record["pid"] for name, record in records.items() if record["role"] in ("router", "node")}
-        server = Server(protocol="shardkv", host=HOST, port=world.port)
+        server = LoadTarget(protocol="shardkv", host=HOST, port=world.port)
         if direct:
             meta = dict(pairwise(records["node-1"]["command"]))["--meta"]
             server, pids = asyncio.run(_node(meta)), {"node-1": pids["node-1"]}
@@ -183,7 +183,7 @@ def ours(
         world.close()
 
 
-async def _node(meta: str) -> Server:
+async def _node(meta: str) -> LoadTarget:
     """The only node of the cluster with this metadata process."""
     client = MetaClient([meta], me=lambda: Identity("client", "bench"))
     client.start()
@@ -194,7 +194,7 @@ async def _node(meta: str) -> Server:
     topology = Topology().with_entries(entries.revision, [(entry.key, entry.value) for entry in entries.entries])
     host, port = parse_address(topology.nodes["node-1"].address)
     shards = [shard for shard in topology.shards.values() if shard.keyspace == "default"]
-    return Server(protocol="shardkv", host=host, port=port, shards=shards)
+    return LoadTarget(protocol="shardkv", host=host, port=port, shards=shards)
 
 
 @contextlib.contextmanager

@@ -11,7 +11,7 @@ import pytest
 
 from shardkv.errors import LaunchError
 from shardkv.launcher.running_cluster import stop_cluster
-from shardkv.launcher.state import Layout
+from shardkv.launcher.state import ClusterPaths
 from tests.cluster.test_operations_guide import ROOT, matches
 
 
@@ -35,7 +35,7 @@ def test_the_demonstration_is_true(tmp_path):
         )
     finally:
         with suppress(LaunchError):
-            stop_cluster(Layout(tmp_path / "shardkv-data"), grace_s=10)
+            stop_cluster(ClusterPaths(tmp_path / "shardkv-data"), grace_s=10)
     assert done.returncode == 0 and matches(shown, done.stdout), done.stdout + done.stderr
     assert re.findall(r"^\d+$", done.stdout, re.M) == ["1", "2"]
     assert "killed by signal 9" in (tmp_path / "shardkv-data" / "logs" / "launcher.log").read_text()

@@ -15,7 +15,7 @@ import pytest
 
 from shardkv import Client
 from shardkv.host.files import etcd_variables
-from shardkv.host.layout import Host
+from shardkv.host.layout import HostRecord
 from tests.deployment.load import checked_load
 from tests.worlds.cluster import until
 from tests.worlds.commands import forked_command
@@ -165,7 +165,7 @@ def test_the_flag_for_addresses_of_peers_has_the_name_that_etcd_knows(tmp_path, 
         ["/bin/sh", "-c", script, "etcd", "--name=a"], env={"PATH": str(tmp_path)}, text=True
     )
     assert printed.endswith(f" --name=a --{stage}peer-skip-client-san-verification\n")
-    host = Host(cluster="c", shards=1, address="a", founders={"a": "etcd-1"})
+    host = HostRecord(cluster="c", shards=1, address="a", founders={"a": "etcd-1"})
     variables = etcd_variables(host, "::", tuple(map(int, version.split(".")[:2])))
     assert f"\nETCD_{stage.upper().replace('-', '_')}PEER_SKIP_CLIENT_SAN_VERIFICATION=true" in variables
 

@@ -17,8 +17,8 @@ from shardkv.errors import InvalidArgument, UnavailableError
 from shardkv.host import checks
 from shardkv.host.credentials import credentials_for
 from shardkv.host.join_file import new_join_file, parse_peers, read_join_file
-from shardkv.host.layout import Host, parse_host
-from shardkv.host.members import Member, Survey
+from shardkv.host.layout import HostRecord, parse_host
+from shardkv.host.members import FounderSurvey, Member
 from shardkv.host.roles import Role, choose_role, moved_role
 
 FOUNDERS = {"a": "etcd-1", "b": "etcd-2", "c": "etcd-3"}
@@ -33,11 +33,11 @@ NODES = [
 
 
 def new(address):
-    return Host(cluster="0" * 16, shards=8, address=address, founders=FOUNDERS)
+    return HostRecord(cluster="0" * 16, shards=8, address=address, founders=FOUNDERS)
 
 
 def role_of(host, members=(A, B, C), *, directories=(), replaces=None):
-    return choose_role(host, Survey(list(members), {"a": 0, "c": 0}), lambda: NODES, set(directories), replaces)
+    return choose_role(host, FounderSurvey(list(members), {"a": 0, "c": 0}), lambda: NODES, set(directories), replaces)
 
 
 def test_what_a_new_machine_becomes():
@@ -80,7 +80,7 @@ def test_refusals(host, options, message):
 
 
 def moved(address="x", members=(A, B, C), *, old="b", node="node-2", directories=None, has_both=False):
-    host, survey = replace(new(old), node=node), Survey(list(members), {"a": 0, "c": 0})
+    host, survey = replace(new(old), node=node), FounderSurvey(list(members), {"a": 0, "c": 0})
     return moved_role(host, address, survey, lambda: NODES, directories or {node, "etcd"}, has_both=has_both)
 
 
@@ -118,7 +118,9 @@ def test_a_taken_port_and_a_wrong_clock_are_named(monkeypatch):
         port = taken.getsockname()[1]
         monkeypatch.setattr(checks, "PORTS", {"node": (port,), "router": ()})
         monkeypatch.setattr(checks, "unit_property", lambda role, name: "0")
-        found = " ".join(checks.find_problems(replace(new("127.0.0.1"), founders={}), Survey([], {"a": -30, "c": 0})))
+        found = " ".join(
+            checks.find_problems(replace(new("127.0.0.1"), founders={}), FounderSurvey([], {"a": -30, "c": 0}))
+        )
     assert f"Port {port} is taken" in found
     assert re.findall(r"clock of (.*?) this", found) == ["a is 30 s behind"]
 
@@ -155,7 +157,9 @@ def test_a_damaged_join_file_is_refused_without_showing_its_secret(tmp_path):
 def test_files_of_format_1_are_read():
     golden = Path(__file__).parent / "golden"
     assert read_join_file(golden / "join-1.json").peers == ["a", "b", "c"]
-    assert msgspec.json.decode((golden / "host-1.json").read_bytes(), type=Host) == replace(new("b"), node="node-2")
+    assert msgspec.json.decode((golden / "host-1.json").read_bytes(), type=HostRecord) == replace(
+        new("b"), node="node-2"
+    )
 
 
 def test_only_invalid_certificates_of_the_own_ca_are_replaced():

@@ -12,7 +12,7 @@ import pytest
 
 from shardkv.errors import ConfigError, InvalidArgument
 from shardkv.host import files, up
-from shardkv.host.layout import Host
+from shardkv.host.layout import HostRecord
 from shardkv.names import check_zone
 from shardkv.server.config import load_config
 from tests.worlds.cluster import until
@@ -55,10 +55,10 @@ def test_the_commands_refuse_a_bad_zone(tmp_path):
 
 @pytest.mark.parametrize(("given", "zone"), [(None, "old"), ("new", "new"), ("", "")])
 def test_host_up_keeps_changes_or_removes_the_zone(tmp_path, monkeypatch, given, zone):
-    known = Host(cluster="c", shards=8, address="a", founders={"a": "etcd-1"}, node="node-1", zone="old")
+    known = HostRecord(cluster="c", shards=8, address="a", founders={"a": "etcd-1"}, node="node-1", zone="old")
     (tmp_path / "host.json").write_bytes(msgspec.json.encode(known))
     monkeypatch.setattr(up, "HOST_FILE", str(tmp_path / "host.json"))
-    request = up.Request(
+    request = up.HostUpRequest(
         address="a", peers=[], join_file=None, shards=None, replaces=None, dry_run=True, timeout_s=0, zone=given
     )
     host, _ = up._starting_point(request)

@@ -10,15 +10,15 @@ import pytest
 from shardkv.errors import Overloaded
 from shardkv.loadgen.apart import run_load
 from shardkv.loadgen.generator import generate
-from shardkv.loadgen.histogram import STEP_BITS, STEPS, Histogram
-from shardkv.loadgen.load import Figures, Load, Server
+from shardkv.loadgen.histogram import STEP_BITS, STEPS, LatencyHistogram
+from shardkv.loadgen.load import Figures, Load, LoadTarget
 from tests.loadgen.small_server import SmallServer
 
 SHARES = (0.5, 0.99, 0.999)
 
 
-def noted(latencies_ns: list[int]) -> Histogram:
-    histogram = Histogram()
+def noted(latencies_ns: list[int]) -> LatencyHistogram:
+    histogram = LatencyHistogram()
     for took in latencies_ns:
         try:
             histogram.counts[took >> STEP_BITS] += 1
@@ -39,19 +39,19 @@ def test_percentiles_are_those_of_the_sorted_latencies(longest_ns, count):
 
 
 def test_percentiles_of_nothing():
-    assert Histogram().percentiles_us(SHARES) == [0.0, 0.0, 0.0]
+    assert LatencyHistogram().percentiles_us(SHARES) == [0.0, 0.0, 0.0]
 
 
-def target(server: SmallServer) -> Server:
-    return Server(protocol="shardkv", host="127.0.0.1", port=server.port)
+def target(server: SmallServer) -> LoadTarget:
+    return LoadTarget(protocol="shardkv", host="127.0.0.1", port=server.port)
 
 
-def load_of(server: Server, **options) -> Load:
+def load_of(server: LoadTarget, **options) -> Load:
     return Load(server=server, **{"operation": "set", "connections": 3, "keys": 100, "seconds": None, **options})
 
 
 def test_every_record_is_asked_for_and_the_last_exchange_is_full():
-    server = Server(protocol="redis", host="", port=0)
+    server = LoadTarget(protocol="redis", host="", port=0)
     exchanges = list(load_of(server, keys=100, depth=32, operation="get").exchanges())
     keys = [word for one in exchanges for word in one.request.split(b"\r\n") if word.startswith(b"bench:")]
     assert len(exchanges) == 4
@@ -61,7 +61,7 @@ def test_every_record_is_asked_for_and_the_last_exchange_is_full():
 
 
 def test_large_values_mean_fewer_records_but_the_same_for_every_depth():
-    server = Server(protocol="redis", host="", port=0)
+    server = LoadTarget(protocol="redis", host="", port=0)
     loads = [load_of(server, keys=100_000, value_bytes=16_384, depth=depth) for depth in (1, 32)]
     assert loads[0].records == loads[1].records == 4071
 
@@ -110,7 +110,7 @@ def test_a_connection_that_breaks_voids_the_run():
 def test_a_server_that_is_not_there():
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
-        figures = run_load(load_of(Server(protocol="redis", host="127.0.0.1", port=probe.getsockname()[1])))
+        figures = run_load(load_of(LoadTarget(protocol="redis", host="127.0.0.1", port=probe.getsockname()[1])))
     assert "Connection refused" in str(figures.void)
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from shardkv.cli.data.export import open_output
 from shardkv.control.shards.node_steps import Fence
-from shardkv.launcher.state import ClusterFile, Layout, read_state, write_state
+from shardkv.launcher.state import ClusterFile, ClusterPaths, read_state, write_state
 from shardkv.metadata.sqlite_store import SqliteStore
 from shardkv.platform.data_directory import DirectoryLock
 from shardkv_node.engine.files.vfs import OsVfs
@@ -92,12 +92,12 @@ def test_the_metadata_store_is_found_again_and_syncs_each_change(tmp_path: Path,
 def test_a_new_cluster_is_found_again_with_its_shape_and_its_metadata(tmp_path: Path, disk: SyncedDisk) -> None:
     root = tmp_path / "root"
     root.mkdir()
-    layout = Layout(root / "new" / "cluster")
+    layout = ClusterPaths(root / "new" / "cluster")
     layout.create_directories()
     for port in (1, 2):
         shape = ClusterFile(nodes=1, partition="hash", shards=1, split_at=[], port=port)
         write_state(layout.cluster_file, shape)
-        after = Layout(disk.after_power_loss(root, tmp_path / f"after {port}") / "new" / "cluster")
+        after = ClusterPaths(disk.after_power_loss(root, tmp_path / f"after {port}") / "new" / "cluster")
         assert read_state(after.cluster_file, ClusterFile) == shape
     lock = DirectoryLock(layout.data_of("meta") / "LOCK")  # as the metadata process does
     asyncio.run(SqliteStore(layout.data_of("meta")).aclose())

@@ -18,7 +18,7 @@ import pytest
 from shardkv import Client
 from shardkv.errors import AuthError, ShardKVError
 from shardkv.launcher.secure import check_last_config, with_last_security
-from shardkv.launcher.state import Layout, ProcessesFile, read_state
+from shardkv.launcher.state import ClusterPaths, ProcessesFile, read_state
 from shardkv.metadata.store import open_store, parse_store
 from shardkv.platform.data_directory import read_secret
 from shardkv.server.config import MetadataSection, load_config
@@ -86,7 +86,7 @@ def test_a_start_that_omits_the_file_that_requires_users_is_refused(tmp_path, ru
         finally:
             run("cluster", "down", "--data-dir", str(world.data_dir))
         assert refused.code and "requires a login" in refused.err
-        before = read_state(Layout(world.data_dir).processes_file, ProcessesFile).processes
+        before = read_state(ClusterPaths(world.data_dir).processes_file, ProcessesFile).processes
         check_last_config(load_config(None, {"auth.required": False}), before)
 
 

@@ -1,12 +1,12 @@
 """The rules of cuts (T17, T18) and of `backup follow` (F1 to F7): (scenario, finding, edits), as in removals.py."""
 
 from shardkv.backup.cut import CutBudget
-from shardkv.backup.following.follow import Follower
+from shardkv.backup.following.follow import BackupFollower
 from shardkv.backup.following.series_upkeep import start_series
 from shardkv.backup.following.series_writer import SeriesWriter
 from shardkv.backup.location.series import StoredChanges
 from shardkv.backup.restoring.put_back import put_back
-from shardkv.backup.restoring.replay import Replay
+from shardkv.backup.restoring.replay import ChangesReplay
 from shardkv.backup.restoring.scratch import Scratch
 from shardkv_node.snapshots.cuts import HeldCut, HoldBudget
 from shardkv_node.writes.claims.queue import ClaimQueue
@@ -56,7 +56,7 @@ FOLLOW_REMOVALS = {
     ),
     "F2/cut": ("mark_comes_between_commit_and_finish", HALF, (ClaimQueue._rivals, _RIVALS, "self._writes")),
     "F2/caught-up": (BETWEEN, LACKS, (SeriesWriter._catch_up, "while not watch.is_caught_up", "while False")),
-    "F3/mark": (BETWEEN, HALF, (Replay._add, " <= marked.at(token)", "")),
+    "F3/mark": (BETWEEN, HALF, (ChangesReplay._add, " <= marked.at(token)", "")),
     "F3/backup": (
         "backup_is_taken_while_follow_is_down",
         LACKS,
@@ -88,7 +88,7 @@ FOLLOW_REMOVALS = {
         "started over",
         (SeriesWriter.store_moment, " and not has_moved", ""),
     ),
-    "F6/own-cut": (LOST_CACHE, "has a gap", (Follower._store_moment, "[writer.keyspace]", "None")),
+    "F6/own-cut": (LOST_CACHE, "has a gap", (BackupFollower._store_moment, "[writer.keyspace]", "None")),
     "F6/backup": (LOST_CACHE, "is not followed", (start_series, "keyspaces=keyspaces", "keyspaces=None")),
     "F7": ("cuts_of_follow_time_out", "have held up", (CutBudget.wait_s, "self._paid_at - time.monotonic()", "0")),
 }

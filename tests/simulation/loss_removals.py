@@ -2,7 +2,7 @@
 
 from shardkv.backup.following.series_writer import SeriesWriter
 from shardkv.backup.restoring.lost_keys import LostKeys, _states_before
-from shardkv.backup.restoring.states import State
+from shardkv.backup.restoring.states import KeyspaceState
 from shardkv.control.recovery import rebuilding
 from shardkv.control.shards import shard_changes
 
@@ -15,7 +15,7 @@ LOSS_REMOVALS = {
         "deleted the last copy",
         (rebuilding.reused_id, "if each.id in bounds and", "if False and"),
     ),
-    "F5/before": (RESHAPED, MISSING, (State.is_before, "< loss.term", ">= 0")),
+    "F5/before": (RESHAPED, MISSING, (KeyspaceState.is_before, "< loss.term", ">= 0")),
     "F5/passed-on": (RESHAPED, MISSING, (shard_changes.outcome, "for loss in each.losses", "for loss in ()")),
     "F5/newer": (RESHAPED, "back from", (LostKeys._writes, "elif not self._replaces(token, version)", "elif False")),
     "F5/older": (

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.launcher.processes import find_running
-from shardkv.launcher.state import Layout
+from shardkv.launcher.state import ClusterPaths
 from tests.worlds.cluster import until
 
 pytest_plugins = ["pytester"]
@@ -59,4 +59,4 @@ def test_a_module_keeps_its_keyspace_whatever_its_tests_do(pytester):
 
 def test_the_cluster_stops_when_pytest_is_killed(pytester):
     assert run(pytester, KILLED).ret == -9
-    until(lambda: not find_running(Layout(pytester.path / "data")))
+    until(lambda: not find_running(ClusterPaths(pytester.path / "data")))

@@ -22,7 +22,7 @@ from typing import Any, Literal
 from shardkv import Admin, Client
 from shardkv.errors import ShardKVError
 from shardkv.launcher.running_cluster import stop_cluster
-from shardkv.launcher.state import Layout
+from shardkv.launcher.state import ClusterPaths
 from shardkv.transport.address import parse_address
 from tests.worlds.ports import connect, free_port
 
@@ -164,7 +164,7 @@ class ClusterWorld:
         if self.launcher_lives:
             self.stop()
         with contextlib.suppress(ShardKVError):
-            stop_cluster(Layout(self.data_dir), grace_s=10)
+            stop_cluster(ClusterPaths(self.data_dir), grace_s=10)
 
 
 def shardkv(*arguments: str) -> list[str]:

@@ -9,7 +9,7 @@ F6  Healthy keyspaces share a cut. If that fails, each takes its own, until one 
     jobs: a keyspace's own cuts and changes, backups, and checks. So none of it delays another keyspace.
 F7  Cuts hold the writes of a keyspace for a bounded share of the time (`CutBudget`).
 
-Only the thread that calls `follow` changes the state of `Follower`, and reports progress.
+Only the thread that calls `follow` changes the state of `BackupFollower`, and reports progress.
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
-from shardkv.backup.background import Job
+from shardkv.backup.background import BackgroundCall
 from shardkv.backup.cluster import RETRIED, Cluster
 from shardkv.backup.create import checked_keyspaces
 from shardkv.backup.cut import Cut, CutBudget, cut_patiently, saved_keyspaces, take_cut
 from shardkv.backup.following.series_upkeep import (
     BackupIndex,
     Checked,
-    Started,
+    StartedSeries,
     check_series,
     resume_series,
     start_series,
 )
 from shardkv.backup.following.series_writer import LATE_S, SeriesEnded, SeriesWriter, WriterContext
 from shardkv.backup.location.changes_format import FOLLOW_LOCK
-from shardkv.backup.location.ends import End, write_ends
+from shardkv.backup.location.ends import SeriesEnd, write_ends
 from shardkv.backup.location.new_location import concerns_about
 from shardkv.backup.location.repository import Location, open_objects
 from shardkv.backup.results import Progress
@@ -112,13 +112,13 @@ def follow(
         cluster.on_progress(Progress("preparing", warning=concern))
     with objects.locked(FOLLOW_LOCK) as check_lock:
         context = WriterContext(objects, client, check_lock, how.every_s, how.keep_s, cluster.timeout_s)
-        with closing(Follower(cluster, location, context, how.keyspaces)) as follower:
+        with closing(BackupFollower(cluster, location, context, how.keyspaces)) as follower:
             while stop is None or not stop.is_set():
                 _run_interval(follower, how.every_s, stop)
             follower.finish()
 
 
-def _run_interval(follower: Follower, every_s: float, stop: Stop | None) -> None:
+def _run_interval(follower: BackupFollower, every_s: float, stop: Stop | None) -> None:
     due = time.monotonic() + every_s
     follower.step()
     while not follower.poll(min(POLL_S, max(due - time.monotonic(), POLL_S / 10))):
@@ -136,7 +136,7 @@ class _Keyspace:
     """A keyspace that is to be followed."""
 
     writer: SeriesWriter | None = None
-    job: Job[End] | None = None
+    job: BackgroundCall[SeriesEnd] | None = None
     budget: CutBudget = field(default_factory=CutBudget)
     problem: str = ""
     """Why its last moment was not stored."""
@@ -145,7 +145,7 @@ class _Keyspace:
     is_broken: bool = False
 
 
-class Follower:
+class BackupFollower:
     """Call `step` for each moment, and `poll` in between. Requires: the lock of `follow`.
 
     Both raise only the errors that do not pass: a lost lock, a missing right, and a location that has never worked.
@@ -160,13 +160,13 @@ class Follower:
         self._chosen = chosen
         self._keyspaces: dict[str, _Keyspace] = {}
         self._backups: BackupIndex | None = None
-        self._ends: dict[str, End] = {}
+        self._ends: dict[str, SeriesEnd] = {}
         self._unrecorded: dict[str, int] = {}
         """The times of the moments that are stored, but not yet in the record of the ends."""
         self._whole_cuts: list[int] = []
         """The times of the cuts that all keyspaces have shared, until all have stored them."""
-        self._starting: Job[Started] | None = None
-        self._checking: Job[Checked] | None = None
+        self._starting: BackgroundCall[StartedSeries] | None = None
+        self._checking: BackgroundCall[Checked] | None = None
         self._progress: deque[Progress] = deque()
         """From the backup of `_starting`."""
         self._has_stored = self._is_closed = False
@@ -298,11 +298,11 @@ class Follower:
         if new and self._starting is None:
             failing = {name for name, each in keyspaces.items() if each.problem and each.budget.wait_s()}
             cluster = replace(self._cluster, on_progress=self._queue_progress)
-            self._starting = Job(partial(start_series, cluster, self._location, self._context, new, failing))
+            self._starting = BackgroundCall(partial(start_series, cluster, self._location, self._context, new, failing))
         writers = [each.writer for each in keyspaces.values() if each.writer is not None]
         if writers and self._checking is None and time.monotonic() >= self._check_at:
             self._check_at = time.monotonic()
-            self._checking = Job(partial(check_series, self._context.objects, writers))
+            self._checking = BackgroundCall(partial(check_series, self._context.objects, writers))
 
     def _queue_progress(self, progress: Progress) -> None:
         if self._is_closed:
@@ -374,9 +374,9 @@ class Follower:
         for name, (writer, backup) in due.items():
             keyspace = self._keyspaces[name]
             cut = shared if name in healthy else None
-            keyspace.job = Job(partial(self._store_moment, writer, backup, cut, keyspace.budget))
+            keyspace.job = BackgroundCall(partial(self._store_moment, writer, backup, cut, keyspace.budget))
 
-    def _store_moment(self, writer: SeriesWriter, backup: str, cut: Cut | None, budget: CutBudget) -> End:
+    def _store_moment(self, writer: SeriesWriter, backup: str, cut: Cut | None, budget: CutBudget) -> SeriesEnd:
         """Runs in a job."""
         if cut is None:
             patience_s = min(max(LATE_S, self._context.every_s), self._context.timeout_s)
@@ -384,7 +384,7 @@ class Follower:
             cut.close()
         return writer.store_moment(cut, backup)
 
-    def _healthy_jobs(self) -> list[Job[End]]:
+    def _healthy_jobs(self) -> list[BackgroundCall[SeriesEnd]]:
         return [each.job for each in self._keyspaces.values() if each.job is not None and not each.problem]
 
     def _take_moments(self) -> None:

@@ -12,7 +12,7 @@ from shardkv.backup.create import create
 from shardkv.backup.cut import CutBudget, cut_patiently, saved_keyspaces
 from shardkv.backup.following.series_writer import LATE_S, SeriesWriter, WriterContext, cluster_id_of
 from shardkv.backup.location.changes_format import first_backup_of, is_format_1
-from shardkv.backup.location.ends import End, lost_ends
+from shardkv.backup.location.ends import SeriesEnd, lost_ends
 from shardkv.backup.location.format import (
     COMPLETE,
     DELETING,
@@ -20,7 +20,7 @@ from shardkv.backup.location.format import (
     PART,
     RECORD_NAME,
     RECORDS,
-    Damage,
+    BackupDamage,
     Manifest,
     decode_manifest,
     name_in,
@@ -54,7 +54,7 @@ class BackupIndex:
             with unless_outage():
                 try:
                     self._contents[id] = _contents_of(decode_manifest(b"".join(self._objects.read(name)), name))
-                except Damage:
+                except BackupDamage:
                     self._contents[id] = set()
 
     def newest_for(self, writer: SeriesWriter) -> str | None:
@@ -74,7 +74,7 @@ def _contents_of(manifest: Manifest) -> set[tuple[str, str]]:
 @dataclass(frozen=True)
 class Resumed:
     writers: list[SeriesWriter]
-    ends: dict[str, End]
+    ends: dict[str, SeriesEnd]
     backups: BackupIndex
 
 
@@ -107,7 +107,7 @@ def resume_series(context: WriterContext, topology: Topology, keyspaces: list[st
 
 
 @dataclass(frozen=True)
-class Started:
+class StartedSeries:
     backup: str
     """Empty: no keyspace was available."""
     writers: list[SeriesWriter]
@@ -121,7 +121,7 @@ def start_series(
     context: WriterContext,
     budgets: Mapping[str, CutBudget],
     failing: Collection[str],
-) -> Started:
+) -> StartedSeries:
     """Start a series for each keyspace in `budgets` that is available (F1).
 
     The backup has all available keyspaces, so that it can be restored like any other. `failing`: known to be not.
@@ -150,7 +150,7 @@ def start_series(
         problems = problems_of([*writers])
         watching = [writer for name, writer in writers.items() if name not in problems]
         if not watching:
-            return Started("", [], problems)
+            return StartedSeries("", [], problems)
         others = [name for name in existing if name not in writers and name not in failing]
         others_problems = problems_of(others)
         available = [writer.keyspace for writer in watching] + [name for name in others if name not in others_problems]
@@ -159,7 +159,7 @@ def start_series(
         for writer in watching:
             writer.begin(backup.id)
         on_error.pop_all()
-    return Started(backup.id, watching, problems)
+    return StartedSeries(backup.id, watching, problems)
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from shardkv.backup.cut import Cut, existing_keyspaces
 from shardkv.backup.location.changes_format import (
-    Header,
+    ChangesHeader,
     Identity,
     Mark,
     Stored,
@@ -24,7 +24,7 @@ from shardkv.backup.location.changes_format import (
     encode_object,
     sized,
 )
-from shardkv.backup.location.ends import End
+from shardkv.backup.location.ends import SeriesEnd
 from shardkv.backup.location.objects import Objects
 from shardkv.control.commands.losses import losses_of
 from shardkv.errors import ShardUnavailable, StorageError
@@ -89,17 +89,17 @@ class SeriesWriter:
         self._mark: Mark | None = None
         """The last one stored. `_quiet_ms` is the last time at which a cut has found its versions."""
         self._quiet_ms = 0
-        self._end: End | None = None
+        self._end: SeriesEnd | None = None
         """None: the next moment needs an object, even if nothing has changed."""
 
     def close(self) -> None:
         """Any thread may call this."""
         self._resources.close()
 
-    def can_continue(self, header: Header) -> bool:
+    def can_continue(self, header: ChangesHeader) -> bool:
         return header.identities == {self.keyspace: self.identity} and header.keep_ms == self._context.keep_ms
 
-    def resume(self, last: Stored, header: Header, quiet_ms: int) -> None:
+    def resume(self, last: Stored, header: ChangesHeader, quiet_ms: int) -> None:
         self.last = last
         self._cursor = header.cursors[self.keyspace]
         self._mark = header.mark
@@ -131,7 +131,7 @@ class SeriesWriter:
         if identity != self.identity:
             raise SeriesEnded("It may have lost data.")
 
-    def store_moment(self, cut: Cut, backup: str) -> End:
+    def store_moment(self, cut: Cut, backup: str) -> SeriesEnd:
         """Store the changes up to a cut. The caller records the result. `backup`: as in a mark."""
         self.check_identity(cut.topology)
         mark = Mark(
@@ -152,7 +152,7 @@ class SeriesWriter:
         self._store(mark, cut.taken_ms)
         self._mark = mark
         self._quiet_ms = 0
-        self._end = End(self.last.name, backup)
+        self._end = SeriesEnd(self.last.name, backup)
         return self._end
 
     def _versions(self, cut: Cut) -> Versions:
@@ -205,7 +205,7 @@ class SeriesWriter:
         if mark is not None:
             stands_ms = round(1000 * (context.every_s + max(2 * context.every_s, LATE_S)))
             stored = stored._replace(taken_ms=taken_ms, until_ms=taken_ms + stands_ms, quiet_ms=self._quiet_ms)
-        header = Header(
+        header = ChangesHeader(
             name=stored.stem,
             previous=self.last.name if self.last.number else "",
             cluster_id=self.cluster_id,

@@ -16,7 +16,7 @@ object. It only moves that deadline: the time of the last such cut is in the rec
 <quiet> of the next mark. All times are in milliseconds since 1970.
 
     object  = "shardkv-changes " format " " sha256 "\\n" header "\\n" frames
-    header  = `Header` as JSON, with bytes in base64; sha256 is its hash, in hex
+    header  = `ChangesHeader` as JSON, with bytes in base64; sha256 is its hash, in hex
     frames  = { length frame }              length: of the frame, 4 bytes, big-endian
     frame   = msgpack [keyspace, [change ...]], compressed with Zstandard
     change  = [version, key, expiry_ms, value]      value nil: a delete; expiry_ms 0: never
@@ -40,7 +40,7 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 import zstandard
 
-from shardkv.backup.location.format import ID, Damage, SavedKeyspace
+from shardkv.backup.location.format import ID, BackupDamage, SavedKeyspace
 from shardkv.errors import StorageError, UnsupportedFormat
 from shardkv.limits import DEFAULT_LIMITS, MIB, Limits
 from shardkv.topology.documents import Loss, Partition, TopologyBound
@@ -150,7 +150,7 @@ class Mark(msgspec.Struct, frozen=True):
     """The accepted losses of its keyspace that were not put back. None: unknown."""
 
 
-class Header(msgspec.Struct, frozen=True):
+class ChangesHeader(msgspec.Struct, frozen=True):
     name: str
     """Without the size."""
     previous: str
@@ -186,7 +186,7 @@ def encode_changes(keyspace: str, changes: Iterable[Change]) -> Iterator[bytes]:
         yield encode_frame(encode((keyspace, framed)))
 
 
-def encode_object(header: Header, frames: list[bytes]) -> list[bytes]:
+def encode_object(header: ChangesHeader, frames: list[bytes]) -> list[bytes]:
     body = b"".join(frames)
     line = msgspec.json.encode(msgspec.structs.replace(header, sha256=hashlib.sha256(body).hexdigest()))
     return [f"shardkv-changes {FORMAT} {hashlib.sha256(line).hexdigest()}\n".encode() + line + b"\n", body]
@@ -196,37 +196,37 @@ def sized(stored: Stored, chunks: list[bytes]) -> Stored:
     return stored._replace(size=sum(map(len, chunks)))
 
 
-def decode_header(chunks: Iterator[bytes], name: str, location: str) -> tuple[Header, bytes]:
-    """Read a header. Also return what was read after it. Raises Damage, UnsupportedFormat."""
+def decode_header(chunks: Iterator[bytes], name: str, location: str) -> tuple[ChangesHeader, bytes]:
+    """Read a header. Also return what was read after it. Raises BackupDamage, UnsupportedFormat."""
     where, data = f"{location}/{name}", bytearray()
     while data.count(b"\n") < 2 and len(data) < HEADER_BYTES_MAX and (chunk := next(chunks, None)) is not None:
         data += chunk
     first = _FIRST_LINE.match(data)
     if first is None:
-        raise Damage(f"{where} is damaged: its first line is not that of stored changes.")
+        raise BackupDamage(f"{where} is damaged: its first line is not that of stored changes.")
     if int(first[1]) > FORMAT:
         raise UnsupportedFormat(
             f"{where} has format {int(first[1])}, but this version reads only up to {FORMAT}.", hint="Upgrade shardkv."
         )
     line, end, rest = data[first.end() :].partition(b"\n")
     if not end or hashlib.sha256(line).hexdigest().encode() != first[2]:
-        raise Damage(f"{where} is damaged: its header does not match its checksum.")
+        raise BackupDamage(f"{where} is damaged: its header does not match its checksum.")
     try:
-        header = msgspec.json.decode(line, type=Header)
+        header = msgspec.json.decode(line, type=ChangesHeader)
     except _UNDECODABLE as error:
-        raise Damage(f"{where} is invalid: {error}.") from None
+        raise BackupDamage(f"{where} is invalid: {error}.") from None
     stem = name.rpartition(".")[0]
     if header.name != stem or (header.mark is None) != (stem.rpartition("/")[2].isdigit()):
-        raise Damage(f"{where} was written as {header.name!r}.")
+        raise BackupDamage(f"{where} was written as {header.name!r}.")
     if header.mark is not None and header.mark.keyspaces.keys() != header.cursors.keys():
-        raise Damage(f"{where} is invalid: its mark is of other keyspaces than its cursors.")
+        raise BackupDamage(f"{where} is invalid: its mark is of other keyspaces than its cursors.")
     return header, bytes(rest)
 
 
 def decode_object(
     chunks: Iterator[bytes], name: str, location: str, limits: Limits = DEFAULT_LIMITS
-) -> tuple[Header, Iterable[tuple[str, list[Change]]]]:
-    """Check a whole object, and return its header and its frames. Both raise Damage.
+) -> tuple[ChangesHeader, Iterable[tuple[str, list[Change]]]]:
+    """Check a whole object, and return its header and its frames. Both raise BackupDamage.
 
     The frames also raise StorageError, before they unpack one that a cluster with these limits could not have stored.
     """
@@ -237,7 +237,7 @@ def decode_object(
         if body.write(chunk) and body.tell() > OBJECT_BYTES_MAX:
             break
     if hashlib.sha256(body.getbuffer()).hexdigest() != header.sha256:
-        raise Damage(f"{location}/{name} is damaged: it does not match its checksum.")
+        raise BackupDamage(f"{location}/{name} is damaged: it does not match its checksum.")
     body.seek(0)
     return header, _frames(body, f"{location}/{name}", 2 * FRAME_BYTES + max(limits.frame_bytes_max, 32 * MIB))
 
@@ -257,5 +257,5 @@ def _frames(body: io.BytesIO, where: str, bytes_max: int) -> Iterator[tuple[str,
                 )
             found = _decode_frame(zstandard.decompress(frame))
         except _UNDECODABLE as error:
-            raise Damage(f"{where} is invalid: {error}.") from None
+            raise BackupDamage(f"{where} is invalid: {error}.") from None
         yield found

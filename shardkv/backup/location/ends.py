@@ -1,6 +1,6 @@
 """Where the stored changes end. A gap shows that objects are lost, but only these records show it for the last ones.
 
-    ends/all        "shardkv-ends 2 " sha256 "\\n" body      body: an `End` for each series, as JSON; sha256: its hash
+    ends/all        "shardkv-ends 2 " sha256 "\\n" body      body: an `SeriesEnd` for each series, as JSON; sha256: its hash
     ends/<backup>   only in format 1: a line with the name of the last object whose mark has this backup
 
 `follow` rewrites the first at each moment. That is all it stores for a keyspace without writes.
@@ -19,7 +19,7 @@ from contextlib import suppress
 import msgspec
 
 from shardkv.backup.location.changes_format import ENDS, FORMAT, HEADER_BYTES_MAX, Stored
-from shardkv.backup.location.format import ID, Damage, Missing
+from shardkv.backup.location.format import ID, BackupDamage, MissingObject
 from shardkv.backup.location.objects import Objects
 from shardkv.backup.location.repository import Repository, unless_outage
 from shardkv.backup.times import format_time
@@ -30,7 +30,7 @@ _FIRST_LINE = re.compile(rb"shardkv-ends ([1-9][0-9]{0,5}) ([0-9a-f]{64})\n")
 _FORMAT_1_NAME = re.compile(rf"{ENDS}/{ID}(?:\.part)?")
 
 
-class End(msgspec.Struct, frozen=True):
+class SeriesEnd(msgspec.Struct, frozen=True):
     """The last mark of a series."""
 
     name: str
@@ -55,17 +55,17 @@ class End(msgspec.Struct, frozen=True):
         return max(self.stored.taken_ms, self.quiet_ms)
 
 
-def write_ends(objects: Objects, ends: Iterable[End]) -> None:
+def write_ends(objects: Objects, ends: Iterable[SeriesEnd]) -> None:
     body = msgspec.json.encode([*ends]) + b"\n"
     objects.write(ALL_ENDS, [f"shardkv-ends {FORMAT} {hashlib.sha256(body).hexdigest()}\n".encode() + body])
 
 
-def read_ends(objects: Objects) -> list[End]:
+def read_ends(objects: Objects) -> list[SeriesEnd]:
     """Raises StorageError."""
     where = f"{objects.location}/{ALL_ENDS}"
     try:
         data = objects.read_whole(ALL_ENDS, HEADER_BYTES_MAX)
-    except Missing:
+    except MissingObject:
         return []
     first = _FIRST_LINE.match(data)
     if first is not None and int(first[1]) > FORMAT:
@@ -73,27 +73,29 @@ def read_ends(objects: Objects) -> list[End]:
             f"{where} has format {int(first[1])}, but this version reads only up to {FORMAT}.", hint="Upgrade shardkv."
         )
     if first is None or hashlib.sha256(data[first.end() :]).hexdigest().encode() != first[2]:
-        raise Damage(f"{where} is damaged: it does not match its checksum.")
+        raise BackupDamage(f"{where} is damaged: it does not match its checksum.")
     try:
-        return msgspec.json.decode(data[first.end() :], type=list[End])
+        return msgspec.json.decode(data[first.end() :], type=list[SeriesEnd])
     except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
-        raise Damage(f"{where} is invalid: {error}.") from None
+        raise BackupDamage(f"{where} is invalid: {error}.") from None
 
 
-def read_format_1_ends(objects: Objects, problems: list[str]) -> list[End]:
+def read_format_1_ends(objects: Objects, problems: list[str]) -> list[SeriesEnd]:
     """Adds to `problems` which records are damaged."""
     ends = []
     for name in sorted(objects.sizes(ENDS)):
         if (found := _FORMAT_1_NAME.fullmatch(name)) and name.endswith(found["id"]):
             try:
-                with suppress(Missing):  # `prune` is running
-                    ends.append(End(next(objects.read(name), b"").decode("latin-1").strip(), found["id"]))
+                with suppress(MissingObject):  # `prune` is running
+                    ends.append(SeriesEnd(next(objects.read(name), b"").decode("latin-1").strip(), found["id"]))
             except ValueError:
                 problems.append(f"{objects.location}/{name} is damaged.")
     return ends
 
 
-def lost_ends(ends: Iterable[End], series: Mapping[str, Sequence[Stored]], repository: Repository) -> dict[str, str]:
+def lost_ends(
+    ends: Iterable[SeriesEnd], series: Mapping[str, Sequence[Stored]], repository: Repository
+) -> dict[str, str]:
     """Return a message for each series that lacks its last objects.
 
     Requires: the arguments were read in this order, so that neither `follow` nor `prune` looks like a loss.
@@ -117,6 +119,6 @@ def obsolete_ends(objects: Objects, kept: Collection[str]) -> list[str]:
         with unless_outage():
             try:
                 read_ends(objects)
-            except Damage:
+            except BackupDamage:
                 obsolete.append(ALL_ENDS)
     return sorted(obsolete)

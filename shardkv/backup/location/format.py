@@ -99,7 +99,7 @@ class SavedShard(msgspec.Struct, frozen=True):
 
     @property
     def last_version(self) -> int:
-        """It has the writes of its keys up to this version, and no later one. Raises Damage."""
+        """It has the writes of its keys up to this version, and no later one. Raises BackupDamage."""
         return self._fields().last_version
 
     def layout_up_to(self, version: int) -> bytes:
@@ -114,7 +114,7 @@ class SavedShard(msgspec.Struct, frozen=True):
         try:
             return msgspec.msgpack.decode(self.layout, type=_Layout)
         except (msgspec.MsgspecError, RecursionError) as error:
-            raise Damage(f"The layout of a saved shard is invalid: {error}.") from None
+            raise BackupDamage(f"The layout of a saved shard is invalid: {error}.") from None
 
 
 class SavedKeyspace(msgspec.Struct, frozen=True):
@@ -156,11 +156,11 @@ class Manifest(msgspec.Struct, frozen=True):
         return {file.name: file for keyspace in self.keyspaces for shard in keyspace.shards for file in shard.files}
 
 
-class Damage(StorageError):
+class BackupDamage(StorageError):
     """An object of a backup is missing, or differs from what was written."""
 
 
-class Missing(Damage):
+class MissingObject(BackupDamage):
     """The location answered that it has no such object."""
 
 
@@ -182,18 +182,18 @@ def encode_manifest(manifest: Manifest) -> bytes:
 
 
 def decode_manifest(data: bytes, where: str) -> Manifest:
-    """Decode the manifest that was read from `where`. Raises Damage, UnsupportedFormat."""
+    """Decode the manifest that was read from `where`. Raises BackupDamage, UnsupportedFormat."""
     header = _HEADER.match(data)
     if header is None:
-        raise Damage(f"{where} is damaged: its first line is not that of a manifest.")
+        raise BackupDamage(f"{where} is damaged: its first line is not that of a manifest.")
     if int(header[1]) > FORMAT:
         raise UnsupportedFormat(
             f"{where} has format {int(header[1])}, but this version reads only up to {FORMAT}.", hint="Upgrade shardkv."
         )
     body = data[header.end() :]
     if hashlib.sha256(body).hexdigest().encode() != header[2]:
-        raise Damage(f"{where} is damaged: it does not match its checksum.")
+        raise BackupDamage(f"{where} is damaged: it does not match its checksum.")
     try:
         return msgspec.json.decode(body, type=Manifest)
     except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
-        raise Damage(f"{where} is invalid: {error}.") from None
+        raise BackupDamage(f"{where} is invalid: {error}.") from None

@@ -10,7 +10,17 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from pathlib import Path
 from typing import Protocol
 
-from shardkv.backup.location.format import BACKUPS, LOCK, MANIFEST, PART, RECORDS, TABLES, Damage, Missing, name_in
+from shardkv.backup.location.format import (
+    BACKUPS,
+    LOCK,
+    MANIFEST,
+    PART,
+    RECORDS,
+    TABLES,
+    BackupDamage,
+    MissingObject,
+    name_in,
+)
 from shardkv.errors import DiskFull, StorageError, StoreLocked
 from shardkv.limits import MIB
 from shardkv.platform.data_directory import PRIVATE, check_directory, make_directory, open_private, sync_directory
@@ -44,10 +54,10 @@ class Objects(Protocol):
         """Return the paths of the symbolic links that could hide a part of a backup."""
 
     def read(self, name: str) -> Iterator[bytes]:
-        """Raises Missing if there is no such object."""
+        """Raises MissingObject if there is no such object."""
 
     def read_whole(self, name: str, bytes_max: int) -> bytes:
-        """Read a small object with one request, so that it may be replaced at any time. Raises Missing, Damage."""
+        """Read a small object with one request, so that it may be replaced at any time. Raises MissingObject, BackupDamage."""
 
     def write(self, name: str, chunks: Iterable[bytes]) -> None:
         """Create or replace an object, durably. If `chunks` raises an error, nothing changes."""
@@ -111,14 +121,14 @@ class Directory:
                     while chunk := file.read(CHUNK_BYTES):
                         yield chunk
             except FileNotFoundError:
-                raise Missing(f"{path} is missing.") from None
+                raise MissingObject(f"{path} is missing.") from None
 
     def read_whole(self, name: str, bytes_max: int) -> bytes:
         data = b""
         for chunk in self.read(name):
             data += chunk
             if len(data) > bytes_max:
-                raise Damage(f"{self.location}/{name} is damaged: it has more than {bytes_max:,} bytes.")
+                raise BackupDamage(f"{self.location}/{name} is damaged: it has more than {bytes_max:,} bytes.")
         return data
 
     def write(self, name: str, chunks: Iterable[bytes]) -> None:

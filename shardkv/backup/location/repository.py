@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 
 from shardkv.backup.location import format
-from shardkv.backup.location.format import Damage, Manifest, Missing, SavedFile
+from shardkv.backup.location.format import BackupDamage, Manifest, MissingObject, SavedFile
 from shardkv.backup.location.objects import Directory, Objects, Outage
 from shardkv.backup.results import Backup, OnProgress, Progress
 from shardkv.backup.transfer import ignore
@@ -102,14 +102,14 @@ class Repository:
     def _read_manifest(self, id: str) -> Manifest:
         name = format.name_in(id, format.MANIFEST)
         if id not in self.finished and name not in self.sizes:
-            raise Damage(f"Backup {id} is incomplete: it has no manifest.")
+            raise BackupDamage(f"Backup {id} is incomplete: it has no manifest.")
         if name not in self.sizes:
-            raise Missing(f"{self.location}/{name} is missing.")
+            raise MissingObject(f"{self.location}/{name} is missing.")
         if self.sizes[name] > format.MANIFEST_BYTES_MAX:
-            raise Damage(f"{self.location}/{name} is too large to be a manifest.")
+            raise BackupDamage(f"{self.location}/{name} is too large to be a manifest.")
         manifest = format.decode_manifest(b"".join(self.objects.read(name)), f"{self.location}/{name}")
         if manifest.id != id:
-            raise Damage(f"{self.location}/{name} is the manifest of backup {manifest.id!r}.")
+            raise BackupDamage(f"{self.location}/{name} is the manifest of backup {manifest.id!r}.")
         return manifest
 
     def readable_manifests(self) -> dict[str, Manifest]:
@@ -130,18 +130,18 @@ class Repository:
     def known_error(self, file: SavedFile) -> StorageError | None:
         """Return what the listing or an earlier command has shown to be wrong with a file."""
         if problem := self.problem_of(file):
-            return Damage(problem)
+            return BackupDamage(problem)
         if file.name + format.DAMAGED in self.marks:
             return self._mismatch(file)
         if file.name + format.UNREAD in self.marks:
             return StorageError(f"{self.location}/{file.name} could not be read by the last `verify` or `restore`.")
         return None
 
-    def _mismatch(self, file: SavedFile) -> Damage:
-        return Damage(f"{self.location}/{file.name} is damaged: it does not match its checksum.")
+    def _mismatch(self, file: SavedFile) -> BackupDamage:
+        return BackupDamage(f"{self.location}/{file.name} is damaged: it does not match its checksum.")
 
     def read(self, file: SavedFile) -> Iterator[bytes]:
-        """Yield the contents of a file. Raises Damage, at the latest after the last chunk, if they are wrong.
+        """Yield the contents of a file. Raises BackupDamage, at the latest after the last chunk, if they are wrong.
 
         A failure leaves a mark beside the file, so that no new backup relies on it. A success removes the mark.
         """
@@ -154,11 +154,13 @@ class Repository:
                 yield chunk
             if digest.hexdigest() != file.sha256:
                 raise self._mismatch(file)
-        except (Missing, Outage):
+        except (MissingObject, Outage):
             raise
         except StorageError as error:
             try:
-                self.objects.write(file.name + (format.DAMAGED if isinstance(error, Damage) else format.UNREAD), [])
+                self.objects.write(
+                    file.name + (format.DAMAGED if isinstance(error, BackupDamage) else format.UNREAD), []
+                )
             except StorageError:
                 self.failed[file.name] = error
             raise

@@ -14,7 +14,7 @@ import obstore
 from obstore.store import S3Store
 
 from shardkv.backup.location.changes_format import FOLLOW_LOCK
-from shardkv.backup.location.format import LOCK, READER_NAME, READERS, Damage
+from shardkv.backup.location.format import LOCK, READER_NAME, READERS, BackupDamage
 from shardkv.backup.location.objects import CHUNK_BYTES, Outage, UploadInterrupted
 from shardkv.backup.location.s3_lease import Lease, read_lease, server_time
 from shardkv.backup.location.s3_requests import Requests, Transient
@@ -69,7 +69,7 @@ class Bucket:
 
         data = self._requests.retrying("read", name, get)
         if data is None:
-            raise Damage(f"{self.location}/{name} is damaged: it has more than {bytes_max:,} bytes.")
+            raise BackupDamage(f"{self.location}/{name} is damaged: it has more than {bytes_max:,} bytes.")
         return data
 
     def write(self, name: str, chunks: Iterable[bytes]) -> None:

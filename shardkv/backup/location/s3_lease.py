@@ -19,7 +19,7 @@ from typing import Annotated
 
 import msgspec
 
-from shardkv.backup.location.format import READERS, Missing
+from shardkv.backup.location.format import READERS, MissingObject
 from shardkv.backup.location.s3_requests import Conflict, Requests, Unimplemented
 from shardkv.backup.results import Progress
 from shardkv.errors import StorageError, StoreLocked
@@ -87,7 +87,7 @@ def read_lease(requests: Requests, name: str, patience_s: float | None = None) -
 
     try:
         return requests.retrying("read", name, get, patience_s=patience_s)
-    except Missing:
+    except MissingObject:
         return None
 
 
@@ -172,7 +172,7 @@ class Lease:
         self._me = msgspec.structs.replace(self._me, renewals=self._me.renewals + 1)
         name, data, store, started = self._name, msgspec.json.encode(self._me), self._requests.store, time.monotonic()
         self._may_exist = True
-        with suppress(Conflict, Missing), _needing_conditional_puts():
+        with suppress(Conflict, MissingObject), _needing_conditional_puts():
             if old is None:
                 self._requests.retrying("write", name, lambda: store.put(name, data, mode="create"))
             else:

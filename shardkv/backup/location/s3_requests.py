@@ -16,7 +16,7 @@ from typing import Any, TypeVar, cast
 from obstore.exceptions import AlreadyExistsError, PreconditionError
 from obstore.store import S3Store
 
-from shardkv.backup.location.format import Missing
+from shardkv.backup.location.format import MissingObject
 from shardkv.backup.location.objects import Outage
 from shardkv.backup.location.s3_settings import SET_KEYS, read_settings
 from shardkv.backup.results import OnProgress, Progress
@@ -96,7 +96,7 @@ class Requests:
             self._on_progress(progress)
 
     def once(self, action: str, name: str, call: Callable[[], T]) -> T:
-        """Raises Missing, Conflict, Transient, Outage, or another StorageError."""
+        """Raises MissingObject, Conflict, Transient, Outage, or another StorageError."""
         try:
             return call()
         except BaseException as error:
@@ -130,7 +130,7 @@ class Requests:
                 message, hint=f"{SET_KEYS} The files in ~/.aws are not read."
             )
         if isinstance(error, FileNotFoundError) and "NoSuchBucket" not in text and action in ("read", "replace"):
-            return Missing(f"{where} is missing.")
+            return MissingObject(f"{where} is missing.")
         if isinstance(error, AlreadyExistsError | PreconditionError):
             return Conflict(message)
         if "InvalidCertificate" in text:

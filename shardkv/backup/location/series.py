@@ -16,7 +16,7 @@ from shardkv.backup.background import read_ahead
 from shardkv.backup.location.changes_format import (
     CHANGES,
     Change,
-    Header,
+    ChangesHeader,
     Identity,
     Mark,
     Stored,
@@ -25,8 +25,8 @@ from shardkv.backup.location.changes_format import (
     decode_object,
     first_backup_of,
 )
-from shardkv.backup.location.ends import End, read_ends
-from shardkv.backup.location.format import DAMAGED, PART, Damage, Manifest, Missing, number_of
+from shardkv.backup.location.ends import SeriesEnd, read_ends
+from shardkv.backup.location.format import DAMAGED, PART, BackupDamage, Manifest, MissingObject, number_of
 from shardkv.backup.location.objects import Objects, Outage
 from shardkv.backup.location.repository import Repository
 from shardkv.backup.results import Period
@@ -52,7 +52,7 @@ class Moment:
 class Stretch:
     """Marks that can all be restored, without a gap in time, and the unbroken run of objects that has them."""
 
-    header: Header
+    header: ChangesHeader
     marks: list[Stored]
     run: list[Stored]
     to_ms: int
@@ -89,7 +89,7 @@ class StoredChanges:
     def __init__(self, objects: Objects) -> None:
         self._objects = objects
         self.location = objects.location
-        self.ends: dict[str, End] = {}
+        self.ends: dict[str, SeriesEnd] = {}
         """By series. They are read first, so the listing has the objects that they name."""
         self.ends_error: StorageError | None = None
         try:
@@ -117,8 +117,8 @@ class StoredChanges:
             by_series[stored.series].append(stored)
         self.series = dict(by_series)
         """The objects of each series. Both are in order."""
-        self._headers: dict[Stored, Header] = {}
-        self._unusable: dict[Stored, Damage] = {}
+        self._headers: dict[Stored, ChangesHeader] = {}
+        self._unusable: dict[Stored, BackupDamage] = {}
         """The objects whose headers were found damaged or missing since the listing."""
 
     # Reading
@@ -128,11 +128,11 @@ class StoredChanges:
             return iter([self._objects.read_whole(stored.name, SMALL_OBJECT_BYTES)])
         return self._objects.read(stored.name)
 
-    def header(self, stored: Stored) -> Header:
+    def header(self, stored: Stored) -> ChangesHeader:
         if stored not in self._headers:
             try:
                 self._headers[stored] = decode_header(self._chunks(stored), stored.name, self.location)[0]
-            except Damage as error:
+            except BackupDamage as error:
                 self._unusable[stored] = error
                 raise
         return self._headers[stored]
@@ -144,13 +144,13 @@ class StoredChanges:
 
     def read(
         self, stored: Stored, limits: Limits = DEFAULT_LIMITS
-    ) -> tuple[Header, Iterable[tuple[str, list[Change]]]]:
+    ) -> tuple[ChangesHeader, Iterable[tuple[str, list[Change]]]]:
         """Check and return a whole object. Damage leaves a mark beside it, and a success removes that."""
         try:
             found = decode_object(self._chunks(stored), stored.name, self.location, limits)
-        except Missing:
+        except MissingObject:
             raise
-        except Damage:
+        except BackupDamage:
             with suppress(StorageError):
                 self._objects.write(stored.name + DAMAGED, [])
             raise
@@ -160,10 +160,10 @@ class StoredChanges:
             self.damaged.discard(stored)
         return found
 
-    def any_header(self, series: str) -> Header | None:
+    def any_header(self, series: str) -> ChangesHeader | None:
         """Return a header of a series; None: those at both ends are unusable."""
         for stored in (self.series[series][-1], self.series[series][0]):
-            with suppress(Damage, UnsupportedFormat):
+            with suppress(BackupDamage, UnsupportedFormat):
                 return self.header(stored)
         return None
 
@@ -207,7 +207,7 @@ class StoredChanges:
         if series not in self.series:
             return None
         number = (up_to or self.series[series][-1]).number
-        with suppress(Damage, UnsupportedFormat):
+        with suppress(BackupDamage, UnsupportedFormat):
             for run in [run for run in self.runs(series) if run[0].number <= number <= run[-1].number]:
                 del run[number - run[0].number + 1 :]
                 self.read(run[-1])
@@ -244,9 +244,9 @@ class StoredChanges:
                 yield from [
                     Stretch(self.header(some[0]), some, run, to_ms) for some, to_ms in self._without_gaps(marks)
                 ]
-            except Damage as error:
+            except BackupDamage as error:
                 at = next(at for at, stored in enumerate(run) if self._unusable.get(stored) is error)
-                if isinstance(error, Missing):  # `prune` is running, and has deleted the earlier ones too
+                if isinstance(error, MissingObject):  # `prune` is running, and has deleted the earlier ones too
                     runs.append(run[at + 1 :])
                 else:
                     problems.append(error.message)
@@ -270,7 +270,7 @@ class StoredChanges:
     def lost_starts(self, repository: Repository) -> Iterator[str]:
         """Yield a message for each series that lacks the first changes after the oldest backup that it builds on."""
         for objects in self.series.values():
-            with suppress(Damage, UnsupportedFormat):  # it is reported where the object is read
+            with suppress(BackupDamage, UnsupportedFormat):  # it is reported where the object is read
                 marks = [stored for stored in objects if stored.taken_ms]
                 base = next(self._bases(repository, objects), None) if marks else None
                 is_used = base is not None and number_of(self._mark(marks[-1]).backup) >= number_of(base.id)
@@ -352,7 +352,7 @@ class StoredChanges:
                 first = float("inf") if is_superseded or header.cluster_id in removed_clusters else 0
             elif number_of(oldest.id) > number_of(series):
                 has_ended = any(newest[header.cluster_id, name] != series for name in header.cursors)
-                with suppress(Damage, UnsupportedFormat):
+                with suppress(BackupDamage, UnsupportedFormat):
                     first = self._first_kept(series, oldest, has_ended=has_ended)
             for stored in [each for each in self.series[series] if each.number < first]:
                 sizes |= {stored.name + DAMAGED: 0} if stored in self.damaged else {}

@@ -13,9 +13,9 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 
 from shardkv.backup.cluster import Cluster
-from shardkv.backup.location.format import Damage, Manifest
+from shardkv.backup.location.format import BackupDamage, Manifest
 from shardkv.backup.location.repository import Location, Repository, open_objects
-from shardkv.backup.restoring.states import SavedStates, State, states_of
+from shardkv.backup.restoring.states import KeyspaceState, SavedStates, states_of
 from shardkv.backup.results import OnProgress, Progress
 from shardkv.backup.times import format_time
 from shardkv.control.commands.losses import losses_of
@@ -34,13 +34,13 @@ class Choice:
     """At most one state of each keyspace, all of one cluster."""
 
     saved: SavedStates
-    states: list[State]
+    states: list[KeyspaceState]
     backup: Manifest | None = None
     """Set if the states are those of one backup, which may have no keyspace."""
     warnings: list[str] = field(default_factory=list)
     losses: dict[str, list[Loss]] = field(default_factory=dict)
     """By keyspace: the losses whose keys are to be put back."""
-    earlier: dict[str, list[tuple[State, list[Loss]]]] = field(default_factory=dict)
+    earlier: dict[str, list[tuple[KeyspaceState, list[Loss]]]] = field(default_factory=dict)
     """By keyspace: the states that the next choices use for its earlier losses."""
     still_lost: list[str] = field(default_factory=list)
     """The keyspaces with lost keys that no choice puts back."""
@@ -68,7 +68,7 @@ def held(repository: Repository, ids: list[str], on_progress: OnProgress) -> Ite
                 if not stack.enter_context(repository.held(id)) and repository.has_manifest(id):
                     raise pruned(id)
             yield
-    except Damage as error:
+    except BackupDamage as error:
         for id in ids:
             if id in repository.finished and repository.is_pruned(id):  # this reader could not announce itself
                 raise pruned(id) from error
@@ -163,7 +163,7 @@ def _check_cluster(
 
 
 def _check_losses(
-    saved: SavedStates, topology: Topology, states: list[State], insisting: str, *, is_latest: bool
+    saved: SavedStates, topology: Topology, states: list[KeyspaceState], insisting: str, *, is_latest: bool
 ) -> None:
     """Refuse states that lack lost keys, if an earlier one has them. `insisting`: the option that takes them anyway."""
     choices, names, can_put_back = [], [], False

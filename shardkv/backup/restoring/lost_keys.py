@@ -22,7 +22,7 @@ from shardkv.backup.location.changes_format import Versions
 from shardkv.backup.restoring.choice import Choice, doubts_of, own_id
 from shardkv.backup.restoring.put_back import BATCH_BYTES, BATCH_KEYS, join_rows, rows_with_ttl
 from shardkv.backup.restoring.replay import Spool
-from shardkv.backup.restoring.states import SavedStates, State
+from shardkv.backup.restoring.states import KeyspaceState, SavedStates
 from shardkv.backup.restoring.switch import SEQNO_BITS
 from shardkv.backup.results import Differences, OnProgress, Progress
 from shardkv.control.commands.losses import all_losses
@@ -61,7 +61,7 @@ def choose_before(saved: SavedStates, topology: Topology, losses: Losses, *, who
     `whole`: return only one state of each keyspace, from before its earliest loss.
     """
     warnings, unsaved = doubts_of(saved), []
-    rounds: list[list[tuple[State, list[Loss]]]] = []
+    rounds: list[list[tuple[KeyspaceState, list[Loss]]]] = []
     chains = {}
     still_lost = []
     for name, pending in losses.items():
@@ -97,10 +97,10 @@ def choose_before(saved: SavedStates, topology: Topology, losses: Losses, *, who
 
 def _states_before(
     saved: SavedStates, topology: Topology, name: str, pending: list[Loss]
-) -> tuple[list[tuple[State, list[Loss]]], list[Loss]]:
+) -> tuple[list[tuple[KeyspaceState, list[Loss]]], list[Loss]]:
     """Return each state with the losses that it is the last one before, and the losses that have none."""
     first_id = topology.keyspace_documents[name].first_id
-    found: dict[str, tuple[State, list[Loss]]] = {}
+    found: dict[str, tuple[KeyspaceState, list[Loss]]] = {}
     queue, left = [*pending], []
     while queue:
         term = max(loss.term for loss in queue)
@@ -115,13 +115,13 @@ def _states_before(
     return [*found.values()], left
 
 
-def _lacking(state: State, losses: list[Loss]) -> list[Loss]:
+def _lacking(state: KeyspaceState, losses: list[Loss]) -> list[Loss]:
     """Return the earlier losses within these. Their keys may have been put back after the state, and lost again."""
     pairs = itertools.product(state.losses, losses)
     return [_within(old, new) for old, new in pairs if old.term < new.term and old.overlaps(new.start, new.stop)]
 
 
-def _lacks_earlier_keys(state: State, remedy: str) -> str:
+def _lacks_earlier_keys(state: KeyspaceState, remedy: str) -> str:
     return (
         f"At `{state.option}`, keyspace {state.keyspace} lacked the keys of an earlier loss, so they are not put back. "
         f"{remedy}"
@@ -181,7 +181,7 @@ def narrow_to_losses(choice: Choice, topology: Topology, losses: Losses, *, whol
 # Which keys
 
 
-class _Write(msgspec.Struct, array_like=True):
+class _SpooledWrite(msgspec.Struct, array_like=True):
     key: bytes
     if_version: int
     """0: the key is absent."""
@@ -195,7 +195,7 @@ class _Write(msgspec.Struct, array_like=True):
         return "deleted" if self.value is None else "changed" if self.if_version else "added"
 
 
-_decode_writes = msgspec.msgpack.Decoder(list[_Write]).decode
+_decode_writes = msgspec.msgpack.Decoder(list[_SpooledWrite]).decode
 
 
 @dataclasses.dataclass(frozen=True)
@@ -236,7 +236,7 @@ class LostKeys:
 
     def _writes(
         self, saved: Client[bytes], current: Client[bytes], counts: Counter[str], on_progress: OnProgress
-    ) -> Iterator[_Write]:
+    ) -> Iterator[_SpooledWrite]:
         """Yield the writes that are due, and count the keys that need none."""
         token_of = TOKEN_OF[self.versions.partition]
         # A scan returns either TTLs or versions. A key that only one of them has seen has just expired.
@@ -257,7 +257,7 @@ class LostKeys:
             elif not self._replaces(token, version):
                 counts["newer"] += 1
             else:
-                yield _Write(key, version) if old is None else _Write(key, version, old[1], old[2])
+                yield _SpooledWrite(key, version) if old is None else _SpooledWrite(key, version, old[1], old[2])
 
     def _terms(self, token: Any) -> list[int]:
         """Return the terms of the losses that have hit a token."""
@@ -271,8 +271,8 @@ class LostKeys:
         return iter(db.scan(prefix=self.prefix, with_version=True))
 
 
-def _in_batches(writes: Iterator[_Write]) -> Iterator[list[_Write]]:
-    batch, size = list[_Write](), 0
+def _in_batches(writes: Iterator[_SpooledWrite]) -> Iterator[list[_SpooledWrite]]:
+    batch, size = list[_SpooledWrite](), 0
     for write in writes:
         batch.append(write)
         size += 2 * len(write.key) + len(write.value or b"")  # the key is also in the condition
@@ -283,7 +283,7 @@ def _in_batches(writes: Iterator[_Write]) -> Iterator[list[_Write]]:
         yield batch
 
 
-def _send(db: Client[bytes], writes: list[_Write]) -> list[_Write]:
+def _send(db: Client[bytes], writes: list[_SpooledWrite]) -> list[_SpooledWrite]:
     """Apply the writes, except those whose keys were written since the comparison. Return these."""
     batch, now = WriteBatch[bytes](), time.monotonic()
     for write in writes:

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from shardkv.backup.background import read_ahead
 from shardkv.backup.location.changes_format import LENGTH_BYTES, Change, Stored, Versions, encode_frame
-from shardkv.backup.location.format import Damage, Manifest, SavedKeyspace, SavedShard, number_of
+from shardkv.backup.location.format import BackupDamage, Manifest, SavedKeyspace, SavedShard, number_of
 from shardkv.backup.location.series import Moment, StoredChanges
 from shardkv.backup.results import OnProgress, Progress
 from shardkv.errors import StorageError
@@ -115,7 +115,7 @@ class ReplayedShard(SavedShard, frozen=True):
         return super().size + self.later.size
 
 
-class Replay:
+class ChangesReplay:
     """`manifest` describes the moments, which are of one cluster. Its shards have their later rows after `load`."""
 
     def __init__(self, changes: StoredChanges, moments: Mapping[str, Moment], spool: Spool) -> None:
@@ -185,7 +185,7 @@ class Replay:
         previous = None
         for stored, (header, frames) in zip(objects, contents, strict=True):
             if previous not in (None, header.previous):
-                raise Damage(f"{stored.name} does not continue {previous}, but {header.previous!r}.")
+                raise BackupDamage(f"{stored.name} does not continue {previous}, but {header.previous!r}.")
             yield stored, frames
             previous = stored.name
 

@@ -18,15 +18,15 @@ from typing import TYPE_CHECKING, TypeVar
 import msgspec
 
 from shardkv.backup.cluster import PAUSE_MAX_S, PAUSE_MIN_S, RETRIED, Cluster
-from shardkv.backup.location.format import Damage, Manifest, SavedKeyspace
+from shardkv.backup.location.format import BackupDamage, Manifest, SavedKeyspace
 from shardkv.backup.location.repository import Location, Repository, describe
 from shardkv.backup.restoring import switch
 from shardkv.backup.restoring.choice import Choice, choose_backup, choose_latest, choose_moment, held, saved_states
 from shardkv.backup.restoring.lost_keys import LostKeys, choose_before, narrow_to_losses, pending_losses
 from shardkv.backup.restoring.put_back import only_needed, put_back, wait_usable
-from shardkv.backup.restoring.replay import Replay, Spool
+from shardkv.backup.restoring.replay import ChangesReplay, Spool
 from shardkv.backup.restoring.scratch import Scratch
-from shardkv.backup.restoring.states import FOREIGN_TERM_GAP, State
+from shardkv.backup.restoring.states import FOREIGN_TERM_GAP, KeyspaceState
 from shardkv.backup.restoring.upload import Uploader
 from shardkv.backup.results import Differences, Progress, Restored, RestoredKeyspace, RestorePlan
 from shardkv.backup.times import When, is_latest, read_time
@@ -56,7 +56,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Request:
+class RestoreRequest:
     """The arguments of `Admin.restore_backup`."""
 
     id: str | None
@@ -90,7 +90,7 @@ class _Target:
     """Identifies the backup and its keyspace."""
     replicas: int
     staging: str = ""
-    state: State | None = None
+    state: KeyspaceState | None = None
     losses: Sequence[Loss] = ()
     """If there are any, only the keys that they took are put back."""
 
@@ -110,7 +110,7 @@ class _Target:
         )
 
 
-def restore(cluster: Cluster, location: Location, request: Request, keyspaces: Keyspaces) -> Restored:
+def restore(cluster: Cluster, location: Location, request: RestoreRequest, keyspaces: Keyspaces) -> Restored:
     if request.prefix == b"":
         raise InvalidArgument("The prefix is empty.", hint="To restore all keys, leave it out, and pass --replace.")
     is_partial = request.prefix is not None or (request.lost and not request.replace and request.as_name is None)
@@ -138,7 +138,7 @@ def restore(cluster: Cluster, location: Location, request: Request, keyspaces: K
     )
 
 
-def _choose(cluster: Cluster, location: Location, request: Request, at: tuple[int, str] | None) -> Choice:
+def _choose(cluster: Cluster, location: Location, request: RestoreRequest, at: tuple[int, str] | None) -> Choice:
     """`at`: the time of the request, as `read_time` returns it."""
     if request.at is None:
         return choose_backup(cluster, location, request.id, request.keyspace, replaces=request.replace)
@@ -153,7 +153,7 @@ def _choose(cluster: Cluster, location: Location, request: Request, at: tuple[in
 
 
 def _choose_for_losses(
-    cluster: Cluster, location: Location, request: Request, at: tuple[int, str] | None
+    cluster: Cluster, location: Location, request: RestoreRequest, at: tuple[int, str] | None
 ) -> list[Choice]:
     topology = cluster.topology()
     losses = pending_losses(topology, request.keyspace)
@@ -163,11 +163,11 @@ def _choose_for_losses(
     return [narrow_to_losses(_choose(cluster, location, request, at), topology, losses, whole=whole)]
 
 
-def _restore_choice(cluster: Cluster, choice: Choice, request: Request, keyspaces: Keyspaces) -> Restored:
+def _restore_choice(cluster: Cluster, choice: Choice, request: RestoreRequest, keyspaces: Keyspaces) -> Restored:
     repository = choice.saved.repository
     with held(repository, choice.backups, cluster.on_progress), closing(Spool()) as spool:
         manifest, replay = (choice.backup, None) if choice.backup else choice.saved.combined(choice.states, spool)
-        restored = _Run(cluster, repository, choice, manifest, request, keyspaces, replay).run()
+        restored = _RestoreRun(cluster, repository, choice, manifest, request, keyspaces, replay).run()
     return msgspec.structs.replace(restored, remedies=[*restored.remedies, *map(Advice, choice.warnings)])
 
 
@@ -180,15 +180,15 @@ def _forget_losses(cluster: Cluster, choice: Choice) -> None:
 
 
 @dataclass
-class _Run:
+class _RestoreRun:
     cluster: Cluster
     repository: Repository
     choice: Choice
     manifest: Manifest
     """The states of the choice, as one backup."""
-    request: Request
+    request: RestoreRequest
     keyspaces: Keyspaces
-    replay: Replay | None
+    replay: ChangesReplay | None
 
     def run(self) -> Restored:
         topology = self.cluster.topology()
@@ -328,7 +328,7 @@ class _Run:
             raise InvalidArgument("Only one keyspace can get a new name.", hint=f"Choose it with --keyspace: {names}.")
         files = (file for keyspace in selected for shard in keyspace.shards for file in shard.files)
         for problem in filter(None, map(self.repository.problem_of, files)):
-            raise Damage(problem)
+            raise BackupDamage(problem)
         return selected
 
     def _target(self, topology: Topology, saved: SavedKeyspace) -> _Target:

@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from shardkv.backup.cluster import Cluster
 from shardkv.backup.location.changes_format import Versions
 from shardkv.backup.location.ends import lost_ends
-from shardkv.backup.location.format import Damage, Manifest, SavedKeyspace, number_of
+from shardkv.backup.location.format import BackupDamage, Manifest, SavedKeyspace, number_of
 from shardkv.backup.location.objects import Objects, Outage
 from shardkv.backup.location.repository import Repository
 from shardkv.backup.location.series import Moment, StoredChanges, Stretch
-from shardkv.backup.restoring.replay import Replay, Spool
+from shardkv.backup.restoring.replay import ChangesReplay, Spool
 from shardkv.backup.times import format_time
 from shardkv.control.recovery.terms import skip_terms
 from shardkv.errors import StorageError, UnsupportedFormat
@@ -27,7 +27,7 @@ FOREIGN_TERM_GAP = 65_536
 
 
 @dataclass(frozen=True)
-class State:
+class KeyspaceState:
     """One keyspace as of a backup, or of a moment that builds on it."""
 
     keyspace: str
@@ -70,8 +70,8 @@ class State:
         return (self.backup.term if self.moment is None else self.term_min) < loss.term
 
 
-def states_of(backup: Manifest) -> list[State]:
-    return [State(each.name, backup) for each in backup.keyspaces]
+def states_of(backup: Manifest) -> list[KeyspaceState]:
+    return [KeyspaceState(each.name, backup) for each in backup.keyspaces]
 
 
 class SavedStates:
@@ -103,7 +103,7 @@ class SavedStates:
         found = []
         for id in self.repository.finished:
             try:
-                with suppress(Damage, UnsupportedFormat):  # neither could be restored
+                with suppress(BackupDamage, UnsupportedFormat):  # neither could be restored
                     found.append(self.repository.manifest(id))
             except Outage:
                 raise
@@ -120,13 +120,13 @@ class SavedStates:
         newer = [id for id in self.repository.finished if number_of(id) > max(usable, default=0)]
         return [*problems, *(f"The manifest of backup {id} cannot be used." for id in newer)]
 
-    def combined(self, states: Collection[State], spool: Spool) -> tuple[Manifest, Replay | None]:
+    def combined(self, states: Collection[KeyspaceState], spool: Spool) -> tuple[Manifest, ChangesReplay | None]:
         """Return states of different keyspaces as one backup, and the replay that must load its changes.
 
         Its id, users and settings are those of the newest backup that it uses.
         """
         moments = {state.keyspace: state.moment for state in states if state.moment is not None}
-        replay = Replay(self.changes, moments, spool) if moments else None
+        replay = ChangesReplay(self.changes, moments, spool) if moments else None
         replayed = {} if replay is None else {each.name: each for each in replay.manifest.keyspaces}
         manifest = replace(
             max((state.backup for state in states), key=lambda backup: number_of(backup.id)),
@@ -144,20 +144,24 @@ class SavedStates:
     def stretches_of(self, cluster_id: str) -> list[Stretch]:
         return [stretch for stretch in self.stretches if stretch.cluster_id == cluster_id]
 
-    def in_stretch(self, stretch: Stretch, keyspace: str, at_ms: int, id: str | None = None) -> State | None:
+    def in_stretch(self, stretch: Stretch, keyspace: str, at_ms: int, id: str | None = None) -> KeyspaceState | None:
         """Return the last moment up to a time, on top of backup `id` or the newest possible one."""
         moment = self.changes.moment(self.repository, stretch, at_ms, id)
-        return None if moment is None else State(keyspace, moment.manifest, moment, stretch.identities[keyspace][1])
+        return (
+            None
+            if moment is None
+            else KeyspaceState(keyspace, moment.manifest, moment, stretch.identities[keyspace][1])
+        )
 
     def last(
         self, cluster_id: str, keyspace: str, *, before: Loss | None = None, first_id: int = 0, until_ms: int = 0
-    ) -> State | None:
+    ) -> KeyspaceState | None:
         """Return the newest state of a keyspace: of all, `before` a loss, or up to a time.
 
         `first_id`: skip the states of other keyspaces that have had this name. A restore replaces a keyspace too.
         """
 
-        def fits(state: State, saved_id: int) -> bool:
+        def fits(state: KeyspaceState, saved_id: int) -> bool:
             is_same = not first_id or saved_id in (0, first_id)  # backups of 0.3.0 do not record it
             is_in_time = not until_ms or state.taken_ms <= until_ms
             return is_same and is_in_time and (before is None or state.is_before(before))
@@ -198,7 +202,7 @@ class SavedStates:
             names = names if mark is None or mark.existing is None else {*mark.existing}
         return sorted(names)
 
-    def latest(self, cluster_id: str) -> list[State]:
+    def latest(self, cluster_id: str) -> list[KeyspaceState]:
         return [state for name in self.keyspaces(cluster_id) if (state := self.last(cluster_id, name))]
 
     def last_ms(self, cluster_id: str) -> int:

@@ -33,7 +33,7 @@ from shardkv.cli.progress import cancel_slow_message, message_when_slow
 from shardkv.server.server_command import config_option, durability_option, lua_option
 
 if TYPE_CHECKING:
-    from shardkv.launcher.state import Layout
+    from shardkv.launcher.state import ClusterPaths
     from shardkv.launcher.up import Started
     from shardkv.server.config import Config
 
@@ -143,9 +143,9 @@ def up(
             text, serving = run_detached(config, config_file=config_file)
         if wants_json():
             from shardkv.launcher.running_cluster import cluster_status
-            from shardkv.launcher.state import Layout
+            from shardkv.launcher.state import ClusterPaths
 
-            text = as_json(cluster_status(Layout(config.cluster.data_dir)))
+            text = as_json(cluster_status(ClusterPaths(config.cluster.data_dir)))
         click.echo(text)
         return 0 if serving else UNAVAILABLE
     from shardkv.launcher.up import run_cluster, summary
@@ -325,7 +325,7 @@ def logs(
         show(fields.groupdict() if fields is not None else {"text": line}, line)
 
 
-def _log_files(layout: Layout, name: str | None) -> list[Path]:
+def _log_files(layout: ClusterPaths, name: str | None) -> list[Path]:
     """Return the log files of all processes, or of one. Raises LaunchError if there are none, or InvalidArgument."""
     from shardkv.errors import InvalidArgument, LaunchError
 
@@ -339,15 +339,15 @@ def _log_files(layout: Layout, name: str | None) -> list[Path]:
     return [paths[name]]
 
 
-def _layout(data_dir: str | None, config_file: str | None) -> tuple[Config, Layout]:
+def _layout(data_dir: str | None, config_file: str | None) -> tuple[Config, ClusterPaths]:
     from shardkv.cli.admin.local_cluster import check_default_directory
-    from shardkv.launcher.state import Layout
+    from shardkv.launcher.state import ClusterPaths
     from shardkv.server.config import load_config
 
     if data_dir is None and config_file is None:
         check_default_directory()
     config = load_config(config_file, {"cluster.data_dir": data_dir})
-    return config, Layout(config.cluster.data_dir)
+    return config, ClusterPaths(config.cluster.data_dir)
 
 
 def last_lines(path: Path, count: int) -> list[str]:

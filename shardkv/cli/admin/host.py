@@ -18,7 +18,7 @@ from shardkv.names import check_zone
 from shardkv.platform.paths import expand_home
 
 if TYPE_CHECKING:
-    from shardkv.host.up import Request, Result
+    from shardkv.host.up import HostUpRequest, Result
 
 JOIN_FILE = "cluster.join"
 _OWN_ADDRESS = "<own>"
@@ -83,9 +83,9 @@ def up(
         require_extras(["tls", "etcd"])
     from shardkv.host.join_file import parse_peers
     from shardkv.host.layout import parse_host
-    from shardkv.host.up import Request, host_up
+    from shardkv.host.up import HostUpRequest, host_up
 
-    request = Request(
+    request = HostUpRequest(
         address=parse_host(address),
         peers=[] if peers is None else parse_peers(peers.split(",")),
         join_file=Path(expand_home(join or JOIN_FILE)) if join or peers else None,
@@ -105,7 +105,7 @@ def up(
     return USAGE if result.problems else 0
 
 
-def _summary(request: Request, result: Result) -> list[str]:
+def _summary(request: HostUpRequest, result: Result) -> list[str]:
     from shardkv.host.layout import ADMIN_FILE, ETC
 
     if result.problems:

@@ -85,7 +85,9 @@ def _compare(
         raise click.UsageError("--peer compares the workloads fill and read, for --seconds.")
     operations = [PEER_OPERATIONS[workload]] if chosen else [*PEER_OPERATIONS.values()]
     options = {"seconds": PEER_SECONDS, "seed": 1} | {name: each for name, each in options.items() if each is not None}
-    wanted = bench_peer.Comparison(operations=operations, connections=clients, depth=pipeline, rounds=rounds, **options)
+    wanted = bench_peer.PeerComparison(
+        operations=operations, connections=clients, depth=pipeline, rounds=rounds, **options
+    )
     with Console(stderr=True).status("", refresh_per_second=2) as status:
         results = bench_peer.compare(target, peer, wanted, status.update)
     show(results, bench_peer.as_text(results))

@@ -18,7 +18,7 @@ from shardkv.cli.options import ClientOptions
 from shardkv.client.core.target import to_target
 from shardkv.errors import InvalidArgument
 from shardkv.loadgen.apart import run_load
-from shardkv.loadgen.load import Figures, Load, Server
+from shardkv.loadgen.load import Figures, Load, LoadTarget
 
 REDIS_PORT = 6379
 OURS, PEER = "shardkv", "redis"
@@ -29,7 +29,7 @@ OnProgress = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Comparison:
+class PeerComparison:
     """What to compare, and how often."""
 
     operations: Sequence[Operation]
@@ -42,7 +42,7 @@ class Comparison:
     seed: int
 
 
-def peer_server(url: str) -> Server:
+def peer_server(url: str) -> LoadTarget:
     """The server of redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]. Raises InvalidArgument."""
     try:
         parts = urlsplit(url)
@@ -52,7 +52,7 @@ def peer_server(url: str) -> Server:
     database = parts.path.strip("/") or "0"
     if parts.scheme != "redis" or not parts.hostname or not database.isdigit():
         raise _not_a_peer(url)
-    return Server(
+    return LoadTarget(
         protocol="redis",
         host=parts.hostname,
         port=port or REDIS_PORT,
@@ -66,16 +66,16 @@ def _not_a_peer(url: str) -> InvalidArgument:
     return InvalidArgument(f"{url!r} is not the address of a peer.", hint="Write redis://HOST:PORT.")
 
 
-def our_server(target: ClientOptions) -> Server:
+def our_server(target: ClientOptions) -> LoadTarget:
     """The first of the target's routers."""
     found = to_target(target.router)
     if found.me.tls or found.me.login:
         raise InvalidArgument("--peer supports neither TLS nor users.", hint="Omit it, or use a cluster without them.")
     host, port = found.addresses[0]
-    return Server(protocol="shardkv", host=host, port=port, keyspace=target.keyspace)
+    return LoadTarget(protocol="shardkv", host=host, port=port, keyspace=target.keyspace)
 
 
-def compare(target: ClientOptions, peer: str, wanted: Comparison, progress: OnProgress) -> list[dict[str, Any]]:
+def compare(target: ClientOptions, peer: str, wanted: PeerComparison, progress: OnProgress) -> list[dict[str, Any]]:
     """One result for each operation: the figures of both servers in every round. `progress` gets each step.
 
     Raises InvalidArgument.

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from shardkv.launcher.state import ClusterFile, Layout, ProcessesFile, read_state
+from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, read_state
 from shardkv.metadata.sqlite_store import FILE_NAME
 from shardkv.topology.documents import decode_document
 from shardkv_node.engine.log.syncer import InlineSyncer
@@ -52,7 +52,7 @@ def documents(data_dir: Path) -> dict[str, Any]:
 
 def small_files(data_dir: Path, nodes: list[str]) -> dict[str, Any]:
     """The launcher's files, and the identity and fences of each node."""
-    layout = Layout(data_dir)
+    layout = ClusterPaths(data_dir)
     found = {
         "cluster.json": stored_form(read_state(layout.cluster_file, ClusterFile)),
         "processes.json": stored_form(read_state(layout.processes_file, ProcessesFile)),

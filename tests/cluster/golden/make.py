@@ -32,7 +32,7 @@ import msgspec
 
 from shardkv import Admin
 from shardkv.launcher.processes import is_running
-from shardkv.launcher.state import Layout, ProcessRecord
+from shardkv.launcher.state import ClusterPaths, ProcessRecord
 from shardkv.topology import documents
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.log.format import HEADER_BYTES
@@ -266,7 +266,7 @@ class Maker:
         processes = [msgspec.convert(record, ProcessRecord) for record in self.world.records().values()]
         self.world.kill("launcher")
         self.world.kill(*(process.name for process in processes))
-        layout = Layout(self.world.data_dir)
+        layout = ClusterPaths(self.world.data_dir)
         until(lambda: not any(is_running(each, layout) for each in processes), what="every process is dead")
 
     def _strip(self) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from shardkv import Admin, ClientClosed, InvalidArgument, OutcomeUnknown, RouterUnavailable, UnknownKeyspace
 from shardkv.launcher.running_cluster import cluster_status
-from shardkv.launcher.state import Layout
+from shardkv.launcher.state import ClusterPaths
 from tests.worlds.cluster import ClusterWorld, cluster_world, until
 from tests.worlds.ports import free_port
 
@@ -137,7 +137,7 @@ def test_what_cannot_be_is_refused_by_whoever_is_asked(world: ClusterWorld, admi
 
 def test_status_is_of_the_whole_cluster(world: ClusterWorld, admin: Admin) -> None:
     told = admin.status()
-    assert told.cluster_id == cluster_status(Layout(world.data_dir))["cluster_id"]
+    assert told.cluster_id == cluster_status(ClusterPaths(world.data_dir))["cluster_id"]
     assert [(node.name, node.state) for node in told.nodes if node.wish == "active"] == [
         ("node-1", "serving"),
         ("node-2", "serving"),

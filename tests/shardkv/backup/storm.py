@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from shardkv import Admin
 from shardkv.backup import list_backups, prune_backups, verify_backups
 from shardkv.backup.location import s3_lease
-from shardkv.backup.location.format import Missing
+from shardkv.backup.location.format import MissingObject
 from shardkv.backup.location.objects import Directory
 from shardkv.backup.location.repository import Repository, open_objects
 from shardkv.backup.location.s3 import Bucket
@@ -78,7 +78,7 @@ class Storm:
 
         def read(original, objects, name):
             if is_hidden(name):
-                raise Missing(f"{name} is missing.")
+                raise MissingObject(f"{name} is missing.")
             return (
                 self.access(lambda: [*original(objects, name)])
                 if objects.location[0] == "/"

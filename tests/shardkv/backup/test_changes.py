@@ -23,12 +23,12 @@ from shardkv.backup.location.changes_format import (
     sized,
 )
 from shardkv.backup.location.ends import read_ends
-from shardkv.backup.location.format import Damage
+from shardkv.backup.location.format import BackupDamage
 from shardkv.backup.location.objects import Directory
 from shardkv.backup.location.repository import Repository, open_objects
 from shardkv.backup.location.series import StoredChanges
 from shardkv.backup.restoring.choice import choose_moment
-from shardkv.backup.restoring.replay import LaterRows, Replay, Spool
+from shardkv.backup.restoring.replay import ChangesReplay, LaterRows, Spool
 from shardkv.backup.times import format_time
 from shardkv.backup.transfer import ignore
 from shardkv.cli.main import main
@@ -63,7 +63,7 @@ def moments(location):
     for stretch in changes.stretches(repository, []):
         for mark in stretch.marks:
             found.append(changes.moment(repository, stretch, mark.taken_ms))
-            Replay(changes, dict.fromkeys(stretch.keyspaces, found[-1]), Spool()).load(
+            ChangesReplay(changes, dict.fromkeys(stretch.keyspaces, found[-1]), Spool()).load(
                 ["hashed", "ranged"], b"", ignore
             )
     assert sum(period.moments for period in list_periods(location)) == len(found)
@@ -161,7 +161,7 @@ def test_any_object_is_decoded_or_refused(location):
     assert refused > 50
     with pytest.raises(UnsupportedFormat, match="format 3"):
         decode_object(iter([b"shardkv-changes 3 " + b"0" * 64 + b"\n{}\n"]), stored.name, "")
-    with pytest.raises(Damage, match="was written as"):
+    with pytest.raises(BackupDamage, match="was written as"):
         decode_object(iter(encode_object(header, [])), stored._replace(number=9).name, "")
 
 
@@ -323,7 +323,7 @@ def test_a_damaged_record_of_the_ends_costs_only_the_last_idle_times(tmp_path):
         mutated = bytearray(intact)
         mutated[rng.randrange(len(intact))] ^= rng.randrange(1, 256)
         path.write_bytes(mutated[: rng.choice([None, rng.randrange(len(intact))])])
-        with pytest.raises((Damage, UnsupportedFormat)):
+        with pytest.raises((BackupDamage, UnsupportedFormat)):
             read_ends(Directory(str(location)))
     path.write_bytes(intact[:-2])
     [shorter] = list_periods(location)
@@ -340,5 +340,5 @@ def test_changes_on_s3_are_read_at_once_with_one_request_each(s3):
     moment = changes.moment(repository, stretch, stretch.to_ms, repository.ids[0])
     requests, together = [], threading.Barrier(len(moment.objects), timeout=30)
     s3.fault = lambda method, key: (together.wait(), requests.append(method))[1]
-    Replay(changes, dict.fromkeys(stretch.keyspaces, moment), Spool()).load(stretch.keyspaces, b"", ignore)
+    ChangesReplay(changes, dict.fromkeys(stretch.keyspaces, moment), Spool()).load(stretch.keyspaces, b"", ignore)
     assert requests == ["GET"] * 4

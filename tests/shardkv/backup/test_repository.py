@@ -9,7 +9,7 @@ import shutil
 import pytest
 
 from shardkv.backup import list_backups, prune_backups, unlock_backups, verify_backups
-from shardkv.backup.location.format import Damage, decode_manifest
+from shardkv.backup.location.format import BackupDamage, decode_manifest
 from shardkv.backup.location.objects import Directory
 from shardkv.cli.main import main
 from shardkv.errors import InvalidArgument, StorageError, StoreLocked, UnsupportedFormat
@@ -121,10 +121,10 @@ def test_any_manifest_is_decoded_or_reported():
         at = rng.randrange(len(body))
         try:
             decode(body[:at] + rng.randbytes(rng.randrange(3)) + body[at + rng.randrange(30) :])
-        except Damage:
+        except BackupDamage:
             refused += 1
     assert refused > 500
-    with pytest.raises(Damage):
+    with pytest.raises(BackupDamage):
         decode(body.replace(b'"tables/', b'"../tables/'))
 
 

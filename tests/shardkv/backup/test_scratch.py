@@ -43,7 +43,7 @@ def test_the_next_run_drops_what_a_killed_one_has_left(world, tmp_path, monkeypa
     fill(world, "default")
     world.admin.create_backup(tmp_path)
     with monkeypatch.context() as patch:
-        patch.setattr(restore._Run, "_drop", lambda *arguments: None)
+        patch.setattr(restore._RestoreRun, "_drop", lambda *arguments: None)
         with pytest.raises(Interrupted):
             world.admin.restore_backup(tmp_path, prefix="key-", on_progress=interrupt)
     assert len(world.admin.keyspaces()) > 1

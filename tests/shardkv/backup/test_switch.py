@@ -7,7 +7,7 @@ import pytest
 from shardkv import Admin
 from shardkv.admin import Step, advice_of
 from shardkv.backup.restoring import switch
-from shardkv.backup.restoring.restore import _Run
+from shardkv.backup.restoring.restore import _RestoreRun
 from shardkv.control.shards.node_report import NodeReport, ShardReport
 from shardkv.errors import InvalidArgument, ShardUnavailable
 from tests.shardkv.backup.world import Interrupted, cluster, contents, fill
@@ -26,7 +26,7 @@ def test_a_restore_that_was_interrupted_after_its_swap_continues_unless_the_data
 ):
     def restore_until_swapped():
         with monkeypatch.context() as patch, pytest.raises(Interrupted):
-            patch.setattr(_Run, "_restore_documents", interrupt)
+            patch.setattr(_RestoreRun, "_restore_documents", interrupt)
             world.admin.restore_backup(tmp_path, replicas=replicas, replace=True)
 
     fill(world, "default")
@@ -75,7 +75,7 @@ def test_a_restore_names_a_lost_node_which_can_then_be_removed(tmp_path):
 
 
 def test_shards_that_lose_their_disk_are_uploaded_again(tmp_path, monkeypatch):
-    wait = _Run._wait_replicated
+    wait = _RestoreRun._wait_replicated
 
     def wipe_then_wait(run, targets):
         world.kill("node-1")
@@ -88,6 +88,6 @@ def test_shards_that_lose_their_disk_are_uploaded_again(tmp_path, monkeypatch):
         fill(world, "default")
         world.admin.wait_job(world.admin.set_replicas("default", 3).id)
         world.admin.create_backup(tmp_path / "backups")
-        monkeypatch.setattr(_Run, "_wait_replicated", wipe_then_wait)
+        monkeypatch.setattr(_RestoreRun, "_wait_replicated", wipe_then_wait)
         world.admin.restore_backup(tmp_path / "backups", as_name="copy", replicas=1)
         assert contents(world, "copy") == contents(world, "default")

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from shardkv.cli.data.importing import command, storing
 from shardkv.cli.data.importing.lines import ROW_BYTES_MAX
-from shardkv.cli.data.importing.reader import Reader, ReadOptions
+from shardkv.cli.data.importing.reader import ImportReader, ReadOptions
 from shardkv.cli.options import as_line
 from shardkv.errors import InvalidArgument, ShardUnavailable
 from shardkv.limits import DEFAULT_LIMITS
@@ -25,7 +25,7 @@ from tests.shardkv.client.dict_router import Asked
 
 
 def rows_of(text: bytes, form: str = "jsonl", template: str | None = None, prefix: bytes = b""):
-    return list(Reader(io.BytesIO(text), "file", ReadOptions(format=form, key=template, prefix=prefix.decode())))
+    return list(ImportReader(io.BytesIO(text), "file", ReadOptions(format=form, key=template, prefix=prefix.decode())))
 
 
 @given(st.lists(st.tuples(st.binary(min_size=1, max_size=9), st.binary(max_size=9), st.integers(0, 10**15))))
@@ -142,7 +142,7 @@ def test_memory_stays_bounded_whatever_a_file_holds(form, endless):
 
     file = Endless()
     with pytest.raises(InvalidArgument, match=r"file, line \d: it is"):
-        list(Reader(io.BufferedReader(file, 1 << 20), "file", ReadOptions(format=form)))
+        list(ImportReader(io.BufferedReader(file, 1 << 20), "file", ReadOptions(format=form)))
     assert file.given < 2 * ROW_BYTES_MAX
 
 

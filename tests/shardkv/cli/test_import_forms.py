@@ -16,7 +16,7 @@ import pytest
 import xxhash
 
 from shardkv.cli.data.importing import command, decoding, lines, table
-from shardkv.cli.data.importing.reader import Reader, ReadOptions
+from shardkv.cli.data.importing.reader import ImportReader, ReadOptions
 from shardkv.errors import InvalidArgument
 
 CSV = "id,name\n1,Crème\n2,Tray\n"
@@ -31,7 +31,8 @@ def as_bytes(content):
 
 def items_of(content, name="a.csv", key="id", **options):
     return [
-        json.loads(row.value) for row in Reader(io.BytesIO(as_bytes(content)), name, ReadOptions(key=key, **options))
+        json.loads(row.value)
+        for row in ImportReader(io.BytesIO(as_bytes(content)), name, ReadOptions(key=key, **options))
     ]
 
 
@@ -141,14 +142,14 @@ def test_detection_changes_no_stored_row():
     assert items_of("id\nid\n \nid;x\n") == [{"id": "id"}, {"id": " "}, {"id": "id;x"}]
     assert items_of("[n],id\n1,2\n") == [{"[n]": "1", "id": "2"}]
     assert items_of(JSONL, "plain.jsonl.gz") == items_of(JSONL, "export.csv", key="ID") == ITEMS
-    assert [row.key for row in Reader(io.BytesIO(b"ID,id\n1,2\n"), "a.csv", ReadOptions(key="id"))] == [b"2"]
-    assert list(Reader(io.BytesIO(b"Key, VALUE\na, 1\n"), "a.csv", ReadOptions())) == [(b"a", b" 1", 0)]
+    assert [row.key for row in ImportReader(io.BytesIO(b"ID,id\n1,2\n"), "a.csv", ReadOptions(key="id"))] == [b"2"]
+    assert list(ImportReader(io.BytesIO(b"Key, VALUE\na, 1\n"), "a.csv", ReadOptions())) == [(b"a", b" 1", 0)]
 
 
 def test_a_row_has_the_json_spelling_of_earlier_releases():
     item = {"id": "1", "text": "".join(map(chr, (*range(0x100), 0x2028, 0xFEFF, 0x1F600)))}
     csv.writer(out := io.StringIO()).writerows([item, item.values()])
-    (row,) = Reader(io.BytesIO(out.getvalue().encode()), "a.csv", ReadOptions(key="id"))
+    (row,) = ImportReader(io.BytesIO(out.getvalue().encode()), "a.csv", ReadOptions(key="id"))
     assert row.value == json.dumps(item, ensure_ascii=False, separators=(",", ":")).encode()
 
 

@@ -6,7 +6,7 @@ import tracemalloc
 import pytest
 
 from shardkv.cli.data.importing.lines import BadRow
-from shardkv.cli.data.importing.reader import Reader, ReadOptions
+from shardkv.cli.data.importing.reader import ImportReader, ReadOptions
 
 pytestmark = pytest.mark.long
 
@@ -39,7 +39,7 @@ def test_a_row_past_a_limit_takes_little_memory(name, key, data, reason):
     tracemalloc.start()
     try:
         with pytest.raises(BadRow, match=reason):
-            list(Reader(io.BytesIO(data), name, ReadOptions(key=key)))
+            list(ImportReader(io.BytesIO(data), name, ReadOptions(key=key)))
         assert tracemalloc.get_traced_memory()[1] < 15 * len(data)
     finally:
         tracemalloc.stop()

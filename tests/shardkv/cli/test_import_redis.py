@@ -14,7 +14,7 @@ import pytest
 import redis
 
 from shardkv.cli.data.importing import redis_source
-from shardkv.cli.data.importing.reader import Reader, ReadOptions
+from shardkv.cli.data.importing.reader import ImportReader, ReadOptions
 from shardkv.cli.data.importing.redis_replies import ErrorReply, Skipped, read_reply
 from shardkv.cli.data.importing.redis_url import is_url, parse_url
 from shardkv.errors import InvalidArgument
@@ -168,7 +168,7 @@ def test_the_files_of_redis_are_recognized_and_the_advice_works(tmp_path, option
     assert files
     for path in files:
         with path.open("rb") as file, pytest.raises(InvalidArgument, match=r"an (RDB|AOF) file of Redis") as error:
-            list(Reader(file, path.name, ReadOptions()))
+            list(ImportReader(file, path.name, ReadOptions()))
         assert "shardkv import redis://" in error.value.hint
         assert options[0] in error.value.hint
     with redis_server(tmp_path, *options) as port, redis.Redis("127.0.0.1", port) as theirs:

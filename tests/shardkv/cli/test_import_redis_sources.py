@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from shardkv.cli.data.importing import redis_import, redis_source
 from shardkv.cli.data.importing.command import import_command
-from shardkv.cli.data.importing.redis_server import RedisServer, parse_hello, parse_info
+from shardkv.cli.data.importing.redis_server import RedisServerInfo, parse_hello, parse_info
 from shardkv.cli.data.importing.redis_url import TLS_OPTIONS, parse_url
 from shardkv.errors import InvalidArgument, ShardKVError
 from tests.router.protocols.peers import needs
@@ -89,7 +89,7 @@ def test_bad_urls_are_refused_without_repeating_them(text):
 )
 def test_doubts_about_a_server(info, hello, nodes, doubt):
     fields = parse_info(info.replace(" ", "\r\n").encode())
-    doubts = RedisServer(info=fields, hello=parse_hello(hello.encode().split()), cluster_nodes=nodes).doubts()
+    doubts = RedisServerInfo(info=fields, hello=parse_hello(hello.encode().split()), cluster_nodes=nodes).doubts()
     assert [doubt in each for each in doubts] == ([True] if doubt else [])
 
 

@@ -17,7 +17,7 @@ import pytest
 
 from shardkv import Admin
 from shardkv.launcher.running_cluster import cluster_status, launcher_pid
-from shardkv.launcher.state import Layout
+from shardkv.launcher.state import ClusterPaths
 from shardkv.platform.system import birth_of
 from shardkv.transport.address import parse_address
 from tests.shardkv.conftest import Run
@@ -56,7 +56,7 @@ def command(*arguments: str | Path | int, timeout: float = HANGS_S) -> subproces
 
 
 def serving(world: ClusterWorld) -> bool:
-    return bool(cluster_status(Layout(world.data_dir), memory=False)["state"] == "serving")
+    return bool(cluster_status(ClusterPaths(world.data_dir), memory=False)["state"] == "serving")
 
 
 @contextmanager
@@ -139,7 +139,7 @@ def test_a_killed_process_is_started_again(world: ClusterWorld, name: str) -> No
     world.kill(name)
     until(lambda: world.pid(name) != before and serving(world), timeout_s=HANGS_S)
     assert f"Restarting {name}: it was killed by signal 9." in world.output
-    (told,) = [p for p in cluster_status(Layout(world.data_dir), memory=False)["processes"] if p["name"] == name]
+    (told,) = [p for p in cluster_status(ClusterPaths(world.data_dir), memory=False)["processes"] if p["name"] == name]
     assert told["restarts"] >= 1
 
 
@@ -250,7 +250,7 @@ def test_a_start_without_one_node_serves_the_rest_and_the_node_as_soon_as_it_can
         }
 
         def serves_after_repair():  # a start that is in progress overwrites the file
-            if not (serves := cluster_status(Layout(data))["state"] == "serving"):
+            if not (serves := cluster_status(ClusterPaths(data))["state"] == "serving"):
                 os.replace(shutil.copy(tmp_path / "kept", tmp_path / "copy"), data / "node-1" / "node.json")
             return serves
 

@@ -10,7 +10,7 @@ import pytest
 from shardkv import Admin
 from shardkv.errors import LaunchError
 from shardkv.launcher.running_cluster import cluster_status, restart_rolling
-from shardkv.launcher.state import Layout
+from shardkv.launcher.state import ClusterPaths
 from shardkv.platform.system import birth_of
 from tests.worlds.cluster import ClusterWorld, cluster_world, until
 
@@ -57,7 +57,7 @@ def test_what_changed_while_there_was_no_launcher_is_made_up_for(tmp_path: Path)
         world.kill("launcher")
         was = world.pid("node-1")
         with pytest.raises(LaunchError, match="has no running launcher"):
-            list(restart_rolling(Layout(world.data_dir), timeout_s=5))
+            list(restart_rolling(ClusterPaths(world.data_dir), timeout_s=5))
         assert birth_of(was) is not None
         added = admin.add_node(rebalance=False)
         assert admin.wait_job(admin.remove_node("node-1").id, timeout=60).state == "done"
@@ -88,7 +88,7 @@ def test_a_rolling_restart_fails_no_call(tmp_path: Path) -> None:
         for worker in workers:
             worker.start()
         until(lambda: made[0] > 10)
-        done = list(restart_rolling(Layout(world.data_dir), timeout_s=60))
+        done = list(restart_rolling(ClusterPaths(world.data_dir), timeout_s=60))
         stop.set()
         for worker in workers:
             worker.join()
@@ -97,4 +97,4 @@ def test_a_rolling_restart_fails_no_call(tmp_path: Path) -> None:
         assert {each.name: each.pid for each in done} == {name: world.pid(name) for name in before}
         assert all(each.pid != before[each.name] for each in done)
         assert {record["restarts"] for record in world.records().values()} == {0}
-        assert cluster_status(Layout(world.data_dir))["state"] == "serving"
+        assert cluster_status(ClusterPaths(world.data_dir))["state"] == "serving"

@@ -9,7 +9,7 @@ import pytest
 
 from shardkv.errors import LaunchError
 from shardkv.launcher.plan import ClusterPlan, make_plan, process_specs
-from shardkv.launcher.state import ClusterFile, Layout, ProcessesFile, ProcessRecord
+from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, ProcessRecord
 from shardkv.launcher.up import Started, summary
 from shardkv.server.config import load_config
 
@@ -19,7 +19,7 @@ SOCKETS = Path("/run/shop")
 
 def plan(tmp_path: Path, known: ClusterFile | None = None, **options: object) -> ClusterPlan:
     config = load_config(None, {name.replace("__", "."): value for name, value in options.items()})
-    return make_plan(config, Layout(tmp_path), known, None, sockets=SOCKETS)
+    return make_plan(config, ClusterPaths(tmp_path), known, None, sockets=SOCKETS)
 
 
 def shape(found: ClusterPlan) -> ClusterFile:
@@ -65,19 +65,19 @@ def test_nodes_that_were_added_and_removed_since_are_remembered(tmp_path: Path) 
     ]
     before = ProcessesFile(bind="127.0.0.1", processes=records, removed=["node-2"])
     config = load_config(None, {"cluster.nodes": 2})
-    known = make_plan(config, Layout(tmp_path), MADE, None, before, sockets=SOCKETS)
+    known = make_plan(config, ClusterPaths(tmp_path), MADE, None, before, sockets=SOCKETS)
     assert known.nodes == ("node-1", "node-7")
     assert [spec.name for spec in process_specs(known)] == ["meta", "node-1", "node-7", "router-1"]
     more = ProcessesFile(bind="127.0.0.1", processes=records)
     assert make_plan(
-        load_config(None, {"cluster.nodes": 3}), Layout(tmp_path), MADE, None, more, sockets=SOCKETS
+        load_config(None, {"cluster.nodes": 3}), ClusterPaths(tmp_path), MADE, None, more, sockets=SOCKETS
     ).nodes == (
         "node-1",
         "node-2",
         "node-7",
     )
     with pytest.raises(LaunchError, match="and has 3 now"):
-        make_plan(load_config(None, {"cluster.nodes": 4}), Layout(tmp_path), MADE, None, more, sockets=SOCKETS)
+        make_plan(load_config(None, {"cluster.nodes": 4}), ClusterPaths(tmp_path), MADE, None, more, sockets=SOCKETS)
 
 
 def test_only_routers_listen_where_others_can_reach_them(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.launcher.sockets import remove_folder, socket_folder, socket_of
-from shardkv.launcher.state import Layout
+from shardkv.launcher.state import ClusterPaths
 from shardkv.platform.data_directory import close_to_others
 from shardkv.transport.address import connected_socket, listening_socket
 
@@ -36,18 +36,18 @@ def is_usable(folder: Path) -> bool:
 
 def test_sockets_are_in_the_data_directory(short: Path) -> None:
     (short / "run").mkdir(mode=0o755)
-    assert socket_folder(Layout(short)) == short / "run"
+    assert socket_folder(ClusterPaths(short)) == short / "run"
     assert is_usable(short / "run")
 
 
 @pytest.mark.parametrize("name", ["long" * 30, "with, comma", os.fsdecode(b"latin-\xe9")])
 def test_a_path_that_cannot_hold_them_gets_a_folder_elsewhere(short: Path, name: str) -> None:
-    layout = Layout(short / name)
+    layout = ClusterPaths(short / name)
     folder = socket_folder(layout)
     assert layout.directory not in folder.parents
     assert is_usable(folder)
     assert socket_folder(layout, str(folder)) == folder
-    copied = Layout(short / f"{name} copy")
+    copied = ClusterPaths(short / f"{name} copy")
     copy = socket_folder(copied, str(folder))
     assert copy != folder, "a copy of the directory runs beside the original"
     remove_folder(copied, str(folder))

@@ -15,7 +15,7 @@ from shardkv.launcher.processes import last_log_line
 from shardkv.launcher.sockets import check_port, free_port
 from shardkv.launcher.state import (
     ClusterFile,
-    Layout,
+    ClusterPaths,
     ProcessesFile,
     ProcessRecord,
     read_state,
@@ -80,7 +80,7 @@ def test_a_lock_goes_with_its_process(tmp_path: Path) -> None:
 def test_a_directory_that_cannot_be_used_is_named(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(StorageError, match="file cannot be used as a data directory: not a directory"):
-        Layout(tmp_path / "file").create_directories()
+        ClusterPaths(tmp_path / "file").create_directories()
 
 
 def test_a_file_in_place_of_a_data_directory_keeps_its_mode(tmp_path: Path) -> None:

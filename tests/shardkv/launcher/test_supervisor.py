@@ -20,7 +20,7 @@ from shardkv.launcher.processes import find_running, is_running, take_over
 from shardkv.launcher.readiness import Registered
 from shardkv.launcher.running_cluster import stop_cluster
 from shardkv.launcher.sockets import remove_folder, socket_folder
-from shardkv.launcher.state import Layout, ProcessesFile, read_state, write_state
+from shardkv.launcher.state import ClusterPaths, ProcessesFile, read_state, write_state
 from shardkv.launcher.supervisor import Supervisor
 from shardkv.server.config import load_config
 from shardkv.topology.documents import DesiredNodeDocument
@@ -45,7 +45,7 @@ class World:
     """Two nodes of a cluster without metadata: they start, and wait for it."""
 
     def __init__(self, directory: Path) -> None:
-        self.layout = Layout(directory)
+        self.layout = ClusterPaths(directory)
         self.layout.create_directories()
         self.told: list[str] = []
         self.plan = make_plan(load_config(None, OPTIONS), self.layout, None, None, sockets=socket_folder(self.layout))
@@ -129,7 +129,7 @@ def test_only_processes_in_this_very_folder_are_ours(world: World, tmp_path: Pat
     assert all(is_running(record, world.layout) for record in file.processes)
 
     shutil.copytree(world.layout.directory, tmp_path / "copy", ignore=shutil.ignore_patterns("node-*"))  # in use
-    copy = Layout(tmp_path / "copy")
+    copy = ClusterPaths(tmp_path / "copy")
     assert stop_cluster(copy, grace_s=1) == []
     stranger = file.processes[0]
     stranger.pid = os.getpid()

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 from shardkv import Client
 from shardkv.backup import list_backups, list_periods
-from shardkv.backup.background import Job
+from shardkv.backup.background import BackgroundCall
 from shardkv.backup.restoring.put_back import wait_usable
 from shardkv.backup.times import format_time
 from tests.simulation import scheduler, seams
@@ -127,7 +127,7 @@ def _follow_in_a_thread(s, seconds):
     """Follow all keyspaces, while the story continues. Return the reports, and a function that waits for the end."""
     reports, end = [], scheduler.peek() + seconds
     stop = SimpleNamespace(is_set=lambda: scheduler.peek() >= end)
-    job = Job(lambda: s.admin.follow_backup(FOLLOWED, every=0.4, stop=stop, on_progress=reports.append))
+    job = BackgroundCall(lambda: s.admin.follow_backup(FOLLOWED, every=0.4, stop=stop, on_progress=reports.append))
     expect(run(5, lambda: any(each.stored_ms for each in reports)), "It stores nothing.")
     return reports, job.result
 

@@ -1,4 +1,4 @@
-"""`Checkpoint`: the progress file next to the input of an import, for --resume.
+"""`ImportCheckpoint`: the progress file next to the input of an import, for --resume.
 
 Invariants: it counts only acknowledged rows, and exists only while an import is unfinished. An import also works
 without it.
@@ -20,7 +20,7 @@ from shardkv.errors import InvalidArgument
 from shardkv.units import counted
 
 
-class Checkpoint:
+class ImportCheckpoint:
     """The progress of importing `file`; None for a pipe. Only an import with the same options can resume from it."""
 
     def __init__(self, file: str | None, lines: Lines, options: ReadOptions, keyspace: str) -> None:

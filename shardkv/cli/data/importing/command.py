@@ -12,13 +12,13 @@ from typing import Any, BinaryIO
 
 import click
 
-from shardkv.cli.data.importing.checkpoint import Checkpoint
+from shardkv.cli.data.importing.checkpoint import ImportCheckpoint
 from shardkv.cli.data.importing.lines import BadRow
-from shardkv.cli.data.importing.reader import Reader, ReadOptions
+from shardkv.cli.data.importing.reader import ImportReader, ReadOptions
 from shardkv.cli.data.importing.redis_import import import_redis
 from shardkv.cli.data.importing.redis_url import RedisUrl, is_url, parse_url
 from shardkv.cli.data.importing.repeated_keys import RepeatedKeys
-from shardkv.cli.data.importing.rows import Row
+from shardkv.cli.data.importing.rows import ImportRow
 from shardkv.cli.data.importing.storing import store_rows, with_progress
 from shardkv.cli.options import (
     ClientOptions,
@@ -112,10 +112,10 @@ def import_command(
     announce(target, f"Importing {name} into")
     options = ReadOptions(**given)
     with _open(file) as stream:
-        reader = Reader(stream, name, options)
+        reader = ImportReader(stream, name, options)
         if reader.detected:
             echo(f"Detected {reader.detected}.", err=True)
-        checkpoint = Checkpoint(file if regular else None, reader.lines, options, target.keyspace)
+        checkpoint = ImportCheckpoint(file if regular else None, reader.lines, options, target.keyspace)
         imported = _load(target, reader, checkpoint, stream if regular else None, resume=resume)
     if wants_json():
         repeated = {"repeated": imported.repeated} if imported.repeated else {}
@@ -148,7 +148,7 @@ class Imported:
 
 
 def _load(
-    target: ClientOptions, reader: Reader, checkpoint: Checkpoint, file: BinaryIO | None, *, resume: bool
+    target: ClientOptions, reader: ImportReader, checkpoint: ImportCheckpoint, file: BinaryIO | None, *, resume: bool
 ) -> Imported:
     """Store the rows. `file`: the input, if it is a regular file, whose position shows the progress."""
     before = checkpoint.resume() if resume else 0
@@ -184,17 +184,17 @@ def _load(
 
 
 @dataclass(slots=True)
-class Batch:
+class ImportBatch:
     """Rows to store in one call, and their lines. `bad`: the error if the next row is invalid."""
 
-    rows: list[Row] = field(default_factory=list)
+    rows: list[ImportRow] = field(default_factory=list)
     lines: list[int] = field(default_factory=list)
     last: bool = False
     bad: BadRow | None = None
 
 
-def _batches(reader: Reader) -> Iterator[Batch]:
-    batch, size = Batch(), 0
+def _batches(reader: ImportReader) -> Iterator[ImportBatch]:
+    batch, size = ImportBatch(), 0
     try:
         for row in reader:
             batch.rows.append(row)
@@ -202,7 +202,7 @@ def _batches(reader: Reader) -> Iterator[Batch]:
             size += len(row.key) + len(row.value)
             if len(batch.rows) == BATCH_ROWS or size >= BATCH_BYTES:
                 yield batch
-                batch, size = Batch(), 0
+                batch, size = ImportBatch(), 0
     except BadRow as error:
         batch.bad = error
     batch.last = True

@@ -17,7 +17,7 @@ TITLE_LINES_MAX = 50
 _SEP = re.compile(r'"?sep=(.)"?[,;\s]*', re.IGNORECASE)
 
 
-class Header(NamedTuple):
+class HeaderPlace(NamedTuple):
     """The place of a header. `complete`: it has the needed columns; otherwise it is the best line for an error."""
 
     lines_above: int
@@ -27,7 +27,7 @@ class Header(NamedTuple):
 
 def find_header(
     sample: list[str], needed: list[str], *, usual: str, delimiter: str | None, skip_spaces: bool
-) -> Header:
+) -> HeaderPlace:
     """Find the header in `sample`. `usual`: the delimiter to try first. `delimiter`: the only one to try."""
     sep = _SEP.fullmatch(sample[0]) if sample else None
     if sep and f"sep={sep[1]}".lower() in map(folded, needed):  # it is the name of a column
@@ -35,19 +35,19 @@ def find_header(
     choices = [delimiter] if delimiter else list(dict.fromkeys([sep[1] if sep else usual, *DELIMITERS]))
     indexes = range(bool(sep), min(len(sample), TITLE_LINES_MAX + 1))
     wanted = set(map(folded, needed))
-    lone, widest, width = None, Header(0, choices[0], complete=False), 0
+    lone, widest, width = None, HeaderPlace(0, choices[0], complete=False), 0
     first_seen: dict[tuple[str, ...], int] = {}
     for index in indexes:
         for choice in choices:
             names = _filled_cells(sample[index:], choice, skip_spaces=skip_spaces)
             if len(names) > width:
-                widest, width = Header(index, choice, complete=False), len(names)
+                widest, width = HeaderPlace(index, choice, complete=False), len(names)
             first = first_seen.setdefault((choice, *names), index)  # the lines above a repeated header are rows
             known = {form for name in map(folded, names) for form in (name, name.removesuffix("_b64"))}
             if wanted <= known and _is_title(sample[indexes.start : index], choice, len(names), len(wanted)):
                 if len(names) > 1 or set(names) == set(needed):
-                    return Header(first, choice, complete=True)
-                lone = lone or Header(first, choice, complete=True)  # may be the title "City" above "city;country"
+                    return HeaderPlace(first, choice, complete=True)
+                lone = lone or HeaderPlace(first, choice, complete=True)  # may be the title "City" above "city;country"
     return lone or widest
 
 

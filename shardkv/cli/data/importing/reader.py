@@ -1,4 +1,4 @@
-"""`Reader`: detects the format of a file, and yields its rows. Independent of the client."""
+"""`ImportReader`: detects the format of a file, and yields its rows. Independent of the client."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from pathlib import PurePath
 from typing import BinaryIO
 
-from shardkv.cli.data.importing.header import DELIMITERS, Header, find_header
+from shardkv.cli.data.importing.header import DELIMITERS, HeaderPlace, find_header
 from shardkv.cli.data.importing.json_records import array_records, line_records
 from shardkv.cli.data.importing.lines import Lines
-from shardkv.cli.data.importing.rows import Columns, Row, check_sizes, stored_row, templated
-from shardkv.cli.data.importing.table import Table
+from shardkv.cli.data.importing.rows import Columns, ImportRow, check_sizes, stored_row, templated
+from shardkv.cli.data.importing.table import DelimitedFile
 
 SUFFIXES = {".csv": "csv", ".tsv": "tsv", ".jsonl": "jsonl", ".ndjson": "jsonl", ".json": "jsonl"}
 
@@ -36,7 +36,7 @@ def format_of_name(name: str) -> str | None:
     return SUFFIXES.get(PurePath(name.lower().removesuffix(".gz")).suffix)
 
 
-class Reader:
+class ImportReader:
     """The rows of a file. After each row, `lines` is at its end. To resume, call `lines.skip` before iterating.
 
     Raises BadRow, and InvalidArgument for invalid options.
@@ -49,7 +49,7 @@ class Reader:
         self._records: Iterable[tuple[Columns, str]]
         whole = options.key is not None
         if header := _header_of(lines, needed, options):
-            self._records = Table(
+            self._records = DelimitedFile(
                 lines,
                 header,
                 quotes=options.quotes,
@@ -67,7 +67,7 @@ class Reader:
         self.detected = "" if plain else ", ".join([*lines.detected, form])
         """A description of the file; empty for plain JSON lines."""
 
-    def __iter__(self) -> Iterator[Row]:
+    def __iter__(self) -> Iterator[ImportRow]:
         for columns, text in self._records:
             try:
                 row = self._to_row(columns, text)
@@ -80,10 +80,10 @@ class Reader:
 
     def notes(self) -> list[str]:
         """Describe what was skipped or interpreted so far."""
-        return self._records.notes() if isinstance(self._records, Table) else []
+        return self._records.notes() if isinstance(self._records, DelimitedFile) else []
 
 
-def _header_of(lines: Lines, needed: list[str], options: ReadOptions) -> Header | None:
+def _header_of(lines: Lines, needed: list[str], options: ReadOptions) -> HeaderPlace | None:
     """Return the header of a table, or None if the file is JSON."""
     if options.format == "jsonl":
         return None

@@ -1,4 +1,4 @@
-"""`RedisServer`: what a Redis says about itself, and whether it can then have all keys of its database. Pure."""
+"""`RedisServerInfo`: what a Redis says about itself, and whether it can then have all keys of its database. Pure."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SILENCE_MAX_S = 30
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RedisServer:
+class RedisServerInfo:
     info: dict[str, str]
     """The fields of INFO. Empty if that was refused, as it is to most users of applications."""
     hello: dict[str, str]

@@ -17,9 +17,9 @@ from typing import Any, Self
 
 from shardkv.cli.data.importing.redis_progress import RedisTally
 from shardkv.cli.data.importing.redis_replies import ErrorReply, Skipped, read_reply
-from shardkv.cli.data.importing.redis_server import RedisServer, parse_hello, parse_info
+from shardkv.cli.data.importing.redis_server import RedisServerInfo, parse_hello, parse_info
 from shardkv.cli.data.importing.redis_url import RedisUrl
-from shardkv.cli.data.importing.rows import Row, check_sizes
+from shardkv.cli.data.importing.rows import ImportRow, check_sizes
 from shardkv.errors import AuthError, InvalidArgument, ShardKVError, UnavailableError
 
 PASSWORD_VARIABLE = "REDISCLI_AUTH"
@@ -60,18 +60,18 @@ class RedisSource:
         (reply,) = self._pipeline([[b"DBSIZE"]])
         return reply if isinstance(reply, int) else None
 
-    def server(self) -> RedisServer:
+    def server(self) -> RedisServerInfo:
         """Ask the server about itself. In a Redis Cluster, this also lets a replica answer reads."""
         info, hello = self._pipeline([[b"INFO"], [b"HELLO", b"2"]])
         if isinstance(info, ErrorReply) and info.text.startswith("NOAUTH"):
             self._checked(bytes, b"INFO", info)
-        server = RedisServer(info=parse_info(info), hello=parse_hello(hello))
+        server = RedisServerInfo(info=parse_info(info), hello=parse_hello(hello))
         if not server.is_cluster:
             return server
         _, nodes = self._pipeline([[b"READONLY"], [b"CLUSTER", b"NODES"]])
         return replace(server, cluster_nodes=nodes.decode(errors="replace") if isinstance(nodes, bytes) else "")
 
-    def pages(self) -> Iterator[Iterator[list[Row]]]:
+    def pages(self) -> Iterator[Iterator[list[ImportRow]]]:
         """Scan from the cursor in `tally`. Each page yields batches of strings, and counts the other keys there.
 
         A batch may be empty. Once a page is exhausted, `tally` is a position to resume from.
@@ -112,7 +112,7 @@ class RedisSource:
                     group, group_bytes = [], 0
         yield group
 
-    def _read(self, keys: list[bytes]) -> list[Row]:
+    def _read(self, keys: list[bytes]) -> list[ImportRow]:
         now_ms, rows = time.time_ns() // 1_000_000, []
         replies = self._pipeline([[command, key] for key in keys for command in (b"PTTL", b"GET")])
         for key, ttl_ms, value in zip(keys, replies[::2], replies[1::2], strict=True):
@@ -124,7 +124,7 @@ class RedisSource:
                 self._fits(key, len(key), value.size)
             else:
                 expires_at_ms = 0 if ttl_ms == -1 else now_ms + ttl_ms
-                rows.append(Row(self._prefix + key, self._checked(bytes, b"GET", value), expires_at_ms))
+                rows.append(ImportRow(self._prefix + key, self._checked(bytes, b"GET", value), expires_at_ms))
         return rows
 
     def _is_withheld(self, reply: Any) -> bool:

@@ -32,7 +32,7 @@ Columns = dict[str, Any]
 """Fields by name: str for CSV and TSV, msgspec.Raw (the original JSON text) for JSONL."""
 
 
-class Row(NamedTuple):
+class ImportRow(NamedTuple):
     """A row to store. `expires_at_ms`: milliseconds since 1970, or 0 for never."""
 
     key: bytes
@@ -82,7 +82,7 @@ def quoted(text: str) -> str:
     return json.dumps(text[:60], ensure_ascii=False)
 
 
-def stored_row(columns: Columns, text: str) -> Row:
+def stored_row(columns: Columns, text: str) -> ImportRow:
     """Build a row from the columns `key` and `value`. Raises ValueError with the reason."""
     if not columns.keys() <= STORED_NAMES:
         known = {folded(name): field for name, field in columns.items() if folded(name) in STORED_NAMES}
@@ -91,7 +91,7 @@ def stored_row(columns: Columns, text: str) -> Row:
                 other = min(columns.keys() - STORED_NAMES, key=lambda name: (folded(name) in known, name))
                 raise ValueError(f"besides key and value, it has {quoted(other)}; use --key to store whole rows")
             columns = known
-    return Row(_field(columns, "key"), _field(columns, "value"), _expiry(columns.get("expires_at_ms")))
+    return ImportRow(_field(columns, "key"), _field(columns, "value"), _expiry(columns.get("expires_at_ms")))
 
 
 def _field(columns: Columns, name: str) -> bytes:
@@ -137,7 +137,7 @@ def _scalar_text(field: Any) -> str | None:
     return raw if raw[:1] in set("-0123456789") else None
 
 
-def templated(template: str) -> tuple[Callable[[Columns, str], Row], list[str]]:
+def templated(template: str) -> tuple[Callable[[Columns, str], ImportRow], list[str]]:
     """Return a function that builds rows with a key from `template`, and the whole row as JSON for their value.
 
     `template`: a column name, or text with {column} in it. Also returns the names of these columns.
@@ -156,12 +156,12 @@ def templated(template: str) -> tuple[Callable[[Columns, str], Row], list[str]]:
                 hint="Write {column:05d} for integers, {column:010.2f} for others, {column:>8s} for text.",
             )
 
-    def to_row(columns: Columns, text: str) -> Row:
+    def to_row(columns: Columns, text: str) -> ImportRow:
         key = "".join(
             literal + ("" if name is None else _format_column(name, columns, spec or ""))
             for literal, name, spec, _ in parts
         )
-        return Row(_encoded(key), msgspec.json.format(text.strip(), indent=-1).encode())
+        return ImportRow(_encoded(key), msgspec.json.format(text.strip(), indent=-1).encode())
 
     return to_row, [name for _, name, _, _ in parts if name]
 

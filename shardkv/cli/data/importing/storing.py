@@ -7,7 +7,7 @@ import time
 from itertools import compress
 from typing import TYPE_CHECKING
 
-from shardkv.cli.data.importing.rows import Row
+from shardkv.cli.data.importing.rows import ImportRow
 from shardkv.cli.progress import RowProgress
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError, from_wire
 from shardkv.units import TTL_MS_MAX
@@ -20,7 +20,7 @@ RETRY_S = 30.0
 RETRY_PAUSE_S = 0.2
 
 
-def store_rows(db: Client[bytes], rows: list[Row], progress: RowProgress) -> list[bool]:
+def store_rows(db: Client[bytes], rows: list[ImportRow], progress: RowProgress) -> list[bool]:
     """Store one batch, and return for each row whether it was stored: expired rows are skipped.
 
     Retries for up to RETRY_S, then raises the last error. Storing a row twice is harmless.

@@ -1,4 +1,4 @@
-"""`Table`: the records of a CSV or TSV file.
+"""`DelimitedFile`: the records of a CSV or TSV file.
 
 Invariants: names and cells stay as they are written. Every skipped line is in `notes()`. A row is checked against the
 limits before the csv module splits it, because a cell takes far more memory than its text.
@@ -14,7 +14,7 @@ from itertools import islice
 
 import msgspec
 
-from shardkv.cli.data.importing.header import Header
+from shardkv.cli.data.importing.header import HeaderPlace
 from shardkv.cli.data.importing.lines import BOM, ROW_BYTES_MAX, BadRow, Lines
 from shardkv.cli.data.importing.rows import COLUMNS_MAX, Columns, check_sizes, first_duplicate, folded, listed, quoted
 from shardkv.limits import DEFAULT_LIMITS
@@ -26,14 +26,21 @@ QUOTES_HINT = "If quotes are ordinary text in this file, pass --quotes text."
 SPACES_REMARK = "has a space after each delimiter, which is kept in keys and values. To drop it, pass --skip-spaces."
 
 
-class Table:
+class DelimitedFile:
     """Reads the header when it is created, and the records when it is iterated. Raises BadRow.
 
     `whole`: rows are stored whole, so records need their JSON text. The other arguments are options of `import`.
     """
 
     def __init__(
-        self, lines: Lines, header: Header, *, quotes: str | None, whole: bool, skip_spaces: bool, keep_headers: bool
+        self,
+        lines: Lines,
+        header: HeaderPlace,
+        *,
+        quotes: str | None,
+        whole: bool,
+        skip_spaces: bool,
+        keep_headers: bool,
     ) -> None:
         self._lines, self._delimiter, self._whole = lines, header.delimiter, whole
         self._skips_spaces, self._keeps_headers = skip_spaces, keep_headers
