@@ -30,7 +30,7 @@ from shardkv.wire.messages import NOTHING, Op, decode_any
 from shardkv_router.forwarding import Forwarder
 from shardkv_router.key_counts import KeyCounts
 from shardkv_router.node_calls import NodeLinks
-from shardkv_router.protocols.backend import Backend
+from shardkv_router.protocols.backend import ProtocolBackend
 from shardkv_router.protocols.cursors import Cursors
 from shardkv_router.protocols.recognizer import Recognizer
 from shardkv_router.protocols.redis.server import RedisServer
@@ -72,7 +72,7 @@ class RouterProcess:
         timeout_s = settings.options.command_timeout_ms / 1000
         key_counts = KeyCounts(Ranges(self._forwarder.calls), scanner, lambda: self._topology, timeout_s)
         redis = RedisServer(self.me, lambda: self._topology, settings.options, settings.limits, key_counts)
-        self._protocols = Backend(settings.options, self._meta, Cursors(self.me), redis)
+        self._protocols = ProtocolBackend(settings.options, self._meta, Cursors(self.me), redis)
         self._service = RouterService(
             self._forwarder,
             scanner,

@@ -29,10 +29,18 @@ from shardkv.wire.features import WATCH
 from shardkv.wire.frames import Call, Reply, payload_of
 from shardkv.wire.messages import Op
 from shardkv.wire.spans import Span, is_one_key, overlap
-from shardkv.wire.watch import Part, WatchAnswer, WatchRequest, check_watch, cursor_expired, has_tokens_like, problem_of
+from shardkv.wire.watch import (
+    WatchAnswer,
+    WatchPart,
+    WatchRequest,
+    check_watch,
+    cursor_expired,
+    has_tokens_like,
+    problem_of,
+)
 from shardkv_router.node_calls import NodeLinks
 
-Placed = list[tuple[ShardDocument, Part]]
+Placed = list[tuple[ShardDocument, WatchPart]]
 """Parts, each with the shard that has its tokens."""
 
 
@@ -95,7 +103,7 @@ class Watching:
         if request.cluster_id not in (None, cluster_id):
             raise cursor_expired("it belongs to another cluster.")
         placed = place(view, request)
-        by_node: dict[str, list[Part]] = {}
+        by_node: dict[str, list[WatchPart]] = {}
         for shard, part in placed:
             by_node.setdefault(shard.node, []).append(part)
         if (groups := list(by_node.values())) != [request.parts]:
@@ -156,7 +164,7 @@ def _tokens_of(view: KeyspaceView, request: WatchRequest) -> Span:
     return 0, None
 
 
-def _cut(view: KeyspaceView, part: Part) -> Iterator[tuple[ShardDocument, Part]]:
+def _cut(view: KeyspaceView, part: WatchPart) -> Iterator[tuple[ShardDocument, WatchPart]]:
     tokens: Span = part.low, part.high
     for at in range(bisect_right(view.later_starts, tokens[0]), len(view.shards)):
         shard = view.shards[at]
@@ -166,7 +174,7 @@ def _cut(view: KeyspaceView, part: Part) -> Iterator[tuple[ShardDocument, Part]]
         yield shard, part if span == tokens else replace(part, low=span[0], high=span[1])
 
 
-def _continues(one: Part, other: Part) -> bool:
+def _continues(one: WatchPart, other: WatchPart) -> bool:
     return one.high == other.low and (one.position, one.frontier, one.after) == (
         other.position,
         other.frontier,

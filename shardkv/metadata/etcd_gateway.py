@@ -60,14 +60,14 @@ LINE_BYTES_MAX = 1 << 30
 """Maximum size of a reply of a watch, which is one line."""
 
 
-class Header(msgspec.Struct):
+class EtcdHeader(msgspec.Struct):
     cluster_id: int = 0
     member_id: int = 0
     revision: int = 0
 
 
 class Reply(msgspec.Struct, kw_only=True):
-    header: Header = msgspec.field(default_factory=Header)
+    header: EtcdHeader = msgspec.field(default_factory=EtcdHeader)
 
 
 class KeyValue(msgspec.Struct):
@@ -113,7 +113,7 @@ class StatusReply(Reply):
     """Includes the alarms of all members."""
 
 
-class Event(msgspec.Struct):
+class EtcdEvent(msgspec.Struct):
     kv: KeyValue
     type: str = "PUT"
 
@@ -122,7 +122,7 @@ class WatchReply(Reply):
     canceled: bool = False
     compact_revision: int = 0
     cancel_reason: str = ""
-    events: list[Event] = []
+    events: list[EtcdEvent] = []
 
 
 class WatchLine(msgspec.Struct):
@@ -335,7 +335,7 @@ class EtcdGateway:
             return " If it uses TLS, write etcds:// in the store."
         return " If it requires a TLS client certificate, set one from its CA as cert_file and key_file in [metadata]."
 
-    def _check_cluster(self, header: Header, url: str) -> None:
+    def _check_cluster(self, header: EtcdHeader, url: str) -> None:
         """Reject a second etcd cluster: its revisions are unrelated to those of the first one."""
         if self._cluster_id and header.cluster_id != self._cluster_id:
             raise ClusterMismatch(

@@ -16,7 +16,7 @@ from typing import Any
 
 from shardkv.errors import InvalidArgument
 from shardkv.platform import system
-from shardkv.wire.hello import Link
+from shardkv.wire.hello import Carrier
 
 Address = tuple[str, int]
 """Host and port, or the absolute path of a Unix socket and 0."""
@@ -134,10 +134,10 @@ def end_of(sockaddr: Any) -> str | None:
     return f"{_host_of(sockaddr)} {sockaddr[1]}" if isinstance(sockaddr, tuple) else None
 
 
-def link_to(peername: Any, fingerprint: bytes | None) -> Link:
+def link_to(peername: Any, fingerprint: bytes | None) -> Carrier:
     """Describe a TCP connection. `peername`: the result of `getpeername`, or None if it is already broken."""
     host = _host_of(peername) if peername else "unknown"
-    return Link(host, bool(fingerprint) or is_loopback(host), fingerprint or b"")
+    return Carrier(host, bool(fingerprint) or is_loopback(host), fingerprint or b"")
 
 
 def is_beside(end: str | None, peername: Any, sockname: Any) -> bool:

@@ -65,9 +65,9 @@ from shardkv.wire.frames import (
     payload_of,
 )
 from shardkv.wire.hello import (
+    Carrier,
     Exchange,
     Identity,
-    Link,
     TlsError,
     authenticate,
     greet,
@@ -395,7 +395,7 @@ class _ChannelProtocol(asyncio.Protocol):
         self._silent_checks = 0
         self._unsent_bytes = 0
         self.end: str | None = None
-        self.link = Link()
+        self.link = Carrier()
 
     @property
     def open(self) -> bool:

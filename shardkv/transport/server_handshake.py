@@ -15,7 +15,7 @@ from shardkv.security.access import Rights
 from shardkv.topology.users import Credential
 from shardkv.transport.address import is_beside, link_to
 from shardkv.wire.frames import Call, Request
-from shardkv.wire.hello import CHALLENGE_BYTES, Link, answer_challenge, check_hello, is_proof, tls_required
+from shardkv.wire.hello import CHALLENGE_BYTES, Carrier, answer_challenge, check_hello, is_proof, tls_required
 from shardkv.wire.messages import Hello, Op
 
 if TYPE_CHECKING:
@@ -35,7 +35,9 @@ class ServerHandshake:
         """Whether the peer proved that it knows the secret of the cluster."""
         self._expected_proof: bytes | None = None
         """The proof that the peer must send."""
-        self.link = Link() if self._uses_socket else link_to(self._get_info("peername"), self._get_info("fingerprint"))
+        self.link = (
+            Carrier() if self._uses_socket else link_to(self._get_info("peername"), self._get_info("fingerprint"))
+        )
         self.lacks_tls = server.guard.requires_tls and not self._uses_socket and not self.link.fingerprint
         """Such a peer can only ask for the path of the Unix socket."""
         self.user = ""

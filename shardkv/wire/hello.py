@@ -47,7 +47,7 @@ class TlsError(AuthError):
 WRONG_LOGIN = "The user name or the password is wrong."
 
 
-class Link(msgspec.Struct, frozen=True):
+class Carrier(msgspec.Struct, frozen=True):
     """What carries a connection. Default: a Unix socket."""
 
     host: str = ""
@@ -90,7 +90,7 @@ def greet(me: Identity, expected: Identity | None, end: str | None) -> Exchange:
     return peer
 
 
-def authenticate(me: Identity, peer: Hello, link: Link) -> Exchange:
+def authenticate(me: Identity, peer: Hello, link: Carrier) -> Exchange:
     """Prove the secret and log in, if `me` has the means. `peer`: the result of `greet`. Raises AuthError."""
     if peer.needs == "tls":
         raise tls_required()

@@ -25,7 +25,7 @@ Position = tuple[Natural, Natural]
 """A place in a chain of change rows: shard id and version."""
 
 
-class Part(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class WatchPart(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The progress of a watch in the tokens [low, high)."""
 
     low: int | bytes | None
@@ -44,7 +44,7 @@ class WatchRequest(Message):
 
     start: bytes
     stop: bytes | None
-    parts: Annotated[list[Part], Bounded]
+    parts: Annotated[list[WatchPart], Bounded]
     keys_only: bool
     keep_ms: int
     wait_ms: Natural
@@ -59,8 +59,8 @@ class WatchRequest(Message):
 class WatchPage(Message):
     """The events between `part` and `following`, which covers the same tokens: first `changes`, then `listed`."""
 
-    part: Part
-    following: list[Part]
+    part: WatchPart
+    following: list[WatchPart]
     changes: list[Change] = []
     listed: list[Change] = []
     at_head: bool = False
@@ -68,7 +68,7 @@ class WatchPage(Message):
 
 class WatchAnswer(Message):
     pages: list[WatchPage] = []
-    groups: list[list[Part]] = []
+    groups: list[list[WatchPart]] = []
     """From a router, instead of pages: the same parts, cut at the bounds of shards and grouped by node."""
     problems: list[ShardProblem] = []
     time_ms: int = 0
@@ -88,12 +88,12 @@ def check_watch(request: WatchRequest, limits: Limits) -> None:
         raise InvalidArgument("A watch must have at least one part.")
 
 
-def has_tokens_like(part: Part, bound: int | bytes) -> bool:
+def has_tokens_like(part: WatchPart, bound: int | bytes) -> bool:
     """Return whether the tokens of a part are of the same kind as the bound of a shard."""
     return type(part.low) is type(bound) and (part.high is None or type(part.high) is type(bound))
 
 
-def problem_of(shard: int, part: Part, error: ShardKVError) -> ShardProblem:
+def problem_of(shard: int, part: WatchPart, error: ShardKVError) -> ShardProblem:
     """Return why a part cannot be served now."""
     detail = {**error.detail, "start": part.low, "stop": part.high}
     return ShardProblem(shard, error.code, error.message, detail, error.hint)

@@ -7,7 +7,7 @@ That versions are never reused (W4) is the rule P2 of replication, whose tests r
 from shardkv.client.blocking.watch import Watch
 from shardkv.client.core import watch as client
 from shardkv.client.core.watch import WatchPlan
-from shardkv.client.core.watch_groups import Group
+from shardkv.client.core.watch_groups import WatchGroup
 from shardkv.client.core.watch_state import WatchState
 from shardkv.control.state.features import FeatureGate
 from shardkv.transport.server_connection import ServerConnection
@@ -170,7 +170,7 @@ WATCH_REMOVALS = {
     "W22": (
         "answer_waits_in_the_socket_or_on_the_node",
         "wrong TTL",
-        (Group.compare_clocks, "max(self.clock_s, lowest_s)", "lowest_s"),
+        (WatchGroup.compare_clocks, "max(self.clock_s, lowest_s)", "lowest_s"),
     ),
     "W23": (
         "new_watches_of_a_saved_cursor_poll_without_waiting",

@@ -20,12 +20,12 @@ from msgspec.structs import replace
 
 from shardkv.control.shards.node_report import ChangeReport, TabletReport
 from shardkv.control.shards.node_steps import (
-    Abort,
+    AbortChange,
     Adopt,
     Create,
     Drop,
     JoinChange,
-    Replicate,
+    KeepReplica,
     ReportMissing,
     ReportOrphan,
     Salvage,
@@ -221,10 +221,10 @@ class Reconciler:
         self._note_reports(diff, steps)
         self._salvager.follow(step for step in steps if isinstance(step, Salvage))
         for step in steps:
-            if isinstance(step, Abort):
+            if isinstance(step, AbortChange):
                 self._context.resolver.abort(step.shard, step.change, step.problem)
         tablets = self._tablets
-        replicas = {step.shard: tablets.number_of(step.label) for step in steps if isinstance(step, Replicate)}
+        replicas = {step.shard: tablets.number_of(step.label) for step in steps if isinstance(step, KeepReplica)}
         await self._replication.attach(replicas, self.missing)
         await self._serve(await self._bypass_log(topology, [step for step in steps if isinstance(step, Serve)]))
         self._context.ownership.settle(joined)

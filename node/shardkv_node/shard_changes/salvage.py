@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from shardkv.control.shards.node_steps import Piece, Salvage
+from shardkv.control.shards.node_steps import ParentPiece, Salvage
 from shardkv.errors import ShardKVError, ShardUnavailable
 from shardkv.topology.documents import TopologyBound
 from shardkv_node.engine.split_merge.rewrite import TabletRewrite
@@ -74,7 +74,7 @@ class Salvager:
         await self._drop_scraps(step)
         log.info("shard_salvaged shard=%d parents=%d", step.shard, len(step.pieces))
 
-    async def _cut(self, piece: Piece, label: bytes) -> int:
+    async def _cut(self, piece: ParentPiece, label: bytes) -> int:
         """Return a new tablet with the range of a piece."""
         parent = self._find(piece.parent)
         if (chain := self._replication.storage.chains.get(parent)) is not None:

@@ -22,10 +22,10 @@ from shardkv.wire.spans import Span, contains
 from shardkv.wire.watch import (
     PAGE_BYTES_MAX,
     WAIT_MS_MAX,
-    Part,
     Position,
     WatchAnswer,
     WatchPage,
+    WatchPart,
     WatchRequest,
     cursor_expired,
     has_tokens_like,
@@ -60,7 +60,7 @@ class _Place:
 
     __slots__ = ("call", "keeper", "keys", "part", "route", "shard", "since")
 
-    def __init__(self, call: WatchCall, shard: int, route: int, part: Part) -> None:
+    def __init__(self, call: WatchCall, shard: int, route: int, part: WatchPart) -> None:
         self.call, self.shard, self.route, self.part = call, shard, route, part
         self.keys = call.keys
         self.since: Position | None = part.position
@@ -137,7 +137,7 @@ class WatchCall:
             if place.keeper is not None:
                 tail, place.keeper, part = place.keeper.waiting.remove(place), None, place.part
                 if tail != part.position:
-                    place.part = Part(part.low, part.high, tail)
+                    place.part = WatchPart(part.low, part.high, tail)
 
     def _run(self) -> Iterator[None]:
         replies, bytes_max = self._around.replies, min(max(1, self._request.page_bytes), PAGE_BYTES_MAX)
@@ -213,7 +213,7 @@ class WatchCall:
             return
         self._confirm(period)
         self._show(period)
-        self._pages.append(WatchPage(part, [Part(part.low, part.high, keeper.history.position(), part.frontier)]))
+        self._pages.append(WatchPage(part, [WatchPart(part.low, part.high, keeper.history.position(), part.frontier)]))
         self._places.remove(place)
 
     def _await(self, future: asyncio.Future[None], place: _Place, keeper: Keeper, found: _Round) -> None:

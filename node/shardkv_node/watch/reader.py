@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from shardkv.topology.tokens import hash_tokens
 from shardkv.wire.spans import Span, is_one_key, overlap
-from shardkv.wire.watch import PUT, Change, Part, Position, WatchPage, WatchRequest, cursor_expired
+from shardkv.wire.watch import PUT, Change, Position, WatchPage, WatchPart, WatchRequest, cursor_expired
 from shardkv_node.engine.rows.source import ScanPage
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.history import CHANGE_BYTES, ORDER, History
@@ -49,7 +49,7 @@ class Reader:
         self._store = store
         self._history = history
 
-    def follow(self, request: WatchRequest, part: Part, head: Position, bytes_max: int) -> tuple[WatchPage, int]:
+    def follow(self, request: WatchRequest, part: WatchPart, head: Position, bytes_max: int) -> tuple[WatchPage, int]:
         """Return the next changes of a started part, and the bytes read for them. Raises CursorExpired, NotSorted."""
         assert part.position is not None
         position, after, size = part.position, part.after, 0
@@ -71,7 +71,7 @@ class Reader:
         if not size:
             return WatchPage(part, self._after_joint(part)), LINK_BYTES
         changes = self._select(changes, request, part, is_inherited=position[0] != head[0])
-        following = Part(part.low, part.high, position, part.frontier, after)
+        following = WatchPart(part.low, part.high, position, part.frontier, after)
         return WatchPage(part, [following], changes, [], position == head and after is None), size
 
     def links_from(self, position: Position) -> Iterator[tuple[ChangeRow, int]]:
@@ -93,7 +93,7 @@ class Reader:
             yield link, len(row)
             version = link.next_version
 
-    def _after_joint(self, part: Part) -> list[Part]:
+    def _after_joint(self, part: WatchPart) -> list[WatchPart]:
         """Return the parts into which the joints at its position divide a part. Raises CursorExpired, NotSorted."""
         records, following = self._history.tablet.records, []
         if part.position is not None and part.after is None and records is not None:
@@ -101,13 +101,15 @@ class Reader:
             page = scan(self._store, records.number, first, change_key(*part.position, (1 << 64) - 1))
             for key, link in zip(page.keys, map(decode_change_row, page.values), strict=True):
                 spans = filter(None, (overlap(span, (part.low, part.high)) for span in link.tokens or ()))
-                following += [Part(*span, (parse_key(key)[2], link.next_version), part.frontier) for span in spans]
+                following += [WatchPart(*span, (parse_key(key)[2], link.next_version), part.frontier) for span in spans]
         following.sort(key=attrgetter("low"))
         if [part.low, *(each.high for each in following)] != [*(each.low for each in following), part.high]:
             raise cursor_expired("the changes after it were deleted or lost.")
         return following
 
-    def _select(self, changes: list[Change], request: WatchRequest, part: Part, *, is_inherited: bool) -> list[Change]:
+    def _select(
+        self, changes: list[Change], request: WatchRequest, part: WatchPart, *, is_inherited: bool
+    ) -> list[Change]:
         """Return the changes of the part's keys that are listed already."""
         keys = self.keys_of(request, part)
         if keys is not None and part.frontier is not None:
@@ -119,7 +121,7 @@ class Reader:
         changes = self._with_token(changes, part, is_inherited=is_inherited)
         return [(*each[:4], b"") for each in changes] if request.keys_only else changes
 
-    def _with_token(self, changes: list[Change], part: Part, *, is_inherited: bool) -> list[Change]:
+    def _with_token(self, changes: list[Change], part: WatchPart, *, is_inherited: bool) -> list[Change]:
         """Return the changes whose keys have a hash token of the part."""
         low, high = part.low, part.high
         if not isinstance(low, int) or (not is_inherited and (low, high) == self._history.tokens):
@@ -128,17 +130,17 @@ class Reader:
         return list(compress(changes, map(own.__contains__, hash_tokens(list(map(_KEY, changes))))))
 
     @staticmethod
-    def keys_of(request: WatchRequest, part: Part) -> Span | None:
+    def keys_of(request: WatchRequest, part: WatchPart) -> Span | None:
         """Return the watched keys that a part can have."""
         watched = request.start, request.stop
         return overlap(watched, (part.low, part.high)) if isinstance(part.low, bytes) else watched
 
-    def unlisted(self, request: WatchRequest, part: Part) -> Span | None:
+    def unlisted(self, request: WatchRequest, part: WatchPart) -> Span | None:
         """Return the keys that a part has yet to list."""
         keys = self.keys_of(request, part)
         return None if keys is None or part.frontier is None else overlap(keys, (part.frontier, None))
 
-    def list_rows(self, request: WatchRequest, part: Part) -> tuple[WatchPage, int]:
+    def list_rows(self, request: WatchRequest, part: WatchPart) -> tuple[WatchPage, int]:
         """Return the next rows of a part, and the bytes read for them. Raises NotSorted.
 
         Requires: the part is at the head.

@@ -25,7 +25,7 @@ from shardkv.transport.server import Server
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import HEADER_BYTES
 from shardkv.wire.hello import tls_required
-from shardkv_router.protocols.backend import Backend
+from shardkv_router.protocols.backend import ProtocolBackend
 from shardkv_router.protocols.json_lines import JsonSession
 from shardkv_router.protocols.login import PeerLogin
 from shardkv_router.protocols.redis.parser import LINE_BYTES_MAX
@@ -74,7 +74,7 @@ def recognize(start: bytes | bytearray) -> Kind | None:
 class Recognizer(FrameConnection):
     """A connection until its protocol is known. If it times out before, it is told so in the wire protocol."""
 
-    def __init__(self, backend: Backend, server: Server) -> None:
+    def __init__(self, backend: ProtocolBackend, server: Server) -> None:
         super().__init__(server)
         self._backend = backend
         self._start = bytearray()

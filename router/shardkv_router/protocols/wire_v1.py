@@ -59,7 +59,7 @@ from shardkv.wire.frames import (
     refused,
 )
 from shardkv.wire.messages import PROTOCOL_VERSION, Hello, Op, RoutesReply, ShardProblem, raw
-from shardkv_router.protocols.backend import Backend
+from shardkv_router.protocols.backend import ProtocolBackend
 
 READ, WRITE = 10, 11
 OK, ERROR = 0, 1
@@ -122,7 +122,7 @@ _decode_requests = msgspec.msgpack.Decoder(
 class WireV1Connection(FrameConnection):
     """A connection of a version 1 client. Translated frames wait and are limited like those of any other client."""
 
-    def __init__(self, server: Server, backend: Backend) -> None:
+    def __init__(self, server: Server, backend: ProtocolBackend) -> None:
         super().__init__(server)
         self._backend = backend
         self._unanswered: dict[int, Request] = {}

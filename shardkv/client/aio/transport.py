@@ -24,7 +24,7 @@ from weakref import WeakSet
 import msgspec
 
 from shardkv.client.aio.request_batcher import NOT_CONNECTED, RequestBatcher
-from shardkv.client.core.calls import ClientCall, RowsCall, State, complete
+from shardkv.client.core.calls import CallState, ClientCall, RowsCall, complete
 from shardkv.client.core.connecting import (
     CTX,
     REFUSED_S,
@@ -150,7 +150,7 @@ class AsyncTransport:
                 for_router.append(call)
             else:
                 complete(call, outcome)
-                if call.state is not State.DONE:
+                if call.state is not CallState.DONE:
                     unfinished.append(call)
         if unfinished:
             for_router += nodes.refused(unfinished)

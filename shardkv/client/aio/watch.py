@@ -15,7 +15,7 @@ from typing import Any, Generic, Self
 from shardkv.client.aio.transport import AsyncTransport
 from shardkv.client.core.connecting import CTX, closed_error
 from shardkv.client.core.watch import Event, Key, Value, WatchPlan
-from shardkv.client.core.watch_groups import Group
+from shardkv.client.core.watch_groups import WatchGroup
 from shardkv.client.core.watch_state import FIRST_ANSWERS_S, WatchState, closed_watch_error, to_wait_s
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.transport.channel import Channel
@@ -34,7 +34,7 @@ class AsyncWatch(WatchState, Generic[Key, Value]):
         self._transport = transport
         self._loop = asyncio.get_running_loop()
         self._channel: Channel | None = None
-        self._calls: dict[Group, int] = {}
+        self._calls: dict[WatchGroup, int] = {}
         self._woken: asyncio.Future[None] | None = None
 
     async def start(self, timeout_s: float) -> None:
@@ -154,7 +154,7 @@ class AsyncWatch(WatchState, Generic[Key, Value]):
                 self._plan.take(group, channel.last_problem if is_refused else error, now)
                 self._loop.call_soon(self._wake)
 
-    def _on_reply(self, group: Group, reply: Reply | ShardKVError) -> None:
+    def _on_reply(self, group: WatchGroup, reply: Reply | ShardKVError) -> None:
         self._calls.pop(group, None)
         self._plan.take(group, reply, self._loop.time())
         self._wake()

@@ -44,7 +44,7 @@ from shardkv.wire.frames import (
     malformed,
     payload_of,
 )
-from shardkv.wire.hello import Exchange, Identity, Link, authenticate, greet
+from shardkv.wire.hello import Carrier, Exchange, Identity, authenticate, greet
 from shardkv.wire.messages import NOTHING, Context, Hello, Op, raw
 
 if TYPE_CHECKING:
@@ -164,9 +164,9 @@ class BlockingConnection:
             return cast(Hello, end.value)
 
     @property
-    def link(self) -> Link:
+    def link(self) -> Carrier:
         if not is_tcp(self._sock):
-            return Link()
+            return Carrier()
         return link_to(self._sock.getpeername(), self._tls.fingerprint if self._tls else None)
 
     def close(self) -> None:

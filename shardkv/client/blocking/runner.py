@@ -8,7 +8,7 @@ from typing import Any, NoReturn, Self, cast
 
 from shardkv.client.blocking.transport import BlockingTransport
 from shardkv.client.core import requests
-from shardkv.client.core.calls import ClientCall, State, WriteCall, raise_failure
+from shardkv.client.core.calls import CallState, ClientCall, WriteCall, raise_failure
 from shardkv.client.core.connecting import closed_error
 from shardkv.client.core.inner_calls import check_inner_calls
 from shardkv.client.core.retries import Attempts, SessionPool
@@ -82,7 +82,7 @@ class BlockingRunner:
             sessions.lend(calls, timeout_s)
         try:
             self._transport.exchange(calls, timeout_s, deadline)
-            if call.state is not State.DONE:
+            if call.state is not CallState.DONE:
                 self._drive(calls, timeout_s, deadline, None)
         finally:
             if sessions is not None:

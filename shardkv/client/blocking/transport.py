@@ -29,7 +29,7 @@ from shardkv.client.blocking.connection_pool import QUIET_S, Pool
 from shardkv.client.blocking.dialer import Dialer
 from shardkv.client.blocking.green_turns import GreenTurns, threads_are_green
 from shardkv.client.blocking.shared_connection import SharedConnection
-from shardkv.client.core.calls import ClientCall, RowsCall, State, complete
+from shardkv.client.core.calls import CallState, ClientCall, RowsCall, complete
 from shardkv.client.core.direct import (
     CALLS_BEFORE_DIRECT,
     Cooldown,
@@ -312,7 +312,7 @@ class NodePools(NodeDirectory[NodePool]):
         finally:
             for node, connection in lent.items():
                 pools[node].give_back(connection)
-        if len(calls) == 1 and calls[0].state is State.DONE:
+        if len(calls) == 1 and calls[0].state is CallState.DONE:
             return for_router
         refused = left_for_router([call for call in calls if call not in for_router])
         if refused:
@@ -333,7 +333,7 @@ class NodePools(NodeDirectory[NodePool]):
             complete(call, connection.request(request, deadline))
         finally:
             pools[node].give_back(connection)
-        if call.state is State.DONE or not left_for_router((call,)):
+        if call.state is CallState.DONE or not left_for_router((call,)):
             return ()
         self._request_newer_routes()
         return (call,)

@@ -19,7 +19,7 @@ from shardkv.client.blocking.connection import BlockingConnection, reason_of
 from shardkv.client.blocking.transport import BlockingTransport
 from shardkv.client.core.connecting import closed_error
 from shardkv.client.core.watch import Event, Key, Value, WatchPlan
-from shardkv.client.core.watch_groups import Group
+from shardkv.client.core.watch_groups import WatchGroup
 from shardkv.client.core.watch_state import FIRST_ANSWERS_S, WatchState, closed_watch_error, to_wait_s
 from shardkv.errors import Draining, RouterUnavailable, ShardKVError
 from shardkv.units import Ttl
@@ -42,7 +42,7 @@ class Watch(WatchState, Generic[Key, Value]):
         self._transport = transport
         self._connection: BlockingConnection | None = None
         self._pid = os.getpid()
-        self._calls: dict[int, Group] = {}
+        self._calls: dict[int, WatchGroup] = {}
         self._silence_s = transport.routers.limits.silence_timeout_ms / 1000
         self._patience_s = self._silence_s
         """The silence after which it leaves its router."""

@@ -40,7 +40,7 @@ from shardkv.wire.rows import Gathered, answer_to, fits, mask_of, split
 _NONE: frozenset[int] = frozenset()
 
 
-class State:
+class CallState:
     """States of a call. Not an enum, because reading a member of one takes six times as long."""
 
     WAITING = 0
@@ -58,7 +58,7 @@ NodeRequest = tuple[str, Request]
 class ClientCall:
     """A request that is retried until it is answered or permanently refused."""
 
-    state = State.WAITING
+    state = CallState.WAITING
     error: ShardKVError | None = None
     timed_out = False
     """Whether the deadline passed before the last request was answered."""
@@ -102,7 +102,7 @@ class ClientCall:
         """Handle an error reply: the request was not applied."""
         self.error = error
         if not error.retriable:
-            self.state = State.FAILED
+            self.state = CallState.FAILED
 
     def on_connection_lost(self, lost: ConnectionLost) -> None:
         """Handle the loss of the answer."""
@@ -112,11 +112,11 @@ class ClientCall:
 
     def abort(self, error: ShardKVError) -> None:
         """Fail the call: it cannot be sent."""
-        self.state, self.error = State.FAILED, error
+        self.state, self.error = CallState.FAILED, error
 
     def expire(self, timeout_s: float) -> None:
         """Fail the call: its deadline passed. The last refusal, if any, says more than a timeout would."""
-        self.state = State.FAILED
+        self.state = CallState.FAILED
         self.error = self.error or DeadlineExceeded(f"No answer came within {timeout_s:g} s.")
 
     def explained(self, error: ShardKVError) -> ShardKVError:
@@ -124,7 +124,7 @@ class ClientCall:
         return error
 
     def _finish(self) -> None:
-        self.state = State.DONE
+        self.state = CallState.DONE
         self.error = None
 
 
@@ -175,11 +175,11 @@ class RowsCall(ClientCall):
             ]
             self._on_problems(problems, gathered)
             if gathered.left:
-                if self.state is State.WAITING:
+                if self.state is CallState.WAITING:
                     self._request_next(gathered.open_places())
                 return
             answer = gathered.answer()
-        self.result, self.state, self.error, self.unknown = answer, State.DONE, None, _NONE
+        self.result, self.state, self.error, self.unknown = answer, CallState.DONE, None, _NONE
 
     def on_refusal(self, error: ShardKVError) -> None:
         if not self._halve_request(error):
@@ -213,7 +213,7 @@ class RowsCall(ClientCall):
         errors = [one.error() for one in problems]
         self.error = worst(errors) if errors else None
         if not all(error.retriable for error in errors):
-            self.state = State.FAILED
+            self.state = CallState.FAILED
 
     def _request_next(self, places: list[int]) -> None:
         self._requested = places[: self._rows_max] if self._rows_max else places
@@ -365,14 +365,14 @@ class WriteCall(RowsCall):
 
     def may_arrive(self) -> frozenset[int]:
         """Return the places of rows whose write may still arrive, including those of an interrupted call."""
-        if self.state is not State.WAITING or not self._in_flight:
+        if self.state is not CallState.WAITING or not self._in_flight:
             return self.unknown
         return self.unknown.union(self._requested or range(len(self.rows.keys)))
 
     def counts(self) -> tuple[int, int, int]:
         """Return how many operations were applied, were refused, and have an unknown outcome."""
         total = len(self.rows.keys)
-        if self.state is State.DONE:
+        if self.state is CallState.DONE:
             return total, 0, 0
         applied = total - self._gathered.left if self._gathered is not None else 0
         return applied, total - applied - len(self.unknown), len(self.unknown)
@@ -397,7 +397,7 @@ class WriteCall(RowsCall):
                 self.abort(self.error)
             self.rows.again = True
         elif final:
-            self.state = State.FAILED
+            self.state = CallState.FAILED
 
     def on_refusal(self, error: ShardKVError) -> None:
         self._in_flight = False
@@ -440,7 +440,7 @@ class WriteCall(RowsCall):
         self.unknown_error = self.error = error
         self.rows.again = True
         if self.session is None:
-            self.state = State.FAILED
+            self.state = CallState.FAILED
 
 
 def complete(call: ClientCall, outcome: Outcome) -> None:
@@ -456,7 +456,7 @@ def complete(call: ClientCall, outcome: Outcome) -> None:
             call.on_refusal(outcome)
     except ShardKVError as error:
         call.on_connection_lost(ConnectionLost(f"The answer cannot be read: {error.message}", sent=True))
-        call.state, call.error = State.FAILED, call.error if isinstance(call, WriteCall) else error
+        call.state, call.error = CallState.FAILED, call.error if isinstance(call, WriteCall) else error
 
 
 def raise_failure(calls: Sequence[ClientCall]) -> None:
@@ -465,14 +465,14 @@ def raise_failure(calls: Sequence[ClientCall]) -> None:
     For writes its detail has the number of operations `applied`, `refused` and `unknown`, over all calls, and the
     `shards` that failed.
     """
-    errors = [call.error for call in calls if call.state is State.FAILED and call.error is not None]
+    errors = [call.error for call in calls if call.state is CallState.FAILED and call.error is not None]
     if not errors:
         return
     writes = [call for call in calls if isinstance(call, WriteCall)]
     errors += [
         write.unknown_error
         for write in writes
-        if write.state is State.WAITING and write.unknown and write.unknown_error
+        if write.state is CallState.WAITING and write.unknown and write.unknown_error
     ]
     error = worst(errors)
     raise _add_counts(error, writes) if writes else calls[0].explained(error)
@@ -487,7 +487,7 @@ def worst(errors: Sequence[ShardKVError]) -> ShardKVError:
 
 def _add_counts(error: ShardKVError, writes: Sequence[WriteCall]) -> ShardKVError:
     applied, refused, unknown = map(sum, zip(*(write.counts() for write in writes), strict=True))
-    shards = {shard for write in writes for shard in write.shards if write.state is State.FAILED}
+    shards = {shard for write in writes for shard in write.shards if write.state is CallState.FAILED}
     if isinstance(error.detail.get("shard"), int):
         shards.add(error.detail["shard"])
     shards.update(error.detail.get("shards", ()))

@@ -19,7 +19,7 @@ from typing import Generic, TypeVar, cast
 
 import msgspec
 
-from shardkv.client.core.calls import ClientCall, NodeRequest, RowsCall, State
+from shardkv.client.core.calls import CallState, ClientCall, NodeRequest, RowsCall
 from shardkv.client.core.outcome import ConnectionLost, Outcome
 from shardkv.errors import (
     DeadlineExceeded,
@@ -110,7 +110,7 @@ def left_for_router(calls: Sequence[ClientCall]) -> list[ClientCall]:
     left = [
         call
         for call in calls
-        if call.state is State.WAITING and call.error is not None and not isinstance(call.error, Overloaded)
+        if call.state is CallState.WAITING and call.error is not None and not isinstance(call.error, Overloaded)
     ]
     for call in left:
         if isinstance(call.error, RoutingError):  # internal to the client: callers must not see it

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from shardkv.client.core.calls import ClientCall, State
+from shardkv.client.core.calls import CallState, ClientCall
 from shardkv.client.core.outcome import ConnectionLost
 from shardkv.errors import OutcomeUnknown, RemoteProtocolError, RouterUnavailable, ShardKVError, from_wire
 from shardkv.wire.frames import SESSION_ID_BYTES, Request
@@ -63,7 +63,7 @@ class DeleteRangeCall(ClientCall):
         self._outcome_unknown = True
         self.error = RouterUnavailable(lost.reason)
         if self._remaining is not None or lost.timed_out:
-            self.state = State.FAILED
+            self.state = CallState.FAILED
 
     def explained(self, error: ShardKVError) -> ShardKVError:
         """Add the number of keys deleted before the error. Returns OutcomeUnknown if there may have been more."""

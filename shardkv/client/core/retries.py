@@ -19,7 +19,7 @@ import os
 import random
 from collections.abc import Iterable, Sequence
 
-from shardkv.client.core.calls import ClientCall, Session, State, WriteCall, worst
+from shardkv.client.core.calls import CallState, ClientCall, Session, WriteCall, worst
 from shardkv.errors import ShardKVError
 from shardkv.platform.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.wire.frames import SESSION_ID_BYTES
@@ -75,14 +75,14 @@ class SessionPool:
                 continue
             call.session = None
             if session.id.startswith(self._client):
-                if (call.state is not State.DONE or session.unknown_keys) and isinstance(call, WriteCall):
+                if (call.state is not CallState.DONE or session.unknown_keys) and isinstance(call, WriteCall):
                     self._note_unknown(call, session)
                 (self._reserved if session.unknown_keys else self._free)[session] = None
 
     def _note_unknown(self, call: WriteCall, session: Session) -> None:
         """Remember the keys whose write may still arrive, and forget those that were successfully written since."""
         keys = call.rows.keys
-        if call.state is State.DONE:
+        if call.state is CallState.DONE:
             for key in session.unknown_keys.intersection(keys):
                 session.unknown_keys.discard(key)
                 self._unknown.pop(key, None)
@@ -173,13 +173,13 @@ class Attempts:
     def on_exchanged(self, window: Sequence[ClientCall], now: float) -> float:
         """Handle the outcomes of the calls that were sent. Returns the pause before the next ones, in seconds."""
         rest, self._waiting = self._waiting[len(window) :], ()
-        if not rest and len(window) == 1 and window[0].state is State.DONE:
+        if not rest and len(window) == 1 and window[0].state is CallState.DONE:
             return 0.0  # fast path: most operations end here
         if self._sessions is not None:
-            self._sessions.take_back(call for call in window if call.state is not State.WAITING)
-        if any(call.state is State.FAILED for call in window):
+            self._sessions.take_back(call for call in window if call.state is not CallState.WAITING)
+        if any(call.state is CallState.FAILED for call in window):
             return 0.0
-        waiting = [*(call for call in window if call.state is State.WAITING), *rest]
+        waiting = [*(call for call in window if call.state is CallState.WAITING), *rest]
         if any(call.error is None and not call.timed_out for call in window):
             self.deadline, self._failures = now + self._timeout_s, 0
         refused = [call for call in window if call.error is not None]

@@ -10,7 +10,7 @@ import os
 
 from msgspec.structs import replace
 
-from shardkv.client.core.calls import ClientCall, NodeRequest, PageCall, ReadCall, State, WriteCall, call_frame
+from shardkv.client.core.calls import CallState, ClientCall, NodeRequest, PageCall, ReadCall, WriteCall, call_frame
 from shardkv.client.core.snapshot_calls import SnapshotPage, close_call, reads_in
 from shardkv.errors import ShardKVError, TransactionConflict
 from shardkv.platform.forks import SAME_PROCESS, call_on_fork, notice_fork
@@ -50,7 +50,7 @@ class _EndsWithConflict(ClientCall):
 
     def _end_after_conflict(self) -> None:
         if isinstance(self.error, TransactionConflict):
-            self.state = State.FAILED
+            self.state = CallState.FAILED
 
 
 class ClaimCall(_EndsWithConflict):
@@ -85,7 +85,7 @@ class CommitCall(_EndsWithConflict, WriteCall):
 
     def counts(self) -> tuple[int, int, int]:
         writes = sum(row[0] in (PUT, DELETE, INCR) for row in rows_of(self.rows))
-        return (writes, 0, 0) if self.state is State.DONE else (0, 0, writes) if self.unknown else (0, writes, 0)
+        return (writes, 0, 0) if self.state is CallState.DONE else (0, 0, writes) if self.unknown else (0, writes, 0)
 
 
 def call_for(request: Message) -> ClientCall:

@@ -23,7 +23,7 @@ from shardkv.client.core.partial import Missing, missing_of
 from shardkv.client.core.scan import encode_cursor
 from shardkv.client.core.watch_cursor import WatchCursor as WatchCursor
 from shardkv.client.core.watch_cursor import plan_watch as plan_watch
-from shardkv.client.core.watch_groups import LOW, Group, without
+from shardkv.client.core.watch_groups import LOW, WatchGroup, without
 from shardkv.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -38,9 +38,9 @@ from shardkv.wire.watch import (
     PUT,
     WAIT_MS_MAX,
     Change,
-    Part,
     WatchAnswer,
     WatchPage,
+    WatchPart,
     WatchRequest,
     cursor_expired,
     problem_of,
@@ -105,7 +105,7 @@ class WatchPlan:
     ) -> None:
         self._cursor = cursor
         self._decode, self._decode_value = decode, None if keys_only else decode_value
-        self._groups = [Group(cursor.parts)]
+        self._groups = [WatchGroup(cursor.parts)]
         self._arrived: deque[_Arrived] = deque()
         self._taken = 0
         """Number of events taken from the first page."""
@@ -113,7 +113,7 @@ class WatchPlan:
         self._opened_at: float | None = None
         self._wanted_round = self._round = self.taken_round = 0
         """Each `catch_up` asks for a round: the last one asked for, the last one started, and the last one taken."""
-        self._unconfirmed: list[Part] = []
+        self._unconfirmed: list[WatchPart] = []
         """What the round in progress still lacks."""
         self._missing_since, self._has_warned = inf, False
         self._has_positions = self._groups[0].has_started
@@ -131,7 +131,7 @@ class WatchPlan:
 
     # Calls
 
-    def calls(self, now: float) -> list[tuple[Group, WatchRequest]]:
+    def calls(self, now: float) -> list[tuple[WatchGroup, WatchRequest]]:
         """Return the calls to send now. Pass the outcome of each to `take`."""
         due = [group for group in self._waiting_groups() if group.due_at <= now]
         return [(group, self._request(group, now)) for group in due]
@@ -139,7 +139,7 @@ class WatchPlan:
     def next_call_at(self) -> float:
         return min((group.due_at for group in self._waiting_groups()), default=inf)
 
-    def _waiting_groups(self) -> list[Group]:
+    def _waiting_groups(self) -> list[WatchGroup]:
         """Return the groups and probes that need a call."""
         if self.error is not None:
             return []
@@ -150,17 +150,17 @@ class WatchPlan:
             if not group.is_called:
                 waiting.append(group)
             elif not group.round and self._is_unconfirmed(group) and not group.is_listing:
-                group.probe = group.probe or Group(group.parts)
+                group.probe = group.probe or WatchGroup(group.parts)
                 if not group.probe.is_called:
                     waiting.append(group.probe)
         if not self._has_positions:
             return [group for group in waiting if not group.has_started]
         return [group for group in waiting if group.clock_s is None] if self.is_opening else waiting
 
-    def _is_unconfirmed(self, group: Group) -> bool:
+    def _is_unconfirmed(self, group: WatchGroup) -> bool:
         return bool(self._unconfirmed) and without(self._unconfirmed, group.parts) != self._unconfirmed
 
-    def _request(self, group: Group, now: float) -> WatchRequest:
+    def _request(self, group: WatchGroup, now: float) -> WatchRequest:
         cursor = self._cursor
         group.is_called, group.called_at = True, now
         group.round = self._round if self._is_unconfirmed(group) else 0
@@ -176,7 +176,7 @@ class WatchPlan:
             confirm=bool(group.round),
         )
 
-    def _wait_ms(self, group: Group, now: float) -> int:
+    def _wait_ms(self, group: WatchGroup, now: float) -> int:
         self._opened_at = now if self._opened_at is None else self._opened_at
         if group.round:
             return CONFIRM_WAIT_MS
@@ -186,7 +186,7 @@ class WatchPlan:
             return MISSING_WAIT_MS
         return min(max(WAIT_MS_MIN, int(1000 * (now - self._opened_at))), WAIT_MS_MAX, self._cursor.keep_ms // 2)
 
-    def take(self, group: Group, outcome: Reply | ShardKVError, now: float) -> None:
+    def take(self, group: WatchGroup, outcome: Reply | ShardKVError, now: float) -> None:
         """Handle the outcome of a call. That of a call which was dropped is ignored."""
         if group in self._groups:
             self._take_answer(group, outcome, now)
@@ -194,7 +194,7 @@ class WatchPlan:
             self._take_probe(group, outcome, now)
         self._log_missing(now)
 
-    def _take_answer(self, group: Group, outcome: Reply | ShardKVError, now: float) -> None:
+    def _take_answer(self, group: WatchGroup, outcome: Reply | ShardKVError, now: float) -> None:
         group.is_called, group.probe = False, None
         try:
             answer = WatchAnswer.decode(payload_of(outcome))
@@ -212,7 +212,7 @@ class WatchPlan:
             self._arrived.append(_Arrived(None))
         self._take_confirmations(group, answer.pages)
 
-    def _take_probe(self, probe: Group, outcome: Reply | ShardKVError, now: float) -> None:
+    def _take_probe(self, probe: WatchGroup, outcome: Reply | ShardKVError, now: float) -> None:
         """Handle the outcome of a probe. Events, new groups and the end of the watch come by the call that waits."""
         probe.is_called = False
         try:
@@ -228,7 +228,7 @@ class WatchPlan:
         self._take_problems(probe, answer, now)
         self._take_confirmations(probe, answer.pages)
 
-    def on_error(self, error: ShardKVError, now: float, groups: Iterable[Group] | None = None) -> None:
+    def on_error(self, error: ShardKVError, now: float, groups: Iterable[WatchGroup] | None = None) -> None:
         """Handle the failure of calls; by default of all, because their connection is lost."""
         if isinstance(error, UnknownKeyspace) and self._has_positions:
             self.error = cursor_expired("its keyspace was dropped or replaced.")
@@ -239,7 +239,7 @@ class WatchPlan:
             self._on_failure(group, error, now)
         self._log_missing(now)
 
-    def _on_failure(self, group: Group, error: ShardKVError, now: float) -> None:
+    def _on_failure(self, group: WatchGroup, error: ShardKVError, now: float) -> None:
         """Report all shards of a failed call as missing (W21), and pause before the next one."""
         group.is_called, group.probe, group.clock_s = False, None, None
         reason = RouterUnavailable(error.message) if isinstance(error, OutcomeUnknown) else error
@@ -247,17 +247,17 @@ class WatchPlan:
         group.missing = [missing_of(problem, self._cursor.start, self._cursor.stop) for problem in problems]
         group.pause(now, error.detail.get("retry_after_ms", 0) / 1000)
 
-    def _regroup(self, group: Group, answer: WatchAnswer) -> None:
+    def _regroup(self, group: WatchGroup, answer: WatchAnswer) -> None:
         self._cursor = replace(self._cursor, cluster_id=answer.cluster_id)
         if self._groups == [group]:
-            self._groups = list(map(Group, answer.groups))
+            self._groups = list(map(WatchGroup, answer.groups))
         else:
-            self._groups = [Group(self._parts())]
+            self._groups = [WatchGroup(self._parts())]
 
-    def _parts(self) -> list[Part]:
+    def _parts(self) -> list[WatchPart]:
         return sorted([part for group in self._groups for part in group.parts], key=LOW)
 
-    def _take_pages(self, group: Group, answer: WatchAnswer, now: float) -> None:
+    def _take_pages(self, group: WatchGroup, answer: WatchAnswer, now: float) -> None:
         clock_s = 0.0
         if answer.time_ms:
             clock_s = group.compare_clocks(answer.time_ms / 1000, now)
@@ -271,7 +271,7 @@ class WatchPlan:
         if not group.round and _is_busy(answer.pages):
             group.due_at = max(group.due_at, now + BUSY_INTERVAL_S)
 
-    def _take_problems(self, group: Group, answer: WatchAnswer, now: float) -> None:
+    def _take_problems(self, group: WatchGroup, answer: WatchAnswer, now: float) -> None:
         group.missing = [missing_of(problem, self._cursor.start, self._cursor.stop) for problem in answer.problems]
         if group.missing:
             self._last_problem = group.missing[0].error
@@ -280,7 +280,7 @@ class WatchPlan:
         else:
             group.pause_s = 0.0
 
-    def _take_confirmations(self, group: Group, pages: list[WatchPage]) -> None:
+    def _take_confirmations(self, group: WatchGroup, pages: list[WatchPage]) -> None:
         """Strike off the parts that a call of this round has found at the head, with nothing left to list (W19)."""
         if not self._unconfirmed or group.round != self._round:
             return
@@ -417,7 +417,7 @@ def _is_busy(pages: list[WatchPage]) -> bool:
     return sum(len(page.changes) for page in with_events) >= BUSY_CHANGES and not any(map(_has_more, with_events))
 
 
-def _inside(page: WatchPage, taken: int) -> Part:
+def _inside(page: WatchPage, taken: int) -> WatchPart:
     """Return the part after the first events of a page."""
     if taken > len(page.changes):
         return replace(page.following[0], frontier=page.listed[taken - len(page.changes) - 1][1] + b"\0")

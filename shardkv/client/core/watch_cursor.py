@@ -13,7 +13,7 @@ from shardkv.limits import Limits
 from shardkv.units import Ttl, to_seconds
 from shardkv.wire.checks import check_keys, to_bounds
 from shardkv.wire.spans import Span
-from shardkv.wire.watch import Part, WatchRequest, check_watch
+from shardkv.wire.watch import WatchPart, WatchRequest, check_watch
 from shardkv.write_batch import Text, pack_text
 
 
@@ -24,7 +24,7 @@ class WatchCursor(msgspec.Struct, array_like=True, frozen=True, tag=2):
     stop: bytes | None
     keep_ms: int
     is_ready_due: bool
-    parts: list[Part]
+    parts: list[WatchPart]
 
 
 _decode_cursor = msgspec.msgpack.Decoder(WatchCursor).decode
@@ -46,7 +46,7 @@ def plan_watch(
     keys = _to_keys(key, start, stop, prefix, limits)
     if cursor is None:
         low, high = keys or (b"", None)
-        first = Part(None, None, frontier=low if initial else None)
+        first = WatchPart(None, None, frontier=low if initial else None)
         found = WatchCursor(None, keyspace, low, high, _to_keep_ms(keep), bool(initial), [first])
     elif initial:
         raise InvalidArgument("The cursor already defines whether rows are listed.", hint="Omit initial.")

@@ -1,4 +1,4 @@
-"""`Group`: the parts of a watch on one node, and the state of the call that reads them."""
+"""`WatchGroup`: the parts of a watch on one node, and the state of the call that reads them."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ from msgspec.structs import replace
 from shardkv.client.core.partial import Missing
 from shardkv.errors import RemoteProtocolError
 from shardkv.wire.spans import outside
-from shardkv.wire.watch import Part, WatchPage
+from shardkv.wire.watch import WatchPage, WatchPart
 
 PAUSE_INITIAL_S, PAUSE_MAX_S = 0.02, 1.0
 LOW = attrgetter("low")
 
 
-class Group:
+class WatchGroup:
     """The parts on one node, after all pages that have arrived. It has at most one call in flight."""
 
     __slots__ = ("called_at", "clock_s", "due_at", "is_called", "missing", "parts", "pause_s", "probe", "round")
 
-    def __init__(self, parts: list[Part]) -> None:
+    def __init__(self, parts: list[WatchPart]) -> None:
         self.parts = parts
         self.is_called = False
         self.called_at = self.due_at = self.pause_s = 0.0
         self.round = 0
         """The round of catching up that its last call confirms. 0: none."""
-        self.probe: Group | None = None
+        self.probe: WatchGroup | None = None
         """A copy that asks for a confirmation while the call of this group waits (W20)."""
         self.missing: list[Missing] = []
         self.clock_s: float | None = None
@@ -69,7 +69,7 @@ class Group:
         return self.clock_s
 
 
-def without(parts: list[Part], holes: Iterable[Part]) -> list[Part]:
+def without(parts: list[WatchPart], holes: Iterable[WatchPart]) -> list[WatchPart]:
     """Return parts without the tokens of others."""
     for hole in holes:
         tokens = hole.low, hole.high

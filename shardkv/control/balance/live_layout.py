@@ -9,7 +9,7 @@ from collections.abc import Collection
 from itertools import islice
 
 from shardkv.control.planning.disks import has_plenty
-from shardkv.control.planning.draft import REASONS, Draft, Move, Progress
+from shardkv.control.planning.draft import REASONS, Move, PlanDraft, PlanProgress
 from shardkv.control.planning.layout import Layout
 from shardkv.control.planning.planner import pursue_goals
 from shardkv.control.state.cluster_state import ClusterState
@@ -36,7 +36,7 @@ class LiveLayout:
         self._unread: list[int] = []
         """The rest of the current round through all shards."""
         self._pending: list[PlannedMove] = []
-        self._progress = Progress()
+        self._progress = PlanProgress()
         self._plans = 0
 
     def update(self, cluster: ClusterState) -> bool:
@@ -87,8 +87,8 @@ class LiveLayout:
         nodes = [name for name in cluster.available_nodes() if name not in resting]
         self._plans += "size" in goals
         if self.layout.survey(nodes, cluster.sites, self._pending) or self._plans == PLANS_PER_ROUND:
-            self._plans, self._progress = 0, Progress(begun=self._progress.begun, tidying=self._progress.tidying)
-        draft = Draft(
+            self._plans, self._progress = 0, PlanProgress(begun=self._progress.begun, tidying=self._progress.tidying)
+        draft = PlanDraft(
             self.layout,
             cluster.settings.balance_slack,
             moves_max=moves_max,

@@ -18,9 +18,9 @@ from shardkv.control.state.job_documents import ENDED
 from shardkv.control.state.replica_status import waiting_for
 from shardkv.topology.documents import (
     NODES,
-    Attempt,
     JobDocument,
     PlannedMove,
+    ShardAttempts,
     ShardDocument,
 )
 from shardkv.topology.remedies import Advice, Part, Step, advice
@@ -111,7 +111,7 @@ class JobTxn:
         number = shards[0].id
         count = self._job.attempts[number].count + 1 if number in self._job.attempts else 1
         pause_ms = min(self._settings.backoff_ms << min(count - 1, 20), self._settings.backoff_most_ms)
-        attempts = self._job.attempts | {number: Attempt(count, self._wall_ms + pause_ms)}
+        attempts = self._job.attempts | {number: ShardAttempts(count, self._wall_ms + pause_ms)}
         self._set(attempts=attempts)
 
     def _note_blocked(self, shard: ShardDocument, *nodes: str) -> None:

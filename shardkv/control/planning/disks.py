@@ -25,7 +25,7 @@ def has_plenty(site: NodeSite) -> bool:
 
 
 @dataclass(slots=True)
-class FileSystem:
+class PlannedDisk:
     nodes: list[str] = field(default_factory=list)
     room: float = float("inf")
     space: float = 0.0
@@ -42,12 +42,12 @@ class Disks:
         stored: Mapping[str, int],
         arriving: Mapping[str, int],
     ) -> None:
-        by_identity: dict[tuple[str, ...], FileSystem] = {}
-        self.of: dict[str, FileSystem] = {}
+        by_identity: dict[tuple[str, ...], PlannedDisk] = {}
+        self.of: dict[str, PlannedDisk] = {}
         own = {name: sites.get(name) or NodeSite() for name in nodes}
         for name, site in own.items():
             identity = (site.host, site.file_system) if site.file_system else (name,)
-            system = self.of[name] = by_identity.setdefault(identity, FileSystem())
+            system = self.of[name] = by_identity.setdefault(identity, PlannedDisk())
             system.nodes.append(name)
             if site.room_bytes is not None:
                 system.room = min(system.room, site.room_bytes)

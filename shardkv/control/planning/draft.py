@@ -1,4 +1,4 @@
-"""`Draft`: a plan in the making. It changes a layout move by move, and checks what every goal must respect.
+"""`PlanDraft`: a plan in the making. It changes a layout move by move, and checks what every goal must respect.
 
 Invariant: a shard is planned at most once, which may take a move for each of its copies. None of these moves makes it
 more crowded, or goes to a node without room.
@@ -49,7 +49,7 @@ class Move(msgspec.Struct, frozen=True):
 
 
 @dataclass(slots=True)
-class Progress:
+class PlanProgress:
     """What one plan of a few moves tells the next."""
 
     begun: set[Reason] = field(default_factory=set)
@@ -62,7 +62,7 @@ class Progress:
 
 
 @dataclass(slots=True)
-class Draft:
+class PlanDraft:
     layout: Layout
     slack: float
     moves_max: float = float("inf")
@@ -75,7 +75,7 @@ class Draft:
     goals: Collection[str] = tuple(REASONS)
     is_busy: bool = False
     """Whether load matters even with few keys per second, as for scans or large values."""
-    progress: Progress = field(default_factory=Progress)
+    progress: PlanProgress = field(default_factory=PlanProgress)
     moves: list[Move] = field(default_factory=list)
     before: dict[int, ShardLoad] = field(default_factory=dict)
     """The planned shards as they were."""

@@ -13,7 +13,7 @@ from itertools import islice
 
 from shardkv.control.planning.copysets import Copyset
 from shardkv.control.planning.disks import AMPLE
-from shardkv.control.planning.draft import Draft, replaced
+from shardkv.control.planning.draft import PlanDraft, replaced
 from shardkv.control.planning.layout import ShardLoad
 from shardkv.control.planning.peer_moves import exceeds_peers
 
@@ -25,7 +25,7 @@ GAIN_MIN = 0.002
 _Relocation = tuple[ShardLoad, list[tuple[str, str]]]
 
 
-def even_load(draft: Draft) -> None:
+def even_load(draft: PlanDraft) -> None:
     """Start if a node is twice the slack above the mean, and then aim for the slack."""
     ops, nodes, begun = draft.layout.ops, draft.layout.shares, draft.progress.begun
     if draft.ops_mean and any(ops[name] > draft.ops_mean * (1 + 2 * draft.slack) for name in nodes):
@@ -43,7 +43,7 @@ def even_load(draft: Draft) -> None:
             draft.give_up("load", source)
 
 
-def _peak(draft: Draft, source: str, target: str, gain: float) -> float | None:
+def _peak(draft: PlanDraft, source: str, target: str, gain: float) -> float | None:
     """The higher load of the two nodes once `gain` has moved; None if that is no clear improvement."""
     ops = draft.layout.ops
     if not draft.layout.disks.takes(target, 0):  # it is only idle because it refuses writes
@@ -53,7 +53,7 @@ def _peak(draft: Draft, source: str, target: str, gain: float) -> float | None:
     return max(ops[source] - gain, ops[target] + gain)
 
 
-def _hand_over(draft: Draft, shards: list[ShardLoad]) -> bool:
+def _hand_over(draft: PlanDraft, shards: list[ShardLoad]) -> bool:
     options = [
         (peak, draft.layout.ops[follower], shard.shard, follower)
         for shard in shards
@@ -67,7 +67,7 @@ def _hand_over(draft: Draft, shards: list[ShardLoad]) -> bool:
     return bool(options)
 
 
-def _relocate(draft: Draft, source: str, shards: list[ShardLoad]) -> bool:
+def _relocate(draft: PlanDraft, source: str, shards: list[ShardLoad]) -> bool:
     """Move a busy shard to one of the least busy nodes, if necessary in exchange for a quiet one."""
     layout, ops = draft.layout, draft.layout.ops
     idle = sorted(layout.shares, key=ops.__getitem__)
@@ -87,7 +87,7 @@ def _relocate(draft: Draft, source: str, shards: list[ShardLoad]) -> bool:
     return False
 
 
-def _destinations(draft: Draft, shard: ShardLoad, target: str) -> Iterator[Copyset]:
+def _destinations(draft: PlanDraft, shard: ShardLoad, target: str) -> Iterator[Copyset]:
     """Yield the copysets with `target` instead of the primary. Those that exist make no new peers, and come first."""
     layout, origin = draft.layout, shard.copyset
     existing = (each for each in layout.copysets.of[target] if len(each) == len(origin) and shard.node not in each)
@@ -98,7 +98,7 @@ def _destinations(draft: Draft, shard: ShardLoad, target: str) -> Iterator[Copys
             yield each
 
 
-def _with_swaps(draft: Draft, shard: ShardLoad, destination: Copyset, target: str) -> Iterator[list[_Relocation]]:
+def _with_swaps(draft: PlanDraft, shard: ShardLoad, destination: Copyset, target: str) -> Iterator[list[_Relocation]]:
     layout, there = draft.layout, (shard, draft.pairs(shard, destination, primary=target))
     yield [there]
     if layout.spread.crowding(shard.holders) <= layout.spread.crowding(destination):
@@ -107,7 +107,7 @@ def _with_swaps(draft: Draft, shard: ShardLoad, destination: Copyset, target: st
             yield [there, (other, draft.pairs(other, shard.copyset))]
 
 
-def _is_acceptable(draft: Draft, plan: list[_Relocation], primary: str) -> bool:
+def _is_acceptable(draft: PlanDraft, plan: list[_Relocation], primary: str) -> bool:
     """Whether these moves relieve the first shard's node, and take no node beyond the slack of its share.
 
     `primary`: the node that then leads the first shard.

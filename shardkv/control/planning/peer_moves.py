@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from shardkv.control.planning.copysets import Copyset
 from shardkv.control.planning.disks import AMPLE
-from shardkv.control.planning.draft import GOAL_MOVES_MAX, Draft
+from shardkv.control.planning.draft import GOAL_MOVES_MAX, PlanDraft
 from shardkv.control.planning.layout import ShardLoad
 
 FILL_BAND = 1.5
 """A node that misses its share by this many times the slack is not taken further from it."""
 
 
-def find_backbone(draft: Draft) -> None:
+def find_backbone(draft: PlanDraft) -> None:
     """Note the nodes with too many peers, and choose a backbone if there are any."""
     layout, progress = draft.layout, draft.progress
     progress.tidying &= layout.shares.keys()
@@ -22,7 +22,7 @@ def find_backbone(draft: Draft) -> None:
         progress.backbone = layout.copysets.backbone(layout.peers_max, lambda each: each not in layout.crowded)
 
 
-def exceeds_peers(draft: Draft, destination: Copyset) -> bool:
+def exceeds_peers(draft: PlanDraft, destination: Copyset) -> bool:
     """Whether a shard on these nodes would have to move again for the sake of their peers."""
     layout, progress = draft.layout, draft.progress
     if len(destination) == 1 or destination in (progress.backbone or ()):
@@ -30,7 +30,7 @@ def exceeds_peers(draft: Draft, destination: Copyset) -> bool:
     return not progress.tidying.isdisjoint(destination) or layout.copysets.cost(destination, layout.peers_max)[0]
 
 
-def tidy_peers(draft: Draft) -> None:
+def tidy_peers(draft: PlanDraft) -> None:
     """Move the shards outside the backbone into it, those of the fullest nodes first."""
     layout, progress = draft.layout, draft.progress
     backbone = progress.backbone or set()
@@ -50,7 +50,7 @@ def tidy_peers(draft: Draft) -> None:
             draft.give_up("peers", node)
 
 
-def _rehome(draft: Draft, shard: ShardLoad, homes: dict[str, list[Copyset]]) -> bool:
+def _rehome(draft: PlanDraft, shard: ShardLoad, homes: dict[str, list[Copyset]]) -> bool:
     layout, origin, band = draft.layout, shard.copyset, FILL_BAND * draft.slack
     weight, crowding = layout.weight(shard), layout.spread.crowding(origin)
     ranked = []

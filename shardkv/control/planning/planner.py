@@ -13,8 +13,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 import msgspec
 
 from shardkv.control.planning.draft import REASONS as REASONS
-from shardkv.control.planning.draft import Draft, Progress
 from shardkv.control.planning.draft import Move as Move
+from shardkv.control.planning.draft import PlanDraft, PlanProgress
 from shardkv.control.planning.layout import Layout
 from shardkv.control.planning.layout import ShardLoad as ShardLoad
 from shardkv.control.planning.load_moves import even_load
@@ -98,18 +98,18 @@ def plan_rebalance(
         return []
     layout = Layout(shards)
     layout.survey(nodes, sites, pending)
-    draft = plan = Draft(layout, slack, only_to=only_to, leave_out=leave_out)
+    draft = plan = PlanDraft(layout, slack, only_to=only_to, leave_out=leave_out)
     before: dict[int, ShardLoad] = {}
     for _ in range(ROUNDS_MAX):
         pursue_goals(draft)
         before |= {number: shard for number, shard in draft.before.items() if number not in before}
         if not draft.moves or only_to is not None or len(before) > ROUND_SHARDS_MAX:
             break
-        draft = Draft(layout, slack, leave_out=leave_out, progress=Progress(tidying=draft.progress.tidying))
+        draft = PlanDraft(layout, slack, leave_out=leave_out, progress=PlanProgress(tidying=draft.progress.tidying))
     return [move for shard in before.values() for move in _direct_moves(plan, shard)][:moves_max]
 
 
-def _direct_moves(draft: Draft, shard: ShardLoad) -> Iterator[PlannedMove]:
+def _direct_moves(draft: PlanDraft, shard: ShardLoad) -> Iterator[PlannedMove]:
     """Yield the moves that take a shard to where the layout has it, without the detours of planning."""
     goal = draft.layout.shards[shard.shard]
     for source, target in draft.pairs(shard, goal.copyset, primary=goal.node):
@@ -119,7 +119,7 @@ def _direct_moves(draft: Draft, shard: ShardLoad) -> Iterator[PlannedMove]:
         yield PlannedMove(shard.shard, shard.node, goal.node, 0)
 
 
-def pursue_goals(draft: Draft) -> None:
+def pursue_goals(draft: PlanDraft) -> None:
     """Add the moves for each goal to a draft, the most urgent first. The goal "zone" includes hosts."""
     if "zone" in draft.goals:
         separate(draft)

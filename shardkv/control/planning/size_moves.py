@@ -11,7 +11,7 @@ from itertools import chain, filterfalse, islice
 
 from shardkv.control.planning.copysets import Copyset
 from shardkv.control.planning.disks import AMPLE
-from shardkv.control.planning.draft import Draft, replaced
+from shardkv.control.planning.draft import PlanDraft, replaced
 from shardkv.control.planning.layout import ShardLoad
 from shardkv.control.planning.peer_moves import FILL_BAND, exceeds_peers
 
@@ -38,7 +38,7 @@ class _Route:
     peers, and the most peers that one of its nodes then has."""
 
 
-def even_sizes(draft: Draft) -> None:
+def even_sizes(draft: PlanDraft) -> None:
     """Start if a node misses its share by more than the slack, and then aim for half of that."""
     layout, begun = draft.layout, draft.progress.begun
     fills = {name: layout.fill(name) for name in layout.shares}
@@ -60,7 +60,7 @@ def even_sizes(draft: Draft) -> None:
         fills |= {name: layout.fill(name) for pair in route.pairs for name in pair}
 
 
-def _follow(draft: Draft, route: _Route) -> None:
+def _follow(draft: PlanDraft, route: _Route) -> None:
     """Move the shard, and further ones of its copyset until one of the nodes has its share."""
     origin = route.shard.copyset
     draft.move(route.shard, route.pairs, "size")
@@ -71,7 +71,7 @@ def _follow(draft: Draft, route: _Route) -> None:
         draft.move(*found, "size")
 
 
-def _best_route(draft: Draft, node: str, fills: dict[str, float]) -> _Route | None:
+def _best_route(draft: PlanDraft, node: str, fills: dict[str, float]) -> _Route | None:
     """The cheapest way to bring a node nearer to its share. Within the slack, it must cost nothing but the bytes."""
     layout, best = draft.layout, None
     miss, is_restricted = abs(fills[node] - 1), any(map(draft.is_occupied, fills))
@@ -102,7 +102,7 @@ def _best_route(draft: Draft, node: str, fills: dict[str, float]) -> _Route | No
     return best
 
 
-def _partners(draft: Draft, node: str, fills: dict[str, float]) -> list[tuple[str, str]]:
+def _partners(draft: PlanDraft, node: str, fills: dict[str, float]) -> list[tuple[str, str]]:
     """The pairs of source and target to try for a node, the widest gap first."""
     layout, spread, is_source = draft.layout, draft.layout.spread, fills[node] > 1
     if is_source:
@@ -127,7 +127,7 @@ def _partners(draft: Draft, node: str, fills: dict[str, float]) -> list[tuple[st
     return [(node, name) if is_source else (name, node) for name in others if name in chosen]
 
 
-def _origins(draft: Draft, source: str, target: str, fills: dict[str, float]) -> Iterator[Copyset]:
+def _origins(draft: PlanDraft, source: str, target: str, fills: dict[str, float]) -> Iterator[Copyset]:
     """Yield the copysets of `source` with a shard that could go to `target`, and is small enough to narrow the gap."""
     layout = draft.layout
     most = (fills[source] - fills[target]) * layout.shares[target] * ROUNDING
@@ -137,13 +137,13 @@ def _origins(draft: Draft, source: str, target: str, fills: dict[str, float]) ->
             yield each
 
 
-def _may_leave(draft: Draft, origin: Copyset, source: str, target: str) -> bool:
+def _may_leave(draft: PlanDraft, origin: Copyset, source: str, target: str) -> bool:
     spread, beside = draft.layout.spread, [name for name in origin if name != source]
     return target not in origin and spread.sharing(target, beside) <= spread.sharing(source, beside)
 
 
 def _destinations(
-    draft: Draft, origin: Copyset, source: str, target: str, fills: dict[str, float]
+    draft: PlanDraft, origin: Copyset, source: str, target: str, fills: dict[str, float]
 ) -> Iterator[Copyset]:
     """Yield copysets with `target` instead of `source`: with no other change, those that exist, and a new one."""
     layout, spread, plain = draft.layout, draft.layout.spread, replaced(origin, source, target)
@@ -164,14 +164,14 @@ def _destinations(
         yield fresh
 
 
-def _fit(draft: Draft, sources: Sequence[str], targets: Sequence[str]) -> float:
+def _fit(draft: PlanDraft, sources: Sequence[str], targets: Sequence[str]) -> float:
     """The weight that can move before one of these nodes passes its share."""
     layout = draft.layout
     excess = min(layout.weight_on(name) - layout.shares[name] for name in sources)
     return min(excess, *(layout.shares[name] - layout.weight_on(name) for name in targets)) / ROUNDING
 
 
-def _most(draft: Draft, sources: list[str], targets: list[str], fills: dict[str, float]) -> float:
+def _most(draft: PlanDraft, sources: list[str], targets: list[str], fills: dict[str, float]) -> float:
     """The largest weight whose move makes these nodes more even."""
     shares, fullest = draft.layout.shares, max(map(fills.__getitem__, sources))
     most = min((fullest - fills[name]) * shares[name] for name in targets)
@@ -182,7 +182,7 @@ def _most(draft: Draft, sources: list[str], targets: list[str], fills: dict[str,
 
 
 def _pick(
-    draft: Draft, origin: Copyset, destination: Copyset, fit: float, most: float
+    draft: PlanDraft, origin: Copyset, destination: Copyset, fit: float, most: float
 ) -> tuple[ShardLoad, list[tuple[str, str]]] | None:
     spare = min(draft.layout.disks.spare(name, AMPLE) for name in destination if name not in origin)
     fit = min(fit, spare + draft.layout.unit) if spare > 0 else fit
@@ -196,7 +196,7 @@ def _pick(
     return None
 
 
-def _evens_out_numbers(draft: Draft, origin: Copyset, destination: Copyset) -> bool:
+def _evens_out_numbers(draft: PlanDraft, origin: Copyset, destination: Copyset) -> bool:
     """Whether a move leaves its targets with no more shards, for their shares, than one of its sources had."""
     held, shares = draft.layout.held, draft.layout.shares
     most = max(held[name] / shares[name] for name in origin if name not in destination)

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from shardkv.control.planning.disks import LOW, RELIEVED, FileSystem
-from shardkv.control.planning.draft import GOAL_MOVES_MAX, Draft
+from shardkv.control.planning.disks import LOW, RELIEVED, PlannedDisk
+from shardkv.control.planning.draft import GOAL_MOVES_MAX, PlanDraft
 from shardkv.control.planning.layout import ShardLoad
 
 QUICK = 0.2
 """The effort of a search for one copyset, against that for a node."""
 
 
-def separate(draft: Draft) -> None:
+def separate(draft: PlanDraft) -> None:
     """Move copies that share a zone or a host to one with fewer of them."""
     for copyset in [*draft.layout.crowded]:
         if draft.has_given_up("zone", copyset):
@@ -26,7 +26,7 @@ def separate(draft: Draft) -> None:
             return
 
 
-def _separate(draft: Draft, shard: ShardLoad) -> None:
+def _separate(draft: PlanDraft, shard: ShardLoad) -> None:
     layout, spread, original = draft.layout, draft.layout.spread, shard.holders
     nodes = [name for name in ([draft.only_to] if draft.only_to else layout.shares) if name not in original]
     while spread.is_crowded(shard.holders):
@@ -44,7 +44,7 @@ def _separate(draft: Draft, shard: ShardLoad) -> None:
             return
 
 
-def make_room(draft: Draft) -> None:
+def make_room(draft: PlanDraft) -> None:
     """Move shards off the file systems that near their reserve, the fullest first."""
     disks = draft.layout.disks
     low = [system for system in disks.systems if disks.spare(system.nodes[0], LOW) <= 0]
@@ -56,7 +56,7 @@ def make_room(draft: Draft) -> None:
                 draft.give_up("room", system.nodes[0])
 
 
-def _relieve(draft: Draft, system: FileSystem) -> None:
+def _relieve(draft: PlanDraft, system: PlannedDisk) -> None:
     layout, spread, disks = draft.layout, draft.layout.spread, draft.layout.disks
     nodes = [name for name in ([draft.only_to] if draft.only_to else layout.shares) if disks.takes(name, 0, RELIEVED)]
     copies = [

@@ -105,7 +105,7 @@ class Drop(msgspec.Struct, frozen=True):
     """Shards whose primaries must first confirm that they serve them. Other steps do not wait for that."""
 
 
-class Piece(msgspec.Struct, frozen=True):
+class ParentPiece(msgspec.Struct, frozen=True):
     """A range of the tablet with the label `parent`."""
 
     parent: bytes
@@ -117,7 +117,7 @@ class Salvage(msgspec.Struct, frozen=True):
     """Join these pieces, which are in token order, to a staging. Tablets on the way there get the label `scrap`."""
 
     shard: int
-    pieces: tuple[Piece, ...]
+    pieces: tuple[ParentPiece, ...]
     staging: bytes
     scrap: bytes
 
@@ -128,7 +128,7 @@ class Unfence(msgspec.Struct, frozen=True):
     fence: Fence
 
 
-class Abort(msgspec.Struct, frozen=True):
+class AbortChange(msgspec.Struct, frozen=True):
     """Send `changes.abort` until the change is over. Do not serve the shard before that."""
 
     shard: int
@@ -144,7 +144,7 @@ class Serve(msgspec.Struct, frozen=True):
     label: bytes
 
 
-class Replicate(msgspec.Struct, frozen=True):
+class KeepReplica(msgspec.Struct, frozen=True):
     """Keep this tablet equal to the shard's other replicas. The replication protocol decides when it is served."""
 
     shard: int
@@ -182,7 +182,19 @@ class ReportMissing(msgspec.Struct, frozen=True):
     why: str
 
 
-Step = Create | Adopt | Salvage | Drop | Unfence | Abort | Serve | Replicate | JoinChange | ReportOrphan | ReportMissing
+Step = (
+    Create
+    | Adopt
+    | Salvage
+    | Drop
+    | Unfence
+    | AbortChange
+    | Serve
+    | KeepReplica
+    | JoinChange
+    | ReportOrphan
+    | ReportMissing
+)
 
 
 def required_steps(
@@ -264,7 +276,7 @@ class _StepBuilder:
                 )
         return steps
 
-    def _pieces_of(self, shard: ShardDocument) -> tuple[Piece, ...]:
+    def _pieces_of(self, shard: ShardDocument) -> tuple[ParentPiece, ...]:
         """As much of a shard's range as the tablets of its parents have, each part from the newest one."""
         labels = {tablet.shard: label for label, tablet in sorted(self._tablets.items(), key=lambda item: item[1])}
         parents = sorted((parent for parent in shard.parents if parent in labels), reverse=True)
@@ -276,7 +288,7 @@ class _StepBuilder:
         pieces = []
         for start, stop in zip(starts, [*starts[1:], shard.stop], strict=True):
             if (parent := next((each for each in parents if _is_in(start, *bounds[each])), None)) is not None:
-                pieces.append(Piece(labels[parent], start, stop))
+                pieces.append(ParentPiece(labels[parent], start, stop))
         return tuple(pieces)
 
     def _is_initial_replica(self, shard: ShardDocument) -> bool:
@@ -353,9 +365,9 @@ class _StepBuilder:
 
     # Serving
 
-    def _aborts(self) -> list[Abort]:
+    def _aborts(self) -> list[AbortChange]:
         return [
-            Abort(shard.id, shard.change.id, problem)
+            AbortChange(shard.id, shard.change.id, problem)
             for shard in self._changing
             if shard.change and (problem := self._why_not_join(shard, shard.change))
         ]
@@ -372,7 +384,7 @@ class _StepBuilder:
         for shard in self._owned:
             label = label_on(self._node, shard)
             if shard.replicated:
-                steps += [Replicate(shard.id, label)] if label in have and not shard.dropped else []
+                steps += [KeepReplica(shard.id, label)] if label in have and not shard.dropped else []
                 continue
             fenced = any(not ends_fence(fence, shard) for fence in self._fences.get(shard.id, ()))
             aborting = shard.change is not None and shard.change.id in aborted

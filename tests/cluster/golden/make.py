@@ -360,7 +360,7 @@ def specimens() -> dict[str, msgspec.Struct]:
             moves=[documents.PlannedMove(7, "node-1", "node-3", 4096)],
             done=[5],
             skipped=[6],
-            attempts={7: documents.Attempt(2, 1_700_000_000_000)},
+            attempts={7: documents.ShardAttempts(2, 1_700_000_000_000)},
             problem="It waits.",
             created_ms=1,
             started_ms=2,

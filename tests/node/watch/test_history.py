@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.wire.spans import contains
 from shardkv.wire.watch import DELETE as DELETED
-from shardkv.wire.watch import EXPIRE, Part, WatchRequest
+from shardkv.wire.watch import EXPIRE, WatchPart, WatchRequest
 from shardkv.wire.watch import PUT as WRITTEN
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.log.syncer import InlineSyncer
@@ -71,7 +71,7 @@ def test_a_history_of_format_1_is_read_whole(golden):
     history = recording(store, 6, (b"", b"m"))
     reader, request = Reader(store, history), WatchRequest(b"a", b"m", [], False, 10_000, 0, 0)
     rows = scan(store, history.tablet.records.number)
-    part, changes = Part(b"", b"m", stored.parse_change_key(min(rows))[:2]), []
+    part, changes = WatchPart(b"", b"m", stored.parse_change_key(min(rows))[:2]), []
     while part.position != history.position():
         page, _ = reader.follow(request, part, history.position(), 1 << 20)
         (part,), changes = page.following, changes + page.changes

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from shardkv.client.core.calls import (
+    CallState,
     ClientCall,
     PageCall,
     ReadCall,
-    State,
     WriteCall,
     complete,
     raise_failure,
@@ -87,10 +87,10 @@ def test_a_read_is_asked_again_after_a_broken_connection_or_a_retriable_error():
     for outcome in (ConnectionLost("It broke.", sent=True), refusal(ShardUnavailable("Shard 3 is away."))):
         call = read(b"k")
         complete(call, outcome)
-        assert call.state is State.WAITING
+        assert call.state is CallState.WAITING
         assert call.error is not None
         complete(call, values(b"v"))
-        assert call.state is State.DONE
+        assert call.state is CallState.DONE
         assert call.values == [b"v"]
         assert call.error is None
 
@@ -99,9 +99,9 @@ def test_only_the_keys_of_a_read_without_an_answer_are_asked_for_again():
     call = read(b"a", b"b", b"c", b"d", want=WANT_VERSIONS)
     away = of_shard(3, ShardUnavailable("Away."), 1, 3)
     complete(call, Values(1, 0, [b"A", b"C"], [1, 3], [0, 2], [away]))
-    assert (call.state, sent(call).keys, sent(call).want) == (State.WAITING, [b"b", b"d"], WANT_VERSIONS)
+    assert (call.state, sent(call).keys, sent(call).want) == (CallState.WAITING, [b"b", b"d"], WANT_VERSIONS)
     complete(call, values(b"B", None, versions=[2, 0]))
-    assert (call.state, call.values, call.versions) == (State.DONE, [b"A", b"B", b"C", None], [1, 2, 3, 0])
+    assert (call.state, call.values, call.versions) == (CallState.DONE, [b"A", b"B", b"C", None], [1, 2, 3, 0])
 
 
 def test_a_refusal_for_good_fails_the_call():
@@ -114,7 +114,7 @@ def test_a_refusal_for_good_fails_the_call():
 def test_a_write_that_was_sent_without_an_id_is_never_sent_again():
     call = write(b"k")
     complete(call, ConnectionLost("The connection broke.", sent=True))
-    assert call.state is State.FAILED
+    assert call.state is CallState.FAILED
     with pytest.raises(OutcomeUnknown) as caught:
         raise_failure([call])
     assert caught.value.detail == {"applied": 0, "refused": 0, "unknown": 1, "shards": []}
@@ -123,9 +123,9 @@ def test_a_write_that_was_sent_without_an_id_is_never_sent_again():
 def test_a_write_that_was_not_sent_is_sent_again():
     call = write(b"k")
     complete(call, ConnectionLost("Connection refused.", sent=False))
-    assert call.state is State.WAITING
+    assert call.state is CallState.WAITING
     complete(call, written(versions=7))
-    assert call.state is State.DONE
+    assert call.state is CallState.DONE
 
 
 def test_only_the_refused_operations_of_a_write_are_sent_again():
@@ -134,7 +134,7 @@ def test_only_the_refused_operations_of_a_write_are_sent_again():
     call = WriteCall(rows)
     away = of_shard(4, ShardUnavailable("Away."), 1, 2)
     complete(call, written([away], existed=b"\0", places=[0]))
-    assert call.state is State.WAITING
+    assert call.state is CallState.WAITING
     again = sent(call)
     assert (again.keys, again.values, again.kinds, again.want) == (
         [b"b", b"c"],
@@ -143,7 +143,7 @@ def test_only_the_refused_operations_of_a_write_are_sent_again():
         WANT_EXISTED,
     )
     complete(call, written(existed=b"\1\0"))
-    assert call.state is State.DONE
+    assert call.state is CallState.DONE
     assert call.result.existed == bytes([0, 1, 0])
 
 
@@ -196,7 +196,7 @@ def test_a_reply_that_is_too_large_is_asked_for_in_halves():
     call = read(*keys)
     complete(call, refusal(BatchTooLarge("Too large.")))
     asked = []
-    while call.state is State.WAITING:
+    while call.state is CallState.WAITING:
         assert call.error is None
         part = sent(call).keys
         if len(part) > 2:
@@ -211,7 +211,7 @@ def test_a_reply_that_is_too_large_is_asked_for_in_halves():
 def test_a_page_that_is_too_large_is_asked_for_row_by_row():
     call = PageCall(ScanRequest(b"", None, False, False, 10_000, 65536, None))
     complete(call, refusal(BatchTooLarge("Too large.")))
-    assert (call.state, call.error, sent(call).payload.limit) == (State.WAITING, None, 1)
+    assert (call.state, call.error, sent(call).payload.limit) == (CallState.WAITING, None, 1)
     complete(call, answer(Page([b"k"], [b"v"], b"k\0", None)))
     assert call.result.keys == [b"k"]
 
@@ -219,7 +219,7 @@ def test_a_page_that_is_too_large_is_asked_for_row_by_row():
 def test_one_value_that_is_too_large_ends_it():
     call = read(b"k")
     complete(call, refusal(BatchTooLarge("Too large.")))
-    assert call.state is State.FAILED
+    assert call.state is CallState.FAILED
 
 
 @pytest.mark.parametrize(
@@ -236,7 +236,7 @@ def test_an_answer_that_makes_no_sense_leaves_a_write_unknown_and_fails_a_read(t
     reading, writing = read(b"k"), write(b"k")
     complete(reading, to_read)
     complete(writing, to_write)
-    assert reading.state is writing.state is State.FAILED
+    assert reading.state is writing.state is CallState.FAILED
     with pytest.raises(OutcomeUnknown, match="1 rows were answered with something else"):
         raise_failure([writing])
     with pytest.raises(RemoteProtocolError, match="1 rows were answered with something else"):
@@ -266,7 +266,7 @@ def test_a_conditional_write_of_unknown_outcome_is_never_sent_again_without_an_i
     ):
         call = write(b"k", expected=[3])
         complete(call, outcome)
-        assert call.state is State.FAILED
+        assert call.state is CallState.FAILED
         with pytest.raises(error):
             raise_failure([call])
     call = write(b"k", expected=[3], ttl_ms=5)
@@ -280,7 +280,7 @@ def test_versions_are_put_together_from_halves():
     assert (sent(call).keys, sent(call).want) == ([b"a"], WANT_VERSIONS)
     complete(call, values(b"1", versions=[11]))
     complete(call, values(None, versions=[0]))
-    assert (call.values, call.versions, call.state) == ([b"1", None], [11, 0], State.DONE)
+    assert (call.values, call.versions, call.state) == ([b"1", None], [11, 0], CallState.DONE)
 
 
 def test_a_time_to_live_goes_with_what_is_sent_again():
@@ -288,5 +288,5 @@ def test_a_time_to_live_goes_with_what_is_sent_again():
     complete(call, written([of_shard(4, ShardUnavailable("Away."), 1)], places=[0]))
     assert (sent(call).keys, sent(call).ttl_ms) == ([b"b"], 99)
     complete(call, written())
-    assert call.state is State.DONE
+    assert call.state is CallState.DONE
     assert call.result.versions is None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from shardkv.client.core.calls import State, complete, raise_failure
+from shardkv.client.core.calls import CallState, complete, raise_failure
 from shardkv.client.core.outcome import ConnectionLost
 from shardkv.client.core.requests import DeleteRangeCall
 from shardkv.errors import (
@@ -31,10 +31,10 @@ def test_each_step_begins_where_the_one_before_ended():
     call = DeleteRangeCall(b"a", b"z", None)
     assert asked(call) == DeleteRange(b"a", b"z", None)
     complete(call, answer(DeleteRangeReply(5, b"c")))
-    assert (asked(call), call.state, call.error) == (DeleteRange(b"c", b"z", None), State.WAITING, None)
+    assert (asked(call), call.state, call.error) == (DeleteRange(b"c", b"z", None), CallState.WAITING, None)
     complete(call, answer(DeleteRangeReply(0, b"x")))
     complete(call, answer(DeleteRangeReply(2, None)))
-    assert (call.state, call.deleted) == (State.DONE, 7)
+    assert (call.state, call.deleted) == (CallState.DONE, 7)
 
 
 def test_a_limit_is_what_is_left_of_it():
@@ -42,23 +42,23 @@ def test_a_limit_is_what_is_left_of_it():
     complete(call, answer(DeleteRangeReply(5, b"c")))
     assert asked(call) == DeleteRange(b"c", None, 2)
     complete(call, refusal(ShardUnavailable("Away.", detail={"shard": 3, "deleted": 1})))
-    assert (asked(call), call.state) == (DeleteRange(b"c", None, 1), State.WAITING)
+    assert (asked(call), call.state) == (DeleteRange(b"c", None, 1), CallState.WAITING)
     complete(call, answer(DeleteRangeReply(1, b"c")))
-    assert (call.state, call.deleted) == (State.DONE, 7)
+    assert (call.state, call.deleted) == (CallState.DONE, 7)
 
 
 def test_a_refusal_that_says_all_was_deleted_ends_it_well():
     call = DeleteRangeCall(b"", None, 7)
     complete(call, refusal(ShardUnavailable("Away.", detail={"deleted": 7})))
-    assert (call.state, call.deleted) == (State.DONE, 7)
+    assert (call.state, call.deleted) == (CallState.DONE, 7)
 
 
 def test_a_step_whose_answer_was_lost_is_repeated_unless_there_is_a_limit():
     call = DeleteRangeCall(b"a", None, None)
     complete(call, BROKEN)
-    assert (call.state, asked(call)) == (State.WAITING, DeleteRange(b"a", None, None))
+    assert (call.state, asked(call)) == (CallState.WAITING, DeleteRange(b"a", None, None))
     complete(call, answer(DeleteRangeReply(1, None)))
-    assert call.state is State.DONE
+    assert call.state is CallState.DONE
     call = DeleteRangeCall(b"a", None, 9)
     complete(call, answer(DeleteRangeReply(4, b"b")))
     complete(call, BROKEN)
@@ -86,7 +86,7 @@ def test_a_doubt_is_told_whatever_the_error():
     for lost in (BROKEN, ConnectionLost("No answer in time.", sent=True, timed_out=True)):
         call = DeleteRangeCall(b"a", None, None)
         complete(call, lost)
-        if call.state is State.WAITING:
+        if call.state is CallState.WAITING:
             call.abort(RouterUnavailable("No router."))
         with pytest.raises(OutcomeUnknown, match="At least 0 keys"):
             raise_failure([call])

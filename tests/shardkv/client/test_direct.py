@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shardkv.client.core import requests
-from shardkv.client.core.calls import ClientCall, State, complete
+from shardkv.client.core.calls import CallState, ClientCall, complete
 from shardkv.client.core.direct import DirectRows, direct_rows, left_for_router
 from shardkv.client.core.outcome import ConnectionLost, Outcome
 from shardkv.client.core.retries import SessionPool
@@ -88,7 +88,7 @@ def test_keys_of_several_shards_are_asked_for_node_by_node_and_put_together() ->
     }
     for part in direct.parts:
         deliver(call, direct, part, answers[part.node])
-    assert (left_for_router([call]), call.state) == ([], State.DONE)
+    assert (left_for_router([call]), call.state) == ([], CallState.DONE)
     assert requests.by_key(keys, [call], lambda value: value, with_version=True) == {
         "z": (b"Z", 3),
         "a": (b"A", 1),
@@ -139,7 +139,7 @@ def test_a_write_is_sent_on_only_where_it_surely_was_not_applied() -> None:
     assert (many.counts(), many.unknown) == ((1, 1, 1), {1})
     (many,) = requests.delete_many(["a", "k", "z"], DEFAULT_LIMITS)
     assert end(many, written(existed=b"\0\1"), written(existed=b"\1")) == []
-    assert many.state is State.DONE
+    assert many.state is CallState.DONE
     assert many.result.existed == b"\0\1\1"
 
 
@@ -172,7 +172,7 @@ def test_an_answer_that_is_none_leaves_a_write_unknown_and_fails_a_read(nonsense
     assert write.counts() == (1, 0, 1)
     (read,) = requests.get_many(["a", "k"], DEFAULT_LIMITS)
     assert end(read, values(b"A"), nonsense) == []
-    assert read.state is State.FAILED
+    assert read.state is CallState.FAILED
 
 
 def test_a_read_of_which_a_shard_has_moved_goes_on_through_a_router_with_the_rest() -> None:
@@ -186,10 +186,10 @@ def test_a_read_of_which_a_shard_has_moved_goes_on_through_a_router_with_the_res
 def test_what_a_router_would_answer_no_better_ends_at_the_node() -> None:
     call = requests.get("k", DEFAULT_LIMITS)
     assert end(call, refusal(InvalidKey("What a key."))) == []
-    assert call.state is State.FAILED
+    assert call.state is CallState.FAILED
     call = requests.get("k", DEFAULT_LIMITS)
     assert end(call, refusal(Overloaded("Later.", detail={"retry_after_ms": 20}))) == []
-    assert call.state is State.WAITING
+    assert call.state is CallState.WAITING
     assert asked(directly(call)) == [("node-2", [b"k"], [SECOND])]
 
 
@@ -197,7 +197,7 @@ def test_what_a_node_cannot_answer_in_one_frame_it_is_asked_for_next() -> None:
     (call,) = requests.get_many(["a", "b", "c", "k"], DEFAULT_LIMITS)
     late = Values(0, 0, [b"A"], None, [0], [problem([1, 2], BatchTooLarge("No more fit."))])
     assert end(call, late, values(b"K")) == []
-    assert (call.state, call.error) == (State.WAITING, None)
+    assert (call.state, call.error) == (CallState.WAITING, None)
     assert asked(directly(call)) == [("node-1", [b"b", b"c"], [FIRST, FIRST])]
     assert end(call, values(b"B", b"C")) == []
     assert call.values == [b"A", b"B", b"C", b"K"]

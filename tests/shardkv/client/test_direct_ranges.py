@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardkv.client.core.calls import CountCall, PageCall, State, complete
+from shardkv.client.core.calls import CallState, CountCall, PageCall, complete
 from shardkv.client.core.direct import left_for_router, request_to_one_node
 from shardkv.client.core.outcome import ConnectionLost
 from shardkv.client.core.snapshot_calls import SnapshotCount, SnapshotPage
@@ -32,7 +32,7 @@ def test_a_page_within_one_shard_names_it_and_its_epoch():
     node, request = request_to_one_node(call, ROUTES)
     assert (node, request.payload.shards) == ("node-2", [(2, 5)])
     answer(call, Page([b"i"], None, None, [2]))
-    assert (call.state, call.result.keys) == (State.DONE, [b"i"])
+    assert (call.state, call.result.keys) == (CallState.DONE, [b"i"])
 
 
 @pytest.mark.parametrize(
@@ -64,7 +64,7 @@ def test_a_page_of_other_shards_or_without_its_versions_fails(page, error):
     call = PageCall(scan_of(b"h", b"p", with_versions=True))
     request_to_one_node(call, ROUTES)
     answer(call, page)
-    assert call.state is State.FAILED
+    assert call.state is CallState.FAILED
     assert isinstance(call.error, error)
 
 
@@ -77,7 +77,7 @@ def test_a_router_gets_the_same_page_if_the_node_fails(outcome):
     assert request_to_one_node(call, ROUTES) is None
     assert call.request().payload == scan_of(b"h", b"p")
     answer(call, Page([b"i"], None, None, None))
-    assert call.state is State.DONE
+    assert call.state is CallState.DONE
 
 
 def test_a_router_finishes_a_count_where_the_node_has_stopped():
@@ -94,7 +94,7 @@ def test_a_router_finishes_a_count_where_the_node_has_stopped():
     assert request_to_one_node(call, ROUTES) is None, "the router's progress would be counted twice"
     assert call.request().payload.so_far.count == 3
     answer(call, CountReply(5, None))
-    assert (call.state, call.result.count) == (State.DONE, 25)
+    assert (call.state, call.result.count) == (CallState.DONE, 25)
 
 
 def test_a_count_without_progress_fails():
@@ -110,7 +110,7 @@ def test_a_check_goes_to_the_node_of_all_its_shards_and_ends_with_a_conflict():
     assert (node, request.payload.shards, request.payload.lease_ms) == ("node-1", [(1, 4), (3, 6)], 0)
     complete(call, TransactionConflict("Locked."))
     assert left_for_router([call]) == []
-    assert call.state is State.FAILED
+    assert call.state is CallState.FAILED
 
 
 def test_a_reservation_is_read_from_its_node_only_if_that_has_all_its_tickets():

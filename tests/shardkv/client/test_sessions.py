@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from shardkv.client.core.calls import Session, State, WriteCall, complete, raise_failure
+from shardkv.client.core.calls import CallState, Session, WriteCall, complete, raise_failure
 from shardkv.client.core.outcome import ConnectionLost
 from shardkv.client.core.retries import TIMEOUT_S_MAX, SessionPool
 from shardkv.errors import BatchTooLarge, InvalidArgument, OutcomeUnknown, Overloaded, ShardUnavailable
@@ -39,11 +39,11 @@ def test_what_was_lost_goes_again_with_the_same_number_and_what_was_refused_too(
     call = write_in_a_session(b"k")
     assert asked(call) == ([b"k"], 1, False)
     complete(call, CUT)
-    assert (call.state, asked(call)) == (State.WAITING, ([b"k"], 1, True))
+    assert (call.state, asked(call)) == (CallState.WAITING, ([b"k"], 1, True))
     complete(call, refusal(Overloaded("Not now.")))
-    assert (call.state, asked(call)) == (State.WAITING, ([b"k"], 1, True))
+    assert (call.state, asked(call)) == (CallState.WAITING, ([b"k"], 1, True))
     complete(call, written())
-    assert (call.state, call.unknown) == (State.DONE, set())
+    assert (call.state, call.unknown) == (CallState.DONE, set())
 
 
 def test_a_doubt_outlives_refusals_and_the_deadline() -> None:
@@ -67,7 +67,7 @@ def test_only_rows_without_an_answer_go_again_and_a_refusal_settles_no_doubt() -
     assert call.counts() == (2, 0, 2)
     assert asked(call) == ([b"b", b"d"], 1, True)
     complete(call, written())
-    assert call.state is State.DONE
+    assert call.state is CallState.DONE
 
 
 def test_what_was_surely_refused_goes_again_under_the_same_id_and_was_not_sent_before() -> None:
@@ -85,7 +85,7 @@ def test_halves_have_the_id_of_the_whole_and_a_lost_half_goes_again_as_it_was() 
     complete(call, written())
     assert asked(call)[:2] == ([b"c", b"d"], 1)
     complete(call, written())
-    assert call.state is State.DONE
+    assert call.state is CallState.DONE
 
 
 def test_a_write_in_doubt_beside_one_that_failed_is_told_of() -> None:

@@ -26,7 +26,7 @@ from shardkv import (
 )
 from shardkv.client.core.scan import encode_cursor
 from shardkv.client.core.watch import WatchCursor
-from shardkv.wire.watch import Part
+from shardkv.wire.watch import WatchPart
 from tests.worlds.cluster import until
 
 
@@ -296,13 +296,13 @@ def test_cursors_that_do_not_fit(shared_cluster, db):
     with pytest.raises(InvalidArgument, match="new scan"):
         db.scan(cursor=watch.cursor)
     with pytest.raises(CursorExpired, match="another cluster"):
-        resume(Part(0, None, (1, 1)), cluster_id="other")
+        resume(WatchPart(0, None, (1, 1)), cluster_id="other")
     with pytest.raises(CursorExpired, match="replaced"):
-        resume(Part(b"", None, (1, 1)))
+        resume(WatchPart(b"", None, (1, 1)))
     with pytest.raises(CursorExpired, match=r"deleted or lost.*initial=True"):
-        resume(Part(0, None, (1, 1)))
+        resume(WatchPart(0, None, (1, 1)))
     with pytest.raises(InvalidArgument, match="in order"):
-        resume(Part(5, None, (1, 1)), Part(0, 9, (1, 1)))
+        resume(WatchPart(5, None, (1, 1)), WatchPart(0, 9, (1, 1)))
     with shared_cluster.client(keyspace="absent") as absent, pytest.raises(UnknownKeyspace):
         absent.watch()
 

@@ -8,14 +8,14 @@ import pytest
 from shardkv.control.shards import shard_changes
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.node_steps import (
-    Abort,
+    AbortChange,
     Adopt,
     Create,
     Drop,
     Fence,
     JoinChange,
+    KeepReplica,
     Label,
-    Replicate,
     ReportMissing,
     ReportOrphan,
     Serve,
@@ -67,7 +67,7 @@ def test_a_placed_shard_is_made_and_served() -> None:
 def test_a_move_from_begin_to_clean_up() -> None:
     book = moving(Book("n1", "n2", shards=1))
     source, target = steps(book, "n1", [b"1"]), steps(book, "n2", [])
-    assert source[0] == Replicate(1, b"1")
+    assert source[0] == KeepReplica(1, b"1")
     assert isinstance(source[1], JoinChange) and source[1].role == "source"
     assert isinstance(target[0], JoinChange) and target[0].role == "target"
     assert shard_changes.commit(book.topology, 1, CHANGE) is None, "the target is not in sync"
@@ -107,7 +107,7 @@ def test_any_other_move_of_an_earlier_version_is_aborted_with_its_fence_and_stag
     book = Book("n1", "n2", shards=1)
     book.put(**{"shards/1": msgspec.structs.replace(book.shard(1), change=Change(CHANGE, "move", 1, 1, "n2", 1))})
     staging, fence = staging_label(1, CHANGE, 2), Fence(1, 1, CHANGE)
-    assert [type(step) for step in steps(book, "n1", [b"1"], fence) + steps(book, "n2", [staging])] == [Abort] * 2
+    assert [type(step) for step in steps(book, "n1", [b"1"], fence) + steps(book, "n2", [staging])] == [AbortChange] * 2
     assert book.apply(shard_changes.abort(book.topology, 1, CHANGE, "Because."))
     assert steps(book, "n1", [b"1"], fence) == [Unfence(fence), Serve(1, 2, b"1")]
     assert steps(book, "n2", [staging]) == [Drop(staging, f"Change {CHANGE} is over.")]
@@ -118,7 +118,7 @@ def test_any_other_move_of_an_earlier_version_is_aborted_with_its_fence_and_stag
 def test_a_node_that_was_started_again_aborts_instead_of_joining(node: str, labels: list[bytes]) -> None:
     book = moving(Book("n1", "n2", shards=1))
     found = steps(book, node, labels, incarnation=2)
-    assert [type(step) for step in found] == [Abort, Replicate]
+    assert [type(step) for step in found] == [AbortChange, KeepReplica]
 
 
 def test_a_shard_that_came_back_is_never_served_from_what_was_left_of_its_first_life() -> None:

@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 import pytest
 from msgspec.structs import replace
 
-from shardkv.control.planning.draft import Draft, Progress
+from shardkv.control.planning.draft import PlanDraft, PlanProgress
 from shardkv.control.planning.layout import Layout
 from shardkv.control.planning.planner import ShardLoad, after_moves, plan_drain, plan_rebalance, pursue_goals
 from shardkv.control.planning.sites import NodeSite
@@ -116,10 +116,10 @@ def test_any_cluster_settles(seeds):
 def test_plans_of_a_few_moves_come_to_an_end(seeds):
     for seed in seeds:
         shards, sites = random_cluster(random.Random(seed))
-        layout, progress, moved = Layout(shards), Progress(), Counter()
+        layout, progress, moved = Layout(shards), PlanProgress(), Counter()
         while True:
             layout.survey([*sites], with_room(sites, layout.shards.values()))
-            draft = Draft(layout, 0.1, moves_max=8, progress=progress)
+            draft = PlanDraft(layout, 0.1, moves_max=8, progress=progress)
             pursue_goals(draft)
             moved.update(move.shard for move in draft.moves)
             assert moved.total() <= 3 * len(shards) * len(shards[0].holders), seed
@@ -127,7 +127,7 @@ def test_plans_of_a_few_moves_come_to_an_end(seeds):
                 break
             if not draft.moves:
                 progress.given_up.clear()
-                pursue_goals(draft := Draft(layout, 0.1, moves_max=8, progress=progress))
+                pursue_goals(draft := PlanDraft(layout, 0.1, moves_max=8, progress=progress))
                 moved.update(move.shard for move in draft.moves)
                 if not draft.moves:
                     break
@@ -195,7 +195,7 @@ def test_shards_leave_a_disk_that_nears_its_reserve(room_mb, reasons):
     sites["n0"] = replace(sites["n0"], room_bytes=room_mb * MB)
     layout = Layout(equal_shards(40, "n0", "n1", "n2"))
     layout.survey([*sites], sites)
-    pursue_goals(draft := Draft(layout, 0.1, goals=["room"]))
+    pursue_goals(draft := PlanDraft(layout, 0.1, goals=["room"]))
     assert {(move.source, move.target, move.reason) for move in draft.moves} == {("n0", "n3", x) for x in reasons}
     assert len(draft.moves) < 10
 

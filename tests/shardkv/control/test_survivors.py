@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from shardkv.control.recovery.survivors import Survey, after_loss, settled, unheard
 from shardkv.control.shards.node_report import TabletReport
-from shardkv.control.shards.node_steps import Piece, Salvage, required_steps
+from shardkv.control.shards.node_steps import ParentPiece, Salvage, required_steps
 from shardkv.topology.documents import Change, Doubt, Replica, ShardDocument
 from tests.shardkv.control.world import Book
 
@@ -77,5 +77,5 @@ def test_a_shard_without_a_copy_is_cut_from_its_parents_the_newest_first():
     book.put(**{"shards/9": after})
     step, *drops = required_steps("c", 1, book.topology, [b"2", b"3", b"5"], ())
     assert (remains, type(step)) == ("older", Salvage)
-    assert step.pieces == (Piece(b"5", 10, 20), Piece(b"2", 20, 30), Piece(b"3", 30, 40))
+    assert step.pieces == (ParentPiece(b"5", 10, 20), ParentPiece(b"2", 20, 30), ParentPiece(b"3", 30, 40))
     assert [each.awaits for each in drops] == [(9,)] * 3

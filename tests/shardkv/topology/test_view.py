@@ -5,7 +5,6 @@ from hypothesis import strategies as st
 from shardkv.errors import UnknownKeyspace
 from shardkv.topology.documents import (
     CLUSTER_KEY,
-    Attempt,
     ClusterDocument,
     ControllerSettings,
     CounterDocument,
@@ -15,6 +14,7 @@ from shardkv.topology.documents import (
     NodeDocument,
     Partition,
     PendingPlacement,
+    ShardAttempts,
     encode_document,
 )
 from shardkv.topology.tokens import hash_token, place_keyspace
@@ -114,7 +114,7 @@ def test_what_was_deleted_is_gone_from_the_next_view() -> None:
 
 
 def test_what_a_view_says_of_jobs_wishes_counters_and_settings() -> None:
-    job = JobDocument(3, "move", args={"shard": 1, "node": "node-2"}, attempts={1: Attempt(2, 70)})
+    job = JobDocument(3, "move", args={"shard": 1, "node": "node-2"}, attempts={1: ShardAttempts(2, 70)})
     documents: dict[str, bytes] = {
         "jobs/3": encode_document(job),
         "wanted/node-2": encode_document(DesiredNodeDocument("node-2", state="draining")),

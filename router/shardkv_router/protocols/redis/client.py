@@ -11,7 +11,7 @@ from shardkv.errors import AuthError
 from shardkv.limits import Limits
 from shardkv.transport.address import format_address
 from shardkv.wire.hello import WRONG_LOGIN
-from shardkv_router.protocols.backend import Backend
+from shardkv_router.protocols.backend import ProtocolBackend
 from shardkv_router.protocols.login import PeerLogin
 from shardkv_router.protocols.redis.database import DATABASES, Database
 from shardkv_router.protocols.redis.multi import Multi
@@ -28,12 +28,12 @@ CONFIG_PATTERNS_MAX = 64
 _NAME = re.compile(rb"[!-~]{0,1024}")
 
 
-class Client:
+class RedisConnectionState:
     """What a connection has selected and announced."""
 
     link: TextConnection
 
-    def __init__(self, backend: Backend, limits: Limits, login: PeerLogin) -> None:
+    def __init__(self, backend: ProtocolBackend, limits: Limits, login: PeerLogin) -> None:
         self.login = login
         self.server = backend.redis
         self.id = next(backend.connection_ids)

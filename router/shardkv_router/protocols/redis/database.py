@@ -17,7 +17,7 @@ from shardkv.errors import ShardKVError, UnknownKeyspace
 from shardkv.limits import Limits
 from shardkv.wire.frames import WANT_NO_VALUES, WANT_TTLS, WANT_VERSIONS, Read, Request, Write, refused
 from shardkv.wire.messages import Context, Op
-from shardkv_router.protocols.backend import Backend
+from shardkv_router.protocols.backend import ProtocolBackend
 from shardkv_router.protocols.login import PeerLogin
 from shardkv_router.protocols.redis.draft import ABSENT, Row, too_much_read
 from shardkv_router.protocols.steps import Steps, call_frame, checked, error_in, in_slices, wait_for
@@ -29,7 +29,7 @@ CONTEXTS = {number: Context(number, str(number or "default"), None, None) for nu
 class Database:
     """Sends frames to the keyspace of one database. Its number is their `ctx`."""
 
-    def __init__(self, backend: Backend, limits: Limits, login: PeerLogin, number: int) -> None:
+    def __init__(self, backend: ProtocolBackend, limits: Limits, login: PeerLogin, number: int) -> None:
         self.backend = backend
         self.limits = limits
         self.login = login

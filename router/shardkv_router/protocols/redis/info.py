@@ -14,7 +14,7 @@ from time import time_ns
 
 from shardkv import __version__
 from shardkv.wire.redis import RedisTotals
-from shardkv_router.protocols.redis.client import REDIS_VERSION, Client
+from shardkv_router.protocols.redis.client import REDIS_VERSION, RedisConnectionState
 from shardkv_router.protocols.redis.database import CONTEXTS
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.replies import Verbatim, shown
@@ -23,7 +23,7 @@ from shardkv_router.protocols.steps import Steps, wait_for
 Fields = dict[str, object]
 
 
-def info(client: Client, words: Words) -> Steps[Verbatim]:
+def info(client: RedisConnectionState, words: Words) -> Steps[Verbatim]:
     """INFO [section ...]"""
     wanted = {shown(word).lower() for word in words[1:]}
     everything = not wanted or wanted & {"all", "default", "everything"}
@@ -38,7 +38,7 @@ def info(client: Client, words: Words) -> Steps[Verbatim]:
     return Verbatim("\r\n".join(texts).encode())
 
 
-def _sections(client: Client, totals: RedisTotals) -> dict[str, Fields]:
+def _sections(client: RedisConnectionState, totals: RedisTotals) -> dict[str, Fields]:
     server, system = client.server, os.uname()
     uptime_s = int(server.now() - server.started_at)
     return {
@@ -85,7 +85,7 @@ def _size(name: str, size: int) -> Fields:
     return {name: size, f"{name}_human": f"{size / 1024**power:.2f}{' KMGT'[power]}" if power else f"{size}B"}
 
 
-async def _keyspace(client: Client, *, exact: bool) -> Fields:
+async def _keyspace(client: RedisConnectionState, *, exact: bool) -> Fields:
     """Return a line for each database with keys that the client may read whole, or monitor."""
     login, existing = client.login, client.db.backend.topology.keyspaces
     counts = {

@@ -25,7 +25,7 @@ _OPTION_UNITS_MS = {b"EX": 1000, b"PX": 1}
 _COMMAND_UNITS_MS = {b"SETEX": 1000, b"PSETEX": 1}
 
 
-class Run(msgspec.Struct):
+class CommandRun(msgspec.Struct):
     """Some commands and their frame."""
 
     frame: Rows
@@ -53,7 +53,7 @@ class Run(msgspec.Struct):
         return b"".join(replies)
 
 
-def run_of(first: Words, commands: Iterable[Words]) -> Run | None:
+def run_of(first: Words, commands: Iterable[Words]) -> CommandRun | None:
     """Return the run at the start of these commands, the first of which is `first`; None: there is none."""
     if first[0] not in _GET:
         return _run_of_sets(commands)
@@ -62,10 +62,10 @@ def run_of(first: Words, commands: Iterable[Words]) -> Run | None:
         if len(words) != 2 or words[0] not in _GET:
             break
         keys.append(words[1])
-    return Run(Read(0, 0, 0, None, keys, apart=len(keys) > 1), len(keys)) if keys else None
+    return CommandRun(Read(0, 0, 0, None, keys, apart=len(keys) > 1), len(keys)) if keys else None
 
 
-def _run_of_sets(commands: Iterable[Words]) -> Run | None:
+def _run_of_sets(commands: Iterable[Words]) -> CommandRun | None:
     keys: list[bytes] = []
     values: list[bytes] = []
     ttls: dict[int, int] = {}
@@ -87,7 +87,7 @@ def _run_of_sets(commands: Iterable[Words]) -> Run | None:
     write = Write(0, 0, 0, None, None, 0, PUT, keys, values)
     if ttls:
         write.ttl_ms = [ttls.get(row, 0) for row in range(len(keys))]
-    return Run(write, len(keys) + len(gets), gets)
+    return CommandRun(write, len(keys) + len(gets), gets)
 
 
 def _expiring_set(words: Words) -> tuple[bytes, int] | None:

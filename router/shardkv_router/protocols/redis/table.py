@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from shardkv_router.protocols.redis import counters, expiry, scans, shortcuts, strings
-from shardkv_router.protocols.redis.client import Client, ping, time
+from shardkv_router.protocols.redis.client import RedisConnectionState, ping, time
 from shardkv_router.protocols.redis.database import Database
 from shardkv_router.protocols.redis.info import info
 from shardkv_router.protocols.redis.parser import Words
@@ -26,7 +26,7 @@ class Command(NamedTuple):
     on_draft: OnDraft | None = None
     """Only a command that has this can be queued in a MULTI."""
     on_database: Callable[[Database, Words], Steps[Any]] | None = None
-    on_client: Callable[[Client, Words], Any] | None = None
+    on_client: Callable[[RedisConnectionState, Words], Any] | None = None
     """Returns a result, or steps."""
     writes: bool = False
     one_key: bool = False
@@ -89,17 +89,17 @@ _COMMANDS = {
     b"PING": Command(-1, ping, on_client=ping),
     b"ECHO": Command(2, ping, on_client=ping),
     b"TIME": Command(1, time, on_client=time),
-    b"QUIT": Command(-1, on_client=Client.quit, immediate=True),
-    b"HELLO": Command(-1, on_client=Client.hello),
-    b"AUTH": Command(-2, on_client=Client.auth),
-    b"SELECT": Command(2, on_client=Client.select),
-    b"CLIENT|SETNAME": Command(3, on_client=Client.set_name),
+    b"QUIT": Command(-1, on_client=RedisConnectionState.quit, immediate=True),
+    b"HELLO": Command(-1, on_client=RedisConnectionState.hello),
+    b"AUTH": Command(-2, on_client=RedisConnectionState.auth),
+    b"SELECT": Command(2, on_client=RedisConnectionState.select),
+    b"CLIENT|SETNAME": Command(3, on_client=RedisConnectionState.set_name),
     b"CLIENT|GETNAME": Command(2, on_client=lambda client, _: client.labels[b"name"] or None),
-    b"CLIENT|SETINFO": Command(4, on_client=Client.set_info),
+    b"CLIENT|SETINFO": Command(4, on_client=RedisConnectionState.set_info),
     b"CLIENT|ID": Command(2, on_client=lambda client, _: client.id),
     b"CLIENT|INFO": Command(2, on_client=lambda client, _: Verbatim(client.description())),
-    b"CLIENT|LIST": Command(-2, on_client=Client.list_clients),
-    b"CONFIG|GET": Command(-3, on_client=Client.config_get),
+    b"CLIENT|LIST": Command(-2, on_client=RedisConnectionState.list_clients),
+    b"CONFIG|GET": Command(-3, on_client=RedisConnectionState.config_get),
     b"INFO": Command(-1, on_client=info),
     b"COMMAND": Command(1, on_client=lambda *_: []),
     b"COMMAND|DOCS": Command(-2, on_client=lambda *_: {}),

@@ -18,7 +18,7 @@ from shardkv_router.protocols.redis.database import Database
 from shardkv_router.protocols.redis.draft import ABSENT, Draft
 from shardkv_router.protocols.redis.scripts.messages import Need, Rows, Run
 from shardkv_router.protocols.redis.scripts.workers import ScriptWorkers
-from shardkv_router.protocols.redis.transaction import Attempt
+from shardkv_router.protocols.redis.transaction import RedisAttempt
 from tests.router.protocols.peers import NIL, RedisPeer, pack
 
 DELETE_LISTED = """local count = 0
@@ -43,7 +43,7 @@ def fill(redis, prefix, count, value="x"):
 def run_attempt(work, version_of):
     """Run one attempt, and return the number of keys that it read. `version_of` gets the number so far."""
     db = Database(SimpleNamespace(), DEFAULT_LIMITS, None, 0)
-    attempt = Attempt(db, ClusterBackend(bytes(24), DEFAULT_LIMITS, 1.0, may_pin=False), None)
+    attempt = RedisAttempt(db, ClusterBackend(bytes(24), DEFAULT_LIMITS, 1.0, may_pin=False), None)
     steps, keys_read = attempt.run(work), 0
     try:
         (read,) = next(steps)

@@ -49,7 +49,7 @@ class ScriptJob:
     def __init__(self, workers: ScriptWorkers, run: Run, patience_s: float) -> None:
         self.run = run
         self.patience_s = patience_s
-        self.worker: _Worker | None = None
+        self.worker: _ScriptWorker | None = None
         self._workers = workers
         self._answer: asyncio.Future[Need | Done | ShardKVError | None] = workers.loop.create_future()
         self.timer: asyncio.TimerHandle | None = None
@@ -91,8 +91,8 @@ class ScriptWorkers:
         self.options = options
         self.loop = asyncio.get_running_loop()
         self._settings = Settings(limits, options.lua_time_ms, options.lua_memory_bytes)
-        self._workers: set[_Worker] = set()
-        self._idle: list[_Worker] = []
+        self._workers: set[_ScriptWorker] = set()
+        self._idle: list[_ScriptWorker] = []
         self._waiting: deque[ScriptJob] = deque()
         self._reclaiming: asyncio.TimerHandle | None = None
         self._tasks = Tasks()
@@ -116,14 +116,14 @@ class ScriptWorkers:
         job.timer = None
         self._waiting.remove(job)
 
-    def release(self, worker: _Worker) -> None:
+    def release(self, worker: _ScriptWorker) -> None:
         if self._waiting:
             self.withdraw(job := self._waiting[0])
             worker.start(job)
         else:
             self._idle.append(worker)
 
-    def remove(self, worker: _Worker) -> None:
+    def remove(self, worker: _ScriptWorker) -> None:
         """Give no more jobs to a worker that is ending."""
         if worker in self._idle:
             self._idle.remove(worker)
@@ -149,10 +149,10 @@ class ScriptWorkers:
         """Start another worker, if more jobs wait than workers are starting."""
         starting = sum(not worker.is_ready for worker in self._workers)
         if len(self._waiting) > starting and len(self._workers) < self.options.lua_workers:
-            self._workers.add(worker := _Worker(self))
+            self._workers.add(worker := _ScriptWorker(self))
             self._tasks.start(self._keep(worker))
 
-    async def _keep(self, worker: _Worker) -> None:
+    async def _keep(self, worker: _ScriptWorker) -> None:
         try:
             await worker.live(self._settings)
         except OSError as error:
@@ -165,7 +165,7 @@ class ScriptWorkers:
             self._grow()
 
 
-class _Worker(asyncio.Protocol):
+class _ScriptWorker(asyncio.Protocol):
     """One process, and the socket that is its standard input."""
 
     def __init__(self, pool: ScriptWorkers) -> None:
