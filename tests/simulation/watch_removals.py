@@ -18,7 +18,7 @@ from shardkv_node.watch.call import WatchCall
 from shardkv_node.watch.expiries import Expiries, NearTimers
 from shardkv_node.watch.keeper import Keeper
 from shardkv_node.watch.pace import Pace
-from shardkv_node.watch.reader import Reader
+from shardkv_node.watch.reader import HistoryReader
 from shardkv_node.watch.thinning import Passes
 from shardkv_node.watch.waiting import Waiting
 from shardkv_router import watching
@@ -60,7 +60,7 @@ WATCH_REMOVALS = {
     "W4/chain-check": (
         "history_outgrows_its_limit",
         NOT_EXPIRED,
-        (Reader._after_joint, "raise cursor_expired(", _TO_THE_HEAD),
+        (HistoryReader._after_joint, "raise cursor_expired(", _TO_THE_HEAD),
     ),
     "W4/version-links": (
         LOST_WRITE,
@@ -69,7 +69,7 @@ WATCH_REMOVALS = {
         (_Update._append, "self._next_version()", "self._end + 1"),
     ),
     "W5/joints": (HASH, EXPIRED, (_Update._join, "in tokens.items():", "in ():")),
-    "W5/token-filter": (HASH, DUPLICATE, _returns(Reader._with_token, "changes")),
+    "W5/token-filter": (HASH, DUPLICATE, _returns(HistoryReader._with_token, "changes")),
     "W5/equal-parts": (HASH, "FINDING A ", _returns(watching._continues, "one.high == other.low")),
     "W6/merge-head": (UPPER, EXPIRED, (history_rows.merged_row, "_merged_head(sides, boundary)", "sides[0]")),
     "W6/merge-timers": (UPPER, BEHIND, (history_rows.merged_row, "return sides[bool(", "return sides[0 and (")),
@@ -105,7 +105,7 @@ WATCH_REMOVALS = {
     "W8/after-exists": (
         LOST_WRITE,
         NOT_EXPIRED,
-        (Reader.follow, "if taken and ORDER(link.changes[taken - 1]) == after:", "if True:"),
+        (HistoryReader.follow, "if taken and ORDER(link.changes[taken - 1]) == after:", "if True:"),
     ),
     "W9/list-at-head": (
         LISTED,
@@ -116,7 +116,7 @@ WATCH_REMOVALS = {
             "if part.frontier is None and (part.position != head or part.after):",
         ),
     ),
-    "W9/hide-unlisted": (LISTED, DUPLICATE, (Reader._select, "part.frontier is not None", "False")),
+    "W9/hide-unlisted": (LISTED, DUPLICATE, (HistoryReader._select, "part.frontier is not None", "False")),
     "W10/jump-to-tail": (RESTARTS, GAP, (Waiting.remove, "return self._tail", "return self._history.position()")),
     "W10/wake-on-end": ("range_of_a_waiting_call_ends", NOT_EXPIRED, (Waiting._reaches, "if link.ended:", "if False:")),
     "W11/timers": (EXPIRY, "wrong or missing", _returns(_Update.set_timers, None)),
@@ -198,6 +198,6 @@ WATCH_REMOVALS = {
     "W29": (
         "watch_starts_beside_follow_and_outlives_it",
         GAP,
-        (history_rows.Ranges.keeps, " and self._has_too_many_keeps", ""),
+        (history_rows.RecordedRanges.keeps, " and self._has_too_many_keeps", ""),
     ),
 }

@@ -20,7 +20,7 @@ from shardkv_node.engine.rows.columns import Columns
 from shardkv_node.engine.transfer.incoming import Incoming
 from shardkv_node.engine.transfer.memtable_dump import DumpSlice
 from shardkv_node.engine.transfer.staging import StagingImport
-from shardkv_node.ownership import Ownership, Period
+from shardkv_node.ownership import Ownership, ServingPeriod
 from shardkv_node.replication.log.storage import Storage
 from shardkv_node.service import NodeService
 from shardkv_node.shard_changes.reconciler import Reconciler
@@ -28,7 +28,7 @@ from shardkv_node.shard_changes.reconciler import Reconciler
 
 def reads_while_fenced() -> None:
     fence = Ownership.fence
-    was_served: dict[int, Period] = {}
+    was_served: dict[int, ServingPeriod] = {}
 
     def remembering(self: Ownership, shard: int, epoch: int) -> None:
         if shard in self._served:

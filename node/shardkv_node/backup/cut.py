@@ -1,4 +1,4 @@
-"""`Cut`: this node's shards at the moment of a backup. ../snapshots/cuts.py says why the nodes show one moment.
+"""`CutPins`: this node's shards at the moment of a backup. ../snapshots/cuts.py says why the nodes show one moment.
 
 A backup has no hidden rows. It needs none: under the cut, every transaction is applied in all its shards or in none.
 
@@ -29,7 +29,7 @@ from shardkv_node.snapshots.cuts import HeldCut
 DISK_CHECK_INTERVAL_S = 1.0
 
 
-class Cut:
+class CutPins:
     """The pins of one connection. Call `pin`, `resume`, any others, and `close`."""
 
     def __init__(self, context: NodeContext, request: BackupPin) -> None:

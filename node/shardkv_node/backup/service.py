@@ -19,13 +19,13 @@ from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire import backup as wire
 from shardkv.wire.frames import Call
 from shardkv.wire.messages import Op
-from shardkv_node.backup.cut import Cut
+from shardkv_node.backup.cut import CutPins
 from shardkv_node.backup.prepare import prepare
 from shardkv_node.backup.upload import Upload
 from shardkv_node.runtime.node_context import NodeContext
 
 _Answer = Callable[[ServerConnection, Call], Awaitable[Any]]
-T = TypeVar("T", Cut, Upload)
+T = TypeVar("T", CutPins, Upload)
 
 
 class BackupService:
@@ -35,13 +35,13 @@ class BackupService:
         self._context = context
         self._saved = saved
         self._piece_bytes = min(MIB, context.limits.frame_bytes_max // 2)
-        self._sessions: dict[ServerConnection, Cut | Upload] = {}
+        self._sessions: dict[ServerConnection, CutPins | Upload] = {}
         self._running: dict[ServerConnection, asyncio.Task[Any] | None] = {}
         self._tasks = Tasks()
         answers: dict[Op, _Answer] = {
             Op.BACKUP_PREPARE: lambda connection, call: prepare(context.store),
             Op.BACKUP_PIN: self._pin,
-            Op.BACKUP_RESUME: lambda connection, call: self._session(connection, Cut).resume(),
+            Op.BACKUP_RESUME: lambda connection, call: self._session(connection, CutPins).resume(),
             Op.BACKUP_SHARD: self._describe,
             Op.BACKUP_READ: self._read,
             Op.RESTORE_BEGIN: self._begin,
@@ -84,7 +84,7 @@ class BackupService:
 
     def _end_session(self, connection: ServerConnection) -> None:
         session = self._sessions.pop(connection, None)
-        if isinstance(session, Cut):
+        if isinstance(session, CutPins):
             session.close()
         elif session is not None:
             self._tasks.start(session.remove_files())
@@ -92,14 +92,14 @@ class BackupService:
     async def _pin(self, connection: ServerConnection, call: Call) -> wire.BackupPinned:
         self._end_session(connection)
         connection.has_priority = True  # the writes that it holds must not delay its BACKUP_RESUME
-        self._sessions[connection] = cut = Cut(self._context, wire.BackupPin.decode(call.payload))
+        self._sessions[connection] = cut = CutPins(self._context, wire.BackupPin.decode(call.payload))
         return await cut.pin()
 
     async def _describe(self, connection: ServerConnection, call: Call) -> wire.PinnedShard:
-        return self._session(connection, Cut).describe(wire.BackupShard.decode(call.payload).shard)
+        return self._session(connection, CutPins).describe(wire.BackupShard.decode(call.payload).shard)
 
     async def _read(self, connection: ServerConnection, call: Call) -> wire.BackupPiece:
-        return await self._session(connection, Cut).read(wire.BackupRead.decode(call.payload), self._piece_bytes)
+        return await self._session(connection, CutPins).read(wire.BackupRead.decode(call.payload), self._piece_bytes)
 
     async def _begin(self, connection: ServerConnection, call: Call) -> int:
         self._end_session(connection)

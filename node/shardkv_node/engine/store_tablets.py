@@ -16,7 +16,7 @@ from shardkv.shared_map import SharedMap
 from shardkv_node.engine.catalog import Catalog
 from shardkv_node.engine.log.store_log import StoreLog
 from shardkv_node.engine.manifest.manifest import Edit, NumbersEdit
-from shardkv_node.engine.manifest.recovery import Recovered
+from shardkv_node.engine.manifest.recovery import RecoveredStore
 from shardkv_node.engine.memtable.memtable import Memtable
 from shardkv_node.engine.store_health import StoreHealth
 from shardkv_node.engine.tables.meta import TableMeta
@@ -158,7 +158,7 @@ class StoreTablets:
         return self.find(number).fenced
 
 
-def recovered_tablets(recovered: Recovered, time_ms: Callable[[], int]) -> dict[int, Tablet]:
+def recovered_tablets(recovered: RecoveredStore, time_ms: Callable[[], int]) -> dict[int, Tablet]:
     """Return the tablets found when the store was opened, by number, without their tables."""
     return {
         number: Tablet(

@@ -11,7 +11,7 @@ from shardkv_node.engine.files.damage import damage_of
 from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.manifest.identity import read_identity
 from shardkv_node.engine.manifest.manifest import ManifestState
-from shardkv_node.engine.manifest.recovery import RecoveryReport, Replay
+from shardkv_node.engine.manifest.recovery import LogReplay, RecoveryReport
 from shardkv_node.engine.tools.store_paths import NODE_STORE
 from shardkv_node.engine.tools.verify import VerifyReport
 from shardkv_node.replication.log.chain import Chain
@@ -64,7 +64,7 @@ def read_chains(vfs: Vfs, store: str, state: ManifestState) -> dict[int, Chain] 
     directory = _log_of(vfs, store)
     if directory is None:
         return {}
-    engine = Replay(vfs, store, state, RecoveryReport())
+    engine = LogReplay(vfs, store, state, RecoveryReport())
     engine.run()
     versions = dict[int, int]()
     for number, tablet in state.tablets.items():

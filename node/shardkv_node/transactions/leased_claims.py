@@ -25,7 +25,7 @@ from shardkv.wire.transactions import (
     Release,
     fit_into_frame,
 )
-from shardkv_node.ownership import Period
+from shardkv_node.ownership import ServingPeriod
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.transactions.locking import Locker
 from shardkv_node.transactions.parts import TICKET_BYTES
@@ -40,7 +40,7 @@ SILENT_AFTER_S = 0.25
 @dataclass(slots=True)
 class _Lease:
     claim: Claim
-    period: Period
+    period: ServingPeriod
     timer: asyncio.TimerHandle
     is_renewed: bool = False
 
@@ -108,7 +108,7 @@ class LeasedClaims:
             lease.timer.cancel()
             lease.timer = self._loop.call_later(lease_ms / 1000, self._run_out, lease.claim)
 
-    def _parts_of(self, request: ClaimRequest) -> list[tuple[Period, Part]]:
+    def _parts_of(self, request: ClaimRequest) -> list[tuple[ServingPeriod, Part]]:
         if not request.shards:
             raise InvalidArgument("A claim sent to a node must name its shards.", hint="Send it to a router.")
         periods = {shard: self._ownership.period_at(route_of(shard, epoch)) for shard, epoch in request.shards}
@@ -119,7 +119,12 @@ class LeasedClaims:
         return [(periods[shard.id], part) for shard, part in by_shard(view, request.part()) if shard.id in periods]
 
     async def _reserve(
-        self, connection: ServerConnection, period: Period, part: Part, request: ClaimRequest, deadline: float | None
+        self,
+        connection: ServerConnection,
+        period: ServingPeriod,
+        part: Part,
+        request: ClaimRequest,
+        deadline: float | None,
     ) -> Claim:
         # Calls that would keep the same row alive take turns here, where they hold nothing, instead of by T26.
         exclusive = {*part.keys} | await self._locker.keys_expiring_soon(period, part.read_keys)
@@ -133,7 +138,7 @@ class LeasedClaims:
             del self._waiting[claim]
         return claim
 
-    def _lease(self, claim: Claim, period: Period, lease_ms: int) -> bytes:
+    def _lease(self, claim: Claim, period: ServingPeriod, lease_ms: int) -> bytes:
         ticket = os.urandom(TICKET_BYTES)
         self._held[ticket] = _Lease(claim, period, self._loop.call_later(lease_ms / 1000, self._run_out, claim))
 

@@ -6,14 +6,14 @@ import asyncio
 from collections.abc import Sequence
 
 from shardkv.wire.transactions import ClaimedRows, Part, check_key_count
-from shardkv_node.ownership import Period
+from shardkv_node.ownership import ServingPeriod
 from shardkv_node.reads.long_calls import STEP_ROWS
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.transactions.locking import keys_in
 from shardkv_node.writes.claims.queue import Claim
 from shardkv_node.writes.claims.table import conflict_of
 
-ReservedPart = tuple[Period, Part, Claim]
+ReservedPart = tuple[ServingPeriod, Part, Claim]
 
 
 class ReservedRead:
@@ -43,7 +43,7 @@ class ReservedRead:
         for _, part, reservation in parts:
             await self._require_expired(part, reservation, deadline)
 
-    async def _keys_of(self, period: Period, part: Part) -> list[bytes]:
+    async def _keys_of(self, period: ServingPeriod, part: Part) -> list[bytes]:
         """Return the keys of a part, and those in its ranges."""
         in_ranges: list[bytes] = []
         for span in part.ranges:

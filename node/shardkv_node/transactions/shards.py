@@ -14,7 +14,7 @@ from shardkv.errors import OutcomeUnknown, ShardFenced, ShardKVError, ShardUnava
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.view import KeyspaceView
 from shardkv_node.engine.writes.write_request import WriteRequest
-from shardkv_node.ownership import Period
+from shardkv_node.ownership import ServingPeriod
 from shardkv_node.runtime.node_context import NodeContext, called_back
 from shardkv_node.transactions.stored import Slots, StoredPart
 from shardkv_node.writes.claims.queue import Claim
@@ -42,7 +42,7 @@ class HeldPart:
 class ShardState:
     """The unfinished transactions of one shard."""
 
-    def __init__(self, period: Period, slots: Slots) -> None:
+    def __init__(self, period: ServingPeriod, slots: Slots) -> None:
         self.period = period
         self.slots = slots
         self.parts: dict[bytes, HeldPart] = {}
@@ -60,14 +60,14 @@ class Shards:
 
     def __init__(self, context: NodeContext) -> None:
         self._context = context
-        self.states: dict[Period, ShardState] = {}
+        self.states: dict[ServingPeriod, ShardState] = {}
         self._draining: set[int] = set()
         context.ownership.on_end.append(self._forget)
 
-    def _forget(self, period: Period) -> None:
+    def _forget(self, period: ServingPeriod) -> None:
         self.states.pop(period, None)
 
-    def state_of(self, period: Period) -> ShardState:
+    def state_of(self, period: ServingPeriod) -> ShardState:
         """Return the state of an open period. Raises ShardFenced, StorageError."""
         state = self.states.get(period)
         if state is None:
@@ -75,7 +75,7 @@ class Shards:
             state = self.states[period] = ShardState(period, Slots(self._context.store.tablets.find(period.tablet)))
         return state
 
-    def view_of(self, period: Period) -> KeyspaceView:
+    def view_of(self, period: ServingPeriod) -> KeyspaceView:
         """Return the newest view of the keyspace of a shard. Raises ShardFenced if the shard is not part of it."""
         topology = self._context.views.newest
         shard = topology.shards.get(period.shard)
@@ -84,14 +84,14 @@ class Shards:
             raise ShardFenced(f"Shard {period.shard} was replaced, or is not part of a keyspace.")
         return view
 
-    def shard_at(self, period: Period, token: int | bytes) -> ShardDocument:
+    def shard_at(self, period: ServingPeriod, token: int | bytes) -> ShardDocument:
         """Return the shard of a token, in the keyspace of this one. Raises ShardFenced, ShardUnavailable."""
         shard = self.view_of(period).shard_at(token)
         if token < shard.start or (shard.stop is not None and token >= shard.stop):  # type: ignore[operator]
             raise ShardUnavailable(f"The keyspace of shard {period.shard} lacks a shard.")
         return shard
 
-    def submit(self, period: Period, write: WriteRequest, deadline: float | None = None) -> Outcome:
+    def submit(self, period: ServingPeriod, write: WriteRequest, deadline: float | None = None) -> Outcome:
         """Write in this period or never (T8). The result is None if the write was applied, else its error."""
         outcome: Outcome = asyncio.get_running_loop().create_future()
 
@@ -110,7 +110,7 @@ class Shards:
             outcome.set_result(error if isinstance(error, ShardFenced) else to_reported_error(error))
         return outcome
 
-    async def confirm(self, periods: Collection[Period]) -> None:
+    async def confirm(self, periods: Collection[ServingPeriod]) -> None:
         """Check, as the `ReadGate` does, that what was just read from these shards may be revealed. Raises ShardFenced.
 
         This always takes a round trip to the followers.
@@ -129,7 +129,7 @@ class Shards:
 
     # Splits and merges (T14)
 
-    def require_undrained(self, period: Period) -> None:
+    def require_undrained(self, period: ServingPeriod) -> None:
         """Raise ShardFenced if a shard takes no new transactions."""
         if period.shard in self._draining:
             raise ShardFenced(f"Shard {period.shard} is about to be split or merged.")

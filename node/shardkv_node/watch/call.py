@@ -31,13 +31,13 @@ from shardkv.wire.watch import (
     has_tokens_like,
     problem_of,
 )
-from shardkv_node.ownership import Period
+from shardkv_node.ownership import ServingPeriod
 from shardkv_node.reads.long_calls import STEP_BYTES, LongCalls
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.watch.keeper import Keeper
 from shardkv_node.watch.keepers import Keepers
 from shardkv_node.watch.reader import NotSorted
-from shardkv_node.watch.replies import Draft, Replies
+from shardkv_node.watch.replies import Replies, ReplyDraft
 
 PROBLEM_WAIT_MS = 200
 """Maximum wait of a call that names a shard which is not served here: its client must ask elsewhere."""
@@ -73,7 +73,7 @@ class _Place:
         self.call.release()
 
 
-class _Round:
+class _WatchRound:
     """What a call has found in one look at each of its parts."""
 
     __slots__ = ("awaited", "idle", "problems")
@@ -107,7 +107,7 @@ class WatchCall:
         self._places = [place for place in places if place.part.position is None] or places
         """A watch reads nothing before all of it has started."""
         self._pages: list[WatchPage] = []
-        self._draft = Draft(send, WatchAnswer(self._pages))
+        self._draft = ReplyDraft(send, WatchAnswer(self._pages))
         self._lock_wait = around.context.committer.claims.new_wait()
         self._timer: asyncio.TimerHandle | None = None
         self._is_running = False
@@ -144,7 +144,7 @@ class WatchCall:
         self._draft.size = self._draft.size if self._pages else 0
         try:
             while self._pages or replies.has_room(self._connection):
-                found, pending, step_ends = _Round(), deque(self._places), self._draft.size + STEP_BYTES
+                found, pending, step_ends = _WatchRound(), deque(self._places), self._draft.size + STEP_BYTES
                 pending.rotate(random.randint(0, len(pending)))  # a busy shard must not always fill the answer
                 while pending and self._draft.size < min(bytes_max, step_ends):
                     if not self._visit(pending, found, min(bytes_max, step_ends) - self._draft.size):
@@ -170,7 +170,7 @@ class WatchCall:
             self._is_running = False
             replies.wait_for_room(self._connection, self.wake)
 
-    def _visit(self, pending: deque[_Place], found: _Round, bytes_max: int) -> bool:
+    def _visit(self, pending: deque[_Place], found: _WatchRound, bytes_max: int) -> bool:
         """Read one page for the first pending part. Returns False if that needs another step."""
         place = pending.popleft()
         try:
@@ -193,7 +193,7 @@ class WatchCall:
             found.problems.append(problem_of(place.shard, place.part, error))
         return True
 
-    def _keeper_of(self, place: _Place, period: Period) -> Keeper:
+    def _keeper_of(self, place: _Place, period: ServingPeriod) -> Keeper:
         keepers, part = self._around.keepers, place.part
         keeper = keepers.by_tablet.get(period.tablet)
         if part.position is not None and (keeper is None or not keeper.history.ranges().covers(self.keys)):
@@ -204,7 +204,7 @@ class WatchCall:
             raise InvalidArgument(f"A part of the watch is outside of shard {place.shard}.")
         return keeper
 
-    def _start(self, place: _Place, period: Period, keeper: Keeper, found: _Round) -> None:
+    def _start(self, place: _Place, period: ServingPeriod, keeper: Keeper, found: _WatchRound) -> None:
         """Give a part its first position, once its keys are recorded and have their timers (W12)."""
         part, keys = place.part, keeper.reader.keys_of(self._request, place.part)
         awaited = keeper.record(self._request, self._around.context.store.time_ms()) or (keys and keeper.index(keys))
@@ -216,12 +216,14 @@ class WatchCall:
         self._pages.append(WatchPage(part, [WatchPart(part.low, part.high, keeper.history.position(), part.frontier)]))
         self._places.remove(place)
 
-    def _await(self, future: asyncio.Future[None], place: _Place, keeper: Keeper, found: _Round) -> None:
+    def _await(self, future: asyncio.Future[None], place: _Place, keeper: Keeper, found: _WatchRound) -> None:
         found.awaited.append(future)
         if keeper.hands.problem is not None:
             found.problems.append(problem_of(place.shard, place.part, keeper.hands.problem))
 
-    def _read(self, place: _Place, period: Period, keeper: Keeper, found: _Round, bytes_max: int) -> list[_Place]:
+    def _read(
+        self, place: _Place, period: ServingPeriod, keeper: Keeper, found: _WatchRound, bytes_max: int
+    ) -> list[_Place]:
         """Read the next changes or rows of a started part. Returns the places that have more to read."""
         around, request, part = self._around, self._request, place.part
         adding, head = keeper.record(request, around.context.store.time_ms()), keeper.history.position()
@@ -254,14 +256,14 @@ class WatchCall:
         self._draft.size += size
         return self._take(place, page)
 
-    def _awaits_lock(self, period: Period, keys: Span | None, found: _Round) -> bool:
+    def _awaits_lock(self, period: ServingPeriod, keys: Span | None, found: _WatchRound) -> bool:
         """Return whether these keys are locked: an acknowledged commit may have yet to apply its part (T5)."""
         lock = None if keys is None else self._lock_wait.for_range([period.tablet], *keys)
         if lock is not None:
             found.awaited.append(lock)
         return lock is not None
 
-    def _end_of_group(self, period: Period) -> asyncio.Future[None]:
+    def _end_of_group(self, period: ServingPeriod) -> asyncio.Future[None]:
         ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._around.context.committer.after_group(partial(ended.set_result, None), period.tablet)
         return ended
@@ -277,17 +279,17 @@ class WatchCall:
         self._places += more
         return [place, *more]
 
-    def _confirm(self, period: Period) -> None:
+    def _confirm(self, period: ServingPeriod) -> None:
         if period.tablet in self._around.context.committer.replicated and period not in self._draft.unconfirmed:
             self._draft.unconfirmed.append(period)
 
-    def _show(self, period: Period) -> None:
+    def _show(self, period: ServingPeriod) -> None:
         """Note that the reply may show applied rows of a shard. The replication log has synced those of its shards."""
         context = self._around.context
         if context.store.options.durability != "always" and period.tablet not in context.committer.replicated:
             self._draft.needs_sync = True
 
-    def _wait(self, found: _Round) -> None:
+    def _wait(self, found: _WatchRound) -> None:
         wait_ms = min(self._request.wait_ms, PROBLEM_WAIT_MS if found.problems else WAIT_MS_MAX)
         if self._timer is None or found.problems:
             if self._timer is not None:
@@ -305,7 +307,7 @@ class WatchCall:
             future.add_done_callback(self.wake)
         self._is_running = False
 
-    def _answer(self, found: _Round) -> None:
+    def _answer(self, found: _WatchRound) -> None:
         self._pages += [WatchPage(each.part, [each.part]) for each in self._places if each.part.position != each.since]
         draft = self._draft
         draft.content = WatchAnswer(self._pages, [], found.problems, self._around.context.store.time_ms())

@@ -22,7 +22,7 @@ from shardkv_node.engine.writes.history import HistoryNews
 from shardkv_node.engine.writes.history_rows import CHANGES, CHANGES_END, TIMERS, parse_change_key, time_of
 from shardkv_node.watch.expiries import ALL_KEYS, Expiries, timer_rows
 from shardkv_node.watch.hands import Hands
-from shardkv_node.watch.reader import Reader
+from shardkv_node.watch.reader import HistoryReader
 from shardkv_node.watch.span_set import SpanSet
 from shardkv_node.watch.thinning import Pass, Passes
 from shardkv_node.watch.waiting import Waiting
@@ -36,7 +36,7 @@ class Keeper:
 
     def __init__(self, hands: Hands, on_idle: Callable[[Keeper], None]) -> None:
         self.hands, self.history = hands, hands.history
-        self.reader = Reader(hands.store, hands.history)
+        self.reader = HistoryReader(hands.store, hands.history)
         self.waiting = Waiting(hands.history, self.reader)
         self.ageless_until_ms = 0
         """Until then no range ends and no change is too old, so that watchers can return after an outage."""

@@ -15,7 +15,7 @@ from shardkv.transport.loop import tick_of
 from shardkv.wire.history import LimitHistory
 from shardkv.wire.messages import Op
 from shardkv_node.engine.writes.history import History, HistoryNews
-from shardkv_node.ownership import Period
+from shardkv_node.ownership import ServingPeriod
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.transactions.peers import Peers
 from shardkv_node.watch.copies import history_sizes, too_large_elsewhere
@@ -56,14 +56,14 @@ class Keepers:
         while self.by_tablet:
             self.by_tablet.popitem()[1].stop()
 
-    def start(self, period: Period) -> Keeper:
+    def start(self, period: ServingPeriod) -> Keeper:
         """Record a served shard that has no keeper. Raises ShardUnavailable if it does not exist any more."""
         history = self._history_of(period)
         if history is None:
             raise ShardUnavailable(f"Shard {period.shard} was split, merged or dropped.")
         return self._keep(history)
 
-    def _history_of(self, period: Period) -> History | None:
+    def _history_of(self, period: ServingPeriod) -> History | None:
         shard = self._views.newest.shards.get(period.shard)
         tablet = self._store.catalog.tablets.get(period.tablet)
         return None if shard is None or tablet is None else History(shard.id, (shard.start, shard.stop), tablet)
@@ -78,13 +78,13 @@ class Keepers:
             self._timer = self._check_later(CHECK_INTERVAL_S)
         return keeper
 
-    def _on_begin(self, period: Period) -> None:
+    def _on_begin(self, period: ServingPeriod) -> None:
         # A range may also be in a write that was accepted in the previous period, and is not applied yet.
         history = self._recorder.recorded.get(period.tablet)
         if history is not None or ((history := self._history_of(period)) and _may_have_rows(history)):
             self._keep(history)
 
-    def _on_end(self, period: Period) -> None:
+    def _on_end(self, period: ServingPeriod) -> None:
         if keeper := self.by_tablet.pop(period.tablet, None):
             keeper.stop()
             self._tick.defer(partial(self._committer.barrier, partial(self._forget, period.tablet), period.tablet))

@@ -42,7 +42,7 @@ def scan(store: Store, tablet: int, start: bytes, stop: bytes | None, **options:
     return store.scan_page([tablet], start, stop, limit=STEP_ROWS, bytes_max=STEP_BYTES, **options)
 
 
-class Reader:
+class HistoryReader:
     """Reads the history of one shard."""
 
     def __init__(self, store: Store, history: History) -> None:

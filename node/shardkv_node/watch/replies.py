@@ -16,7 +16,7 @@ from shardkv.transport.loop import tick_of
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.watch import PAGE_BYTES_MAX, WatchAnswer
 from shardkv_node.engine.store import Store
-from shardkv_node.ownership import Period
+from shardkv_node.ownership import ServingPeriod
 from shardkv_node.writes.committer import Committer
 
 HELD_BYTES_MAX = 16 * PAGE_BYTES_MAX
@@ -24,14 +24,14 @@ ROOM_CHECK_INTERVAL_S = 0.02
 
 
 @dataclass(slots=True, eq=False)
-class Draft:
+class ReplyDraft:
     """A reply, and what must happen before it is sent."""
 
     send: Callable[[WatchAnswer | ShardKVError], None]
     content: WatchAnswer | ShardKVError
     size: int = 0
     needs_sync: bool = False
-    unconfirmed: list[Period] = field(default_factory=list)
+    unconfirmed: list[ServingPeriod] = field(default_factory=list)
     """Replicated shards of which this node must still be the primary."""
 
 
@@ -42,7 +42,7 @@ class Replies:
         self._store, self._committer = store, committer
         self._loop = asyncio.get_running_loop()
         self._tick = tick_of(self._loop)
-        self._round: list[Draft] = []
+        self._round: list[ReplyDraft] = []
         self._held_bytes = 0
         self._without_room: list[tuple[ServerConnection, Callable[[], None]]] = []
 
@@ -63,7 +63,7 @@ class Replies:
             elif not connection.closed:
                 self.wait_for_room(connection, resume)
 
-    def submit(self, draft: Draft) -> None:
+    def submit(self, draft: ReplyDraft) -> None:
         if not draft.needs_sync and not draft.unconfirmed:
             draft.send(draft.content)
             return
@@ -79,7 +79,7 @@ class Replies:
         else:
             self._confirm(drafts, None)
 
-    def _confirm(self, drafts: list[Draft], sync_error: ShardKVError | None) -> None:
+    def _confirm(self, drafts: list[ReplyDraft], sync_error: ShardKVError | None) -> None:
         if sync_error is not None:
             for draft in drafts:
                 draft.content = UnavailableError(f"The node could not sync its log: {sync_error.message}")
@@ -89,7 +89,7 @@ class Replies:
             else:
                 self._release(alike, confirmed=False)
 
-    def _release(self, drafts: list[Draft], confirmed: bool) -> None:  # noqa: FBT001 - a callback
+    def _release(self, drafts: list[ReplyDraft], confirmed: bool) -> None:  # noqa: FBT001 - a callback
         for draft in drafts:
             self._held_bytes -= draft.size
             if all(confirmed and period.is_open for period in draft.unconfirmed):
@@ -98,5 +98,5 @@ class Replies:
                 draft.send(ShardFenced("The other replicas of the shard did not confirm the read."))
 
 
-def _unconfirmed_tablets(draft: Draft) -> list[int]:
+def _unconfirmed_tablets(draft: ReplyDraft) -> list[int]:
     return [period.tablet for period in draft.unconfirmed if period.is_open]

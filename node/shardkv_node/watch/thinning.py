@@ -15,7 +15,7 @@ from shardkv_node.engine.rows.source import ScanPage
 from shardkv_node.engine.writes.history import History
 from shardkv_node.engine.writes.history_rows import (
     CHANGES,
-    Ranges,
+    RecordedRanges,
     change_key,
     decode_change_row,
     encode,
@@ -54,7 +54,7 @@ class Passes:
     def __init__(self, history: History) -> None:
         self._history = history
         self._by_keep: dict[int, Pass] = {}
-        self._ranges = Ranges()
+        self._ranges = RecordedRanges()
         self._keeps: set[int] = set()
         self._has_work: dict[int, bool] = {}
         self._head_key = CHANGES
@@ -96,8 +96,8 @@ class Passes:
             self._has_work[keep_ms] = bounds not in ([], [b""])
         return self._has_work[keep_ms]
 
-    def _kept_beyond(self, keep_ms: int) -> Ranges:
-        return Ranges(entry for entry in self._history.ranges().entries if entry[2] > keep_ms)
+    def _kept_beyond(self, keep_ms: int) -> RecordedRanges:
+        return RecordedRanges(entry for entry in self._history.ranges().entries if entry[2] > keep_ms)
 
     def thin(self, current: Pass, now_ms: int, page: ScanPage) -> Thinned:
         """Return the next step of a pass. `page`: the change rows from its key on."""
@@ -132,6 +132,6 @@ class Passes:
 
 
 def _gaps_with(bounds: list[bytes], keys: list[bytes]) -> list[Span]:
-    """Return the spans between some ranges that have any of these keys. `bounds`: as in `Ranges`."""
+    """Return the spans between some ranges that have any of these keys. `bounds`: as in `RecordedRanges`."""
     gaps = sorted(at for at in {bisect_right(bounds, key) for key in keys} if not at & 1)
     return [(bounds[at - 1] if at else b"", bounds[at] if at < len(bounds) else None) for at in gaps]

@@ -18,7 +18,7 @@ from shardkv.wire.spans import Span, overlap
 from shardkv.wire.watch import Position
 from shardkv_node.engine.writes.history import History
 from shardkv_node.engine.writes.history_rows import BOUND_BYTES_MAX
-from shardkv_node.watch.reader import Reader
+from shardkv_node.watch.reader import HistoryReader
 
 
 class Waiter(Protocol):
@@ -36,7 +36,7 @@ class Waiter(Protocol):
 class Waiting:
     """The waiters of one shard."""
 
-    def __init__(self, history: History, reader: Reader) -> None:
+    def __init__(self, history: History, reader: HistoryReader) -> None:
         self._history = history
         self._reader = reader
         self._tail: Position = (0, 0)

@@ -20,7 +20,7 @@ from shardkv_node.engine.tables.clipped import ClippedTable, view
 from shardkv_node.engine.tables.format import Footer, PartitionBody1, Properties, TopIndex, encode_footer
 from shardkv_node.engine.tables.lookup import TableLookup
 from shardkv_node.engine.tables.meta import TableMeta, TableOptions
-from shardkv_node.engine.tables.reader import Table
+from shardkv_node.engine.tables.reader import SSTable
 from shardkv_node.engine.tables.sorted_run import SortedRun
 from shardkv_node.engine.tables.writer import TableWriter
 from tests.node.engine.crash_vfs import CrashVfs
@@ -99,7 +99,7 @@ WRITERS = {1: write_table_1, 2: write_table}
 """By format."""
 
 
-def read_all(table: Table, *, reverse: bool = False) -> dict[bytes, bytes | None]:
+def read_all(table: SSTable, *, reverse: bool = False) -> dict[bytes, bytes | None]:
     """Every row of the table by a scan, in the order of the chunks (rows ascend inside a chunk)."""
     return {key: value for chunk in table.chunks(b"", None, reverse=reverse) for key, value in rows_of(chunk)}
 
@@ -109,7 +109,7 @@ def rows_of(columns: Columns) -> Iterator[tuple[bytes, bytes | None]]:
         yield key, None if columns.kind(index) == DELETE else columns.values[index]
 
 
-def value_in(table: Table, key: bytes) -> bytes | str | None:
+def value_in(table: SSTable, key: bytes) -> bytes | str | None:
     """The value, None for a delete, "absent" when the table has no such key."""
     lookup = TableLookup([table])
     got, found = lookup.get(key), lookup.find(key)
@@ -127,8 +127,8 @@ def value_in(table: Table, key: bytes) -> bytes | str | None:
     return value
 
 
-def open_table(vfs: Vfs, path: str, meta: TableMeta, *, cache_bytes: int | None = 1 << 20) -> Table:
-    return Table.open(vfs, path, meta, None if cache_bytes is None else BlockCache(cache_bytes))
+def open_table(vfs: Vfs, path: str, meta: TableMeta, *, cache_bytes: int | None = 1 << 20) -> SSTable:
+    return SSTable.open(vfs, path, meta, None if cache_bytes is None else BlockCache(cache_bytes))
 
 
 KEYS = [b"%04d" % n for n in range(1500)]
@@ -144,12 +144,12 @@ class TableWorld:
         self.rows: dict[bytes, bytes | None] = {}
         self._tables = 0
 
-    def table(self, rows: Rows, *, start: bytes = b"", stop: bytes | None = None) -> Table | ClippedTable:
+    def table(self, rows: Rows, *, start: bytes = b"", stop: bytes | None = None) -> SSTable | ClippedTable:
         """A table of the rows, seen in [start, stop), newer than all tables made before. The formats take turns."""
         path = f"/{self._tables:06d}-00000000.sst"
         self._tables += 1
         meta = WRITERS[1 + self._tables % 2](self.vfs, path, rows, options=options(block_bytes=128))
-        table = Table.open(self.vfs, path, meta, self.cache)
+        table = SSTable.open(self.vfs, path, meta, self.cache)
         self.rows |= {key: value for key, value in rows.items() if key >= start and (stop is None or key < stop)}
         return view(table, msgspec.structs.replace(meta, start=start, stop=stop))
 
@@ -162,7 +162,7 @@ def some_rows(rng: random.Random, count: int) -> dict[bytes, bytes | None]:
     return {key: rng.randbytes(rng.randrange(40)) if rng.random() < 0.8 else None for key in rng.sample(KEYS, count)}
 
 
-def overlapping_runs(world: TableWorld, rng: random.Random, *, clips: bool) -> list[SortedRun | Table | ClippedTable]:
+def overlapping_runs(world: TableWorld, rng: random.Random, *, clips: bool) -> list[SortedRun | SSTable | ClippedTable]:
     """A sorted level under three tables of level 0, oldest first. `clips`: its tables are parts of one."""
     bottom = some_rows(rng, 700)
     thirds = [(b"", KEYS[500]), (KEYS[500], KEYS[1000]), (KEYS[1000], None)]

@@ -17,7 +17,7 @@ from shardkv_node.engine.options import Options
 from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING
 from shardkv_node.engine.store import RECOVERED_SEGMENTS_MAX, Store
 from shardkv_node.engine.tables.meta import TableMeta
-from shardkv_node.engine.tables.reader import Table
+from shardkv_node.engine.tables.reader import SSTable
 from shardkv_node.engine.tools.compact import compact_store
 from shardkv_node.engine.writes.write_request import WriteRequest
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything
@@ -489,7 +489,7 @@ def test_a_table_that_cannot_be_opened_after_its_job_leaves_no_file(monkeypatch:
     tablet = store.tablets.create(b"t")
     commit(store, tablet, [(b"k", b"v")])
 
-    def fail(meta: TableMeta) -> Table:
+    def fail(meta: TableMeta) -> SSTable:
         raise storage_error("open", meta.file_name, OSError(errno.EMFILE, "Too many open files"))
 
     with monkeypatch.context() as patched:

@@ -18,10 +18,10 @@ from shardkv_node.engine.store import Store
 from shardkv_node.engine.tools.repair import repair_store
 from shardkv_node.engine.writes import history_rows as stored
 from shardkv_node.engine.writes.history import CHANGE_ROW_BYTES, History, Upkeep
-from shardkv_node.engine.writes.history_rows import RANGES_MAX, Ranges
+from shardkv_node.engine.writes.history_rows import RANGES_MAX, RecordedRanges
 from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.watch.keepers import fair_share
-from shardkv_node.watch.reader import Reader
+from shardkv_node.watch.reader import HistoryReader
 from shardkv_node.watch.span_set import SpanSet
 from tests.node.engine.store_driver import commit, commit_write, scan
 
@@ -69,7 +69,7 @@ def golden(request, tmp_path):
 def test_a_history_of_format_1_is_read_whole(golden):
     store = open_store(golden)
     history = recording(store, 6, (b"", b"m"))
-    reader, request = Reader(store, history), WatchRequest(b"a", b"m", [], False, 10_000, 0, 0)
+    reader, request = HistoryReader(store, history), WatchRequest(b"a", b"m", [], False, 10_000, 0, 0)
     rows = scan(store, history.tablet.records.number)
     part, changes = WatchPart(b"", b"m", stored.parse_change_key(min(rows))[:2]), []
     while part.position != history.position():
@@ -106,7 +106,7 @@ def test_a_large_write_is_cut_into_change_rows(tmp_path):
     keep_up(store, history, record=[(b"", None, 10_000, FUTURE_MS)])
     start, sizes = history.position(), [100_000, 100_000, 100_000, 2 * CHANGE_ROW_BYTES, 1]
     commit(store, history.tablet.number, [(b"%d" % at, bytes(size)) for at, size in enumerate(sizes)])
-    links = [link for link, _ in Reader(store, history).links_from(start)]
+    links = [link for link, _ in HistoryReader(store, history).links_from(start)]
     assert [[change[1] for change in link.changes] for link in links] == [[b"0", b"1"], [b"2"], [b"3"], [b"4"]]
     assert links[-1].next_version == history.position()[1]
     store.close()
@@ -124,14 +124,14 @@ def test_ranges_stay_few_and_short_and_record_at_least_what_was_added(seed):
         stop = None if rng.random() < 0.002 else start + rng.choice([b"\0", b"a", b"\xff" * 70])
         return start, stop, rng.randrange(3), rng.randrange(9)
 
-    ranges, added = Ranges(), []
+    ranges, added = RecordedRanges(), []
     for _ in range(8):
         before, more = ranges, [random_entry() for _ in range(60)]
-        ranges, added = Ranges.decode(ranges.united(more).encode()), added + more
+        ranges, added = RecordedRanges.decode(ranges.united(more).encode()), added + more
         assert not before.beyond(ranges) and len(ranges.entries) <= RANGES_MAX
     assert all(len(entry[0]) <= 64 >= len(entry[1] or b"") for entry in ranges.entries)
     assert all(ranges.keeps(entry[:2], *entry[2:]) and ranges.covers(entry[:2]) for entry in added)
-    fewer = Ranges(rng.sample(ranges.entries, 100))
+    fewer = RecordedRanges(rng.sample(ranges.entries, 100))
     ended = ranges.beyond(fewer)
     for key in [random_key() for _ in range(200)]:
         assert ranges.has(key) == any(contains(entry[:2], (key, key + b"\0")) for entry in ranges.entries)
@@ -140,7 +140,7 @@ def test_ranges_stay_few_and_short_and_record_at_least_what_was_added(seed):
 
 def test_many_ranges_are_united_with_those_of_the_same_keep():
     entries = [(b"%04d" % number, b"%04d!" % number, 10 if number != 500 else 999, 1) for number in range(1000)]
-    assert [entry for entry in Ranges().united(entries).entries if entry[2] == 999] == [entries[500]]
+    assert [entry for entry in RecordedRanges().united(entries).entries if entry[2] == 999] == [entries[500]]
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -43,13 +43,15 @@ _CACHE_BYTES = 16 * 1024 * 1024
 def run_dedupe_merge(vfs: Vfs, job: DedupeMergeJob, output: TableOutput) -> None:
     """Write the merged records to `output`."""
     with OpenFiles(vfs, OPEN_FILES_MAX) as files:
-        sides = [_Side(vfs, runs, files, side, job.now_ms) for side, runs in ((LEFT, job.left), (RIGHT, job.right))]
+        sides = [
+            _NewestRecords(vfs, runs, files, side, job.now_ms) for side, runs in ((LEFT, job.left), (RIGHT, job.right))
+        ]
         lookups = _Lookups(vfs, job.looked_up, files, job.now_ms)
         for parts in merge_rounds(sides, b"", None):
             output.add(job.tablet, _merge_sides(lookups.complete(parts), job.boundary))
 
 
-class _Side:
+class _NewestRecords:
     """The newest dedupe records of one tablet, a row source. `kinds` has the side instead: a row is deleted or
     expired if its value is empty."""
 

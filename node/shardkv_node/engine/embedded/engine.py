@@ -51,7 +51,7 @@ from shardkv_node.engine.embedded.lock_waiters import LockWaiters
 from shardkv_node.engine.embedded.reader import (
     Default,
     EngineReader,
-    Snapshot,
+    EngineSnapshot,
     Value,
     as_keys,
     pack_bounds,
@@ -524,7 +524,7 @@ class Engine(EngineReader[Value], Generic[Value, In]):
 
     # --- reading ---
 
-    def snapshot(self) -> Snapshot[Value]:
+    def snapshot(self) -> EngineSnapshot[Value]:
         """Return a read-only view of the store as it is now:
 
             with engine.snapshot() as snapshot:
@@ -532,7 +532,7 @@ class Engine(EngineReader[Value], Generic[Value, In]):
 
         Close it after use: until then, it keeps files on disk and writes in memory.
         """
-        return Snapshot(self, self._pin())
+        return EngineSnapshot(self, self._pin())
 
     def _pin(self) -> StoreSnapshot:
         self._check_usable()

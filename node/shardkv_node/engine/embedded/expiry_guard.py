@@ -17,7 +17,7 @@ from contextlib import AbstractContextManager
 from typing import ParamSpec, TypeVar
 
 from shardkv_node.engine.embedded.fast_path import StoreGate
-from shardkv_node.engine.embedded.turns import Turn, Turns
+from shardkv_node.engine.embedded.turns import TransactionTurns, Turn
 from shardkv_node.engine.store import Store
 
 Arguments = ParamSpec("Arguments")
@@ -30,7 +30,7 @@ class ExpiryGuard:
     __slots__ = ("_gate", "_paused", "_store", "_turns", "finished", "started", "stopped_by", "writes_since_stop")
 
     def __init__(
-        self, store: Store, gate: StoreGate, turns: Turns, paused: Callable[[], AbstractContextManager[None]]
+        self, store: Store, gate: StoreGate, turns: TransactionTurns, paused: Callable[[], AbstractContextManager[None]]
     ) -> None:
         self._turns = turns
         self._store = store

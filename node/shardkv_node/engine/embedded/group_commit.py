@@ -22,7 +22,7 @@ from itertools import pairwise
 from shardkv.errors import ShardKVError, StorageError
 from shardkv_node.engine.embedded.expiry_guard import ExpiryGuard
 from shardkv_node.engine.embedded.fast_path import FastPutPath, StoreGate
-from shardkv_node.engine.embedded.turns import Turns
+from shardkv_node.engine.embedded.turns import TransactionTurns
 from shardkv_node.engine.log.syncer import attempt
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import WriteRequest
@@ -67,7 +67,7 @@ class GroupCommit:
         self._pauses = 0
         self._closed = False
         self._synced = store.options.durability == "always"
-        self.turns = Turns(gate)
+        self.turns = TransactionTurns(gate)
         self.guard = ExpiryGuard(store, gate, self.turns, self.paused)
         self._turns = self.turns.queue
 

@@ -289,7 +289,7 @@ class EngineReader(ABC, Generic[Value]):
         return packed
 
 
-class Snapshot(EngineReader[Value]):
+class EngineSnapshot(EngineReader[Value]):
     """A read-only view of an `Engine` at one moment. Raises `StoreClosed` once it, or its engine, is closed.
 
     A key that expires after that moment remains in the snapshot.

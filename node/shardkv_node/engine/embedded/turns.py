@@ -1,4 +1,4 @@
-"""`Turns`: lets a transaction that keeps conflicting hold back the writes of other threads.
+"""`TransactionTurns`: lets a transaction that keeps conflicting hold back the writes of other threads.
 
 Invariants: transactions and writes pass in the order of their arrival; a turn lasts, and a write waits, at most
 `TURN_S`; the thread that has the turn never waits for it. Every method requires the mutex.
@@ -26,7 +26,7 @@ class Turn:
     ends_at: float = inf
 
 
-class Turns:
+class TransactionTurns:
     """The queue of one engine. It is empty unless a transaction has a turn or waits for one."""
 
     def __init__(self, gate: StoreGate) -> None:

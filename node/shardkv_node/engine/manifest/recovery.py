@@ -60,7 +60,7 @@ class RecoveryReport:
 
 
 @dataclass(slots=True)
-class Recovered:
+class RecoveredStore:
     """The recovered state, from which `Store` starts."""
 
     store_id: bytes
@@ -74,7 +74,7 @@ class Recovered:
     report: RecoveryReport
 
 
-def recover(vfs: Vfs, directory: str, *, now_hlc: int, random_bytes: Callable[[int], bytes]) -> Recovered:
+def recover(vfs: Vfs, directory: str, *, now_hlc: int, random_bytes: Callable[[int], bytes]) -> RecoveredStore:
     """Recover the store in `directory`, or create it if there is none. Requires: the lock is held."""
     report = RecoveryReport()
     make_directories(vfs, directory)
@@ -89,7 +89,7 @@ def recover(vfs: Vfs, directory: str, *, now_hlc: int, random_bytes: Callable[[i
     state, torn = read_manifest(vfs, directory, read_current(vfs, directory), store_id)
     report.torn_tails += [torn] if torn is not None else []
     require_files(vfs, directory, state, torn)
-    replay = Replay(vfs, directory, state, report)
+    replay = LogReplay(vfs, directory, state, report)
     replay.run()
     log = replay.continue_log(max(now_hlc, replay.hlc + 1, state.hlc + 1))
     state.term += 1
@@ -100,10 +100,12 @@ def recover(vfs: Vfs, directory: str, *, now_hlc: int, random_bytes: Callable[[i
     except BaseException:
         log.close()
         raise
-    return Recovered(store_id, state, manifest, log, replay.segments, replay.memtables, replay.last_versions, report)
+    return RecoveredStore(
+        store_id, state, manifest, log, replay.segments, replay.memtables, replay.last_versions, report
+    )
 
 
-class Replay:
+class LogReplay:
     """Replays the needed log segments into memtables. Call `run` once, then read the attributes. Requires: no segment
     is missing, see `require_files`."""
 

@@ -15,16 +15,16 @@ from msgspec.structs import replace
 from shardkv_node.engine.rows.columns import Columns
 from shardkv_node.engine.rows.source import RangeSource, Span
 from shardkv_node.engine.tables.meta import TableMeta
-from shardkv_node.engine.tables.reader import Table
+from shardkv_node.engine.tables.reader import SSTable
 from shardkv_node.engine.tables.table_index import Slot
 
 
 class ClippedTable(RangeSource):
-    """A row source with the read methods of `Table`. `meta` has the clip. Several views may share the table."""
+    """A row source with the read methods of `SSTable`. `meta` has the clip. Several views may share the table."""
 
     __slots__ = ("_start", "_stop", "blocks", "index", "meta", "table")
 
-    def __init__(self, table: Table, meta: TableMeta) -> None:
+    def __init__(self, table: SSTable, meta: TableMeta) -> None:
         self.table = table
         self.index = table.index
         self.meta = meta
@@ -33,15 +33,15 @@ class ClippedTable(RangeSource):
         self.blocks = replace(table.blocks, clip=(self._start, self._stop))
 
     def find_in(self, slot: Slot, key: bytes) -> tuple[Columns, int] | None:
-        """As `Table.find_in`."""
+        """As `SSTable.find_in`."""
         return self.table.find_in(slot, key) if self._start <= key < self._stop else None
 
     def get_in(self, slot: Slot, key: bytes) -> bytes | tuple[Columns, int] | None:
-        """As `Table.get_in`."""
+        """As `SSTable.get_in`."""
         return self.table.get_in(slot, key) if self._start <= key < self._stop else None
 
     def partition_stops(self) -> tuple[list[bytes], int]:
-        """As `Table.partition_stops`, for the partitions that may have rows inside the clip."""
+        """As `SSTable.partition_stops`, for the partitions that may have rows inside the clip."""
         stops, _ = self.table.partition_stops()
         first, last = bisect_right(stops, self._start), bisect_left(stops, self._stop)
         return [*stops[first:last], self._stop], first
@@ -55,11 +55,11 @@ class ClippedTable(RangeSource):
         return self.table.read(start, stop, reverse=reverse, rows=rows, bytes_max=bytes_max)
 
     def partition_ends(self) -> list[bytes]:
-        """As `Table.partition_ends`, including partitions outside the clip."""
+        """As `SSTable.partition_ends`, including partitions outside the clip."""
         return self.table.partition_ends()
 
     def points(self) -> Iterator[tuple[bytes, int]]:
-        """As `Table.points`, for the partitions that may have rows inside the clip."""
+        """As `SSTable.points`, for the partitions that may have rows inside the clip."""
         for last_key, size in self.table.points():
             if last_key >= self._start:
                 yield last_key, size
@@ -67,6 +67,6 @@ class ClippedTable(RangeSource):
                 return
 
 
-def view(table: Table, meta: TableMeta) -> Table | ClippedTable:
+def view(table: SSTable, meta: TableMeta) -> SSTable | ClippedTable:
     """Return the table, as a clipped view if `meta` has a clip."""
     return ClippedTable(table, meta) if meta.clipped else table

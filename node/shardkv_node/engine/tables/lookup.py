@@ -19,11 +19,11 @@ from xxhash import xxh3_64_intdigest
 from shardkv_node.engine.rows.columns import Columns
 from shardkv_node.engine.tables.clipped import ClippedTable
 from shardkv_node.engine.tables.filter import BITS, has_bits
-from shardkv_node.engine.tables.reader import Table
+from shardkv_node.engine.tables.reader import SSTable
 from shardkv_node.engine.tables.sorted_run import SortedRun
 from shardkv_node.engine.tables.table_index import Slot
 
-_Part = tuple[Table | ClippedTable, Slot]
+_Part = tuple[SSTable | ClippedTable, Slot]
 """A partition, and its table."""
 
 
@@ -32,7 +32,7 @@ class _Run:
 
     __slots__ = ("ends", "parts")
 
-    def __init__(self, run: Table | ClippedTable | SortedRun) -> None:
+    def __init__(self, run: SSTable | ClippedTable | SortedRun) -> None:
         self.ends: list[bytes] = []
         """By partition: its exclusive end."""
         self.parts: list[_Part] = []
@@ -47,7 +47,7 @@ class TableLookup:
 
     __slots__ = ("_runs", "ends", "segments")
 
-    def __init__(self, runs: Sequence[Table | ClippedTable | SortedRun]) -> None:
+    def __init__(self, runs: Sequence[SSTable | ClippedTable | SortedRun]) -> None:
         """`runs`: newest first."""
         self._runs = [_Run(run) for run in runs]
         self.ends = sorted(chain.from_iterable(run.ends for run in self._runs))

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from shardkv.platform.kernels import load_kernel
 from shardkv_node.engine.tables.block import malformed
-from shardkv_node.engine.tables.reader import Table
+from shardkv_node.engine.tables.reader import SSTable
 
 if TYPE_CHECKING:
     from shardkv_node.engine.tables._merger import Run
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 compiled, description = load_kernel("merge")
 
 
-def runs_of(table: Table, start: bytes, stop: bytes) -> Iterator[Run]:
+def runs_of(table: SSTable, start: bytes, stop: bytes) -> Iterator[Run]:
     """Yield the rows of a table with keys in [start, stop), as a source of a compiled merge. Raises `Corruption`."""
     if table.format_version == 1:
         yield from (compiled.Run.of_entries([chunk]) for chunk in table.chunks(start, stop))

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from shardkv_node.engine.rows.source import RangeSource, Span
 from shardkv_node.engine.tables.clipped import ClippedTable
-from shardkv_node.engine.tables.reader import Table
+from shardkv_node.engine.tables.reader import SSTable
 
 
 class SortedRun(RangeSource):
@@ -19,7 +19,7 @@ class SortedRun(RangeSource):
 
     __slots__ = ("_highs", "_lows", "tables")
 
-    def __init__(self, tables: Sequence[Table | ClippedTable]) -> None:
+    def __init__(self, tables: Sequence[SSTable | ClippedTable]) -> None:
         self.tables = list(tables)
         self._lows = [table.meta.low for table in self.tables]
         self._highs = [table.meta.high for table in self.tables]

@@ -13,11 +13,11 @@ from typing import NamedTuple
 
 from shardkv_node.engine.rows.columns import DELETE, NO_EXPIRY, Columns, concat
 from shardkv_node.engine.tables.clipped import ClippedTable
-from shardkv_node.engine.tables.reader import Table
+from shardkv_node.engine.tables.reader import SSTable
 from shardkv_node.engine.tablets.tablet import Tablet
 
 
-class Sample(NamedTuple):
+class RowSample(NamedTuple):
     """What is known about one stored row."""
 
     is_dead: bool
@@ -29,7 +29,7 @@ class Sample(NamedTuple):
     read_bytes: int = 0
 
 
-def sample_at(tablet: Tablet, position: float, *, is_shared: Callable[[str], bool]) -> Sample:
+def sample_at(tablet: Tablet, position: float, *, is_shared: Callable[[str], bool]) -> RowSample:
     """Return the row at this share of the tablet's files, from 0 to below 1. Reads one block, and looks up one key.
 
     `is_shared`: whether something else uses the file with this name. Requires: there are tables. Raises `StorageError`.
@@ -43,17 +43,17 @@ def sample_at(tablet: Tablet, position: float, *, is_shared: Callable[[str], boo
     key, expiry_ms, name = rows.keys[row], rows.expiry(row), table.meta.file_name
     pieces = [each.meta for each in tables if each.meta.file_name == name]
     if not any(piece.low <= key < piece.high for piece in pieces):
-        return Sample(is_dead=not is_shared(name), read_bytes=sum(sizes))
+        return RowSample(is_dead=not is_shared(name), read_bytes=sum(sizes))
     if rows.kind(row) == DELETE or NO_EXPIRY != expiry_ms <= tablet.clock():
-        return Sample(is_dead=True, read_bytes=sum(sizes))
+        return RowSample(is_dead=True, read_bytes=sum(sizes))
     newest = tablet.view.tables.find(key)
     if newest is not None and newest[0].version(newest[1]) != rows.version(row):
-        return Sample(is_dead=True, read_bytes=sum(sizes) + len(newest[0].values[newest[1]]))
+        return RowSample(is_dead=True, read_bytes=sum(sizes) + len(newest[0].values[newest[1]]))
     is_hidden = any(memtable.get(key) is not None for memtable in tablet.memtables())
-    return Sample(is_dead=False, is_hidden=is_hidden, expiry_ms=expiry_ms, read_bytes=2 * sum(sizes))
+    return RowSample(is_dead=False, is_hidden=is_hidden, expiry_ms=expiry_ms, read_bytes=2 * sum(sizes))
 
 
-def _block_at(table: Table, position: float) -> tuple[Columns, float]:
+def _block_at(table: SSTable, position: float) -> tuple[Columns, float]:
     """Return the rows of the block at this share of the table, and the position within them."""
     partitions = list(table.points())
     number, position = _choose([size for _, size in partitions], position)

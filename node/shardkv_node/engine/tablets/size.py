@@ -19,7 +19,7 @@ import msgspec
 from shardkv_node.engine.memtable.cells import CELL_HEADER_BYTES
 from shardkv_node.engine.memtable.memtable import KEY_OVERHEAD_BYTES
 from shardkv_node.engine.tables.clipped import ClippedTable
-from shardkv_node.engine.tables.reader import Table
+from shardkv_node.engine.tables.reader import SSTable
 from shardkv_node.engine.tablets.tablet import Tablet
 
 
@@ -56,7 +56,7 @@ def size_of(tablet: Tablet) -> TabletSize:
     return TabletSize(rows, round(raw_bytes), round(stored_bytes), memtable_bytes, memtable_rows)
 
 
-def middle_of(tables: Iterable[Table | ClippedTable]) -> bytes | None:
+def middle_of(tables: Iterable[SSTable | ClippedTable]) -> bytes | None:
     """Return a key with about half of the stored bytes below it, or None if no key divides them.
 
     Memtables are not counted.
@@ -80,7 +80,7 @@ def middle_of(tables: Iterable[Table | ClippedTable]) -> bytes | None:
 class _Part:
     """The part of a partition inside the clip: keys in (`after`, `last_key`]."""
 
-    table: Table
+    table: SSTable
     number: int
     after: bytes
     last_key: bytes
@@ -103,7 +103,7 @@ class _Part:
         return found
 
 
-def _parts(table: Table | ClippedTable) -> list[_Part]:
+def _parts(table: SSTable | ClippedTable) -> list[_Part]:
     whole, meta = (table.table, table.meta) if isinstance(table, ClippedTable) else (table, table.meta)
     start, stop = (meta.start, meta.high) if meta.clipped else (b"", None)
     parts, after = [], b""
@@ -119,7 +119,7 @@ def _parts(table: Table | ClippedTable) -> list[_Part]:
     return parts
 
 
-def _share(table: Table | ClippedTable) -> float:
+def _share(table: SSTable | ClippedTable) -> float:
     """Return the share of the table's stored bytes that is inside the clip."""
     if not isinstance(table, ClippedTable):
         return 1.0

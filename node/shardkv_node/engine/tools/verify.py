@@ -18,9 +18,9 @@ from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.log.reader import ENTRY_DECODER, FileHeader, TornTail
 from shardkv_node.engine.manifest.identity import read_identity
 from shardkv_node.engine.manifest.manifest import ManifestState, read_current, read_manifest
-from shardkv_node.engine.manifest.recovery import RecoveryReport, Replay, segment_numbers, table_names
+from shardkv_node.engine.manifest.recovery import LogReplay, RecoveryReport, segment_numbers, table_names
 from shardkv_node.engine.tables.meta import TableMeta
-from shardkv_node.engine.tables.reader import Table
+from shardkv_node.engine.tables.reader import SSTable
 from shardkv_node.engine.tables.walk import TableWalk
 from shardkv_node.engine.tools.inventory import truncation_reason
 from shardkv_node.engine.tools.store_paths import StoreKind
@@ -71,7 +71,7 @@ def table_damages(vfs: Vfs, path: str, meta: TableMeta | None) -> list[Damage]:
     whole: StorageError | None = None
     if meta is not None:
         try:
-            Table.open(vfs, path, meta, None).verify()
+            SSTable.open(vfs, path, meta, None).verify()
             return []
         except StorageError as error:
             whole = error
@@ -102,7 +102,7 @@ class _StoreCheck:
         log_intact = self._check_log(state)
         self._check_tables(state)
         if state is not None and log_intact:
-            replay = Replay(vfs, store, state, RecoveryReport())
+            replay = LogReplay(vfs, store, state, RecoveryReport())
             _try(report, filenames.wal_directory(store), replay.run)
         return report
 

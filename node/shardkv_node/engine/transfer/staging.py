@@ -31,7 +31,7 @@ from shardkv_node.engine.store_core import StoreCore
 from shardkv_node.engine.tables.meta import TableMeta, TableOptions
 from shardkv_node.engine.tables.open_files import OpenFiles
 from shardkv_node.engine.tables.output import TableOutput
-from shardkv_node.engine.tables.reader import Table, verify_file
+from shardkv_node.engine.tables.reader import SSTable, verify_file
 from shardkv_node.engine.transfer.memtable_dump import DumpSlice
 from shardkv_node.engine.transfer.outgoing import PinManifest
 
@@ -153,7 +153,7 @@ class StagingImport:
         """Write a copy of a table with shifted expiries."""
         options = msgspec.structs.replace(self._options, table_bytes_max=1 << 62)  # one output per input
         with OpenFiles(self._vfs, 1) as files:
-            chunks = Table.open(self._vfs, path, meta, None, files).chunks(b"", None)
+            chunks = SSTable.open(self._vfs, path, meta, None, files).chunks(b"", None)
             shifted_rows = (
                 msgspec.structs.replace(rows, expiries=shifted(rows.expiries, self.shift_ms)) for rows in chunks
             )
@@ -187,4 +187,4 @@ def check_table(vfs: Vfs, path: str, meta: TableMeta) -> None:
     """Verify every byte of a table. Raises `Corruption`."""
     with OpenFiles(vfs, 1) as files:
         verify_file(files, path, meta)
-        Table.open(vfs, path, meta, None, files)
+        SSTable.open(vfs, path, meta, None, files)

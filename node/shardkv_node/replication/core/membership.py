@@ -20,7 +20,16 @@ from shardkv.topology.documents import ShardDocument
 from shardkv_node.replication.core import proof
 from shardkv_node.replication.core.messages import Room
 from shardkv_node.replication.core.primary import Primary
-from shardkv_node.replication.core.state import RECENT_S, WAIT_S, Leader, LocalReplica, NodeState, Peer, Phase, Progress
+from shardkv_node.replication.core.state import (
+    RECENT_S,
+    WAIT_S,
+    Leader,
+    LocalReplica,
+    NodeState,
+    Peer,
+    Phase,
+    ReplicaProgress,
+)
 
 TAKEOVER_S = 1.5
 TAKEOVER_REFUSED_S = 0.25
@@ -241,14 +250,14 @@ class Membership:
         sick = {name for name in answering if node.peers[name].disk.problem}
         return sick if len(answering - sick) + (not node.disk.problem) >= document.min_isr else set()
 
-    def _barred(self, leader: Leader, learners: list[Progress], *, is_short: bool) -> set[str]:
+    def _barred(self, leader: Leader, learners: list[ReplicaProgress], *, is_short: bool) -> set[str]:
         """The learners that must not join yet (P18, S2). A slow one may if the shard cannot be served without it."""
         if learners and proof.awaited_witnesses(self._node, leader):
             return {each.peer.name for each in learners}
         sick = [each.peer for each in learners if each.peer.disk.problem]
         return {peer.name for peer in sick if peer.disk.room or not is_short}
 
-    def _has_failed(self, progress: Progress) -> bool:
+    def _has_failed(self, progress: ReplicaProgress) -> bool:
         now, peer, leader = self._node.now, progress.peer, progress.leader
         overdue_s = OVERDUE_S * self._node.wait_s / WAIT_S
         lacks_batch = progress.match < leader.chain.end.version and now - leader.proposed_at >= overdue_s
@@ -264,7 +273,7 @@ class Membership:
             or self._node.host.refuses(peer.name)
         )
 
-    def _joins(self, learner: Progress, *, failed: bool) -> bool:
+    def _joins(self, learner: ReplicaProgress, *, failed: bool) -> bool:
         """Take a learner through the steps of P9. Returns whether to send the transaction that adds it."""
         leader, chain, before = learner.leader, learner.leader.chain, learner.joining
         is_close = learner.sent == chain.end and learner.match >= learner.goal

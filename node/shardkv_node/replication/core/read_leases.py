@@ -14,7 +14,7 @@ from typing import NamedTuple
 from shardkv.server.config import READ_LEASE_MS_MAX
 from shardkv.wire.frames import route_of, shard_of
 from shardkv_node.replication.core.messages import Replicate
-from shardkv_node.replication.core.state import Leader, NodeState, Progress
+from shardkv_node.replication.core.state import Leader, NodeState, ReplicaProgress
 
 MARGIN = 1.1
 """A follower keeps a lease for this many times its length, since clocks run at different speeds."""
@@ -45,7 +45,7 @@ class Leases:
 
     # As a primary
 
-    def ask(self, request: Replicate, followers: Iterable[Progress]) -> Asked | None:
+    def ask(self, request: Replicate, followers: Iterable[ReplicaProgress]) -> Asked | None:
         """Ask these followers for leases, in a request that is about to be sent. None: it cannot get any."""
         if not self.length_ms or not request.clock_ms:
             return None
@@ -54,7 +54,7 @@ class Leases:
         request.lease_ms = self.length_ms
         return Asked(self._node.host.uptime_s(), request.clock_ms)
 
-    def take(self, progress: Progress, asked: Asked, length_ms: int) -> None:
+    def take(self, progress: ReplicaProgress, asked: Asked, length_ms: int) -> None:
         """Record a lease. It runs from the request, however late the answer is (L1)."""
         progress.lease = max(progress.lease, (asked.at + length_ms / 1000, asked.clock_ms + length_ms))
 
@@ -69,7 +69,7 @@ class Leases:
                     return False
         return True
 
-    def due(self) -> list[Progress]:
+    def due(self) -> list[ReplicaProgress]:
         """Return the followers to ask now, so that shards that are being read keep their leases."""
         now = self._node.host.uptime_s()
         if now < self._renew_at:

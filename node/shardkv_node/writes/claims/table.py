@@ -19,7 +19,7 @@ from shardkv.transactions.footprint import contains
 from shardkv.transport.loop import tick_of
 from shardkv.wire.transactions import Range
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
-from shardkv_node.ownership import Period
+from shardkv_node.ownership import ServingPeriod
 from shardkv_node.writes.claims.queue import Claim, ClaimQueue, Purpose
 from shardkv_node.writes.write_queue import complete
 
@@ -71,7 +71,7 @@ class ClaimTable:
 
     # Claims
 
-    def add(self, period: Period, claim: Claim) -> None:
+    def add(self, period: ServingPeriod, claim: Claim) -> None:
         """Queue a claim. Its `decided` may run before this returns."""
         if not period.is_open:
             claim.decided(False)  # noqa: FBT003 - a callback
@@ -90,7 +90,7 @@ class ClaimTable:
         self.queues[tablet].has_had_waiters = True
         self._groups.hurry()
 
-    async def acquire(self, period: Period, claim: Claim, timeout_s: float = WAIT_S) -> None:
+    async def acquire(self, period: ServingPeriod, claim: Claim, timeout_s: float = WAIT_S) -> None:
         """Wait until a claim is granted. Raises TransactionConflict, and ShardFenced if the period ends."""
         self.add(period, claim)
         if not claim.is_granted and claim in self.queues.get(period.tablet, ()):
@@ -122,7 +122,7 @@ class ClaimTable:
         timer = self._loop.call_later(min(timeout_s, WAIT_S), on_timer)
         return lambda: timer.cancel()
 
-    def cut(self, period: Period, start: bytes, stop: bytes | None, decided: Callable[[bool], None]) -> Claim:
+    def cut(self, period: ServingPeriod, start: bytes, stop: bytes | None, decided: Callable[[bool], None]) -> Claim:
         """Claim a range for a snapshot (T17), as `add` does. Only the end of the period refuses it."""
         claim = Claim(Purpose.CUT, period.tablet, ranges=[(start, stop)], decided=decided)
         self.add(period, claim)
@@ -149,7 +149,7 @@ class ClaimTable:
             self.release(claim)
             claim.decided(False)  # noqa: FBT003 - a callback
 
-    def end_period(self, period: Period) -> None:
+    def end_period(self, period: ServingPeriod) -> None:
         """End all claims on a shard. It calls nothing at once, because the caller is in the middle of a change."""
         queue = self.queues.pop(period.tablet, None)
         if queue is None:

@@ -20,7 +20,7 @@ import pytest
 
 from shardkv.errors import StoreClosed
 from shardkv_node.engine import Engine
-from shardkv_node.engine.embedded.reader import Snapshot
+from shardkv_node.engine.embedded.reader import EngineSnapshot
 from shardkv_node.engine.files.cleanup import InlineTasks, Step
 from shardkv_node.engine.files.vfs import ReadableFile
 from shardkv_node.engine.log.syncer import InlineSyncer
@@ -116,7 +116,7 @@ class World:
         self.store.log._syncer = InlineSyncer()
         self.tasks = PausedTasks()
         self.store.freezer._background = self.store._releaser._background = self.tasks
-        self.snapshots: list[Snapshot] = []
+        self.snapshots: list[EngineSnapshot] = []
         self.key = b""
         self.history: list[bytes | None] = []
         self.turn = 0

@@ -25,7 +25,7 @@ from shardkv_node.engine.log.row_runs import clip, read_rows
 from shardkv_node.engine.log.writer import LogWriter, join_payloads
 from shardkv_node.engine.manifest.identity import read_identity
 from shardkv_node.engine.manifest.manifest import read_current, read_manifest
-from shardkv_node.engine.manifest.recovery import RecoveryReport, Replay
+from shardkv_node.engine.manifest.recovery import LogReplay, RecoveryReport
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING, expand_kinds, expand_u64, pack_u64
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything
@@ -205,7 +205,7 @@ def test_what_tables_have_is_not_replayed(flushed: int) -> None:
     state, _ = read_manifest(vfs, STORE, read_current(vfs, STORE), identity)
     state.tablets[tablet].flushed_version = versions[flushed]
     report = RecoveryReport()
-    replay = Replay(vfs, STORE, state, report)
+    replay = LogReplay(vfs, STORE, state, report)
     replay.run()
     assert report.rows_replayed == 10 - flushed
     assert sorted(replay.memtables[tablet].keys()) == [b"%d" % n for n in range(flushed, 10)]

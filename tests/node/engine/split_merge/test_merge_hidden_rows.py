@@ -41,7 +41,11 @@ def test_rows_written_and_deleted_between_the_passes(by_token, seed, monkeypatch
     for side in (0, 1):
         write(side, slot_key(PART, 0), b"a part")
         write(side, stored.HEAD, stored.encode(stored.Head(10, [(lowest, None, 2 + side, 7)], 1)))
-        write(side, stored.RANGES, stored.Ranges([(b"a", b"b", 10, 5 + side), (b"%d" % side, b"9", 10, 1)]).encode())
+        write(
+            side,
+            stored.RANGES,
+            stored.RecordedRanges([(b"a", b"b", 10, 5 + side), (b"%d" % side, b"9", 10, 1)]).encode(),
+        )
     change_some()
     merge = store.splitter.merge(*tablets, at, b"merged")
     while merge.outcome is None:
@@ -52,7 +56,7 @@ def test_rows_written_and_deleted_between_the_passes(by_token, seed, monkeypatch
     merged = scan(store, store.tablets.find(merge.outcome[0]).records.number)
 
     assert stored.decode_head(merged.pop(stored.HEAD)) == stored.Head(0, [(lowest, at, 2, 7), (at, None, 3, 7)], 22)
-    ranges = stored.Ranges.decode(merged.pop(stored.RANGES))
+    ranges = stored.RecordedRanges.decode(merged.pop(stored.RANGES))
     assert ranges.entries == [(b"0", b"9", 10, 1), (b"1", b"9", 10, 1), (b"a", b"b", 10, 6)]
     expected = {key: row for key, row in (left | right).items() if key.startswith(stored.CHANGES)}
     for key in KEYS:

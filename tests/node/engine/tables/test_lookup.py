@@ -8,7 +8,7 @@ import pytest
 
 from shardkv_node.engine.tables.block_cache import RESERVED_SHARE
 from shardkv_node.engine.tables.lookup import TableLookup
-from shardkv_node.engine.tables.reader import Table
+from shardkv_node.engine.tables.reader import SSTable
 from shardkv_node.engine.tables.sorted_run import SortedRun
 from tests.cases import combinations
 from tests.node.engine.table_builders import KEYS, TableWorld, overlapping_runs
@@ -50,7 +50,7 @@ def test_what_tables_hold_for_good_goes_when_they_are_closed(cache_bytes: int) -
     assert 0 < world.cache.reserved_bytes <= world.cache.charged_bytes
     for run in runs:
         for table in run.tables if isinstance(run, SortedRun) else [run]:
-            (table if isinstance(table, Table) else table.table).close()
+            (table if isinstance(table, SSTable) else table.table).close()
     assert world.cache.reserved_bytes == world.cache.charged_bytes == 0
     fresh = TableLookup(runs[::-1])
     assert all((fresh.find(key) is not None) == (key in world.rows) for key in KEYS)

@@ -19,10 +19,10 @@ from shardkv_node.engine.tables.block_cache import BlockCache
 from shardkv_node.engine.tables.lookup import TableLookup
 from shardkv_node.engine.tables.open_files import OpenFiles
 from shardkv_node.engine.tables.output import TableOutput
-from shardkv_node.engine.tables.reader import Table
+from shardkv_node.engine.tables.reader import SSTable
 from shardkv_node.engine.tables.rows_body import decode_rows
 from shardkv_node.engine.tables.sorted_run import SortedRun
-from shardkv_node.engine.tables.table_index import TableIndex
+from shardkv_node.engine.tables.table_index import SSTableIndex
 from shardkv_node.engine.tables.writer import TableWriter
 from tests.cases import examples
 from tests.node.engine.crash_vfs import CrashVfs
@@ -115,7 +115,7 @@ def test_a_bounded_scan_reads_only_its_range(reverse: bool) -> None:
         got = [row for chunk in (reversed(chunks) if reverse else chunks) for row in rows_of(chunk)]
         assert got == sorted((k, v) for k, v in rows.items() if start <= k < stop)
     before = vfs.operations
-    cold = Table.open(vfs, PATH, table.meta, BlockCache(1 << 20))
+    cold = SSTable.open(vfs, PATH, table.meta, BlockCache(1 << 20))
     list(cold.chunks(b"key000500", b"key000501", reverse=reverse))
     assert vfs.operations - before <= 6, "open, tail, index part, partition, at most two blocks"
 
@@ -124,10 +124,12 @@ def test_a_bounded_scan_reads_only_its_range(reverse: bool) -> None:
 def test_a_job_reads_each_partition_block_once(reverse: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     vfs = CrashVfs()
     meta = write_table(vfs, PATH, numbered(20_000), options=options(block_bytes=1024))
-    table = Table.open(vfs, PATH, meta, None)
+    table = SSTable.open(vfs, PATH, meta, None)
     numbers: list[int] = []
-    read_partition = TableIndex.read
-    monkeypatch.setattr(TableIndex, "read", lambda self, number: numbers.append(number) or read_partition(self, number))
+    read_partition = SSTableIndex.read
+    monkeypatch.setattr(
+        SSTableIndex, "read", lambda self, number: numbers.append(number) or read_partition(self, number)
+    )
     chunks = list(table.chunks(b"", None, reverse=reverse))
     assert len(chunks) > 2 * len(numbers) > 2
     assert sorted(numbers) == list(range(len(table.partition_ends())))
@@ -334,7 +336,7 @@ def test_the_cache_stays_inside_its_bytes() -> None:
     rows = numbered(5000)
     meta = write_table(vfs, PATH, rows)
     cache = BlockCache(50_000)
-    table = Table.open(vfs, PATH, meta, cache)
+    table = SSTable.open(vfs, PATH, meta, cache)
     for key in rows:
         table.read(key, None, reverse=False, rows=1, bytes_max=1 << 20)
         assert cache.charged_bytes <= 50_000
@@ -349,7 +351,7 @@ def test_a_closed_table_leaves_the_cache_at_once_and_others_stay() -> None:
     tables = []
     for number in range(2):
         path = f"/{number}.sst"
-        tables.append(Table.open(vfs, path, write_table(vfs, path, rows), cache))
+        tables.append(SSTable.open(vfs, path, write_table(vfs, path, rows), cache))
     read_all(tables[0])
     alone = cache.charged_bytes
     read_all(tables[1])
@@ -370,7 +372,7 @@ def test_open_files_are_bounded() -> None:
     for number in range(10):
         path = f"/{number:06d}-00000000.sst"
         meta = write_table(vfs, path, {b"%d" % number: b"v"})
-        tables.append(Table.open(vfs, path, meta, cache, files))
+        tables.append(SSTable.open(vfs, path, meta, cache, files))
         assert len(files) <= 3
     for number, table in enumerate(tables):
         assert value_in(table, b"%d" % number) == b"v"

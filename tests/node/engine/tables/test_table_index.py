@@ -11,9 +11,9 @@ from shardkv.errors import Corruption
 from shardkv_node.engine.tables.block_cache import BlockCache
 from shardkv_node.engine.tables.lookup import TableLookup
 from shardkv_node.engine.tables.outline import Outline
-from shardkv_node.engine.tables.reader import Table
+from shardkv_node.engine.tables.reader import SSTable
 from shardkv_node.engine.tables.row_cache import RowCaches
-from shardkv_node.engine.tables.table_index import FILTER_MISSES_MAX, TableIndex
+from shardkv_node.engine.tables.table_index import FILTER_MISSES_MAX, SSTableIndex
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.table_builders import WRITERS, options
 
@@ -25,7 +25,7 @@ ROWS = {b"%06d" % n: b"%03d" % (n % 999) for n in range(20_000)}
 def table_of(rows, cache=None, **settings):
     vfs = CrashVfs()
     meta = WRITERS[2](vfs, PATH, rows, options=options(block_bytes=128, **settings))
-    return Table.open(vfs, PATH, meta, cache), vfs.open_read(PATH)
+    return SSTable.open(vfs, PATH, meta, cache), vfs.open_read(PATH)
 
 
 def first_outline(table):
@@ -63,7 +63,7 @@ def test_a_small_cache_does_not_make_lookups_decode_partitions(cache_bytes, monk
     lookup, keys = TableLookup([table_of(ROWS, cache)[0]]), random.Random(1).sample(list(ROWS), 500)
     for key in keys:
         lookup.get(key)
-    monkeypatch.delattr(TableIndex, "read")
+    monkeypatch.delattr(SSTableIndex, "read")
     for key in keys:
         columns, row = lookup.find(key)
         assert lookup.get(key) == columns.values[row] == ROWS[key]
