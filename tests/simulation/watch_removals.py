@@ -156,7 +156,7 @@ WATCH_REMOVALS = {
     "W20/probe": (
         AGAIN,
         "holds many calls",
-        (WatchPlan.catch_up, "return number", "self._groups = [Group(self._parts())]\n    return number"),
+        (WatchPlan.catch_up, "return number", "self._groups = [WatchGroup(self._parts())]\n    return number"),
     ),
     "W20/wake": (AGAIN, "has not noticed", (Watch._start_round, "self._send(connection)", "pass")),
     "W21/report": (CUT_OFF, "hides", (WatchPlan._on_failure, "for problem in problems", "for problem in ()")),

@@ -129,7 +129,7 @@ def test_logs_of_one_process_and_of_a_process_that_is_not(world: ClusterWorld, r
 def test_a_second_up_names_the_launcher_that_is_there(world: ClusterWorld) -> None:
     done = command("cluster", "up", "--data-dir", world.data_dir)
     assert done.returncode == 3
-    assert f"its launcher is process {launcher_pid(Layout(world.data_dir))}" in done.stderr
+    assert f"its launcher is process {launcher_pid(ClusterPaths(world.data_dir))}" in done.stderr
     assert serving(world)
 
 
