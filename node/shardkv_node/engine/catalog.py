@@ -82,11 +82,11 @@ class Catalog:
         self.state = state
         """The contents of the manifest. Only `commit` changes it."""
         self.tablets = tablets
-        """All tablets by number, including dedupe tablets."""
+        """All tablets by number, including hidden tablets."""
         self.labels: SharedMap[int, bytes] = SharedMap[int, bytes]().with_changes(
             {number: tablet.label for number, tablet in tablets.items() if not tablet.records_of}
         )
-        """Label of each tablet by its number, without dedupe tablets."""
+        """Label of each tablet by its number, without hidden tablets."""
         self.cache = BlockCache(options.block_cache_bytes)
         self._row_caches = RowCaches(self.cache)
         self._background = background

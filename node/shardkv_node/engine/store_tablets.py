@@ -1,6 +1,6 @@
 """The tablets of a store: creates and drops them, measures them, and rejects writes to them.
 
-A tablet whose writes have ids also has a *dedupe tablet*, which remembers these ids (writes/dedupe.py).
+A tablet whose writes have ids also has a *hidden tablet*, which remembers these ids (writes/dedupe.py).
 
 Invariants:
   - tablet numbers are never reused, not even after a crash;
@@ -39,7 +39,7 @@ class StoreTablets:
         self._log = log
         self._groups = groups
         self._time_ms = time_ms
-        link_dedupe_tablets(catalog.tablets, catalog.tablets.values())
+        link_hidden_tablets(catalog.tablets, catalog.tablets.values())
 
     def find(self, number: int) -> Tablet:
         """Return the tablet. Raises `InvalidArgument` if there is none, and `StoreClosed`."""
@@ -51,7 +51,7 @@ class StoreTablets:
 
     @property
     def labels(self) -> SharedMap[int, bytes]:
-        """Label of each tablet by its number, without dedupe tablets."""
+        """Label of each tablet by its number, without hidden tablets."""
         return self._catalog.labels
 
     def labelled(self, label: bytes) -> list[int]:
@@ -81,7 +81,7 @@ class StoreTablets:
         """Drop a tablet and delete its data; durable on return. Requires: no group in flight."""
         self._health.require_open()
         self._groups.require_idle()
-        self.change([], with_dedupe_tablet(self.find(number)))
+        self.change([], with_hidden_tablet(self.find(number)))
         self.on_drop(number)
 
     def new(self, number: int, label: bytes, last_version: int) -> Tablet:
@@ -96,24 +96,24 @@ class StoreTablets:
     ) -> None:
         """Create and drop tablets by one atomic group of edits: see `Catalog.change_tablets`."""
         self._catalog.change_tablets(created, dropped, self._log.position, extra_edits)
-        link_dedupe_tablets(self._by_number, [tablet for tablet, _ in created])
+        link_hidden_tablets(self._by_number, [tablet for tablet, _ in created])
 
-    # --- dedupe tablets ---
+    # --- hidden tablets ---
 
-    def ensure_dedupe_tablets(self, numbers: set[int]) -> None:
-        """Create the missing dedupe tablets of these tablets, except fenced ones; durable on return."""
+    def ensure_hidden_tablets(self, numbers: set[int]) -> None:
+        """Create the missing hidden tablets of these tablets, except fenced ones; durable on return."""
         tablets = [self._by_number[number] for number in numbers if number in self._by_number]
         without = [tablet for tablet in tablets if tablet.records is None and not tablet.fenced]
         if without:
-            self.create_dedupe_tablets(without)
+            self.create_hidden_tablets(without)
 
-    def create_dedupe_tablets(self, tablets: Sequence[Tablet]) -> None:
-        """Create the dedupe tablets of these tablets, which have none; durable on return."""
+    def create_hidden_tablets(self, tablets: Sequence[Tablet]) -> None:
+        """Create the hidden tablets of these tablets, which have none; durable on return."""
         first = self._catalog.state.next_tablet
-        self.change([(self.new_dedupe_tablet(tablet, number, 0), []) for number, tablet in enumerate(tablets, first)])
+        self.change([(self.new_hidden_tablet(tablet, number, 0), []) for number, tablet in enumerate(tablets, first)])
 
-    def new_dedupe_tablet(self, tablet: Tablet, number: int, last_version: int) -> Tablet:
-        """Return a dedupe tablet for this tablet, without rows in memory. `change` adds it to the store."""
+    def new_hidden_tablet(self, tablet: Tablet, number: int, last_version: int) -> Tablet:
+        """Return a hidden tablet for this tablet, without rows in memory. `change` adds it to the store."""
         return Tablet(number, tablet.label, last_version, Memtable(), clock=self._time_ms, records_of=tablet.number)
 
     # --- size and versions ---
@@ -134,14 +134,14 @@ class StoreTablets:
         return self._groups.in_flight is None and self.find(number).in_tables
 
     def last_versions(self, number: int) -> tuple[int, int]:
-        """Return the last version in the tablet and in its dedupe tablet; 0 if there is none."""
+        """Return the last version in the tablet and in its hidden tablet; 0 if there is none."""
         tablet = self.find(number)
         return tablet.last_version, 0 if tablet.records is None else tablet.records.last_version
 
     def flushed_versions(self, number: int) -> tuple[int, int]:
         """Return what `last_versions` does, but only for data in tables."""
         tablets = self._catalog.state.tablets
-        parts = [tablets[part].flushed_version for part in with_dedupe_tablet(self.find(number))]
+        parts = [tablets[part].flushed_version for part in with_hidden_tablet(self.find(number))]
         return parts[0], parts[1] if len(parts) > 1 else 0
 
     # --- fences ---
@@ -173,13 +173,13 @@ def recovered_tablets(recovered: RecoveredStore, time_ms: Callable[[], int]) -> 
     }
 
 
-def link_dedupe_tablets(tablets: dict[int, Tablet], new: Iterable[Tablet]) -> None:
-    """Link each of the new tablets that is a dedupe tablet to its data tablet."""
+def link_hidden_tablets(tablets: dict[int, Tablet], new: Iterable[Tablet]) -> None:
+    """Link each of the new tablets that is a hidden tablet to its data tablet."""
     for tablet in new:
         if tablet.records_of in tablets:
             tablets[tablet.records_of].records = tablet
 
 
-def with_dedupe_tablet(tablet: Tablet) -> list[int]:
-    """Return the numbers of the tablet and of its dedupe tablet, if it has one."""
+def with_hidden_tablet(tablet: Tablet) -> list[int]:
+    """Return the numbers of the tablet and of its hidden tablet, if it has one."""
     return [tablet.number] if tablet.records is None else [tablet.number, tablet.records.number]

@@ -11,7 +11,7 @@ from functools import partial
 from shardkv.control.shards.replicas import copies_of
 from shardkv.control.state.job_documents import ACTIVE
 from shardkv.transport.loop import Tasks
-from shardkv_node.engine.store_tablets import with_dedupe_tablet
+from shardkv_node.engine.store_tablets import with_hidden_tablet
 from shardkv_node.replication.core import proof
 from shardkv_node.replication.core.state import LocalReplica, NodeState
 from shardkv_node.replication.log.chain import Chain
@@ -74,7 +74,7 @@ class CopyCheck:
         store = self._context.store
         if number not in store.catalog.tablets:
             return False
-        parts = with_dedupe_tablet(store.tablets.find(number))
+        parts = with_hidden_tablet(store.tablets.find(number))
         for meta in [meta for part in parts for level in store.catalog.levels_of(part) for meta in level]:
             if not await self._context.in_thread(partial(store.scrub.check, meta)):
                 return False

@@ -5,7 +5,7 @@
     count    a number above all slots in use
 
 A row takes the lowest free slot, so that few keys are overwritten again and again, and leave few tombstones. With the
-count, a node finds all rows by lookups. A scan would make the dedupe tablet sort its write ids from then on.
+count, a node finds all rows by lookups. A scan would make the hidden tablet sort its write ids from then on.
 
 These structures are on disk: add fields only at the end, with a default.
 """

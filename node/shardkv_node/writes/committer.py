@@ -334,7 +334,7 @@ class Committer:
 
     def _rows_of(self, group: WriteGroup, tablets: set[int]) -> list[RowsEntry]:
         numbers = [number for number in tablets if number in self._store.tablets.labels]
-        numbers += self._store.committed.dedupe_tablets(numbers, create=False)
+        numbers += self._store.committed.hidden_tablets(numbers, create=False)
         return select_rows(group.rows, {number: number for number in numbers})
 
     def _on_replicated(self, group: WriteGroup, local: WriteGroup, unknown: set[int]) -> None:

@@ -68,8 +68,8 @@ class Move:
         """Apply some groups from the log, all or none; returns how many."""
         taken, self.log = self.log[:groups], self.log[groups:]
         numbers = {self.tablet: self.number}
-        if records := self.source.committed.dedupe_tablets([self.tablet], create=False)[0]:
-            numbers[records] = self.target.committed.dedupe_tablets([self.number], create=True)[0]
+        if records := self.source.committed.hidden_tablets([self.tablet], create=False)[0]:
+            numbers[records] = self.target.committed.hidden_tablets([self.number], create=True)[0]
         if rows := [entry for entries, _ in taken for entry in select_rows(entries, numbers)]:
             rows = [replace(entry, expiries=shifted(entry.expiries, self.shift_ms)) for entry in rows]
             self.target.committed.apply(rows, taken[-1][1])

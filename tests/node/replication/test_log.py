@@ -110,8 +110,8 @@ def _check_recovery(replica, committed):
         assert replica.versions_in(chain.tablet) == replica.stream(chain) == applied
         replica.storage.commit(chain, versions[-1])
         replica.storage.apply()
-        (dedupe_tablet,) = replica.store.committed.dedupe_tablets([chain.tablet], create=False)
-        assert replica.versions_in(chain.tablet) == replica.versions_in(dedupe_tablet) == versions
+        (hidden_tablet,) = replica.store.committed.hidden_tablets([chain.tablet], create=False)
+        assert replica.versions_in(chain.tablet) == replica.versions_in(hidden_tablet) == versions
         assert replica.stream(chain) == versions
 
 

@@ -9,7 +9,7 @@ reserved. Add new fields at the end, with a default.
 
 The log contains results, not requests: conditions, increments and TTLs are resolved first, so a replay decides nothing.
 All writes therefore have the same form, and the writes of a group share one entry that stores their rows column by
-column. The result of a write with a write id is a row of a dedupe tablet (writes/dedupe.py) in the same group.
+column. The result of a write with a write id is a row of a hidden tablet (writes/dedupe.py) in the same group.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ A manifest is a sequence of edits. Applied in order to an empty `ManifestState`,
     1 store      store_id[16]                 first edit of every manifest
     2 created    tablet, label, position, records_of
                                               position = (segment, offset), the end of the log at that time; records_of:
-                                              for a dedupe tablet, the tablet it belongs to, otherwise 0
+                                              for a hidden tablet, the tablet it belongs to, otherwise 0
     3 dropped    tablet, position             all its entries in the log are ignored
     4 tables     tablet, added, removed       added = [(level, TableMeta)...], removed = [file name...]
     5 flushed    tablet, version              every write up to this version is in tables

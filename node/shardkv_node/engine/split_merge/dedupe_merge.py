@@ -46,7 +46,7 @@ class DedupeMerge:
         self._merged = merged
         self._boundary = boundary
         self._tracked: list[int | None] = [None, None]
-        """By side: number of the dedupe tablet whose flushes are tracked; None: it does not exist yet."""
+        """By side: number of the hidden tablet whose flushes are tracked; None: it does not exist yet."""
         self._unread: list[list[TableMeta]] = [[], []]
         """By side: the tables of dedupe records that no pass has read yet. Pinned for each side: after a split, both
         have the same files."""

@@ -14,11 +14,11 @@ from shardkv_node.engine.split_merge.rewrite import (
     TabletMerge,
     TabletRewrite,
     TokenSplit,
-    copied_dedupe_tablets,
+    copied_hidden_tablets,
     cut_levels,
 )
 from shardkv_node.engine.store_core import StoreCore, StorePart
-from shardkv_node.engine.store_tablets import with_dedupe_tablet
+from shardkv_node.engine.store_tablets import with_hidden_tablet
 from shardkv_node.engine.tablets.tablet import Tablet
 from shardkv_node.engine.write_admission import WriteAdmission
 
@@ -79,8 +79,8 @@ class Splitter(StorePart):
             )
         halves = self._new_halves(tablet, self._catalog.state.next_tablet, labels)
         levels = cut_levels(self._catalog.state.tablets[number].levels, at_key)
-        created = [*zip(halves, levels, strict=True), *copied_dedupe_tablets(self._core, tablet, halves)]
-        self._tablets.change(created, [] if keep_whole else with_dedupe_tablet(tablet))
+        created = [*zip(halves, levels, strict=True), *copied_hidden_tablets(self._core, tablet, halves)]
+        self._tablets.change(created, [] if keep_whole else with_hidden_tablet(tablet))
         tablet.fenced = True
         self._maintenance.schedule()
         return halves[0].number, halves[1].number

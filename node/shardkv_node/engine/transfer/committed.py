@@ -32,14 +32,14 @@ class CommittedRows(StorePart):
         self._freezer = freezer
 
     def last_version(self, number: int) -> int | None:
-        """Return the last version in a tablet or its dedupe tablet. None: there is no such tablet."""
+        """Return the last version in a tablet or its hidden tablet. None: there is no such tablet."""
         return max(self._tablets.last_versions(number)) if number in self._catalog.tablets else None
 
-    def dedupe_tablets(self, numbers: Sequence[int], *, create: bool) -> list[int]:
-        """Return the dedupe tablet of each tablet. A missing one is created, or else returned as 0."""
+    def hidden_tablets(self, numbers: Sequence[int], *, create: bool) -> list[int]:
+        """Return the hidden tablet of each tablet. A missing one is created, or else returned as 0."""
         tablets = [self._catalog.tablets[number] for number in numbers]
         if create and (without := [tablet for tablet in tablets if tablet.records is None]):
-            self._tablets.create_dedupe_tablets(without)
+            self._tablets.create_hidden_tablets(without)
         return [0 if tablet.records is None else tablet.records.number for tablet in tablets]
 
     def accepts(self, retry: Callable[[], None], *, urgent: bool) -> bool:

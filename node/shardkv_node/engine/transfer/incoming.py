@@ -6,7 +6,7 @@ Invariant: a snapshot is installed by one group of manifest edits: it is complet
 from __future__ import annotations
 
 from shardkv_node.engine.store_core import StoreCore, StorePart
-from shardkv_node.engine.store_tablets import with_dedupe_tablet
+from shardkv_node.engine.store_tablets import with_hidden_tablet
 from shardkv_node.engine.transfer.outgoing import PinManifest
 from shardkv_node.engine.transfer.staging import StagingImport
 from shardkv_node.engine.write_admission import WriteAdmission
@@ -36,7 +36,7 @@ class Incoming(StorePart):
         term only rises to that of the rows: call `CommittedRows.next_version` before sequencing writes to the tablet.
         On failure, the fetched files are deleted now or at the next open.
         """
-        dropped = with_dedupe_tablet(self._tablets.find(replaced)) if replaced else []
+        dropped = with_hidden_tablet(self._tablets.find(replaced)) if replaced else []
         try:
             self._health.require_open()
             self._groups.require_idle()
@@ -49,7 +49,7 @@ class Incoming(StorePart):
         tablet = self._tablets.new(number, label, found.manifest.last_version)
         created = [(tablet, found.levels)]
         if found.manifest.records_version:
-            records = self._tablets.new_dedupe_tablet(tablet, tablet.number + 1, found.manifest.records_version)
+            records = self._tablets.new_hidden_tablet(tablet, tablet.number + 1, found.manifest.records_version)
             created.append((records, found.records))
         self._tablets.change(created, dropped, [*term_edits, self._catalog.numbers_after(found.metas)])
         self._maintenance.schedule()
@@ -62,5 +62,5 @@ class Incoming(StorePart):
         This also works after a restart, and can be repeated.
         """
         tablet = self._tablets.find(number)
-        self._catalog.relabel(with_dedupe_tablet(tablet), label)
+        self._catalog.relabel(with_hidden_tablet(tablet), label)
         tablet.fenced = False

@@ -90,7 +90,7 @@ class Outgoing(StorePart):
 
 @dataclass(slots=True, eq=False)
 class TabletPin:
-    """A snapshot of a tablet and of its dedupe tablet.
+    """A snapshot of a tablet and of its hidden tablet.
 
         manifest     their table files. These remain while the pin is open; `path` returns their paths
         dump         the rows that were only in memory (memtable_dump.py). Request it first, because it costs memory

@@ -11,7 +11,7 @@ identified by 16 unique bytes, and its numbers increase. So only the latest reco
 So it does not matter how a write is split up, how often its parts arrive, or which shards have its keys by then. Only
 equal keys within a write must stay together.
 
-The records of a tablet are the rows of a second tablet, its *dedupe tablet*: session -> record (msgpack), with an
+The records of a tablet are the rows of a second tablet, its *hidden tablet*: session -> record (msgpack), with an
 expiry. They are logged in the same group as their writes, so after a crash both exist or neither. They are flushed,
 compacted, expired, moved and copied to both halves of a split like other rows. When two tablets are
 merged, `united` combines their records of the same session. Each session has one row.
@@ -228,7 +228,7 @@ def refusal_of(write: WriteRequest, number: int, error: ShardKVError) -> DedupeR
 
 
 def rows_of(new_records: Records, tablet: int, version: int, now_ms: int) -> RowsEntry:
-    """Return the rows that store these records in a dedupe tablet."""
+    """Return the rows that store these records in a hidden tablet."""
     end_ms, rows = now_ms + RETENTION_MS, dict(new_records)
     popped_ends = []
     for session, record in new_records.items():
@@ -254,15 +254,15 @@ def plain_records(
     ids, write_numbers, write_versions = writes.sessions or (), writes.numbers, writes.versions
     for at, number, digests in hashed_parts(writes):
         session, write_number, version = ids[at], write_numbers[at], write_versions[at]
-        dedupe_tablet = tablets[number].records
-        if dedupe_tablet is None or (number, session) in seen:
+        hidden_tablet = tablets[number].records
+        if hidden_tablet is None or (number, session) in seen:
             return None
         seen.add((number, session))
-        cell = dedupe_tablet.active.get(session)
-        before = dedupe_tablet.get(session) if cell is None else cell[EXPIRING_HEADER_BYTES:]
+        cell = hidden_tablet.active.get(session)
+        before = hidden_tablet.get(session) if cell is None else cell[EXPIRING_HEADER_BYTES:]
         if before is not None and write_number <= _number_of(before).number:
             return None
-        owners.append(dedupe_tablet.number)
+        owners.append(hidden_tablet.number)
         sessions.append(session)
         versions.append(version)
         records.append(_encode((write_number, version, len(digests) // _HASH_BYTES, None, None, digests)))

@@ -1,4 +1,4 @@
-"""The keys of a dedupe tablet. Users cannot read its rows; replicas, moves and splits carry them with the shard.
+"""The keys of a hidden tablet. Users cannot read its rows; replicas, moves and splits carry them with the shard.
 
     write ids      session(16)                 the result of the session's last write; expires     dedupe.py
                    session(16) "v"             the value that it popped; expires

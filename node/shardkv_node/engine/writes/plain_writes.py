@@ -29,7 +29,7 @@ def sequence_plain(
     nothing was done.
 
     `records_end_ms`: when the dedupe records expire. `make_records`: called with tablets of writes with write ids if
-    one of them has no dedupe tablet yet.
+    one of them has no hidden tablet yet.
     """
     found: list[RowsEntry] = []
     seen: set[tuple[int, bytes]] = set()

@@ -5,7 +5,7 @@ torn tails and damage. Each payload is a msgpack array of records, which are arr
 
     segment     = checkpoint (group | checkpoint | end)*
     group       = [1, time_ms, version, [link*], rows]
-    link        = [shard, epoch, previous:position, tablet, dedupe tablet or 0]
+    link        = [shard, epoch, previous:position, tablet, hidden tablet or 0]
     rows        = bytes: a msgpack array of `RowsEntry`, with the tablet numbers of the primary
     checkpoint  = [2, [[shard, local tablet, {epoch: version}, engine_min]*]]
     end         = [3, shard, local tablet, position]
@@ -59,7 +59,7 @@ class Link(msgspec.Struct, array_like=True, gc=False):
     epoch: int
     previous: Position
     tablet: int
-    dedupe_tablet: int
+    hidden_tablet: int
 
 
 class Group(msgspec.Struct, array_like=True, tag=1, gc=False):
@@ -115,4 +115,4 @@ decode_rows = msgspec.msgpack.Decoder(list[RowsEntry]).decode
 
 def tablets_of(links: Sequence[Link]) -> list[int]:
     """Return the numbers that the rows of these batches have in their group."""
-    return [number for link in links for number in (link.tablet, link.dedupe_tablet) if number]
+    return [number for link in links for number in (link.tablet, link.hidden_tablet) if number]

@@ -92,7 +92,7 @@ def recover(records: Iterable[Record], last_version_of: Callable[[int], int | No
 
 
 def skip_applied(chain: Chain, last_version: int) -> None:
-    """Remove the batches that the engine has. `last_version`: of the tablet or its dedupe tablet, whichever is higher.
+    """Remove the batches that the engine has. `last_version`: of the tablet or its hidden tablet, whichever is higher.
 
     That version lies somewhere within the last batch with rows, so it is compared with the start of each batch.
     """

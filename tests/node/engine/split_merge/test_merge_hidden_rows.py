@@ -24,7 +24,7 @@ def test_rows_written_and_deleted_between_the_passes(by_token, seed, monkeypatch
     monkeypatch.setattr(dedupe_merge, "SESSIONS_MAX", 0)
     (store, runner), rng = paused_store(CrashVfs(), DEEP), random.Random(seed)
     tablets, at = [store.tablets.create(b"left"), store.tablets.create(b"right")], boundary(by_token=by_token)
-    store.tablets.ensure_dedupe_tablets(set(tablets))
+    store.tablets.ensure_hidden_tablets(set(tablets))
     hidden = [store.tablets.find(number).records.number for number in tablets]
     lowest = type(at)()
 
