@@ -73,7 +73,7 @@ WATCH_REMOVALS = {
     "W5/equal-parts": (HASH, "FINDING A ", _returns(watching._continues, "one.high == other.low")),
     "W6/merge-head": (UPPER, EXPIRED, (history_rows.merged_row, "_merged_head(sides, boundary)", "sides[0]")),
     "W6/merge-timers": (UPPER, BEHIND, (history_rows.merged_row, "return sides[bool(", "return sides[0 and (")),
-    "W6/merge-ranges": (UPPER, EXPIRED, (history_rows.merged_row, "Ranges.decode(sides[1]).entries", "()")),
+    "W6/merge-ranges": (UPPER, EXPIRED, (history_rows.merged_row, "RecordedRanges.decode(sides[1]).entries", "()")),
     "W7/applied-only": (
         "primary_dies_with_a_pending_write",
         "not committed",

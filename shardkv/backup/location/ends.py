@@ -1,6 +1,6 @@
 """Where the stored changes end. A gap shows that objects are lost, but only these records show it for the last ones.
 
-    ends/all        "shardkv-ends 2 " sha256 "\\n" body      body: an `SeriesEnd` for each series, as JSON; sha256: its hash
+    ends/all        "shardkv-ends 2 " sha256 "\\n" body      body: a `SeriesEnd` per series, as JSON; sha256: its hash
     ends/<backup>   only in format 1: a line with the name of the last object whose mark has this backup
 
 `follow` rewrites the first at each moment. That is all it stores for a keyspace without writes.

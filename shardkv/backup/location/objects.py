@@ -57,7 +57,10 @@ class Objects(Protocol):
         """Raises MissingObject if there is no such object."""
 
     def read_whole(self, name: str, bytes_max: int) -> bytes:
-        """Read a small object with one request, so that it may be replaced at any time. Raises MissingObject, BackupDamage."""
+        """Read a small object with one request, so that it may be replaced at any time.
+
+        Raises MissingObject, BackupDamage.
+        """
 
     def write(self, name: str, chunks: Iterable[bytes]) -> None:
         """Create or replace an object, durably. If `chunks` raises an error, nothing changes."""

@@ -91,7 +91,10 @@ class Bucket:
                     raise
 
     def _upload(self, name: str, chunks: Iterable[bytes]) -> None:
-        """obstore retries the parts, for as long as `Requests` would. Raises UploadInterrupted if the server still answers."""
+        """obstore retries the parts, for as long as `Requests` would.
+
+        Raises UploadInterrupted if the server still answers.
+        """
         timeout_s, started, once = self._upload_timeout_s, time.monotonic(), partial(self._requests.once, "write", name)
         if timeout_s not in self._upload_stores:
             timeouts = {"timeout": timedelta(seconds=timeout_s)}
