@@ -54,7 +54,7 @@ CHANGES = [
     (r"\basynccontextmanager\b", "contextmanager"),
     (r"\b__a(enter|exit|iter|next)__", r"__\1__"),
     (r"\bAn Async(?=Client|Lock)", "A "),
-    (r"(?:\b|(?<=Stop))Async(?=Client|Iterat|Lock|Scan|Watch|Transaction|Raw|Table|Queue|Job)", ""),
+    (r"(?:\b|(?<=Stop))Async(?=Client|Iterat|Lock|Scan|Watch|Transaction|Raw|Table|Queue|Job|Wakeup)", ""),
 ]
 
 

@@ -13,7 +13,7 @@ _running: set[asyncio.Task[None]] = set()
 """An event loop refers to its tasks only weakly."""
 
 
-class Wakeup:
+class AsyncWakeup:
     """An event that one task waits for."""
 
     def __init__(self) -> None:

@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 
 from shardkv.errors import ClientClosed, LeaseLost, ShardKVError, StoreClosed
 from shardkv.queues import job_changes
-from shardkv.queues.aio.background import Wakeup, current_owner, spawn
+from shardkv.queues.aio.background import AsyncWakeup, current_owner, spawn
 from shardkv.queues.aio.store import AsyncQueueStore, wall_us
 from shardkv.queues.aio.taker import AsyncQueueTaker
 from shardkv.queues.arguments import RetryPolicy, to_delay_s, to_error_text, to_lease_s
@@ -171,7 +171,7 @@ class AsyncJobKeeper:
         self._store = store
         self._jobs: WeakKeyDictionary[AsyncQueueJob[Any], None] = WeakKeyDictionary()
         self._mutex = threading.Lock()
-        self._wakeup = Wakeup()
+        self._wakeup = AsyncWakeup()
         self._wakes_at: float | None = None
         """None: it is not running."""
 

@@ -12,7 +12,7 @@ from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
 from shardkv.layers.views import must_be_awaited
 from shardkv.queues import job_changes
-from shardkv.queues.aio.background import Wakeup, current_owner
+from shardkv.queues.aio.background import AsyncWakeup, current_owner
 from shardkv.queues.aio.job import AsyncQueueJob, AsyncQueueWorkers
 from shardkv.queues.aio.store import AsyncQueueStore, wall_us
 from shardkv.queues.arguments import (
@@ -266,7 +266,7 @@ async def _take_when_ready(
     queues: list[AsyncQueue[Payload]], wanted: WantedJobs, deadline: float
 ) -> list[AsyncQueueJob[Payload]]:
     """Stand in the line of each queue, and look whenever it is this worker's turn."""
-    wakeup = Wakeup()
+    wakeup = AsyncWakeup()
     takers = {queue._workers().taker: queue for queue in queues}
     try:
         for taker in takers:

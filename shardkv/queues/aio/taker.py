@@ -21,7 +21,7 @@ from typing import Any, cast
 from shardkv.errors import ClientClosed, ConditionFailed, CursorExpired, ShardKVError
 from shardkv.layers.aio import AsyncRawClient
 from shardkv.queues import job_changes
-from shardkv.queues.aio.background import Wakeup, new_turn_lock, spawn
+from shardkv.queues.aio.background import AsyncWakeup, new_turn_lock, spawn
 from shardkv.queues.aio.store import AsyncQueueStore, wall_us
 from shardkv.queues.arguments import JOBS_PER_WRITE_MAX, RetryPolicy, WantedJobs
 from shardkv.queues.format import StoredJob, decode_job
@@ -52,7 +52,7 @@ class AsyncQueueTaker:
         """The key and version of each job that a worker is about to take."""
         self._mutex = threading.Lock()
         """Guards the outlook and the line. It is never held during a request."""
-        self._line: list[Wakeup] = []
+        self._line: list[AsyncWakeup] = []
         self._left_at = -math.inf
         self._is_listening = False
 
@@ -167,21 +167,21 @@ class AsyncQueueTaker:
 
     # The line of idle workers
 
-    def join(self, wakeup: Wakeup) -> None:
+    def join(self, wakeup: AsyncWakeup) -> None:
         with self._mutex:
             self._line.append(wakeup)
             if not self._is_listening:
                 spawn(self._listen, "shardkv-queue-watch")
                 self._is_listening = True
 
-    def leave(self, wakeup: Wakeup) -> None:
+    def leave(self, wakeup: AsyncWakeup) -> None:
         with self._mutex:
             if wakeup in self._line:
                 self._line.remove(wakeup)
             self._left_at = time.monotonic()
         self._wake_first()
 
-    def turn_at(self, wakeup: Wakeup) -> float:
+    def turn_at(self, wakeup: AsyncWakeup) -> float:
         """Return when this worker should look."""
         with self._mutex:
             return self._outlook.wake_at if self._line[0] is wakeup else math.inf
