@@ -38,8 +38,8 @@ class Limits:
     """Maximum number of unanswered requests on the connection of a router or node. The server then stops reading it.
     While they make no progress, it reads up to 16 times as many, because they may be waiting for a later one."""
     client_requests_in_flight_max: Count = 1_024
-    """The same for the connection of a client. It is lower, because the requests of all clients share the router's
-    connections to the nodes, where those of one client delay those of others."""
+    """Maximum number of unanswered requests on the connection of a client. It is lower, because all clients share the
+    router's connections to the nodes, where the requests of one delay those of others."""
     bytes_in_flight_max: Count = 64 * MIB
     """Maximum size of the unanswered requests on a connection. The server then stops reading it."""
     process_requests_in_flight_max: Count = 65_536

@@ -76,13 +76,17 @@ class Latency(msgspec.Struct, frozen=True):
     """The reads and writes of one process in the last `window_s` seconds, without scans and other range operations."""
 
     window_s: float
+    """Length of the measured period, in seconds."""
     requests: int
+    """Number of requests in that period."""
     slow_requests: int
+    """Number of requests that took over 100 ms."""
     p50_s: float | None
+    """Median duration of the requests, in seconds; None if there was no request."""
     p99_s: float | None
-    """None: there was no request."""
+    """99th percentile of their durations, in seconds; None if there was no request."""
     paused_s: float
-    """Time in which the process did not respond: it was stopped, got no CPU, or was blocked by one piece of work."""
+    """Seconds in which the process did not respond: it was stopped, got no CPU, or was blocked by one piece of work."""
 
 
 class Sample(msgspec.Struct, frozen=True, gc=False):
@@ -106,15 +110,22 @@ class SlowRequest(msgspec.Struct, frozen=True):
     at_ms: int
     """When it was answered, in milliseconds since 1970."""
     process: str
+    """The name of the router or node that saw it."""
     operation: str
+    """The kind of request, such as get, put, batch or scan."""
     seconds: float
+    """How long it took, in seconds."""
     rows: int
+    """Number of keys that it names; 0 for an operation on a range."""
     keyspace: str
+    """The name of its keyspace; empty if that is not known."""
     shards: list[int]
-    """The first few of its shards. From a router: of those that answered last."""
+    """The ids of up to eight of its shards. A router lists those that answered last."""
     nodes: list[str]
+    """The names of the nodes that served these shards."""
     spent_s: dict[str, float]
-    """Seconds by cause, largest first. See CAUSES."""
+    """Seconds by cause, largest first. The causes are paused, network, sync, stall, lock, commit, replicas, node and
+    work; docs/monitoring.md explains them."""
     error: str = ""
     """The code of its error, if any."""
 
@@ -123,11 +134,11 @@ class SlowRequests(msgspec.Struct, frozen=True):
     """The recent slow requests of a cluster."""
 
     requests: list[SlowRequest]
-    """Newest first."""
+    """The requests that took over 100 ms, newest first."""
     slow_nodes: dict[str, str] = {}
-    """By name: why a node counts as slow."""
+    """For each node that counts as slow: the reason."""
     silent: dict[str, str] = {}
-    """By name: why a process did not answer. Its own slow requests are missing."""
+    """For each process that did not answer: the reason. Its own slow requests are missing."""
 
 
 class ProcessMetrics(msgspec.Struct, frozen=True):

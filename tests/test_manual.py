@@ -1,16 +1,73 @@
 """The manual agrees with the code: generated pages, the commands that it shows, and how to install."""
 
+import builtins
+import collections.abc
+import dataclasses
 import re
+import typing
 
 import click
 
-from tests.make_reference import DOCS, commands, pages
+import shardkv
+from shardkv.admin import Settings
+from tests.make_reference import ARGUMENT_TYPES, DOCS, commands, fields, pages, result_types
 from tests.test_readme import DOCUMENTS, ROOT
 
 
 def test_the_references_are_current():
     outdated = [page.name for page, text in pages().items() if page.read_text(encoding="utf-8") != text]
     assert not outdated, "Run `python -m tests.make_reference`."
+
+
+def is_record(kind):
+    return dataclasses.is_dataclass(kind) or hasattr(kind, "__struct_fields__") or hasattr(kind, "_fields")
+
+
+def has_meaning(text):
+    """A default alone, or a pointer to another entry, explains nothing."""
+    return bool(re.sub(r"(?s)\[?[Dd]efault:.*|^\s*(See|The same) .*", "", text or "").strip())
+
+
+def test_every_public_field_and_setting_has_a_meaning():
+    exported = [getattr(shardkv, name) for name in shardkv.__all__]
+    kinds = [Settings, *dict(result_types()).values(), *filter(is_record, exported)]
+    meanings = {f"{kind.__name__}.{name}": meaning for kind in kinds for name, _, meaning in fields(kind)}
+    assert {"ControllerSettings.split_bytes", "Node.ops_s", "Event.kind", "QueueCounts.dead"} <= meanings.keys()
+    assert [name for name, meaning in meanings.items() if not has_meaning(meaning)] == []
+    assert [kind.__name__ for kind in kinds if not kind.__doc__] == []
+
+
+def test_every_option_has_a_meaning():
+    options = [
+        (path, each) for path, command in commands() for each in command.params if isinstance(each, click.Option)
+    ]
+    assert len(options) > 300
+    assert [(path, each.opts) for path, each in options if not each.hidden and not has_meaning(each.help)] == []
+
+
+def test_every_configuration_key_has_a_meaning():
+    """tests/shardkv/test_config.py checks that this file has every key, and states its default."""
+    text = (ROOT / "configs" / "one-machine.toml").read_text(encoding="utf-8")
+    keys = re.findall(r"(?m)^((?:#.*\n)*)(\w+) = ", text)
+    assert len(keys) > 80
+    assert [key for comment, key in keys if not has_meaning(comment.replace("#", ""))] == []
+
+
+def test_the_reference_of_admin_explains_the_types_that_it_names():
+    page = pages()[DOCS / "admin.md"]
+    signatures = re.findall(r"(?s)```python\n(.*?)```", page)
+    field_types = re.findall(r"(?m)^\| `\w+` \| `(.*?)` \|", page)
+    named = set(re.findall(r"\b[A-Z]\w+", " ".join(signatures + field_types)))
+    headings = re.findall(r"(?m)^#+ (\w+)$", page)
+    known = {*headings, *ARGUMENT_TYPES, *shardkv.__all__, *dir(builtins), *dir(typing), *dir(collections.abc)}
+    assert named > ARGUMENT_TYPES.keys()
+    assert named - known == set()
+
+
+def test_the_reference_gives_the_default_of_every_setting():
+    section = pages()[DOCS / "admin.md"].partition("\n## Settings")[2].partition("\n## ")[0]
+    shown = dict(re.findall(r"(?m)^\| `(\w+)` \| `.*?` \| `(.*?)`", section))
+    assert shown == {name: repr(getattr(Settings(), name)) for name in Settings.__struct_fields__}
 
 
 def test_the_index_lists_every_page():

@@ -41,17 +41,18 @@ def prune_backups(
     force: bool = False,
     on_progress: OnProgress | None = None,
 ) -> Pruned:
-    """Delete incomplete backups, those in `ids`, and all but the newest `keep` of each cluster; then unused files.
-    The stored changes before the oldest remaining backup go too. The backups that `follow` took do not count, and
-    remain unless they are older than all of those `keep`. A backup of some keyspaces counts only among their backups,
-    and never displaces a whole one. While the newest backup of a keyspace lacks lost keys, the last one before that
-    loss remains too.
+    """Delete incomplete backups, those in `ids`, and all but the newest `keep` of each cluster.
 
-    A backup that a restore or verify is reading is spared. `force`: continue although the location does not look as it
-    was left, which destroys any backup that is out of sight.
+    Files that no remaining backup uses are deleted too, and so are the stored changes before the oldest one.
 
-    Raises StorageError, and deletes nothing, in that case without `force`, and if a backup that would remain is
-    damaged. Raises StoreLocked while a backup runs.
+    The backups that `follow` took do not count, and remain unless they are older than all of those `keep`. A backup of
+    some keyspaces counts only among their backups, and never displaces a whole one. While the newest backup of a
+    keyspace lacks lost keys, the last one before that loss remains too, as does one that a restore or verify is
+    reading.
+
+    Raises StorageError, and deletes nothing, if a backup that would remain is damaged, or if files of the location are
+    unaccounted for. `force`: continue in the latter case, which destroys all backups whose manifest is missing. Raises
+    StoreLocked while a backup runs.
     """
     if keep is not None and keep < 1:
         raise InvalidArgument(f"Cannot keep {keep} backups.", hint="Keep at least one, or name those to delete.")

@@ -54,7 +54,7 @@ job_options = combined(
         default=0,
         show_default=False,
         metavar="MB/s",
-        help="Maximum rate per shard, such as 50 or 500K.",
+        help="Maximum rate per shard, such as 50 or 500K. Default: the setting rate_bytes_s.",
     ),
     click.option("--no-wait", is_flag=True, help="Return immediately; follow with `shardkv job watch`."),
     json_option(),

@@ -17,11 +17,15 @@ class QueueCounts(NamedTuple):
     """The jobs of a queue, by state. A job that changes its state during the count may be missed or counted twice."""
 
     name: str
+    """The name of the queue."""
     ready: int
     """Includes delayed jobs that are due, and jobs whose lease has ended."""
     delayed: int
+    """Jobs that are not due yet."""
     running: int
+    """Jobs that a worker has taken, and whose lease has not ended."""
     dead: int
+    """Dead letters: jobs that have used up their attempts."""
     oldest_wait: float
     """The longest time in seconds that a job has been waiting for a worker; 0 if none is."""
 

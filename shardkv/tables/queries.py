@@ -29,6 +29,7 @@ class TablePage(Generic[Record]):
     """One page of a query."""
 
     items: list[Record]
+    """The records of this page, in the order of the query."""
     next: str | None
     """Pass it as `after` to get the next page. None: this is the last page."""
 

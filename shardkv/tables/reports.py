@@ -13,6 +13,7 @@ class TableProgress(NamedTuple):
     """How far `add_index`, `drop_index` or `verify` has come."""
 
     phase: Literal["waiting", "records", "entries"]
+    """Whether it waits for other programs, or goes through the records or the entries of the indexes."""
     done: int
     """Seconds while waiting for other programs, else keys."""
     total: int
@@ -29,8 +30,11 @@ class TableProblem(NamedTuple):
     """An entry is missing, names no matching record, or does not expire with its record. Or a record has the unique
     values of another, or is not a valid record for its key. Only a put or delete of the record repairs those two."""
     key: bytes
+    """The stored key of the record or entry."""
     message: str
+    """The problem as a sentence."""
     is_repaired: bool = False
+    """Whether `verify` has repaired it."""
 
 
 @dataclass
@@ -40,7 +44,9 @@ class TableReport:
     records: int = 0
     """Records that were checked."""
     found: int = 0
+    """Number of problems that were found."""
     repaired: int = 0
+    """Number of problems that were repaired."""
     problems: list[TableProblem] = field(default_factory=list)
     """The first 1,000 that were found."""
     unchecked: list[str] = field(default_factory=list)

@@ -61,15 +61,19 @@ class Step(msgspec.Struct, frozen=True, omit_defaults=True):
     """Something that the operator can do. `str(step)` is the instruction."""
 
     action: Action
-    """docs/operations.md lists the actions."""
+    """What to do, such as start or rebalance; docs/operations.md lists the actions."""
     names: list[str] = []
     """The nodes or other processes that it concerns."""
     keyspace: str = ""
+    """The keyspace that it concerns, if any."""
     shard: int = 0
+    """For `move_shard`: the id of the shard."""
     job: int = 0
+    """For `resume_job` and `cancel_job`: the id of the job."""
     replicas: int = 0
+    """For `set_replicas`: the new number of replicas."""
     option: str = ""
-    """An argument that must be true when the call is repeated."""
+    """For `retry`: the name of an argument that must be true when the call is repeated."""
     destroys_only_copy: bool = False
     """Whether it gives up data that the cluster has nowhere else."""
     then: Step | None = None
@@ -89,6 +93,7 @@ class Advice(msgspec.Struct, frozen=True, omit_defaults=True):
     """A problem, and what to do about it."""
 
     text: str
+    """The problem and its remedies, as sentences for the operator."""
     steps: list[Step] = []
     """The steps in the text. They are alternatives: take the first that is possible, then check again."""
 

@@ -17,8 +17,11 @@ class Grant(msgspec.Struct, frozen=True, omit_defaults=True):
     """A right of a user. `read` and `write` cover the keys of `keyspace` that start with `prefix`."""
 
     right: str
+    """read, write, monitor, backup or admin."""
     keyspace: str = ""
+    """For `read` and `write`: the name of the keyspace. Empty for the other rights."""
     prefix: bytes = b""
+    """For `read` and `write`: the prefix of the keys; empty for all keys."""
 
 
 class Credential(msgspec.Struct, frozen=True, omit_defaults=True):

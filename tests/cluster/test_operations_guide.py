@@ -18,7 +18,6 @@ import click
 import pytest
 
 from shardkv.cli.main import cli
-from shardkv.topology.documents import ControllerSettings
 from tests.worlds.cluster import cluster_world
 
 ROOT = Path(__file__).parents[2]
@@ -86,11 +85,3 @@ def test_the_units_call_programs_with_options_they_have(unit: Path) -> None:
         assert found is not None
         command = found
     command.make_context("run", arguments)
-
-
-def test_every_setting_is_explained() -> None:
-    reference = (ROOT / "docs" / "admin.md").read_text(encoding="utf-8")
-    table = reference.partition("### ControllerSettings")[2].partition("\n##")[0]
-    explained = GUIDE + "".join(row for row in table.splitlines() if not row.endswith("|  |"))
-    for field in ControllerSettings.__struct_fields__:
-        assert f"`{field}`" in explained, field

@@ -65,7 +65,7 @@ keyspace.add_command(set_keyspace)
 @click.option("--shards", type=click.IntRange(1), default=16, help="Number of shards; ignored with --split-at.")
 @click.option("--split-at", type=BYTES, multiple=True, metavar="KEY", help=SPLIT_AT_HELP)
 @click.option("--if-not-exists", is_flag=True, help="Succeed if the keyspace exists, and leave it as it is.")
-@click.option("--replicas", type=int, help="Copies of each shard: 1, 3 or 5.  [default: as the cluster was created]")
+@click.option("--replicas", type=int, help="Copies of each shard: 1, 3 or 5.  [default: the cluster's number]")
 @json_option()
 @with_admin
 def create(admin: Admin, /, name: str, **shape: Any) -> None:

@@ -286,7 +286,11 @@ def verify(location: str, quiet: bool, **options: Any) -> int:
 )
 @click.option("--id", "ids", multiple=True, help="Delete the backup with this id or number. Can be repeated.")
 @click.option("--dry-run", is_flag=True, help="Only show what would be deleted.")
-@click.option("--force", is_flag=True, help="Prune although files are unaccounted for. Backups out of sight are lost.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Prune although files are unaccounted for. Backups whose manifest is missing are lost.",
+)
 @quiet_option
 @json_option()
 def prune(location: str, quiet: bool, **options: Any) -> None:
@@ -330,10 +334,12 @@ def prune(location: str, quiet: bool, **options: Any) -> None:
 )
 @click.option("--lost", is_flag=True, help="After an accepted loss, put back the lost keys, and keep all later writes.")
 @click.option(
-    "--prefix", type=BYTES, help="Put back only the keys that begin with this, and delete newer ones of them."
+    "--prefix",
+    type=BYTES,
+    help="Put back only the keys with this prefix, and delete those that did not exist. See also --keyspace.",
 )
 @click.option("--dry-run", is_flag=True, help="Only count the keys that would change.")
-@click.option("--keyspace", metavar="NAME", help="Restore only this keyspace.")
+@click.option("--keyspace", metavar="NAME", help="Restore only this keyspace. Default: all, even with --prefix.")
 @click.option("--as", "as_name", metavar="NAME", help="Restore it under this name.")
 @click.option("--replace", is_flag=True, help="Replace keyspaces that have data. That data is deleted.")
 @click.option("--replicas", type=int, help="Copies of each shard. Default: as in the replaced or saved keyspace.")
@@ -356,7 +362,7 @@ def restore(admin: Admin, /, location: str, keyspace: str | None, yes: bool, qui
       shardkv backup restore /mnt/backups --at latest --users --settings
       shardkv backup restore /mnt/backups --lost
       shardkv backup restore /mnt/backups --id 12 --keyspace shop --as shop-monday
-      shardkv backup restore /mnt/backups --at 10m --prefix user: --dry-run
+      shardkv backup restore /mnt/backups --at 10m --keyspace shop --prefix user: --dry-run
     """
     if keyspace is None:
         keyspace = (click.get_current_context().find_root().obj or {}).get("keyspace")

@@ -211,7 +211,9 @@ def forget(admin: Admin, name: str) -> None:
 
 @click.command(short_help="Balance data and load across the nodes.")
 @click.option("--dry-run", is_flag=True, help="Only show the plan.")
-@click.option("--max-moves", type=click.IntRange(1), metavar="N", help="Maximum number of shards to move.")
+@click.option(
+    "--max-moves", type=click.IntRange(1), metavar="N", help="Maximum number of shards to move. Default: no limit."
+)
 @job_options
 @with_admin
 def rebalance(admin: Admin, *, dry_run: bool, max_moves: int | None, rate_bytes_s: int, no_wait: bool) -> int:

@@ -22,8 +22,11 @@ class Missing:
     """The keys of one shard in [start, stop), which were not read. `stop` None: no end."""
 
     shard: int
+    """The id of the shard."""
     start: bytes
+    """The first key of the range."""
     stop: bytes | None
+    """The key before which the range ends; None: the end of the keyspace."""
     tokens: tuple[int, int] | None
     """In a hash keyspace, the half-open token range of the shard: only keys whose token
     (`shardkv.topology.tokens.hash_token`) is in this range are missing. None in a range keyspace, and for keys that

@@ -72,11 +72,13 @@ class Event(msgspec.Struct, Generic[Key, Value], frozen=True):
     """A change of a key, or the end of the initial rows."""
 
     kind: Literal["put", "delete", "expire", "ready"]
+    """What happened to the key. ready: all initial rows have been delivered."""
     key: Key | Any = None
     """None for `ready`."""
     value: Value | Any = None
     """None unless it is a put, and with `keys_only`."""
     version: int = 0
+    """The version of the write; 0 for `ready`."""
     ttl: float | None = None
     """Of a put: the seconds until the key expires, `math.inf` if it never does."""
 

@@ -21,7 +21,9 @@ class User(msgspec.Struct, frozen=True):
     """A user, without its secrets."""
 
     name: str
+    """The name with which it logs in."""
     grants: list[Grant]
+    """Its rights."""
     credentials: list[str]
     """`token` or `password` for each valid credential, the newest first."""
 

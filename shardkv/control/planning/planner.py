@@ -37,8 +37,9 @@ class Plan(msgspec.Struct, frozen=True, omit_defaults=True):
     """Preview of the moves of a job."""
 
     moves: list[PlannedMove]
-    """(shard, source, target, bytes) each. A new replica has no source, and a removed one has no target."""
+    """The copies to move, create or remove."""
     bytes: int
+    """Total size of the moves."""
     eta_s: float
     """Seconds that the busiest node needs to send and receive its shards, at the given rate or 100 MB/s."""
     before: dict[str, int] = {}

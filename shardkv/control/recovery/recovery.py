@@ -29,12 +29,14 @@ class Recovered(msgspec.Struct, frozen=True):
     """How a shard continues after all its in-sync replicas were lost."""
 
     shard: int
+    """The id of the shard."""
     keyspace: str
+    """The name of its keyspace."""
     node: str
-    """The new primary."""
+    """The name of its new primary."""
     data: Literal["older", "repaired", "empty"]
-    """older: a copy that had fallen behind, also from before a split or merge.
-    repaired: what `store repair` has saved."""
+    """The data that it continues with. older: a copy that had fallen behind, possibly from before a split or merge.
+    repaired: what `store repair` has saved. empty: none."""
 
 
 def plan_recovery(cluster: ClusterState, lost: Collection[str]) -> list[Recovered]:

@@ -44,17 +44,23 @@ class TabletReport(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ChangeReport(msgspec.Struct, frozen=True):
-    """A node's progress with a change."""
+    """A node's progress with the move, split or merge of a shard."""
 
     id: str
+    """The id of the change."""
     shard: int
+    """The id of the shard."""
     phase: str
-    """ship, tail, fence, commit."""
+    """ship: copying its data. tail: catching up with later writes. fence: pausing its requests. commit: switching
+    over."""
     bytes_done: int = 0
+    """Bytes copied so far."""
     bytes_total: int = 0
+    """Bytes to copy in total; 0 if unknown."""
     bytes_s: float = 0.0
+    """Recent transfer rate, in bytes per second."""
     lag: int = 0
-    """Log entries not yet applied."""
+    """Number of writes that the new copy has yet to apply."""
 
 
 class LagReport(msgspec.Struct, frozen=True):

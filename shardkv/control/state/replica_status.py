@@ -25,23 +25,26 @@ class ReplicaStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     """One copy of a shard."""
 
     node: str
+    """The name of the node that stores it."""
     in_sync: bool
     """Whether it has every acknowledged write."""
     batches: int | None = None
     """Batches of writes that it lacks; None if its primary reports no lag."""
     seconds: float | None = None
-    """How far it is behind in time."""
+    """How far it is behind, in seconds; None if that is not reported."""
 
 
 class Behind(msgspec.Struct, frozen=True, omit_defaults=True):
     """A node whose replicas in a keyspace are not in sync, or that does not answer."""
 
     node: str
+    """The name of the node."""
     shards: int
+    """Number of shards whose replica on this node is affected."""
     batches: int | None = None
     """Batches of writes that these shards lack in total; None: unknown."""
     seconds: float | None = None
-    """The largest lag of these shards."""
+    """The largest lag of these shards, in seconds; None: unknown."""
 
 
 def describe_replicas(cluster: ClusterState, shard: ShardDocument) -> list[ReplicaStatus]:

@@ -22,23 +22,29 @@ class ReplicaDigest(msgspec.Struct, frozen=True):
     """The live rows of one replica."""
 
     node: str
+    """The name of the node that stores the replica."""
     rows: int = 0
+    """Number of its live rows."""
     digest: str = ""
     """A hash of their keys, values and expiry times."""
     problem: str = ""
-    """Why it could not be read."""
+    """Why it could not be read; empty if it was read."""
 
 
 class Comparison(msgspec.Struct, frozen=True):
     """The result of comparing the replicas of one shard."""
 
     shard: int
+    """The id of the shard."""
     state: Literal["running", "equal", "different", "incomplete"]
-    """incomplete: no difference was found, but some replicas could not be compared."""
+    """running: the comparison has not finished. equal, different: whether all replicas have the same rows. incomplete:
+    no difference was found, but some replicas could not be compared."""
     replicas: list[ReplicaDigest] = []
+    """What each replica contains."""
     different: list[str] = []
     """The nodes whose replica differs from the majority; all of them if there is no majority."""
     problem: str = ""
+    """Why some replicas could not be compared; empty if all were."""
 
 
 def compared(shard: int, replicas: list[ReplicaDigest]) -> Comparison:

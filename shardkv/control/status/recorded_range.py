@@ -11,13 +11,15 @@ class RecordedRange(msgspec.Struct, frozen=True):
     """Keys whose changes the nodes keep for watches."""
 
     id: str
-    """Names it for `free_history`."""
+    """The id to pass to `Admin.free_history`."""
     keyspace: str
+    """The name of the keyspace."""
     start: builtins.bytes
+    """Its first key."""
     stop: builtins.bytes | None
-    """None: the end of the keyspace."""
+    """The key before which it ends; None: the end of the keyspace."""
     keep_ms: int
-    """For how long each change is kept."""
+    """How long each change is kept, in milliseconds."""
     until_ms: int
     """When the recording ends, in ms since 1970. An open watch keeps postponing that."""
     bytes: int

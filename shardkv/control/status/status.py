@@ -57,11 +57,15 @@ KeyspaceState = Literal["serving", "being made", "being dropped"]
 
 
 class Job(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A job, created by a user or by the controller, and its progress."""
+    """A job that a user or the cluster itself has created, and its progress."""
 
     id: int
+    """Its number, as `shardkv job` takes it."""
     kind: JobKind
+    """What it does: add or remove a node, rebalance, or move, split or merge shards. See also `title`."""
     state: JobState
+    """planned: not started yet. running: changing shards. paused: transfers are suspended. cancelling: its moves are
+    being aborted. cancelled, done, failed: it has ended."""
     asked: dict[str, Any] = {}
     """The arguments with which it was created."""
     moves: list[PlannedMove] = []
@@ -73,15 +77,21 @@ class Job(msgspec.Struct, frozen=True, omit_defaults=True):
     problem: str = ""
     """Why it failed, or what it is waiting for."""
     created_ms: int = 0
+    """When it was created, in milliseconds since 1970."""
     started_ms: int = 0
+    """When it started to run, in milliseconds since 1970; 0 before that."""
     ended_ms: int = 0
+    """When it ended, in milliseconds since 1970; 0 before that."""
     rate_bytes_s: int = 0
+    """Maximum rate of each of its moves, in bytes per second; 0: the setting `rate_bytes_s` applies."""
     changes: list[ChangeReport] = []
     """Changes in progress, as reported by their nodes."""
     bytes_done: int = 0
+    """Bytes moved so far."""
     bytes_total: int = 0
+    """Bytes to move in total."""
     bytes_s: float = 0.0
-    """Total transfer rate of the changes in progress."""
+    """Total transfer rate of the changes in progress, in bytes per second."""
     eta_s: float | None = None
     """Estimated seconds until it is done; None: unknown."""
     shards_total: int = 0
@@ -89,7 +99,7 @@ class Job(msgspec.Struct, frozen=True, omit_defaults=True):
     steps: list[Step] = []
     """The steps that `problem` advises."""
     reason: str = ""
-    """Why the controller has created it; empty if a user has."""
+    """Why the cluster has created it automatically; empty if a user has created it."""
 
     @property
     def title(self) -> str:
@@ -103,76 +113,106 @@ class Job(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ChangeStatus(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The current change of a shard."""
+    """The move, split or merge of a shard that is in progress."""
 
     id: str
+    """The id of the change."""
     kind: ChangeKind
+    """What happens to the shard."""
     job: int
+    """The id of the job that it belongs to."""
     target: str = ""
+    """For a move: the name of the node that receives the shard."""
     phase: str = ""
-    """ship, tail, fence or commit; empty until a node reports it."""
+    """ship: copying its data. tail: catching up with later writes. fence: pausing its requests. commit: switching over.
+    Empty until a node reports it."""
     paused: bool = False
+    """Whether its transfer is suspended, because its job is paused."""
 
 
 class Shard(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A half-open interval of tokens and its owner."""
+    """A part of a keyspace: a range of keys, or in a hash keyspace a range of their hashes."""
 
     id: int
+    """Its number, as `shardkv shard` takes it."""
     keyspace: str
+    """The name of its keyspace."""
     partition: Partition
+    """hash: keys are spread over the shards by their hash. range: adjacent keys are in the same shard."""
     start: TopologyBound
+    """Where it starts: a key in a range keyspace, and a 64-bit hash in a hash keyspace."""
     stop: TopologyBound | None
+    """The key or hash before which it ends; None: the end of the keyspace."""
     node: str
+    """The name of the node that serves it, its primary."""
     epoch: int
+    """A number that rises when its owner changes, so that nodes can reject requests with outdated routes."""
     bytes: int | None = None
+    """Size of its keys and values in one copy, before compression; None if its primary does not report."""
     ops_s: float | None = None
+    """Keys read or written per second, recently; None if its primary does not report."""
     change: ChangeStatus | None = None
+    """Its move, split or merge in progress, if any."""
     problem: str = ""
     """Why its last change was aborted; empty if it was not."""
     replicas: list[ReplicaStatus] = []
     """All copies. The first is the primary, on `node`."""
     min_isr: int = 1
-    """In-sync copies that it needs to be served."""
+    """Number of in-sync copies that it needs to be served."""
 
 
 class Keyspace(msgspec.Struct, frozen=True, omit_defaults=True):
     """A keyspace and its size."""
 
     name: str
+    """Its name."""
     partition: Partition
+    """hash: keys are spread over the shards by their hash. range: adjacent keys are in the same shard."""
     state: KeyspaceState
+    """serving: it is in use. being made: it is being created or restored. being dropped: its data is being deleted."""
     shards: int
     """Current number of shards."""
     bytes: int | None = None
-    """Total size; None if the size of any shard is unknown."""
+    """Size of its keys and values in one copy, before compression; None if the size of any shard is unknown."""
     replicas: int = 1
-    """Copies that each shard should have."""
+    """Number of copies that each shard should have."""
     fully_replicated: int | None = None
-    """Shards that are served, with all copies in sync on nodes that answer; None: unknown."""
+    """Number of shards that are served, with all copies in sync on nodes that answer; None: unknown."""
     behind: list[Behind] = []
+    """The nodes whose replicas of it are not in sync, or that do not answer."""
     sharing_hosts: int = 0
-    """Shards with several copies on one host."""
+    """Number of shards with several copies on one host."""
     unavailable: int | None = None
-    """Shards that can be neither read nor written; None: unknown."""
+    """Number of shards that can be neither read nor written; None: unknown."""
 
 
 class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     """A storage node that is registered or has been added."""
 
     name: str
+    """Its name."""
     state: NodeState
+    """serving: it reports to the metadata process. not answering: it has stopped reporting. not joined: it was added,
+    but has never started. removed: it was removed, and has stopped."""
     wish: NodeWish
     """Desired state. active: it may own shards; draining: its shards are moved away; removed: it should stop."""
     host: str = ""
+    """The name of its machine; empty if it is not known yet."""
     address: str = ""
+    """Where it listens: HOST:PORT or unix:PATH; empty before it has joined."""
     started_by: Literal["launcher", "operator"] = "launcher"
+    """launcher: `shardkv cluster up` starts and stops it. operator: you do, or a supervisor such as systemd. Unless
+    `add_node` has recorded this, it is inferred from the address."""
     incarnation: int = 0
+    """The number of its latest start, which rises with each one; 0 before it has joined."""
     shards: int = 0
     """Number of shards it owns, as their primary."""
     bytes: int | None = None
-    """Size of its copies; None if it does not report."""
+    """Size of the keys and values in all its copies, before compression; None if it does not report."""
     ops_s: float | None = None
+    """Keys read or written per second in the shards that it owns, recently; None if it does not report."""
     free_bytes: int | None = None
+    """Free space on its file system; None if it does not report."""
     fenced: list[int] = []
     """Shards it does not serve at their current epoch: a change of them is about to finish, or was interrupted."""
     missing: list[int] = []
@@ -180,7 +220,7 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     kept: list[int] = []
     """Shards it has data for but does not own."""
     latency: Latency | None = None
-    """Of its reads and writes in about the last 15 seconds."""
+    """The latency of its reads and writes in about the last 15 seconds; None if it does not report."""
     slow: str = ""
     """Why it counts as slow; empty if it does not."""
     outdated: str = ""
@@ -192,35 +232,39 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     sole_copies: int = 0
     """Number of shards without an in-sync copy on another node."""
     takeovers: int = 0
-    """Shards that it has taken over from a failed primary since it started."""
+    """Number of shards that it has taken over from a failed primary since it started."""
     isr_changes: int = 0
     """How often it has marked a follower as behind or in sync since it started."""
     disk_problem: str = ""
     """How its disk is full or slow; empty if it is neither."""
     watches: int = 0
-    """Watches that wait for changes in its shards."""
+    """Number of watches that wait for changes in its shards."""
     history_bytes: int = 0
     """Size of the changes that it keeps for watches, in all of its replicas."""
     locks_in_doubt: int = 0
-    """Locks of transactions that it has held for over a second. Their keys wait for the outcome of the commit."""
+    """Number of locks of transactions that it has held for over a second. Their keys wait for the outcome of the
+    commit."""
     in_doubt_s: float = 0.0
-    """Age of the oldest of these locks."""
+    """Age of the oldest lock in doubt, in seconds."""
     zone: str = ""
-    """Empty if it was started without one."""
+    """Its zone; empty if it was started without one."""
 
 
 class Compaction(msgspec.Struct, frozen=True, omit_defaults=True):
     """The compaction of one node, which frees disk space, and its progress."""
 
     node: str
+    """The name of the node."""
     state: Literal["running", "done", "not answering"]
+    """Whether the node is still compacting, has finished, or cannot be reached."""
     bytes_before: int = 0
-    """Size of the node's files when it started."""
+    """Size of the node's files when the compaction started."""
     bytes_after: int = 0
-    """Their size now."""
+    """Size of the node's files now."""
     merged: int = 0
-    """Bytes merged so far, of `total`."""
+    """Bytes merged so far."""
     total: int = 0
+    """Bytes to merge in total."""
     problem: str = ""
     """Why the node does not answer, or why its compaction fails at the moment."""
 
@@ -229,18 +273,21 @@ class Process(msgspec.Struct, frozen=True, omit_defaults=True):
     """A metadata process, a router or a member of etcd."""
 
     name: str
+    """Its name."""
     role: ProcessRole
+    """meta: a metadata process. router: a router. etcd: a member of etcd."""
     address: str
+    """Where it listens."""
     state: Literal["serving", "no majority", "not answering"]
-    """no majority: a member of etcd that runs, and can do nothing without the others."""
+    """Whether it answers. no majority: a member of etcd that runs, but cannot work without the others."""
     problem: str = ""
-    """Why it does not answer."""
+    """Why it does not answer; empty if it does."""
     version: str = ""
     """Its version of shardkv, or of etcd; empty if it does not answer."""
     alarm: str = ""
     """Why a member of etcd refuses writes, and what to do."""
     zone: str = ""
-    """Empty if it is not known."""
+    """Its zone; empty if that is not known."""
     host: str = ""
     """For a member of etcd: the host at which the other members reach it."""
     is_learner: bool = False
@@ -251,9 +298,13 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     """The status of the whole cluster."""
 
     cluster_id: str
+    """The random id that the cluster got when it was created."""
     revision: int
+    """The revision of the metadata that this status shows. It rises with each change."""
     nodes: list[Node]
+    """All nodes, including those that have not joined yet."""
     keyspaces: list[Keyspace]
+    """All keyspaces, sorted by name."""
     jobs: list[Job]
     """Jobs that have not finished."""
     meta: list[str] = []
@@ -267,6 +318,7 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     store_problem: str = ""
     """Why the metadata store is unreachable; the rest of the status is then from before that."""
     last_backup: LastBackupDocument | None = None
+    """The newest complete backup of all keyspaces; None if there has been none."""
     placing: bool = False
     """Whether the cluster is new, and still waits for the nodes of its first keyspace."""
     certificates: dict[str, int] = {}
@@ -276,18 +328,19 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     certificate_problems: dict[str, str] = {}
     """For each process that has not loaded its changed TLS files: the reason."""
     refused_scripts: dict[str, int] = {}
-    """For each router that has refused Lua scripts since its start: how many."""
+    """For each router that has refused Lua scripts since its start: the number of refusals."""
     followed: FollowedDocument | None = None
+    """The progress of `backup follow`; None if it has never run, or after `backup unfollow`."""
     default_replicas: int | None = None
     """The number of replicas of new keyspaces. None if the cluster runs 0.3.0 or earlier."""
     notes: list[str] = []
-    """Facts that may be meant, and so are no problems, such as a keyspace with one copy beside replicated ones."""
+    """Facts that may be intended, and so are not problems, such as a keyspace with one copy beside replicated ones."""
     zone_survival: ZoneSurvival | None = None
     """The zones, and whether the loss of any one is survived. None if no process has a zone."""
     pinned_shards: list[int] = []
-    """Shards that were moved by hand. Automatic balance leaves them alone until the next rebalance."""
+    """Shards that were moved by hand. Automatic balance skips them until the next rebalance."""
     pinned_nodes: list[str] = []
-    """The same for nodes that were added without their share."""
+    """Nodes that were added with `rebalance=False`. Automatic balance skips them until the next rebalance."""
 
 
 Settings = ControllerSettings

@@ -36,9 +36,11 @@ class Zone(msgspec.Struct, frozen=True):
     """A group of machines that can fail together."""
 
     name: str
+    """Its name, as passed to `--zone`."""
     nodes: list[str]
+    """The names of its nodes."""
     processes: list[str]
-    """Its metadata processes, routers and members of etcd."""
+    """The names of its metadata processes, routers and members of etcd."""
     loss: ZoneOutlook
     """Whether all shards would still be served, after a failover, if it were lost now."""
 
@@ -47,8 +49,10 @@ class ZoneSurvival(msgspec.Struct, frozen=True):
     """Whether the cluster would survive the loss of any one zone now."""
 
     loss: ZoneOutlook
-    """unknown: that depends on a process whose zone is not known."""
+    """survived: the cluster would keep serving, whichever zone is lost. not survived: the loss of some zone would cause
+    an outage. unknown: that depends on a process whose zone is not known, or the metadata store cannot be reached."""
     zones: list[Zone]
+    """Each zone, with the effect of its loss."""
     reasons: list[Advice]
     """Why the loss is not known to be survived, each with what to do."""
 
