@@ -14,12 +14,13 @@ import pytest
 
 from shardkv import Admin, Client
 from shardkv.errors import ShardKVError
-from tests.worlds.changes import status_of
+from tests.worlds.changes import SMALL, status_of
 from tests.worlds.cluster import until
 from tests.worlds.history import Writer, check_scan
-from tests.worlds.storm import CONFIG, left_over
+from tests.worlds.leftovers import left_over
 from tests.worlds.wired_cluster import WiredCluster, wired_cluster
 
+CONFIG = SMALL + "[limits]\nsilence_timeout_ms = 1000\n"
 SMALL_DISK = "24m"
 """A store opens in it, and takes a few MB of rows."""
 ROWS = {b"row-%05d" % number: b"%05d" % number * 1600 for number in range(3_000)}

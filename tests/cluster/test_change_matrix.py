@@ -28,12 +28,13 @@ from shardkv.admin import Shard
 from shardkv.errors import InvalidArgument
 from shardkv.topology.tokens import hash_token
 from shardkv_node.runtime.failpoints import VARIABLE
-from tests.worlds.changes import Meta
+from tests.worlds.changes import SMALL, Meta
 from tests.worlds.cluster import until
 from tests.worlds.history import Writer
-from tests.worlds.storm import CONFIG, check_whole, left_over
+from tests.worlds.leftovers import check_whole, left_over
 from tests.worlds.wired_cluster import WiredCluster, wired_cluster
 
+CONFIG = SMALL + "[limits]\nsilence_timeout_ms = 1000\n"
 ROWS = {b"%c-still-%05d" % (b"09afkmpsuz"[number % 10], number): b"%d" % number * 20 for number in range(1_000)}
 SOURCE = [f"source.{step}" for step in ("log", "begin", "fencing", "fenced", "commit", "committed", "drop")]
 TARGET = [f"target.{step}" for step in ("ship", "staged", "commit", "committed", "applied", "serve")]
@@ -157,8 +158,7 @@ class Case:
             writer.join(40)
             assert not writer.surprises, writer.surprises
         until(lambda: not left_over(self.world), timeout_s=30, what="nothing left over")
-        partition = self.admin.keyspaces()[0].partition
-        check_whole(Meta(self.world.proxies["meta"].address).topology(), partition)
+        check_whole(Meta(self.world.proxies["meta"].address).topology())
         with self.world.client(timeout=20) as db:
             assert sum(writer.check(db) for writer in self.writers)
             assert {key: value for key, value in db.scan() if b"-still-" in key} == ROWS

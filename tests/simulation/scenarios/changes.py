@@ -10,7 +10,7 @@ from shardkv.admin import Step
 from shardkv.topology.documents import SHARDS
 from shardkv.topology.history import NEWS_COUNTER
 from tests.simulation import network, scheduler
-from tests.simulation.clients import OTHER, REFUSALS
+from tests.simulation.clients import OTHER, REFUSALS, REGISTERS
 from tests.simulation.cluster import ROUTERS, SPARE, Shape
 from tests.simulation.operations import LOCATION, attempt
 from tests.simulation.scheduler import run
@@ -58,6 +58,9 @@ def _read_through_router(story):
         db = AsyncClient(f"{STALE_ROUTER}:1", timeout=1, direct=False)
         with suppress(*REFUSALS):
             await story.clients._scan(db, "default")
+        with suppress(*REFUSALS):
+            started_at = scheduler.peek()
+            story.clients._saw("default", REGISTERS[0], await db.get(REGISTERS[0]), started_at)
 
     reading = scheduler.Loop("reader").create_task(read())
     story.wait(reading.done)

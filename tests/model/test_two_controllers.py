@@ -1,0 +1,14 @@
+"""The model against a cluster on real etcd that has two controllers at once."""
+
+import pytest
+
+from tests.model.run import model_run
+from tests.model.two_controllers import two_controllers_setup
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_every_operation_is_exact_while_two_controllers_change_shards(tmp_path):
+    with model_run(tmp_path, two_controllers_setup(1, brief=True)) as run:
+        for fault in run.setup.faults:
+            run.round(fault, shared=True)
