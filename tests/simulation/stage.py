@@ -53,8 +53,11 @@ class Sender:
 
     def send(self, frame):
         sent, frame.deadline_ms = Sent(), frame.deadline_ms or TIMEOUT_MS
-        self.loop.call_soon(self._channel.send, frame, sent)
+        self.send_with_callback(frame, sent)
         return sent
+
+    def send_with_callback(self, frame, on_reply):
+        self.loop.call_soon(self._channel.send, frame, on_reply)
 
     def call(self, op, message, deadline_ms=None):
         return self.send(Call(0, 0, 0, deadline_ms, op, raw(message)))

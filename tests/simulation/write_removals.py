@@ -2,6 +2,7 @@
 
 from shardkv.control.recovery import survivors
 from shardkv_node.engine.log.store_log import StoreLog
+from shardkv_node.engine.writes import dedupe
 from shardkv_node.engine.writes.sequencing import _Sequencer
 from shardkv_node.replication.log.storage import Storage
 from shardkv_node.writes.committer import Committer
@@ -11,6 +12,21 @@ WRITE_REMOVALS = {
         "replies_are_lost",
         "applied twice",
         (_Sequencer.add, "if before is None else", "if before is None or not write.want_existed else"),
+    ),
+    "applied-once/record": (
+        "write_arrives_twice",
+        "applied twice",
+        (dedupe.find, "if record is None or", "if True or"),
+    ),
+    "applied-once/known-rows": (
+        "write_arrives_in_parts",
+        "never applied",
+        (dedupe.known_rows, "if not record.keys:", "if True:"),
+    ),
+    "applied-once/stale-write": (
+        "write_arrives_after_the_next_of_its_session",
+        "applied twice",
+        (dedupe.stale_write_error, "if number == record.number:", "if True:"),
     ),
     "synced": (
         "ledger_on_single_copies",

@@ -1,0 +1,128 @@
+"""A router answers every row before its deadline, whatever the nodes do, and keeps nothing afterward."""
+
+from shardkv.errors import Draining, Overloaded, ShardFenced, ShardKVError
+from shardkv.wire.checks import PUT
+from shardkv.wire.frames import Read, Refused, Write
+from shardkv_node.service import NodeService
+from tests.simulation import network, scheduler
+from tests.simulation.cluster import Shape
+from tests.simulation.load import Load
+from tests.simulation.node_checks import NodeChecks
+from tests.simulation.scheduler import rng
+from tests.simulation.stage import Stage
+from tests.simulation.story import FOREVER_S, Story, expect
+
+TIMEOUTS_S = (0.2, 0.3, 0.5, 1.0)
+
+
+def _stage():
+    """Return a stage and a key of each of its shards. No message is slow by chance, since these stories are timed."""
+    stage = Stage()
+    network.latency = lambda: 0.0005
+    scheduler.run(0.3)
+    return stage, [stage.a, stage.b, stage.c]
+
+
+def _ask(stage, frame, timeout_s):
+    """Send a frame to the router. Returns, for each row, the time until its answer, and whether that is an error."""
+    started_at = scheduler.peek()
+    answers = {}
+    everything = range(len(frame.keys))
+
+    def on_reply(reply):
+        if isinstance(reply, ShardKVError | Refused):
+            failed = answered = {*everything} - answers.keys()
+        else:
+            failed = {place for problem in reply.problems for place in problem.places}
+            answered = failed | {*(everything if reply.places is None else reply.places)}
+        expect(answered.isdisjoint(answers), "A row was answered twice.")
+        answers.update({place: (scheduler.peek() - started_at, place in failed) for place in answered})
+        return len(answers) < len(everything)
+
+    frame.deadline_ms = int(timeout_s * 1000)
+    stage.db.send_with_callback(frame, on_reply)
+    scheduler.run(timeout_s, lambda: len(answers) == len(everything))
+    expect(len(answers) == len(everything), f"A row has no answer at its deadline of {timeout_s} s: {frame}")
+    return [answers[place] for place in sorted(answers)]
+
+
+def _expect_idle_routers(cluster):
+    forwarders = [machine.router._forwarder for machine in cluster.machines.values() if machine.router]
+    is_idle = scheduler.run(5, lambda: not any(each.in_flight or each.parked for each in forwarders))
+    expect(is_idle, "A router still holds a request that has ended.")
+
+
+def _expect_errors_in_time(stage, keys):
+    for timeout_s in TIMEOUTS_S:
+        write = Write(0, 0, 0, None, rng.randbytes(16), 1, PUT, keys, keys)
+        for frame in (Read(0, 0, 0, None, keys), Read(0, 0, 0, None, keys, apart=True), write):
+            answers = _ask(stage, frame, timeout_s)
+            expect(all(is_error for _, is_error in answers), f"A row succeeds without its node: {frame}")
+    _expect_idle_routers(stage.cluster)
+    return stage.story
+
+
+def stopped_node_delays_only_its_own_rows():
+    stage, keys = _stage()
+    stage.faults.pause(stage.node_of(stage.b), FOREVER_S)
+    answers = _ask(stage, Read(0, 0, 0, None, keys, apart=True), timeout_s=2)
+    for key, (seconds, is_error) in zip(keys, answers, strict=False):
+        is_right = is_error and seconds > 1.85 if key == stage.b else not is_error and seconds < 0.06
+        expect(is_right, f"The row {key} is answered after {seconds:.2f} s, {'with' if is_error else 'no'} error.")
+    return stage.story
+
+
+def deadlines_pass_while_all_nodes_are_stopped():
+    stage, keys = _stage()
+    for name in stage.cluster.nodes:
+        stage.faults.pause(name, FOREVER_S)
+    return _expect_errors_in_time(stage, keys)
+
+
+def deadlines_pass_while_all_nodes_are_dead():
+    stage, keys = _stage()
+    for name in stage.cluster.nodes:
+        stage.faults.kill(name, FOREVER_S)
+    return _expect_errors_in_time(stage, keys)
+
+
+def deadlines_pass_while_all_shards_are_fenced():
+    stage, keys = _stage()
+    stage.faults.pause("meta", FOREVER_S)  # a new view would lift the fences
+    for shard in map(stage.shard_of, keys):
+        machine = stage.cluster.machines[shard.node]
+        machine.loop.call_soon(machine.process._ownership.fence, shard.id, shard.epoch + 1)
+    story = _expect_errors_in_time(stage, keys)
+    for name in stage.cluster.nodes:
+        stage.faults.kill(name, 0.1)
+    return story
+
+
+def nodes_refuse_and_ignore_frames_while_shards_change():
+    """The ledgers check that a refused row was not applied, and an acknowledged one once."""
+    story = Story(Shape(replicas=1, shards=3, partition="range", split_at=(b"f", b"p")))
+    story.cluster.progress.on_trouble()
+    NodeChecks(story.cluster)
+    handle = NodeService.handle
+
+    def is_handled(connection, request, deadline):
+        chance = rng.random() if isinstance(request, Read | Write) else 1
+        if chance < 0.08:
+            connection.fail(request.id, rng.choice([Draining, Overloaded, ShardFenced])("Not now."))
+        return chance > 0.085
+
+    def handle_most(service, batch, **options):
+        handle(service, [incoming for incoming in batch if is_handled(*incoming)], **options)
+
+    NodeService.handle = handle_most
+    network.lost_replies.update(dict.fromkeys(story.cluster.nodes, 0.03))
+    story.load = Load(story, ledgers=["async", "async"], crowds=[], pause_s=0.01, has_ttls=False)
+    for operation in ["move_shard", "split_shard", "merge_shards"] * 2:
+        story.operate(operation)
+        scheduler.run(0.5)
+    NodeService.handle = handle
+    network.lost_replies.clear()
+    story.slow_down()
+    story.clients.stop()
+    _expect_idle_routers(story.cluster)
+    return story
