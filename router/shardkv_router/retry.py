@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
+from shardkv.backoff import backoff_s
 from shardkv.errors import Draining, OutcomeUnknown, RoutingError, ShardKVError, ShardUnavailable, UnavailableError
 
 PAUSE_INITIAL_S = 0.02
@@ -46,19 +47,20 @@ def when_to_retry(error: ShardKVError, *, repeatable: bool, may_park: bool) -> R
 class Wait:
     """The time that one request may spend waiting for its shards, starting at `now`."""
 
-    __slots__ = ("_pause_s", "_until")
+    __slots__ = ("_failures", "_until")
 
     def __init__(self, now: float, park_ms: int, answer_by: float | None) -> None:
         latest = now + park_ms / 1000
         self._until = latest if answer_by is None else min(latest, answer_by)
-        self._pause_s = PAUSE_INITIAL_S
+        self._failures = 0
 
     def is_over(self, now: float) -> bool:
         return now >= self._until
 
     def next_pause_s(self, now: float) -> float:
         """Return the pause before the next retry."""
-        pause_s, self._pause_s = self._pause_s, min(2 * self._pause_s, PAUSE_MAX_S)
+        pause_s = backoff_s(self._failures, initial_s=PAUSE_INITIAL_S, max_s=PAUSE_MAX_S)
+        self._failures += 1
         return min(pause_s, self._until - now)
 
 

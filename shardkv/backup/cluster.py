@@ -11,6 +11,7 @@ from typing import Any, Protocol, TypeVar
 
 import msgspec
 
+from shardkv.backoff import backoff_s
 from shardkv.backup.results import OnProgress
 from shardkv.client.blocking.connection import BlockingConnection, reason_of
 from shardkv.client.core.outcome import ConnectionLost
@@ -156,14 +157,16 @@ class Cluster:
 
     def retrying(self, attempt: Callable[[], T], on_failure: Callable[[ShardKVError], object]) -> T:
         """Repeat `attempt` while the cluster is unavailable, for up to `timeout_s` after the first failure."""
-        pause_s, end = PAUSE_MIN_S, 0.0
+        failures = 0
+        end = 0.0
         while True:
             try:
                 return attempt()
             except RETRIED as error:
                 end = end or time.monotonic() + self.timeout_s
+                pause_s = backoff_s(failures, initial_s=PAUSE_MIN_S, max_s=PAUSE_MAX_S)
                 if time.monotonic() + pause_s > end:
                     raise
                 on_failure(error)
             time.sleep(pause_s)
-            pause_s = min(2 * pause_s, PAUSE_MAX_S)
+            failures += 1

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 
 from shardkv import __version__
+from shardkv.backoff import backoff_s
 from shardkv.errors import InvalidArgument, LaunchError, StorageError
 from shardkv.launcher.lost_data import check_metadata
 from shardkv.launcher.plan import ClusterPlan, ProcessSpec, node_spec, process_specs
@@ -76,7 +77,7 @@ class RestartPolicy:
             return RestartDecision(now + pause_max_s, "failed")
         if served:
             pause_max_s = min(pause_max_s, SERVED_PAUSE_MAX_S)
-        pause_s = min(self._section.restart_first_ms / 1000 * 2 ** min(recent - 1, 30), pause_max_s)
+        pause_s = backoff_s(recent - 1, initial_s=self._section.restart_first_ms / 1000, max_s=pause_max_s)
         return RestartDecision(
             now + pause_s, "crash loop" if recent >= self._section.crash_loop_starts else "restarting"
         )

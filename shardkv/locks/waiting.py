@@ -25,6 +25,7 @@ from itertools import count
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 from weakref import WeakValueDictionary
 
+from shardkv.backoff import backoff_s
 from shardkv.errors import ConditionFailed, InvalidArgument, LockHeld, ShardKVError
 from shardkv.locks.queues import ASK_INTERVAL_S
 from shardkv.value_codec import LockValue
@@ -174,7 +175,7 @@ class LockWaiter:
                 while (sleep_s := sleep.left_s) > 0:
                     sleep.on_events((yield partial(self._watch.poll, sleep_s)))
                 return
-        pause_s = min(PAUSE_INITIAL_S * 2 ** min(failures, 10), PAUSE_MAX_S) * (0.5 + random.random() / 2)
+        pause_s = backoff_s(failures, initial_s=PAUSE_INITIAL_S, max_s=PAUSE_MAX_S) * (0.5 + random.random() / 2)
         pause_s = max(0.0, min(pause_s, self._deadline - time.monotonic()))
         if pause := getattr(self._store, "_await_lock_turn", None):
             yield partial(pause, self._id, pause_s)

@@ -9,6 +9,7 @@ from typing import NamedTuple, TypeVar
 
 from msgspec import Struct
 
+from shardkv.backoff import backoff_s
 from shardkv.errors import InvalidArgument
 from shardkv.queues.format import ID_LENGTH
 from shardkv.units import Ttl, to_seconds
@@ -44,8 +45,8 @@ class RetryPolicy(NamedTuple):
 
     def pause_s(self, attempts: int, chance: float) -> float:
         """Return the delay after this many attempts. `chance`: a random number in [0, 1)."""
-        doubled_s = math.ldexp(self.backoff_s, min(attempts - 1, 64))
-        return min(doubled_s * (1 + JITTER * chance), self.backoff_max_s)
+        initial_s = self.backoff_s * (1 + JITTER * chance)
+        return backoff_s(attempts - 1, initial_s=initial_s, max_s=self.backoff_max_s)
 
 
 def to_policy(max_attempts: int | None, backoff: Ttl, backoff_max: Ttl) -> RetryPolicy:

@@ -16,6 +16,7 @@ from typing import Any, TypeVar, cast
 from obstore.exceptions import AlreadyExistsError, PreconditionError
 from obstore.store import S3Store
 
+from shardkv.backoff import backoff_s
 from shardkv.backup.location.format import MissingObject
 from shardkv.backup.location.objects import Outage
 from shardkv.backup.location.s3_settings import SET_KEYS, read_settings
@@ -105,7 +106,8 @@ class Requests:
             raise self._explained(error, action, f"{self.location}/{name}") from error
 
     def retrying(self, action: str, name: str, call: Callable[[], T], *, patience_s: float | None = None) -> T:
-        pause_s, end = PAUSE_MIN_S, 0.0
+        failures = 0
+        end = 0.0
         while True:
             try:
                 return self.once(action, name, call)
@@ -114,8 +116,8 @@ class Requests:
                 if time.monotonic() >= end:
                     raise
                 self.report(Progress("copying", problem=error.message))
-            time.sleep(pause_s)
-            pause_s = min(2 * pause_s, PAUSE_MAX_S)
+            time.sleep(backoff_s(failures, initial_s=PAUSE_MIN_S, max_s=PAUSE_MAX_S))
+            failures += 1
 
     def _explained(self, error: BaseException, action: str, where: str) -> StorageError:
         text = str(error)

@@ -19,6 +19,7 @@ from typing import Generic, TypeVar, cast
 
 import msgspec
 
+from shardkv.backoff import backoff_s
 from shardkv.client.core.calls import CallState, ClientCall, NodeRequest, RowsCall
 from shardkv.client.core.outcome import ConnectionLost, Outcome
 from shardkv.errors import (
@@ -143,7 +144,7 @@ class Cooldown(msgspec.Struct):
     So a recovery is noticed in proportionate time.
     """
 
-    _next_s: float = COOLDOWN_INITIAL_S
+    _failures: int = 0
     _until: float = 0.0
 
     @property
@@ -155,13 +156,18 @@ class Cooldown(msgspec.Struct):
         """Start a cooldown: an attempt failed."""
         now = time.monotonic()
         if now > self._until + self._next_s:  # a new failure, unrelated to the last one
-            self._next_s = COOLDOWN_INITIAL_S
+            self._failures = 0
         self._until = now + self._next_s * random.uniform(0.5, 1.0)
-        self._next_s = min(2 * self._next_s, COOLDOWN_MAX_S)
+        self._failures += 1
 
     def end(self) -> None:
         """Reset the cooldown: an attempt succeeded."""
-        self._next_s, self._until = COOLDOWN_INITIAL_S, 0.0
+        self._failures = 0
+        self._until = 0.0
+
+    @property
+    def _next_s(self) -> float:
+        return backoff_s(self._failures, initial_s=COOLDOWN_INITIAL_S, max_s=COOLDOWN_MAX_S)
 
 
 Peer = TypeVar("Peer")

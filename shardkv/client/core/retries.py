@@ -19,6 +19,7 @@ import os
 import random
 from collections.abc import Iterable, Sequence
 
+from shardkv.backoff import backoff_s
 from shardkv.client.core.calls import CallState, ClientCall, Session, WriteCall, worst
 from shardkv.errors import ShardKVError
 from shardkv.platform.forks import SAME_PROCESS, call_on_fork, notice_fork
@@ -133,7 +134,7 @@ def pause_s(attempt: int, chance: float, *, left_s: float, needed_s: float, retr
     spare_s = left_s - needed_s
     if spare_s <= 0:
         return None
-    upper_s: float = min(PAUSE_MAX_S, PAUSE_INITIAL_S * 2 ** min(attempt, 16))
+    upper_s = backoff_s(attempt, initial_s=PAUSE_INITIAL_S, max_s=PAUSE_MAX_S)
     pause = max(upper_s * (0.25 + 0.75 * chance), retry_after_s * (1 + chance / 2))
     return min(pause, max(spare_s / 2, 0.001))
 

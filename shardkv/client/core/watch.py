@@ -280,7 +280,7 @@ class WatchPlan:
         if len(group.missing) >= (1 if group.round else len(group.parts)):
             group.pause(now)
         else:
-            group.pause_s = 0.0
+            group.failures = 0
 
     def _take_confirmations(self, group: WatchGroup, pages: list[WatchPage]) -> None:
         """Strike off the parts that a call of this round has found at the head, with nothing left to list (W19)."""

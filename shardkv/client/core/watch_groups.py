@@ -8,6 +8,7 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
+from shardkv.backoff import backoff_s
 from shardkv.client.core.partial import Missing
 from shardkv.errors import RemoteProtocolError
 from shardkv.wire.spans import outside
@@ -20,12 +21,14 @@ LOW = attrgetter("low")
 class WatchGroup:
     """The parts on one node, after all pages that have arrived. It has at most one call in flight."""
 
-    __slots__ = ("called_at", "clock_s", "due_at", "is_called", "missing", "parts", "pause_s", "probe", "round")
+    __slots__ = ("called_at", "clock_s", "due_at", "failures", "is_called", "missing", "parts", "probe", "round")
 
     def __init__(self, parts: list[WatchPart]) -> None:
         self.parts = parts
         self.is_called = False
-        self.called_at = self.due_at = self.pause_s = 0.0
+        self.called_at = self.due_at = 0.0
+        self.failures = 0
+        """The calls that have failed since the last success."""
         self.round = 0
         """The round of catching up that its last call confirms. 0: none."""
         self.probe: WatchGroup | None = None
@@ -43,8 +46,9 @@ class WatchGroup:
         return any(part.frontier is not None for part in self.parts)
 
     def pause(self, now: float, at_least_s: float = 0.0) -> None:
-        self.pause_s = min(max(PAUSE_INITIAL_S, 2 * self.pause_s), PAUSE_MAX_S)
-        self.due_at = now + max(self.pause_s, at_least_s) * random.uniform(0.5, 1.0)
+        pause_s = backoff_s(self.failures, initial_s=PAUSE_INITIAL_S, max_s=PAUSE_MAX_S)
+        self.failures += 1
+        self.due_at = now + max(pause_s, at_least_s) * random.uniform(0.5, 1.0)
 
     def move_past(self, pages: list[WatchPage]) -> None:
         """Replace the parts with those that follow these pages. Raises RemoteProtocolError."""
