@@ -10,7 +10,9 @@ if that has expired. A caller without one, such as a thread that only extends th
 child, the acquisitions of the parent count as not held.
 
 An automatic extension refers to its lock object only weakly: a lock that the program can no longer release expires.
-lock_waiting.py has the wait for a lock.
+
+`_Lock` has the logic, as generators of `Calls`. `Lock` and `AsyncLock` make those calls, and hold the mutex.
+waiting.py has the wait for a lock.
 """
 
 from __future__ import annotations
@@ -21,12 +23,14 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, Generic, Protocol, Self, TypeVar
 from weakref import WeakKeyDictionary, WeakMethod
 
 from shardkv.errors import ClientClosed, ConditionFailed, InvalidArgument, LockLost, ShardKVError, StoreClosed
 from shardkv.locks.blocks import LockBlock, is_inside_block
-from shardkv.locks.waiting import Calls, Face, LockWaiter, WantedLock, holder_value
+from shardkv.locks.calls import Calls, await_calls, make_calls
+from shardkv.locks.waiting import Face, LockWaiter, WantedLock, holder_value
 from shardkv.units import DEFAULT_TIMEOUT_S, Ttl, seconds_to_ms, to_seconds, to_timeout_s
 from shardkv.write_batch import Text, pack_text
 
@@ -52,7 +56,7 @@ class _Store(Protocol[Number, Flag, Seconds]):
     def ttl(self, key: Text) -> Seconds: ...
 
 
-Store = TypeVar("Store")
+Store = TypeVar("Store", bound=_Store[Any, Any, Any])
 
 
 class _Acquisition:
@@ -182,6 +186,30 @@ class _Lock(Generic[Store]):
             self._start_extending(held)
         return version
 
+    def _extending(self, held: _Acquisition, ttl: float, timeout: dict[str, Any]) -> Calls[None]:
+        """Implement `extend`. Requires `held.mutex`."""
+        with self._as_holder(held) as version:
+            started_at = time.monotonic()
+            put = partial(self._store.put, self.name, holder_value(), ttl=ttl, if_version=version, **timeout)
+            held.version = yield put
+            held.until = started_at + ttl
+
+    def _extending_if_due(self, held: _Acquisition) -> Calls[None]:
+        """Implement an automatic extension. Requires `held.mutex`."""
+        with self._in_background(held):
+            if self._is_extension_due(held):
+                yield from self._extending(held, self.ttl, self._extension_timeout(held))
+
+    def _releasing(self, held: _Acquisition) -> Calls[None]:
+        """Implement `release`. Requires `held.mutex`."""
+        held.released = True
+        held.stop_extending()
+        with self._as_holder(held) as version:
+            yield partial(self._store.delete, self.name, if_version=version, **self._timeout)
+        held.version = 0
+        if on_release := getattr(self._store, "_on_lock_release", None):  # an engine wakes its waiters directly
+            on_release(pack_text(self.name, "key"))
+
     def _identity(self) -> tuple[object, bytes, object]:
         """Return what a caller's objects of this lock have in common. Another client counts as another program."""
         return id(self._store), pack_text(self.name, "key"), self._caller()
@@ -233,18 +261,18 @@ class _Lock(Generic[Store]):
                 hint="Use a longer ttl, or extend the lock while you work.",
             ) from None
 
-    @contextmanager
-    def _at_exit(self, held: _Acquisition, *, failed: bool) -> Iterator[None]:
-        """Release the lock in this block, at the end of a `with` block.
+    def _exiting(self, held: _Acquisition, *, failed: bool) -> Calls[None]:
+        """Release the lock at the end of a `with` block. Requires `held.mutex`.
 
-        Raises LockLost if the lock was lost, unless the `with` block `failed` anyway. Other errors are logged: a lock
-        that could not be released expires.
+        Raises LockLost if the lock was lost, unless the block `failed` anyway. Other errors are logged: a lock that
+        could not be released expires.
         """
         held.released, ended_at = True, time.monotonic()
         self._block_of.pop(held, None)
         held.stop_extending()
         try:
-            yield
+            if held.version or held.loss:  # otherwise the block released it, or got LockLost
+                yield from self._releasing(held)
         except ShardKVError as problem:
             held.version = 0
             if isinstance(problem, LockLost) and not failed:
@@ -259,18 +287,7 @@ class Lock(_Lock[_Store[int, object, float | None]]):
 
     def acquire(self) -> int:
         """Wait for the lock and take it; return the fencing number. Raises LockHeld when the time to wait is over."""
-        calls = self._acquiring(Face(sleep=time.sleep, new_event=threading.Event, loop=None))
-        try:
-            call = next(calls)
-            while True:
-                try:
-                    result = call()
-                except BaseException as error:  # noqa: BLE001 - raised again, after the cleanup
-                    call = calls.throw(error)
-                else:
-                    call = calls.send(result)
-        except StopIteration as stop:
-            return int(stop.value)
+        return make_calls(self._acquiring(Face(sleep=time.sleep, new_event=threading.Event, loop=None)))
 
     def _start_extending(self, held: _Acquisition) -> None:
         def extend(pause_s: float | None) -> None:
@@ -286,9 +303,8 @@ class Lock(_Lock[_Store[int, object, float | None]]):
 
     def _extend_if_due(self, held: _Acquisition) -> float | None:
         """Return the time until the next call; None: there is none."""
-        with held.mutex, self._in_background(held):
-            if self._is_extension_due(held):
-                self._extend(held, self.ttl, self._extension_timeout(held))
+        with held.mutex:
+            make_calls(self._extending_if_due(held))
         return self._until_extension_s(held) if held.is_wanted else None
 
     def _confirm(self, version: int) -> None:
@@ -303,29 +319,14 @@ class Lock(_Lock[_Store[int, object, float | None]]):
         """Hold the lock for `ttl` seconds from now, or for its own TTL. Raises LockLost if it has expired."""
         held, ttl = self._acquisition(), self.ttl if ttl is None else to_seconds(ttl)
         with held.mutex:
-            self._extend(held, ttl, self._timeout)
-
-    def _extend(self, held: _Acquisition, ttl: float, timeout: dict[str, Any]) -> None:
-        with self._as_holder(held) as version:
-            started_at = time.monotonic()
-            held.version = self._store.put(self.name, holder_value(), ttl=ttl, if_version=version, **timeout)
-            held.until = started_at + ttl
+            make_calls(self._extending(held, ttl, self._timeout))
 
     def release(self) -> None:
         """Release the lock. Raises LockLost if it has expired."""
         held = self._acquisition()
         held.is_ending = True
         with held.mutex:
-            self._release(held)
-
-    def _release(self, held: _Acquisition) -> None:
-        held.released = True
-        held.stop_extending()
-        with self._as_holder(held) as version:
-            self._store.delete(self.name, if_version=version, **self._timeout)
-        held.version = 0
-        if on_release := getattr(self._store, "_on_lock_release", None):
-            on_release(pack_text(self.name, "key"))
+            make_calls(self._releasing(held))
 
     def __enter__(self) -> Self:
         self.acquire()
@@ -338,9 +339,8 @@ class Lock(_Lock[_Store[int, object, float | None]]):
         """Release what this block acquired. Raises LockLost if that has expired, unless the block failed anyway."""
         held = self._leave_block()
         held.is_ending = True
-        with held.mutex, self._at_exit(held, failed=failure[0] is not None):
-            if held.version or held.loss:  # otherwise the block released it, or got LockLost
-                self._release(held)
+        with held.mutex:
+            make_calls(self._exiting(held, failed=failure[0] is not None))
 
 
 class AsyncLock(_Lock[_Store[Awaitable[int], Awaitable[object], Awaitable[float | None]]]):
@@ -350,20 +350,8 @@ class AsyncLock(_Lock[_Store[Awaitable[int], Awaitable[object], Awaitable[float 
         """Wait for the lock and take it; return the fencing number. Raises LockHeld when the time to wait is over."""
         import asyncio  # here, because it takes long to load, and blocking programs do not need it
 
-        calls = self._acquiring(Face(sleep=asyncio.sleep, new_event=_TaskEvent, loop=asyncio.get_running_loop()))
-        try:
-            call = next(calls)
-            while True:
-                try:
-                    result = await call()
-                except GeneratorExit:
-                    raise
-                except BaseException as error:  # noqa: BLE001 - raised again, after the cleanup
-                    call = calls.throw(error)
-                else:
-                    call = calls.send(result)
-        except StopIteration as stop:
-            return int(stop.value)
+        face = Face(sleep=asyncio.sleep, new_event=_TaskEvent, loop=asyncio.get_running_loop())
+        return await await_calls(self._acquiring(face))
 
     def _start_extending(self, held: _Acquisition) -> None:
         import asyncio
@@ -381,9 +369,7 @@ class AsyncLock(_Lock[_Store[Awaitable[int], Awaitable[object], Awaitable[float 
     async def _extend_if_due(self, held: _Acquisition) -> float | None:
         """Return the time until the next call; None: there is none."""
         async with held.mutex:
-            with self._in_background(held):
-                if self._is_extension_due(held):
-                    await self._write(held, self.ttl, self._extension_timeout(held))
+            await await_calls(self._extending_if_due(held))
         return self._until_extension_s(held) if held.is_wanted else None
 
     async def _confirm(self, version: int) -> None:
@@ -403,27 +389,14 @@ class AsyncLock(_Lock[_Store[Awaitable[int], Awaitable[object], Awaitable[float 
 
     async def _extend(self, held: _Acquisition, ttl: float) -> None:
         async with held.mutex:
-            await self._write(held, ttl, self._timeout)
-
-    async def _write(self, held: _Acquisition, ttl: float, timeout: dict[str, Any]) -> None:
-        with self._as_holder(held) as version:
-            started_at = time.monotonic()
-            held.version = await self._store.put(self.name, holder_value(), ttl=ttl, if_version=version, **timeout)
-            held.until = started_at + ttl
+            await await_calls(self._extending(held, ttl, self._timeout))
 
     async def release(self) -> None:
         """Release the lock. Raises LockLost if it has expired."""
         held = self._acquisition()
         held.is_ending = True
         async with held.mutex:
-            await self._release(held)
-
-    async def _release(self, held: _Acquisition) -> None:
-        held.released = True
-        held.stop_extending()
-        with self._as_holder(held) as version:
-            await self._store.delete(self.name, if_version=version, **self._timeout)
-        held.version = 0
+            await await_calls(self._releasing(held))
 
     async def __aenter__(self) -> Self:
         await self.acquire()
@@ -437,9 +410,7 @@ class AsyncLock(_Lock[_Store[Awaitable[int], Awaitable[object], Awaitable[float 
         held = self._leave_block()
         held.is_ending = True
         async with held.mutex:
-            with self._at_exit(held, failed=failure[0] is not None):
-                if held.version or held.loss:  # otherwise the block released it, or got LockLost
-                    await self._release(held)
+            await await_calls(self._exiting(held, failed=failure[0] is not None))
 
     def _caller(self) -> object:
         import asyncio

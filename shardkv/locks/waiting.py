@@ -1,6 +1,6 @@
 """`LockWaiter`: one call of `acquire`, for `Lock` and `AsyncLock` alike.
 
-A waiter asks for its position in the lock's queue (lock_queues.py), and tries to create the key only when it is first,
+A waiter asks for its position in the lock's queue (queues.py), and tries to create the key only when it is first,
 or its time is over. It never writes to a key that is held. Without an answer from the queue, as from servers of 0.3.0,
 it counts as first.
 
@@ -18,15 +18,16 @@ import os
 import random
 import socket
 import time
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 from shardkv.backoff import backoff_s
 from shardkv.errors import ConditionFailed, InvalidArgument, LockHeld, ShardKVError
+from shardkv.locks.calls import Calls
 from shardkv.locks.queues import ASK_INTERVAL_S
 from shardkv.value_codec import LockValue
 from shardkv.write_batch import Text, pack_text
@@ -45,10 +46,6 @@ ACTIVE_WAITERS = 3
 
 _WATCH_ERRORS = ShardKVError, UnicodeError
 """After these a waiter polls. With `decode_responses`, a name that is not text cannot be decoded."""
-
-Result = TypeVar("Result")
-Calls: TypeAlias = Generator[Callable[[], Any], Any, Result]
-"""Yields calls. The driver makes each, awaits it if need be, and sends in its result or throws in its error."""
 
 
 class WantedLock(NamedTuple):
