@@ -17,7 +17,7 @@ from tests.worlds.cluster import until
 @pytest.fixture(autouse=True)
 def patient_queues(monkeypatch):
     """On a busy machine, a late answer must not make a client skip the queue."""
-    for module in ("aio", "sync"):
+    for module in ("aio.client", "blocking.client"):
         monkeypatch.setattr(f"shardkv.client.{module}.TURN_TIMEOUT_S", 60)
 
 
