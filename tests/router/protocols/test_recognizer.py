@@ -52,10 +52,18 @@ def test_tls_is_closed_with_a_line_in_the_log(world):
     until(is_logged)
 
 
-@pytest.mark.parametrize("program", [pytest.param(name, marks=needs(name)) for name in ("nc", "redis-cli")])
-def test_the_readme_prints_what_it_shows(world, program):
-    readme = (Path(__file__).parents[3] / "README.md").read_text()
-    shown = re.findall(rf"^\$ (.*\b{program} .*)\n(.*\n)", readme, re.M)
+@pytest.mark.parametrize("is_readme", [True, False], ids=["README", "guide"])
+@pytest.mark.parametrize(
+    ("program", "guide"),
+    [
+        pytest.param("nc", "docs/json-lines.md", marks=needs("nc")),
+        pytest.param("redis-cli", "docs/redis.md", marks=needs("redis-cli")),
+    ],
+)
+def test_the_manual_prints_what_it_shows(world, program, guide, is_readme):
+    page = (Path(__file__).parents[3] / ("README.md" if is_readme else guide)).read_text()
+    introduction = page.partition("\n## Scripts\n")[0]  # this cluster has no Lua
+    shown = re.findall(rf"^\$ (.*\b{program} .*)\n(.*\n)", introduction, re.M)
     assert len(shown) == 2
     for command, output in shown:
         on_terminal = command.replace("7400", str(world.port)).replace("redis-cli", "redis-cli --no-raw")
