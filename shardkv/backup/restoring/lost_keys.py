@@ -1,4 +1,4 @@
-"""`restore --lost`: chooses the last state before each accepted loss, and puts back only what the loss took (F5).
+"""`restore --lost`: chooses the last state before each accepted loss, and puts back only what the loss took (F8).
 
 A shard continues after a loss from an older copy, or empty, and gets new writes. So neither side is simply the newer
 one, and versions decide for each key. A delete leaves no version: a key that was deleted after the state comes back.
