@@ -1,1 +1,21 @@
-"""The node program: serves its shards from a single storage engine, which is in `shardkv_node.engine`."""
+"""The node program: serves its shards from a single storage engine. docs/journeys.md follows a put through it.
+
+    __main__, process, readiness   start, register, serve and drain
+    service                        passes each request to one of the next packages
+    ownership                      the shards that the node serves now
+    reads, writes                  the way of a read, and of a write
+    engine                         the storage engine, which can also be embedded
+    replication                    keeps the replicas of a shard equal
+    shard_changes, metadata_guard  follow the topology: move, split, merge and drop shards
+    transactions, snapshots, watch, backup, lock_turns
+                                   the node's part in these features
+    runtime, state_files, slow_requests
+                                   what those parts share; the node's own files; its slow log
+    offline                        the commands for the directory of a stopped node
+    compat                         the engine class of the single-node store
+
+Invariants: a request is served only for a shard that the node serves now, at exactly the epoch that it names. The store
+is used only on the event loop, so long work must run in short steps.
+
+The tests are in tests/node/. tests/simulation/ runs whole nodes under faults.
+"""

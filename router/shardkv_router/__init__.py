@@ -1,1 +1,19 @@
-"""The router program: sends the requests of clients to the nodes that own the shards, and combines the answers."""
+"""The router program: sends the requests of clients to the nodes that own the shards, and combines the answers.
+
+    __main__, process, registration  start, register and drain
+    service                          passes each request to one of the next files
+    forwarding, client_request       reads and writes, until each row is answered
+    combining, bulk_window           join the requests of several connections; limit bulk writes
+    scanner, ranges                  the pages of a scan; counts and deletes of ranges
+    claims, snapshots, watching      the router's part in transactions, snapshots and watches
+    node_calls, retry                the channels to the nodes, and when a request is retried
+    key_counts, refreshed, slow_requests
+                                     figures for monitoring
+    protocols                        Redis, JSON lines, and version 1 of the wire protocol
+
+Invariants: a router keeps no data, so any router can serve the next request. Each row is answered exactly once. A write
+that may have been applied is retried only with its write id.
+
+Clients also send requests directly to the nodes, so a check that protects data belongs in the node. The tests are in
+tests/router/.
+"""

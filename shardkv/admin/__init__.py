@@ -1,4 +1,18 @@
-"""The administration API: `from shardkv import Admin`. Any router forwards its requests to a metadata process."""
+"""The administration API: `from shardkv import Admin`. Any router forwards its requests to a metadata process.
+
+    admin             `Admin`, with the methods for nodes, shards, keyspaces and jobs
+    replica_calls, user_calls, backup_calls, history_calls
+                      its other methods
+    admin_connection  sends a request, and retries it
+
+Invariant: each change has a token, and the cluster applies it at most once, so a retry is always safe.
+
+A new command needs:
+
+  1. its function in `shardkv.control.commands`, or for a query, a handler in shardkv/metadata/admin_handlers.py;
+  2. its right in shardkv/security/access.py, and a line in tests/security/test_every_right.py;
+  3. a method here. Its docstring becomes docs/admin.md, by `python -m tests.make_reference`.
+"""
 
 from shardkv.admin.admin import Added, Admin
 from shardkv.control.commands.users import User

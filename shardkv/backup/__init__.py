@@ -1,6 +1,21 @@
 """Backups. `Admin` creates, follows and restores them in a cluster; the functions here need only a location.
 
-A location is a directory or `s3://bucket/prefix`.
+A location is a directory or `s3://bucket/prefix`. All data passes through the process that runs the command. The nodes
+only pin and install shards, in `shardkv_node.backup`.
+
+    results, times        what the functions return, and the times that users pass
+    location              the stored formats, and access to them
+    cluster, cut          reach the nodes, and pin all shards at one moment
+    create                takes a backup
+    maintenance, prune    list, verify and delete backups
+    following             `backup follow`, which stores the changes between backups
+    restoring             `backup restore`
+    transfer, background  the threads that copy files
+
+Invariants: the manifest of a backup is written last, so a backup is complete or absent. Any command may be killed at
+any step. Nothing is deleted that a remaining backup may need.
+
+The tests are in tests/shardkv/backup/. tests/simulation/cut_removals.py removes the rules, which have the letter F.
 """
 
 from shardkv.backup.maintenance import list_backups, list_periods, unlock_backups, verify_backups

@@ -1,1 +1,15 @@
-"""The `shardkv` command. main.py finds the subcommands; their modules are loaded when they are called."""
+"""The `shardkv` command. Commands parse and print; the work is done by the clients, `Admin` and the launcher.
+
+    main                            `COMMANDS` names the module of each command; the exit codes
+    options, admin_options          the options and output formats that commands share
+    data                            the commands that read and write keys
+    admin                           the commands that start, inspect and change a cluster
+    terminal, progress              safe output of stored bytes; progress bars
+    closed_streams, ending_signals  closed standard streams; cleaning up at a signal
+
+Invariants: a module is loaded only when its command is called, so `shardkv --help` stays fast. With --json, stdout has
+nothing but JSON. Commands, options, exit codes and JSON fields are public: add, but never remove.
+
+The help text of a command is its documentation. After a change, run `python -m tests.make_reference`. The tests are in
+tests/shardkv/cli/.
+"""

@@ -1,1 +1,14 @@
-"""Runs a whole cluster on one machine: starts, monitors and restarts its processes, and stops them in order."""
+"""Runs a whole cluster on one machine: starts, monitors and restarts its processes, and stops them in order.
+
+    up, detached                      `cluster up`, in the foreground or the background
+    plan                              which processes the cluster has
+    lost_data, last_start             the checks and warnings before a start
+    state, sockets, secure            the launcher's files, sockets and certificates
+    supervisor, processes, readiness  keep the processes running
+    running_cluster                   `cluster status`, `restart` and `down`, from another process
+
+Invariants: a data directory has at most one launcher. A recorded process id is never trusted: only a process that was
+identified as part of this cluster gets a signal. A start never changes the shape of a cluster silently.
+
+The tests are in tests/shardkv/launcher/.
+"""

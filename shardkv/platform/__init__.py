@@ -1,1 +1,12 @@
-"""The operating system and the installation: system calls, files, forks, extras and compiled modules."""
+"""The operating system and the installation: system calls, files, forks, extras and compiled modules.
+
+    system              the calls that differ between Linux, macOS and Windows
+    paths, data_directory, git_ignore, disk_room
+                        directories, their locks and small files, and full disks
+    forks, interpreter  notice a fork; start another Python process
+    extras, kernels     the optional packages and compiled modules
+
+Nothing here knows about keys or shards. Code that differs between systems belongs in system.py; the tests are in
+tests/surroundings/. A change of a compiled module needs the same change in its Python twin, and `python
+hatch_build.py`.
+"""

@@ -1,1 +1,16 @@
-"""The topology: documents of the metadata store, tokens, and the read-only view that routes keys. Without I/O."""
+"""The topology: documents of the metadata store, tokens, and the read-only view that routes keys. Without I/O.
+
+    tokens              the position of a key in its keyspace. A shard is a range of tokens
+    documents, users    the stored documents of keyspaces, shards, nodes, jobs and users
+    view, shard_map     `Topology`, all documents at one revision, with indexes
+    scatter, parts      split a request by node, and a transaction by shard
+    bounds, coverage    check that keys belong to a shard, and that an answer covers its request
+    history, id_ranges  recognize outdated metadata; sets of shard ids
+    remedies            advice for the operator, as text and as data
+
+Invariants: a view never changes. The shards of a keyspace cover its tokens exactly once. The range of a shard never
+changes, and its id is never reused.
+
+Tokens and documents are stored formats: a new field needs a default, and no field is renamed. The tests are in
+tests/shardkv/topology/.
+"""

@@ -1,11 +1,24 @@
 """The caller's side of transactions, without I/O: shared by both clients, `Engine` and the scripts of a router.
 
-    buffered_write   a write that waits for the commit, and the row that it leaves
-    footprint        what an attempt has read and written, and its limits
-    attempt          the operations of one run of the function
-    retries          the attempts of one call
-    backend          what an attempt needs from a store; `cluster` provides that with requests to a cluster
-    aio, blocking    `AsyncTransaction` and `Transaction`, which users see
+The protocol and its rules, which have the letter T, are in node/shardkv_node/transactions/TRANSACTIONS.md.
+
+    aio, blocking              `AsyncTransaction`, and `Transaction`, which `python -m tests.make_client` generates from
+                               it
+    arguments                  converts what the function passes and gets
+    retries                    the attempts of one call
+    attempt                    the operations of one run of the function
+    footprint, buffered_write  what an attempt has read and written, and its limits
+    backend                    what an attempt needs from a store
+    cluster, reads             provide that with requests to a cluster
+    marks, reserved_rows, pinned_rows
+                               three ways to read without checking again (T22, T23, T24)
+    unfinished, inner_writes   catch common mistakes in a function
 
 An operation is a generator, `Steps`: it yields requests, and gets their answers or errors from a driver.
+
+Invariants: the function sees one moment, even in an attempt that fails. An attempt that met a conflict is repeated,
+whatever the function did with the error.
+
+A new operation goes into attempt.py and aio.py. Test it in tests/shardkv/transactions/, and add it to
+tests/model/transaction_operations.py.
 """

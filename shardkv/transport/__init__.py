@@ -1,1 +1,25 @@
-"""The I/O layer of the wire protocol: a server, and channels, which reconnect automatically."""
+"""The I/O layer of the wire protocol: a server, and channels, which reconnect automatically.
+
+Incoming connections:
+
+    server                        accepts connections, and passes their requests to a service
+    server_connection, frame_connection
+                                  one connection, in any protocol and in ours
+    server_handshake, guard, passwords
+                                  who the peer is, and what it may do
+    admission, open_requests, waiting_calls, turns
+                                  limits, deadlines and fairness
+    meter, slow_log, refusal_log  what the server reports about itself
+    probe, systemd, socket_file   health checks, and the file of a Unix socket
+
+Outgoing connections, and what both directions share:
+
+    channel, dial, overlap        a connection that reconnects, and how it is opened
+    tls, tls_transport, chains    encryption and certificates
+    address, outbox, loop         addresses, writing frames, and the event loop
+
+Invariants: no peer can make a server's memory grow without bound. A request that was sent but not answered ends in
+OutcomeUnknown; the caller decides whether to retry.
+
+The tests are in tests/shardkv/transport/.
+"""

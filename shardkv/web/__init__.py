@@ -1,1 +1,12 @@
-"""`shardkv web`: a read-only status page and Prometheus metrics for a whole cluster. See docs/monitoring.md."""
+"""`shardkv web`: a read-only status page and Prometheus metrics for a whole cluster. See docs/monitoring.md.
+
+    process, connections, login, app  the server and its routes
+    collector                         takes a `ClusterSample` from the metadata and from every process
+    health, overview                  judge a sample, and turn it into the JSON that the page polls
+    exposition                        turns it into Prometheus metrics
+
+Invariants: no route changes the cluster. The names and labels of metrics are public; the JSON of the page is not.
+
+A new metric is counted in shardkv/transport/meter.py or by its process, written by exposition.py, and listed in the
+docs. The tests are in tests/shardkv/web/; those of the page need `chromium` and `--long`.
+"""

@@ -1,1 +1,16 @@
-"""The wire protocol, without I/O: frames, the handshake, requests and replies. PROTOCOL.md is the specification."""
+"""The wire protocol, without I/O: frames, the handshake, requests and replies. PROTOCOL.md is the specification.
+
+    frames           the kinds of frames. Reads and writes have their own; everything else is a *call*
+    messages         `Op`, the operations of calls, and their payloads
+    transactions, watch, history, snapshot, backup, lock_turns, redis
+                     more payloads, by subject
+    hello, features  the handshake, and the features that all processes must know
+    checks           validates keys, values and ranges
+    rows, spans      split and join frames; arithmetic of ranges
+
+Invariants: a decoder returns only the declared types, with bounded lengths. Numbers are never reused. New fields go to
+the end, with a default, because two releases talk to each other during an upgrade.
+
+A new operation needs a number in `Op`, a right in shardkv/security/access.py, a handler in the service.py of the node
+or the router, and its entry in PROTOCOL.md, which tests/shardkv/wire/test_protocol_document.py compares with the code.
+"""

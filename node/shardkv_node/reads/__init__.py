@@ -1,1 +1,13 @@
-"""The way of a read through a node: the gate that it must pass, its rows, and calls that take many steps."""
+"""The way of a read through a node: the gate that it must pass, its rows, and calls that take many steps.
+
+    row_reads   builds the answer from the store
+    read_gate   holds the answer until it is safe to send
+    long_calls  runs scans, counts and deletes of ranges in short steps, between other requests
+
+Before these, ../service.py checks the route, and waits for the locks of transactions.
+
+Invariant: a reply that reveals data without logging a write leaves through the `ReadGate`. Otherwise a primary that was
+replaced could answer with old values (P7 in ../replication/REPLICATION.md).
+
+See test_read_gate.py and test_taking_turns.py in tests/node/.
+"""

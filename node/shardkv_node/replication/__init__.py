@@ -1,10 +1,15 @@
-"""Keeps the replicas of each shard equal, and replaces a primary that fails. The rules are in REPLICATION.md.
+"""Keeps the replicas of each shard equal, and replaces a primary that fails.
 
-log/         the replication log: its format, recovery and reader, and the batches that wait for the engine
-core/        the protocol, without I/O or clocks: primary, follower, takeover, and the ISR
-links        the connections to other nodes
-snapshots    sends the whole tablet of a shard; `download` fetches it, and `refill` installs it
-comparing    `cluster verify`; `offline` serves the tools for a stopped node
-host         carries out what the protocol decides
-replication  connects all of this to the node's event loop, store and topology
+REPLICATION.md has the design and the rules, and says how to change one.
+
+    log                              the replication log: its format, recovery and reader, and the batches that wait for
+                                     the engine
+    core                             the protocol, without I/O or clocks: primary, follower, takeover, and the ISR
+    host, links                      carry out what the protocol decides; the connections to other nodes
+    tablet_source, download, refill  send the whole tablet of a shard; fetch it; install it
+    replication                      connects all of this to the node's event loop, store and topology
+    comparing, copy_check            `cluster verify`; the check of the copies that stay when others are deleted
+    offline                          serves the tools for a stopped node
+
+Invariants: every member of the ISR has every acknowledged write. The engine receives only committed rows.
 """

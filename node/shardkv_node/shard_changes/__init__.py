@@ -1,12 +1,18 @@
 """The node side of shard changes: a node serves, moves, splits and merges shards as the topology requires.
 
-    reconciler         compares the node with every new topology, and creates, adopts, drops and serves tablets
-    change_task        what all tasks share: progress, rate limit, fence, and the abort after an error; the task that
-                       splits a shard, or merges two, on the node that owns them
-    replica_changes    the tasks of a move, which adds a replica and removes one; and of splits and merges with replicas
-    sweeper            drops a tablet that is no longer listed, once other nodes confirm their copies
-    salvage            creates a shard from the tablets of its parents, after an accepted loss
-    shard_reporter     reports shards and changes to the controller
+`shardkv.control` decides what to do. shardkv/control/SHARD_CHANGES.md has the rules, and says how to change one.
 
-`shardkv.control` decides what to do; its rules are in shardkv/control/SHARD_CHANGES.md.
+    reconciler                      compares the node with every new topology, and creates, adopts, drops and serves
+                                    tablets
+    topology_diff, tablet_index     limit that work to the shards that have changed
+    change_task                     what all tasks share: progress, rate limit, fence, and the abort after an error; the
+                                    task that splits or merges only copies
+    replica_changes                 the tasks of a move, and of splits and merges with replicas
+    sweeper                         drops a tablet that is no longer listed, once other nodes confirm their copies
+    salvage                         creates a shard from the tablets of its parents, after an accepted loss
+    shard_reporter, request_sample  report shards, changes and load to the controller
+
+Invariants: each step is durable before the next. A task that fails aborts its change.
+
+A new step needs a failpoint (../runtime/failpoints.py), so that tests can kill the node there.
 """

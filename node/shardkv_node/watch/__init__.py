@@ -1,1 +1,15 @@
-"""Watches on a node: reads the histories of its shards, holds waiting calls, and does the upkeep. See WATCH.md."""
+"""Watches on a node: reads the histories of its shards, holds waiting calls, and does the upkeep.
+
+WATCH.md has the design and the rules, and says how to change one. The engine records the history, in
+../engine/writes/history.py.
+
+    service, call             accept a WATCH call, and run it
+    reader, waiting, replies  read its pages; wait for a change; send the reply
+    keepers, keeper           the upkeep of all histories, and of one
+    expiries, thinning        turn timers into events; take unneeded changes out of old change rows
+    hands, pace               how the upkeep scans and writes, and how much time it may take
+    copies, listing           the sizes of the histories, for their limit and for `cluster history`
+    span_set                  a union of key ranges
+
+Invariant: a cursor moves only past changes that were delivered or do not concern it. If that is impossible, it expires.
+"""

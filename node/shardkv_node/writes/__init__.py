@@ -1,1 +1,13 @@
-"""The way of a write through a node: from its frame, past the claims of transactions, into a group commit."""
+"""The way of a write through a node: from its frame, past the claims of transactions, into a group commit.
+
+    write_frames  converts a WRITE frame to writes of the store, and their outcomes to a reply
+    write_queue   the writes that wait for their group
+    committer     forms a group, and has it logged, replicated and applied
+    claims        makes writes wait for the transactions that hold their keys
+    lanes         keeps the writes that need a slow follower apart from all others
+
+Invariants: a tablet is in at most one group in flight. A write is acknowledged only after it was applied.
+
+What a write means, such as a condition or an increment, is decided in ../engine/writes/. See test_committer.py and
+test_power_loss.py in tests/node/.
+"""

@@ -1,1 +1,14 @@
-"""`backup follow`: stores the changes of a cluster between its backups."""
+"""`backup follow`: stores the changes of a cluster between its backups.
+
+It watches each keyspace, and stores the events as a *series* of objects. At intervals it adds a *mark*: a moment that
+can be restored. ../location/changes_format.py has the format.
+
+    follow         the loop, and its rules, which have the letter F
+    series_writer  stores the changes of one keyspace
+    series_upkeep  starts, resumes and checks series
+    history        lists and frees the history that the nodes keep for watches
+
+Invariant: the objects up to a mark have all changes before it, and only whole transactions count towards it.
+
+The tests are in tests/shardkv/backup/test_follow.py, and the removals in tests/simulation/cut_removals.py.
+"""

@@ -1,1 +1,13 @@
-"""A backup location: the formats of what it holds, and access to it in a directory or on S3."""
+"""A backup location: the formats of what it holds, and access to it in a directory or on S3.
+
+    format, repository            the format of backups; the backups in a location
+    records                       what `create` and `prune` left unfinished
+    changes_format, series, ends  the format of stored changes; what they can restore; where they end
+    objects                       the interface of a location, and its form for a directory
+    s3, s3_requests, s3_settings, s3_lease
+                                  its form for S3
+    new_location                  warns of a location that was probably mistyped
+
+Invariant: what a release has stored stays readable. Readers ignore unknown fields; any other change needs a new format
+number, and a golden copy in tests/shardkv/backup/golden/.
+"""

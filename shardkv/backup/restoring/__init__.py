@@ -1,1 +1,15 @@
-"""`backup restore`: chooses a saved state, and brings it back into a running cluster."""
+"""`backup restore`: chooses a saved state, and brings it back into a running cluster.
+
+    states, choice     the backups and moments in a location, and which one to restore
+    restore            the steps: fill a staging keyspace, then swap it in (shardkv/control/commands/restore.py)
+    replay             turns a backup and the changes after it into a backup of a later moment (F3)
+    upload             sends the shards to their nodes
+    switch             asks the nodes what they serve, before and after the swap
+    put_back, scratch  put back only some keys, by ordinary writes (F4)
+    lost_keys          puts back only what an accepted loss took (F8)
+
+Invariants: no keyspace is replaced before all are uploaded and replicated. Each step follows from the topology, so a
+second run continues an interrupted one.
+
+The tests are in tests/shardkv/backup/, and the removals in cut_removals.py and loss_removals.py of tests/simulation/.
+"""

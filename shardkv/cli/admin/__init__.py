@@ -1,1 +1,12 @@
-"""The commands that start, inspect and change a cluster."""
+"""The commands that start, inspect and change a cluster.
+
+    cluster, local_cluster         `cluster up`, `down` and the others that work on a data directory
+    cluster_status, backup_status  the output of `cluster status`
+    cluster_nodes, cluster_replicas, cluster_verify, cluster_history, replica_commands
+                                   the other `cluster` commands, and `keyspace set`
+    admin_commands                 `keyspace`, `shard` and `job`
+    backup, restore                `backup`
+    users, host, meta, monitoring  `user`, `host`, `meta`, `web` and `cluster slow`
+
+`shardkv.cli` says how to change a command. What it does in the cluster belongs in `shardkv.control.commands`.
+"""

@@ -1,1 +1,11 @@
-"""The commands that read and write keys."""
+"""The commands that read and write keys.
+
+    key_commands, ranges            `put`, `get` and the others for single keys; `scan`, `count` and `delete-range`
+    watch, queues                   `watch` and `queue`
+    export, importing               `export` and `import`
+    lock, lock_guard, process_tree  `lock`, and the process that ends its command before the lock expires
+    shell, shell_line               `shell`
+    bench, bench_peer               `bench`
+
+`shardkv.cli` says how to change a command. Print stored bytes only through ../terminal.py.
+"""

@@ -1,1 +1,14 @@
-"""`AsyncClient` and its connections. Files with the same name in `blocking` are their twins."""
+"""`AsyncClient` and its connections. Files with the same name in `blocking` are their twins.
+
+    client, snapshot  the public classes
+    runner            runs calls until they have a result
+    transport         sends them to routers and nodes
+    request_batcher   combines the requests of the tasks of one tick
+    watch             the loop of an `AsyncWatch`
+    opening           allows both `async with db.snapshot()` and `await db.snapshot()`
+
+Invariant: cancelling one call affects no other call.
+
+After a change of client.py, runner.py or snapshot.py, run `python -m tests.make_client`, which generates their twins.
+The twins of transport.py and watch.py are written by hand.
+"""

@@ -1,1 +1,15 @@
-"""`Client` and its connections. client.py, runner.py and snapshot.py are generated from their twins in `aio`."""
+"""`Client` and its connections.
+
+    client, runner, snapshot        generated from their twins in `aio`: change those, and run `python -m
+                                    tests.make_client`
+    transport                       sends calls to routers and nodes
+    connection_pool, connection     connections that one thread uses at a time
+    shared_connection, green_turns  what a thread, or a green thread, does if none is free
+    dialer, sockets, tls_socket     open a connection
+    watch, threads                  the loop of a `Watch`; the background threads
+
+Invariants: a connection is closed after any failure, so a late reply never answers another request. A forked child
+never uses the connections of its parent.
+
+The tests are in tests/shardkv/client/; those of forks are in tests/surroundings/.
+"""

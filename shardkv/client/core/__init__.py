@@ -1,1 +1,19 @@
-"""What both clients decide, without I/O."""
+"""What both clients decide, without I/O. `aio` and `blocking` only move the bytes and wait.
+
+    target, arguments            where a client connects; the checks of what users pass
+    requests                     turns an operation into calls, and their results into what users get
+    calls, outcome               the state of one call, and what a reply or a lost connection means for it
+    retries, connecting          when a call is sent again; deadlines, and the errors of a failed connect
+    direct                       the calls that bypass the router
+    scan, range_delete, partial  operations that take several requests, and results that lack shards
+    watch, watch_groups, watch_cursor, watch_state
+                                 watches; the node's watch/WATCH.md has the rules
+    transaction_calls, inner_calls, snapshot_calls, lock_turns
+                                 the calls of transactions, snapshots and locks
+
+Invariant: a write that may have been applied is retried only with its write id. Without an answer or a final refusal,
+it ends in OutcomeUnknown.
+
+Put a decision here, not in a transport, so that both clients share it and a test needs no socket. See
+tests/shardkv/client/test_calls.py.
+"""

@@ -1,1 +1,11 @@
-"""The admin commands that change a cluster."""
+"""The admin commands that change a cluster: its state and the arguments go in, a transaction and a reply come out.
+
+    commands                 most commands, and `ADMIN_COMMANDS`, the table of their names
+    cluster_replicas, users  the number of replicas of the whole cluster; users and their rights
+    restore, losses          the transactions of a restore; the record of accepted losses
+
+Invariant: a command only returns its transaction. shardkv/metadata/admin_handlers.py applies it, at most once however
+often the request is retried.
+
+To add a command, write its function and put it into the table. `shardkv.admin` lists the remaining steps.
+"""

@@ -1,1 +1,16 @@
-"""The steps of jobs: moves, repairs, and changes to the number of replicas."""
+"""The steps of jobs: moves, repairs, and changes to the number of replicas.
+
+A job is a stored task, such as "remove node-3". It has nothing to do with the jobs of `shardkv.queues`.
+
+    job_steps                       the next step of a job, by its kind
+    job_txn                         what every step does: it updates the job, and starts changes within the limits
+    colocation                      brings two shards together before their merge
+    replica_count, replica_backlog  changes the number of replicas of a keyspace
+    healing                         replaces the replicas of absent nodes
+    job_waits                       says why a job makes no progress
+
+Invariant: each step is one transaction that compares the job's document, so a paused or cancelled job starts nothing.
+Progress follows from the shards; memory holds only caches.
+
+A new kind of job needs a command in ../commands/, its step here, and an operation in tests/simulation/operations.py.
+"""

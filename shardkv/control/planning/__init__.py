@@ -1,1 +1,15 @@
-"""Where copies go: the placement of new shards, and the plans that move existing ones."""
+"""Where copies go: the placement of new shards, and the plans that move existing ones. See docs/placement.md.
+
+    sites, disks, spread, copysets  what is known about nodes: zones and hosts, room, fair shares, and peers
+    layout                          the copies on each node, and the order of the goals for placing one
+    placement                       the nodes of new shards
+    draft                           a plan in the making, with the checks that every move must pass
+    urgent_moves, size_moves, peer_moves, load_moves
+                                    the moves for each goal
+    planner                         the plans that previews, jobs and the automatic balance all use
+
+Invariants: no move goes to a node without room, or spreads a shard over fewer zones or hosts. The moves for each goal
+come to an end.
+
+A new goal is a new `*_moves` file that `planner` calls. Test it in tests/shardkv/control/test_planner_goals.py.
+"""

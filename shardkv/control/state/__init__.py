@@ -1,1 +1,13 @@
-"""The state of a cluster at one moment, and the documents that all decisions read and write."""
+"""The state of a cluster at one moment, and the documents that all decisions read and write.
+
+    cluster_state                  `ClusterState`: the topology, the reports of the nodes, and the time
+    keyspaces, job_documents       the transactions that create and end keyspaces and jobs
+    features                       keeps a feature off until every process knows it
+    replica_status, spread_advice  which replicas are behind or badly spread, and the remedy
+    busy_shards, balance_holds     what automatic balance should move, and what it must leave alone
+
+Invariants: a keyspace is listed only while all its shards exist. A finished job never changes again. A feature that is
+enabled stays so.
+
+The stored fields themselves are in shardkv/topology/documents.py. The tests are in tests/shardkv/control/.
+"""

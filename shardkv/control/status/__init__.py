@@ -1,1 +1,20 @@
-"""The status of a cluster as `Admin` returns it, and the advice in it."""
+"""The status of a cluster as `Admin` returns it, and the advice in it.
+
+    status                      the result classes, such as `Status` and `Node`, and the functions that build them from
+                                a `ClusterState`
+    advice                      each problem, with what to do about it
+    copy_advice, balance_advice, certificate_expiry, slow_nodes, zone_status
+                                one subject of advice each
+    comparison, recorded_range  the results of `cluster verify` and `cluster history`
+
+Invariants: the result classes are public, and are sent as maps between releases. So a new field needs a default, and no
+field is removed. Advice names a step that works: the operator of the simulation follows it.
+
+To add a field to the status:
+
+  1. Add it to its class with a default and a docstring, and set it in the matching `describe_*` function.
+  2. If only a node knows the value, first add it to `NodeReport` in ../shards/node_report.py, with a default, and set
+     it in the node's shard_changes/shard_reporter.py. A report may be missing, or come from an older node.
+  3. Show it in shardkv/cli/admin/cluster_status.py or in `shardkv.web`, if people need it.
+  4. Test it in tests/shardkv/control/, and run `python -m tests.make_reference`, which updates docs/admin.md.
+"""

@@ -1,1 +1,10 @@
-"""The embedded engine: an ordered map for the threads of a program."""
+"""The embedded engine: an ordered map for the threads of a program. See docs/embedded.md.
+
+    engine, reader            `Engine` and its snapshots, which are public
+    group_commit, fast_path   writes of several threads that share a sync; single puts without a group
+    transactions, turns, lock_waiters
+                              transactions and locks
+    expiry_guard, interrupts  protect short steps from an expiry, and from Ctrl-C
+
+Invariant: the `Store` has no locks, so it is used only under the engine's mutex. Only gets work without it.
+"""

@@ -1,1 +1,8 @@
-"""Splits and merges of tablets."""
+"""Splits and merges of tablets. `shardkv_node.shard_changes` decides when.
+
+    splitter      checks a request, and starts the work
+    rewrite       creates the new tablets while writes continue
+    dedupe_merge  merges the hidden tablets
+
+Invariants: whatever happens, the sources are unchanged or the new tablets are active. Rows keep their versions.
+"""

@@ -1,1 +1,16 @@
-"""Sorted table files: format, writer, reader, caches."""
+"""SSTables, the sorted and immutable files of a store. They have nothing to do with the tables of `shardkv.tables`.
+
+    format                        the stored format; read it first
+    block, rows_body, partition, filter, meta
+                                  its parts
+    writer, output, merger        write one table; write all tables of a job; the compiled merge
+    reader, table_index, outline  `SSTable`, an open file, and its index
+    lookup, sorted_run, clipped   read several tables, or a part of one
+    block_cache, row_cache, open_files, table_files
+                                  caches, descriptors, and the deletion of unused files
+    walk                          reads a damaged file for the tools
+
+Invariant: damage raises `Corruption`. It never makes a key look absent.
+
+A change of the format needs a new number, and a golden copy in tests/node/engine/golden/.
+"""

@@ -1,1 +1,9 @@
-"""Tablets: the data of one shard, which consists of memtables and levels of tables."""
+"""Tablets: the data of one shard, which consists of memtables and levels of tables.
+
+    tablet           the parts of a tablet, and reads from them
+    read_view        what a get reads; any thread may use it
+    cleared          ranges without live rows, which scans skip
+    size, dead_rows  estimates of its size, and of the space that a merge would free
+
+Invariant: a newer part hides the rows of older ones, so a read stops at the first part that has the key.
+"""

@@ -1,4 +1,11 @@
 """Claims on the keys of served shards: locks, cuts, reservations, and the plain requests that wait for them.
 
-`queue.py` has the rules without I/O, `table.py` applies them on the event loop. See ../transactions/TRANSACTIONS.md.
+    queue  the claims on one shard, and the order in which they are granted; no I/O
+    table  the queues of all shards, on the event loop
+    doubt  lets partial scans skip keys whose commit is undecided
+
+Invariants: a claim is granted when no claim that clashes with it is granted or ahead of it. Claims are only in memory,
+and end when the node stops serving the shard.
+
+The node's transactions/TRANSACTIONS.md has the rules, and says how to change one.
 """

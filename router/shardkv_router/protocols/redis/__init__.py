@@ -1,6 +1,28 @@
 """The Redis protocol, for strings, expiry, counters, scans and transactions. See docs/redis.md.
 
-`parser` splits the stream into commands, `session` cuts them into runs and looks them up in `table`, and `replies`
-encodes the results. Commands on keys (`strings`, `expiry`) are plain functions on a `Draft`, a copy of the keys that
-`transaction` reads and writes back. `runs` and `shortcuts` serve the common ones with a single frame instead.
+    parser, replies                split the stream into commands; encode the results
+    session, table                 execute the commands of a connection; look each one up
+    draft                          `Draft`, a copy of some keys
+    strings, counters, expiry      the commands on keys, as plain functions on a `Draft`
+    execution, drafting            run a command, or those of a MULTI, on a draft
+    transaction, fetched, sending  read the keys of a draft, and write them back atomically
+    per_shard                      the same within each shard, where a transaction is off or impossible
+    runs, shortcuts                serve the most common commands with a single frame instead
+    scans, patterns, database      the commands on a whole database
+    client, multi, info            the commands about the connection and the server
+    server, routers                what connections share, in this router and across routers
+    scripts                        Lua
+
+Invariant: a command replies as Redis does, errors included, except for the differences that the docs list.
+
+To add a command on keys:
+
+  1. Write a function of a `Draft` and the command's words, like `strlen` in strings.py. It must be pure, because it
+     runs several times: first on an empty draft, to find out what to fetch. So which keys it reads must depend only on
+     its words, never on a value. The same function serves the command alone, in a MULTI and in scripts.
+  2. Add it to `_COMMANDS` in table.py, with `writes=True` if it changes anything. Remove it from `_REASONS` if it is
+     there.
+  3. Add it to tests/router/protocols/commands.py, whose random commands are compared with a real Redis, and to
+     tests/security/test_every_right.py.
+  4. List it in docs/redis.md.
 """
