@@ -24,6 +24,7 @@ DOCUMENTS = [
     ROOT / "shardkv/wire/PROTOCOL.md",
     ROOT / "shardkv/control/SHARD_CHANGES.md",
     ROOT / "shardkv/tables/TABLES.md",
+    *sorted((ROOT / "node/shardkv_node").glob("*/*.md")),
 ]
 
 TUTORIAL = ROOT / "docs" / "tutorial"

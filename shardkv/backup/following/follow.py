@@ -1,4 +1,6 @@
-"""Stores the changes of a cluster continuously, as a series for each keyspace. changes.py has the format.
+"""Stores the changes of a cluster continuously, as a series for each keyspace.
+
+../location/changes_format.py has the format. F3, F4 and F8 are the rules of restores, in ../restoring/.
 
 F1  A series starts its watch, and then takes a backup, so no change falls between them. A new one starts when the watch
     expires, the keyspace is replaced, or it continues after a loss: a backup may have the lost writes.

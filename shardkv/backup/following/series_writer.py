@@ -1,4 +1,4 @@
-"""`SeriesWriter`: stores the changes of one keyspace. changes.py has the format, and follow.py the rules.
+"""`SeriesWriter`: stores the changes of one keyspace. follow.py has the rules, and changes_format.py the format.
 
 Invariant: the stored cursor is exactly behind the stored changes. Changes stay in memory until a write has succeeded.
 """

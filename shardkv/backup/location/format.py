@@ -16,7 +16,7 @@ and these, of which a restore needs none. Version 0.2.0 neither writes nor reads
     <table or dump>.unread              empty; the file could not be read
     readers/<id>.<token>                only on S3: the lease of a `restore` or `verify` (s3_lease.py)
 
-changes.py has the objects of `backup follow`.
+changes_format.py has the objects of `backup follow`.
 
     id       = number "-" time          000012-20270131T020000Z. The number orders backups, whatever clocks do
     manifest = "shardkv-backup " format " " sha256 "\\n" body

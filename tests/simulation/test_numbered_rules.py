@@ -1,0 +1,21 @@
+"""Each rule of TRANSACTIONS.md and REPLICATION.md is removed by some test. test_watch_rules.py covers WATCH.md."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+import shardkv_node
+from tests.node.replication.mutants import MUTANTS
+from tests.simulation.removals import REMOVALS
+
+
+@pytest.mark.parametrize(
+    ("document", "letters"), [("transactions/TRANSACTIONS.md", "T"), ("replication/REPLICATION.md", "PSL")]
+)
+def test_the_documented_rules_are_the_removed_ones(document, letters):
+    text = (Path(shardkv_node.__file__).parent / document).read_text()
+    documented = re.findall(rf"^\| ([{letters}]\d+) \|", text, re.MULTILINE)
+    removed = re.findall(rf"\b[{letters}]\d+\b", " ".join([*REMOVALS, *MUTANTS]))
+    assert documented
+    assert sorted(documented) == sorted(set(removed))
