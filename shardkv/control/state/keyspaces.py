@@ -38,7 +38,6 @@ from shardkv.wire.messages import MetaTxn
 DEFAULT_KEYSPACE = "default"
 PUTS_MAX = 60
 """Shards per transaction, unless it is full earlier."""
-LOOPBACK = ("unix:", "127.", "[::1]", "localhost:")
 
 
 def create_keyspace(
@@ -87,12 +86,17 @@ def desired_state(topology: Topology, node: str) -> str:
     return wanted.state if wanted is not None else "active"
 
 
+def may_be_launched(address: str) -> bool:
+    """Whether a launcher may have started the node at this address. Its nodes listen only on Unix sockets."""
+    return address.startswith("unix:")
+
+
 def starter_of(topology: Topology, node: str) -> Literal["launcher", "operator"]:
-    """Return who starts and stops a node. If that is not recorded, a node on a loopback address is the launcher's."""
+    """Return who starts and stops a node. If that is not recorded, its address decides."""
     wanted, known = topology.wanted.get(node), topology.nodes.get(node)
     if wanted is not None:
         return wanted.started_by
-    return "operator" if known is not None and not known.address.startswith(LOOPBACK) else "launcher"
+    return "operator" if known is not None and not may_be_launched(known.address) else "launcher"
 
 
 def _first_piece(

@@ -10,6 +10,7 @@ from shardkv.control.planning.placement import upgrade_hint, upgrade_problem
 from shardkv.control.recovery.doubts import doubt_advice
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.job_documents import check_removable, removals
+from shardkv.control.state.keyspaces import may_be_launched
 from shardkv.control.state.replica_status import has_user_data, listed, only_copies, replica_advice
 from shardkv.control.status.balance_advice import balance_advice
 from shardkv.control.status.copy_advice import copy_advice
@@ -198,7 +199,7 @@ def _old_copy_hint(node: Node) -> Advice:
 def _doubted_advice(node: Node) -> Advice:
     """The launcher gives an absent node an empty directory, on which no restart helps."""
     problem = f"Node {node.name} does not answer, and may have the latest copy of shards in doubt. "
-    if node.started_by != "launcher":
+    if not _has_launcher(node):
         found = advice(problem, _restart_hint(node))
         return Advice(found.text.rstrip(), found.steps)
     return advice(
@@ -219,13 +220,21 @@ def _removal(cluster: ClusterState, node: str) -> Step:
     return remove
 
 
+def _has_launcher(node: Node) -> bool:
+    """Whether `cluster restart` and `cluster logs` know the node.
+
+    The operator may have started a node that was added for a launcher. After `meta rebuild`, its address is unknown.
+    """
+    return node.started_by == "launcher" and (not node.address or may_be_launched(node.address))
+
+
 def _restart_hint(node: Node) -> Advice:
     names = [node.name]
-    if node.started_by == "launcher":
+    if _has_launcher(node):
         return advice(
             Step("restart", names),
-            f" with `shardkv cluster restart {node.name}`; `shardkv cluster logs {node.name}` shows the cause. With "
-            "systemd, use `systemctl` and `journalctl`. ",
+            f" with `shardkv cluster restart {node.name}`; `shardkv cluster logs {node.name}` shows the cause. If "
+            "`cluster up` did not start it, use its supervisor instead. ",
         )
     return advice(
         (Step("start", names), f" on {node.host or node.address}, with its original data directory. "),

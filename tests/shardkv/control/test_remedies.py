@@ -8,6 +8,7 @@ import pytest
 from shardkv.control.shards.node_report import ReplicationReport
 from shardkv.control.status.status import describe_status
 from shardkv.errors import InvalidArgument, ShardUnavailable
+from shardkv.topology.documents import DesiredNodeDocument
 from shardkv.topology.remedies import ACTIONS, Step, advice, advice_of
 from tests.shardkv.control.replica_world import ReplicaWorld
 
@@ -104,6 +105,31 @@ def test_a_node_with_a_wrong_clock_is_emptied_only_after_its_only_copies_have_mo
     world.ask("move_shard", shard=move.shard, node=move.names[0])
     world.finish()
     assert steps_of(world)[0].then == Step("wipe_directory", ["n1"])
+
+
+@pytest.mark.parametrize(
+    ("address", "is_added", "has_launcher"),
+    [
+        ("unix:/data/run/n1.sock", False, True),
+        ("unix:/data/run/n1.sock", True, True),
+        ("", True, True),  # after `meta rebuild`
+        ("127.0.0.1:7402", False, False),
+        ("127.0.0.1:7402", True, False),  # `add-node` expected a launcher, and the operator started the node
+        ("10.0.0.1:7402", False, False),
+    ],
+)
+def test_only_a_node_of_the_launcher_is_advised_its_commands(address, is_added, has_launcher):
+    world = ReplicaWorld("abc")
+    world.book.put(**{"nodes/n1": msgspec.structs.replace(world.book.topology.nodes["n1"], address=address)})
+    if is_added:
+        world.book.put(**{"wanted/n1": DesiredNodeDocument("n1", started_by="launcher")})
+    world.fail("n1")
+    status = describe_status(world.state())
+    (remedy,) = (each for each in status.remedies if each.text.startswith("Node n1 does not answer"))
+    assert ("`shardkv cluster restart n1`" in remedy.text) == has_launcher
+    assert ("`shardkv cluster logs n1`" in remedy.text) == has_launcher
+    assert remedy.steps[0] == Step("restart" if has_launcher else "start", ["n1"])
+    assert status.nodes[0].started_by == ("launcher" if has_launcher or is_added else "operator")
 
 
 def test_the_manual_lists_every_action():
