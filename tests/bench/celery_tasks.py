@@ -27,7 +27,7 @@ from celery import Celery
 
 from shardkv.contrib.celery import register
 from tests.bench.cluster_servers import REDIS, missing, ours, redis
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 WAIT_S = 120
 

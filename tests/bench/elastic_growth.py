@@ -37,7 +37,8 @@ from shardkv.topology.documents import (
 )
 from shardkv.topology.view import Topology
 from tests.bench.report import RATE, WITHIN, note
-from tests.worlds.cluster import ClusterWorld, cluster_world, until
+from tests.worlds.cluster import ClusterWorld, cluster_world
+from tests.worlds.waiting import until
 
 GROWTH_BAR_S = 60.0
 STEADY_BAR = 0.85

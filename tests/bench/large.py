@@ -24,7 +24,8 @@ from shardkv import Client
 from tests.bench.engine_contenders import directory_bytes
 from tests.bench.engine_data import values
 from tests.bench.report import note
-from tests.worlds.cluster import ClusterWorld, cluster_world, until
+from tests.worlds.cluster import ClusterWorld, cluster_world
+from tests.worlds.waiting import until
 
 BATCH_ROWS = 10_000
 GETS = 5000

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 
 from tests.bench.replica_worlds import KEYS, TIMEOUT_S, VALUE, cluster, show
 from tests.bench.report import RATE, WITHIN
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 CHANGES = 15
 REFILL_BYTES = 10**9

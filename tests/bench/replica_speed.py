@@ -15,10 +15,10 @@ from shardkv import AsyncClient, Client
 from tests.bench.footprint import first_put_s
 from tests.bench.replica_worlds import KEYS, TIMEOUT_S, VALUE, cluster, nodes_cpu_s, scratch, show
 from tests.bench.report import LESS, RATE, WITHIN
-from tests.worlds.cluster import until
 from tests.worlds.etcd import HOST, etcd_world
 from tests.worlds.ports import free_port
 from tests.worlds.releases import release
+from tests.worlds.waiting import until
 
 ROUNDS, ROUND_S = 3, 0.7
 TURNS, TURN_S = 11, 0.15

@@ -26,8 +26,9 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from shardkv import AsyncClient, Client
-from tests.worlds.cluster import ClusterWorld, cluster_world, until
+from tests.worlds.cluster import ClusterWorld, cluster_world
 from tests.worlds.memory import Peaks
+from tests.worlds.waiting import until
 
 MIB = 1 << 20
 CONFIG = """

@@ -20,8 +20,9 @@ from tests.bench.replica_worlds import TIMEOUT_S, cluster, nodes_cpu_s, scratch
 from tests.bench.report import LESS, RATE, WITHIN
 from tests.bench.steady_loader import WAYS, loader
 from tests.bench.steady_workloads import following
-from tests.worlds.cluster import ClusterWorld, until
+from tests.worlds.cluster import ClusterWorld
 from tests.worlds.releases import release
+from tests.worlds.waiting import until
 from tests.worlds.wired_cluster import WiredCluster
 
 RELEASE = "5da0e0c8"

@@ -13,7 +13,8 @@ from contextlib import contextmanager, nullcontext
 
 from tests.bench.replica_worlds import TIMEOUT_S
 from tests.bench.steady_loader import VALUE_BYTES, loader
-from tests.worlds.cluster import shardkv, until
+from tests.worlds.cluster import shardkv
+from tests.worlds.waiting import until
 
 LIVE_BYTES = 8_000_000
 TURNOVERS = 24

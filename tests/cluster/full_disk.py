@@ -14,7 +14,8 @@ from pathlib import Path
 from shardkv import Client
 from shardkv.errors import DiskFull, ShardKVError
 from tests.node.engine.real_faults import mount
-from tests.worlds.cluster import ClusterWorld, cluster_world, until
+from tests.worlds.cluster import ClusterWorld, cluster_world
+from tests.worlds.waiting import until
 
 CONFIG = """
 [engine]

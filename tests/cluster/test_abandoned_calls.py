@@ -21,8 +21,9 @@ import pytest
 
 from shardkv import AsyncClient, Client
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, UnavailableError
-from tests.worlds.cluster import ClusterWorld, cluster_world, until
+from tests.worlds.cluster import ClusterWorld, cluster_world
 from tests.worlds.memory import status_bytes
+from tests.worlds.waiting import until
 
 ROUNDS, WARM_UP = 20, 4
 TASKS, THREADS, CALLS = 250, 8, 30

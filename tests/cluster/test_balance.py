@@ -10,7 +10,8 @@ from contextlib import contextmanager
 import pytest
 
 from shardkv import Admin
-from tests.worlds.cluster import cluster_world, until
+from tests.worlds.cluster import cluster_world
+from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 

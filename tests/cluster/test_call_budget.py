@@ -15,8 +15,9 @@ import pytest
 
 from shardkv import Client
 from tests.worlds import counting
-from tests.worlds.cluster import ClusterWorld, cluster_world, until
+from tests.worlds.cluster import ClusterWorld, cluster_world
 from tests.worlds.counting import sitecustomize
+from tests.worlds.waiting import until
 
 ROUNDS = 60
 TRIES_MAX = 5

@@ -15,9 +15,9 @@ import pytest
 from shardkv import Admin, Client
 from shardkv.errors import ShardKVError
 from tests.worlds.changes import SMALL, status_of
-from tests.worlds.cluster import until
 from tests.worlds.history import Writer, check_scan
 from tests.worlds.leftovers import left_over
+from tests.worlds.waiting import until
 from tests.worlds.wired_cluster import WiredCluster, wired_cluster
 
 CONFIG = SMALL + "[limits]\nsilence_timeout_ms = 1000\n"

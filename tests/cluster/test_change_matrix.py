@@ -29,9 +29,9 @@ from shardkv.errors import InvalidArgument
 from shardkv.topology.tokens import hash_token
 from shardkv_node.runtime.failpoints import VARIABLE
 from tests.worlds.changes import SMALL, Meta
-from tests.worlds.cluster import until
 from tests.worlds.history import Writer
 from tests.worlds.leftovers import check_whole, left_over
+from tests.worlds.waiting import until
 from tests.worlds.wired_cluster import WiredCluster, wired_cluster
 
 CONFIG = SMALL + "[limits]\nsilence_timeout_ms = 1000\n"

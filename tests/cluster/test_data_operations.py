@@ -19,7 +19,8 @@ from shardkv.errors import (
     InvalidNumber,
 )
 from tests.cases import long_only
-from tests.worlds.cluster import ClusterWorld, until
+from tests.worlds.cluster import ClusterWorld
+from tests.worlds.waiting import until
 
 THREADS = 8
 Connect = partial[Client[bytes]]

@@ -25,7 +25,8 @@ from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaCompare, MetaPut
 from tests.shardkv.client.faces import open_face
 from tests.shardkv.client.test_interrupted import everywhere
-from tests.worlds.cluster import SMALL_ENGINE, ClusterWorld, cluster_world, until
+from tests.worlds.cluster import SMALL_ENGINE, ClusterWorld, cluster_world
+from tests.worlds.waiting import until
 
 THREADS = 16
 KEYS = [b"%c-%d" % (byte, number) for byte in b"0aeimquy" for number in range(12)]

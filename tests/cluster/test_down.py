@@ -12,7 +12,8 @@ import pytest
 
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, RouterUnavailable, ShardUnavailable, UnavailableError
 from shardkv.platform.system import birth_of
-from tests.worlds.cluster import ClusterWorld, cluster_world, until
+from tests.worlds.cluster import ClusterWorld, cluster_world
+from tests.worlds.waiting import until
 
 CONFIG = """
 [router]

@@ -22,8 +22,9 @@ from shardkv.topology.view import Topology
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaPut
 from tests.shardkv.metadata.world import Follower
-from tests.worlds.cluster import shardkv, until
+from tests.worlds.cluster import shardkv
 from tests.worlds.etcd_cluster import LEASE_MS, EtcdCluster, etcd_cluster
+from tests.worlds.waiting import until
 
 KEYS = [b"key-%d" % number for number in range(64)]
 

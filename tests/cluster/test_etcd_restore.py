@@ -6,8 +6,9 @@ import subprocess
 import pytest
 
 from shardkv import Admin
-from tests.worlds.cluster import shardkv, until
+from tests.worlds.cluster import shardkv
 from tests.worlds.etcd_cluster import etcd_cluster
+from tests.worlds.waiting import until
 
 pytestmark = pytest.mark.long
 ROWS = {b"%d" % number: b"v" for number in range(40)}

@@ -20,7 +20,8 @@ from shardkv.wire.frames import Write, Written
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Kind
 from tests.shardkv.client.faces import DIRECT_FACES, FACES, open_face
-from tests.worlds.cluster import ClusterWorld, until
+from tests.worlds.cluster import ClusterWorld
+from tests.worlds.waiting import until
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,6 @@ import pytest
 from shardkv import Admin
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.store import Store
-from tests.worlds.cluster import until
 from tests.worlds.fragile_node import lose_unsynced
 from tests.worlds.hot_keys import HotKeys, check_versions
 from tests.worlds.linearizability import Register, check
@@ -21,6 +20,7 @@ from tests.worlds.proxy import Way
 from tests.worlds.releases import SECOND, release
 from tests.worlds.replicated_hosts import READY_TIMEOUT_S, busiest_node, is_out_of_sync
 from tests.worlds.rivals import rivals
+from tests.worlds.waiting import until
 from tests.worlds.wired_cluster import WiredCluster
 
 pytestmark = pytest.mark.timeout(600)

@@ -21,8 +21,8 @@ from shardkv import AsyncClient, Client, WriteBatch
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, RouterUnavailable, ShardKVError, UnavailableError
 from shardkv.limits import Limits
 from tests.cases import long_only
-from tests.worlds.cluster import until
 from tests.worlds.proxy import Way
+from tests.worlds.waiting import until
 from tests.worlds.wired_cluster import WiredCluster, wired_cluster
 
 CONFIG = """

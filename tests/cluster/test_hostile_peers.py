@@ -48,7 +48,8 @@ from shardkv.wire.messages import (
     ScanRequest,
     raw,
 )
-from tests.worlds.cluster import ClusterWorld, cluster_world, until
+from tests.worlds.cluster import ClusterWorld, cluster_world
+from tests.worlds.waiting import until
 
 MIB = 1 << 20
 FRAME_BYTES_MAX = 32 * MIB

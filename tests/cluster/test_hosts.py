@@ -21,11 +21,11 @@ import pytest
 from shardkv import Client
 from shardkv.admin import Job
 from shardkv.errors import ShardKVError
-from tests.worlds.cluster import until
 from tests.worlds.history import Writer, check_scan
 from tests.worlds.hosts import CLIENT, NODE_PORT, Hosts, exec_start, hosts_world
 from tests.worlds.hot_keys import HotKeys, check_versions
 from tests.worlds.linearizability import Register, check
+from tests.worlds.waiting import until
 
 KEYS = [b"0hot", b"a hot", b"hot", b"last hot", b"very hot", b"~"]
 ROWS = {b"still-%05d" % number: b"%d" % number * 20 for number in range(2_000)}

@@ -11,7 +11,8 @@ import pytest
 
 from shardkv.wire.frames import Write, encode
 from tests.cluster.test_hostile_peers import frame, hello, to_node
-from tests.worlds.cluster import ClusterWorld, cluster_world, until
+from tests.worlds.cluster import ClusterWorld, cluster_world
+from tests.worlds.waiting import until
 
 pytestmark = pytest.mark.long  # thousands of connections take their time
 

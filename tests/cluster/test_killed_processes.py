@@ -18,7 +18,8 @@ from shardkv.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError, Shard
 from shardkv.topology.tokens import hash_token
 from tests.cluster.test_data_operations import in_threads
 from tests.shardkv.client.faces import open_face
-from tests.worlds.cluster import SMALL_ENGINE, ClusterWorld, cluster_world, until
+from tests.worlds.cluster import SMALL_ENGINE, ClusterWorld, cluster_world
+from tests.worlds.waiting import until
 
 CONFIG = SMALL_ENGINE + "[launcher]\nrestart_first_ms = 50\nrestart_most_ms = 50\n"
 BOTH_MODES = pytest.mark.parametrize("partition", ["hash", "range"])

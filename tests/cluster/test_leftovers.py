@@ -12,7 +12,8 @@ from shardkv.limits import DEFAULT_LIMITS
 from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import DeleteRange, Op, raw
-from tests.worlds.cluster import cluster_world, until
+from tests.worlds.cluster import cluster_world
+from tests.worlds.waiting import until
 
 pytestmark = pytest.mark.long
 

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.worlds.cluster import cluster_world, until
+from tests.worlds.cluster import cluster_world
+from tests.worlds.waiting import until
 
 
 @pytest.mark.long

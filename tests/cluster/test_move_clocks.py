@@ -8,7 +8,8 @@ import pytest
 
 from shardkv import Admin
 from tests.cluster.test_replica_operations import CLOCK_AHEAD, finish
-from tests.worlds.cluster import cluster_world, until
+from tests.worlds.cluster import cluster_world
+from tests.worlds.waiting import until
 
 TTL_S = 1800
 

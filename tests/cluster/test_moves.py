@@ -11,7 +11,7 @@ import pytest
 
 from shardkv.topology.documents import ShardDocument
 from tests.worlds.changes import SMALL, Load, Meta, check_owners, status_of, still_rows
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 from tests.worlds.wired_cluster import WiredCluster, wired_cluster
 
 CONFIG = SMALL + "\n[node]\nfence_abort_ms = 15000\n"

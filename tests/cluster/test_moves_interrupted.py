@@ -14,8 +14,8 @@ from shardkv import Admin, Client
 from shardkv.topology.documents import ShardDocument
 from shardkv_node.runtime.failpoints import VARIABLE
 from tests.worlds.changes import SMALL, Meta, check_owners, status_of, still_rows
-from tests.worlds.cluster import until
 from tests.worlds.history import Writer
+from tests.worlds.waiting import until
 from tests.worlds.wired_cluster import WiredCluster, wired_cluster
 
 pytestmark = pytest.mark.long  # test_change_matrix has one death for each kind of step in the default run

@@ -17,7 +17,8 @@ from shardkv.metadata.sqlite_store import SqliteStore
 from shardkv.platform.data_directory import DirectoryLock
 from shardkv_node.engine import Engine
 from tests.cases import long_only
-from tests.worlds.cluster import cluster_world, until
+from tests.worlds.cluster import cluster_world
+from tests.worlds.waiting import until
 
 OTHER_USER = 54321
 PRECIOUS = b"of root\n"

@@ -19,7 +19,7 @@ import pytest
 from shardkv import Admin
 from shardkv.errors import InvalidArgument, ShardKVError
 from tests.worlds.changes import SMALL, Meta, status_of
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 from tests.worlds.wired_cluster import WiredCluster
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(180)]

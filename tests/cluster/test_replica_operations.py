@@ -15,8 +15,9 @@ import pytest
 
 from shardkv import Admin, DeadlineExceeded, InvalidArgument, ShardUnavailable
 from tests.cluster.golden.test_golden import GOLDEN, check_rows
-from tests.worlds.cluster import ClusterWorld, cluster_world, shardkv, until
+from tests.worlds.cluster import ClusterWorld, cluster_world, frozen, shardkv
 from tests.worlds.etcd_cluster import etcd_cluster
+from tests.worlds.waiting import until
 
 ROWS = {b"row:%d" % number: b"%d" % number * 20 for number in range(500)}
 CONFIG = "[launcher]\nrestart_most_ms = 1000\n[router]\npark_ms = %d\n"
@@ -59,15 +60,6 @@ def working(world):
         finally:
             stop.set()
         assert worker.result() > 0
-
-
-@contextmanager
-def frozen(world, *names):
-    world.kill(*names, number=signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        world.kill(*(name for name in names if name in world.records()), number=signal.SIGCONT)
 
 
 def wipe(world, *names):

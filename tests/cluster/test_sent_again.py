@@ -17,9 +17,10 @@ from typing import Literal
 import pytest
 
 from shardkv import Admin, AsyncClient, Client
-from tests.worlds.cluster import SMALL_ENGINE, until
+from tests.worlds.cluster import SMALL_ENGINE
 from tests.worlds.hot_keys import IMPATIENT
 from tests.worlds.nemesis import Nemesis
+from tests.worlds.waiting import until
 from tests.worlds.wired_cluster import WiredCluster, wired_cluster
 
 CONFIG = SMALL_ENGINE + "[limits]\nsilence_timeout_ms = 1000\n"

@@ -23,7 +23,8 @@ from tests.cluster.test_hostile_peers import (
     to_node,
     unharmed,
 )
-from tests.worlds.cluster import ClusterWorld, cluster_world, until
+from tests.worlds.cluster import ClusterWorld, cluster_world
+from tests.worlds.waiting import until
 
 pytestmark = pytest.mark.long
 

@@ -10,8 +10,8 @@ import pytest
 
 from shardkv.cli.admin.cluster_status import seen_by_router, serves
 from shardkv.errors import InvalidArgument, MetadataUnavailable
-from tests.worlds.cluster import until
 from tests.worlds.hosts import ROUTER_PORT, Hosts, hosts_world
+from tests.worlds.waiting import until
 
 pytestmark = pytest.mark.long
 

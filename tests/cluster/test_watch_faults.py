@@ -7,13 +7,12 @@ import logging
 import random
 import re
 import shutil
-import signal
 import subprocess
 import threading
 import time
 from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 
 import psutil
 import pytest
@@ -34,7 +33,8 @@ from shardkv.wire.watch import WAIT_MS_MAX
 from tests.cluster.test_call_budget import _calls, _total
 from tests.cluster.test_recipes import PAGES, blocks
 from tests.worlds import counting
-from tests.worlds.cluster import cluster_world, shardkv, until
+from tests.worlds.cluster import cluster_world, frozen, shardkv
+from tests.worlds.waiting import until
 from tests.worlds.web import web_world
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
@@ -42,15 +42,6 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 KEYS = [b"%c:%d" % (letter, number) for letter in b"05afkptz" for number in range(8)]
 BATCH = [b"%c:batch:%d" % (letter, number) for letter in b"05afkptz" for number in range(1250)]
 NODES = ("node-1", "node-2", "node-3")
-
-
-@contextmanager
-def paused(world, name):
-    world.kill(name, number=signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        world.kill(name, number=signal.SIGCONT)
 
 
 class Reader(threading.Thread):
@@ -96,7 +87,7 @@ def test_every_number_is_seen_once_through_faults_and_shard_changes(tmp_path, re
             db.write(batch)
 
         def pause():
-            with paused(world, "node-2"):
+            with frozen(world, "node-2"):
                 time.sleep(2.5)
 
         def finish(job):
@@ -319,7 +310,7 @@ def test_a_leader_is_replaced_after_a_crash_and_an_outage(world, recipe):
     candidates[crashed := steps[-1][1]]["db"].close()
     until(lambda: steps[-1][1] != crashed, timeout_s=60)
     fence = steps[-1][0]
-    with paused(world, NODES[0]), paused(world, NODES[1]), paused(world, NODES[2]):
+    with frozen(world, NODES[0]), frozen(world, NODES[1]), frozen(world, NODES[2]):
         time.sleep(7)
     until(lambda: steps[-1][0] > fence, timeout_s=60)
     assert steps == sorted(steps)
@@ -346,7 +337,7 @@ def test_workers_sleep_and_survive_a_paused_node(world, recipe, request):
             until(lambda: len(done) > number)  # noqa: B023
     until(lambda: len(done) == 300 and not recipe.db.count(), timeout_s=90)
     queue.put_many(range(300, 330), delay=1)
-    with paused(world, "node-1"):
+    with frozen(world, "node-1"):
         time.sleep(8)
     world.kill("node-2")
     until(lambda: len(done) == 330 and not recipe.db.count(), timeout_s=120)

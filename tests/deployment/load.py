@@ -8,7 +8,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, UnavailableError
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 BATCH = 50
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 CHART = str(Path(__file__).parents[2] / "configs" / "helm" / "shardkv")
 STAND_IN = """#!/bin/sh

@@ -17,9 +17,9 @@ from shardkv import Client
 from shardkv.host.files import etcd_variables
 from shardkv.host.layout import HostRecord
 from tests.deployment.load import checked_load
-from tests.worlds.cluster import until
 from tests.worlds.commands import forked_command
 from tests.worlds.kubernetes import CORE, kubernetes_world
+from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 

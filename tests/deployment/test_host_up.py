@@ -12,8 +12,8 @@ from shardkv import Client
 from shardkv.errors import AuthError, ShardKVError
 from shardkv.host.layout import with_port
 from tests.deployment.load import checked_load
-from tests.worlds.cluster import until
 from tests.worlds.machines import PROJECT, machines_world
+from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

@@ -23,7 +23,7 @@ from shardkv.wire.hello import Identity
 from shardkv_node.ownership import Ownership
 from shardkv_node.readiness import why_unready
 from shardkv_router.node_calls import NodeLinks
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 PROBE = b"GET /ready HTTP/1.1\r\nHost: any\r\n\r\n"
 NODE = NodeDocument("a", "store", 1, "", 1)

@@ -7,8 +7,8 @@ import re
 import pytest
 
 from tests.deployment.test_host_up import found, owner
-from tests.worlds.cluster import until
 from tests.worlds.machines import PROJECT, machines_world
+from tests.worlds.waiting import until
 
 pytestmark = pytest.mark.long
 

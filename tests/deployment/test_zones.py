@@ -15,9 +15,9 @@ from shardkv.host import files, up
 from shardkv.host.layout import HostRecord
 from shardkv.names import check_zone
 from shardkv.server.config import load_config
-from tests.worlds.cluster import until
 from tests.worlds.commands import forked_command
 from tests.worlds.hosts import hosts_world
+from tests.worlds.waiting import until
 
 ZONES = {"host-1": "a", "host-2": "b", "host-3": "c", "host-4": "c", "host-5": "b", "host-6": "a"}
 KEYS = [b"%d" % number for number in range(400)]

@@ -15,7 +15,8 @@ from shardkv_node.engine.store import Store
 from shardkv_node.replication.core.state import HEARTBEAT_S
 from tests.model.faults import FAULTS, Fault, change_any, holders
 from tests.model.run import TIMEOUT_S, Setup
-from tests.worlds.cluster import SMALL_ENGINE, until
+from tests.worlds.cluster import SMALL_ENGINE
+from tests.worlds.waiting import until
 from tests.worlds.wired_cluster import wired_cluster
 
 CONFIG = SMALL_ENGINE + '[node]\nreplication_log_bytes = "20M"\n[router]\npark_ms = 60000\n'

@@ -15,9 +15,9 @@ from shardkv.metadata.control_loop import LeaderElection, Term
 from shardkv.wire.messages import MetaCompare
 from tests.model.faults import FAULTS, Fault, change_any
 from tests.model.run import TIMEOUT_S, Setup
-from tests.worlds.cluster import until
 from tests.worlds.etcd_cluster import etcd_cluster
 from tests.worlds.leftovers import check_whole, left_over, topology_of
+from tests.worlds.waiting import until
 
 LEADS = "This process leads without an election."
 PAUSE_S = 2.5

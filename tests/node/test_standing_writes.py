@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import Any
@@ -24,6 +23,7 @@ from shardkv_node.writes.committer import Committer
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.test_committer import HeldSyncer
 from tests.node.test_process import error_of, put, read
+from tests.worlds.waiting import async_until
 
 LIMITS = Limits(requests_in_flight_max=400)
 
@@ -47,11 +47,6 @@ async def serving() -> AsyncIterator[tuple[Channel, HeldSyncer]]:
     await server.drain(grace_s=0)
 
 
-async def until(condition: Callable[[], object]) -> None:
-    while not condition():
-        await asyncio.sleep(0.001)
-
-
 @pytest.mark.parametrize("size_bytes", [10, 10_000])
 async def test_reads_pass_any_number_of_writes_the_disk_does_not_take(
     size_bytes: int, monkeypatch: pytest.MonkeyPatch
@@ -62,11 +57,11 @@ async def test_reads_pass_any_number_of_writes_the_disk_does_not_take(
         written: list[Any] = []
         found: list[Any] = []
         router.send(put(b"key"), written.append)
-        await until(lambda: syncer.waiting)
+        await async_until(lambda: syncer.waiting)
         for _ in range(1998):
             router.send(put(b"key", value=bytes(size_bytes)), written.append)
         router.send(read(b"key"), found.append)
-        await until(lambda: found)
+        await async_until(lambda: found)
         assert isinstance(found[0], Values) and found[0].values == [None]
         refused, written[:] = written[:], []
         assert len(refused) > 1000
@@ -77,7 +72,7 @@ async def test_reads_pass_any_number_of_writes_the_disk_does_not_take(
         answered = 1999 - len(refused)
         assert answered > 50, "what may wait waits"
         while len(written) < answered:
-            await until(lambda: syncer.waiting or len(written) == answered)
+            await async_until(lambda: syncer.waiting or len(written) == answered)
             if syncer.waiting:
                 syncer.finish()
         assert all(isinstance(reply, Written) and not reply.problems for reply in written)
@@ -93,7 +88,7 @@ async def test_a_queue_that_moves_refuses_nothing(monkeypatch: pytest.MonkeyPatc
         for _ in range(2000):
             router.send(put(b"key"), written.append)
         while len(written) < 2000:
-            await until(lambda: syncer.waiting or len(written) == 2000)
+            await async_until(lambda: syncer.waiting or len(written) == 2000)
             if syncer.waiting:
                 now += 0.04  # each group takes nearly as long as a queue may stand, and all of them much longer
                 syncer.finish()

@@ -13,8 +13,9 @@ from shardkv_node.engine import Engine
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.tools.dump import dump
 from shardkv_node.engine.tools.store_paths import StoreKind
-from tests.worlds.cluster import cluster_world, until
+from tests.worlds.cluster import cluster_world
 from tests.worlds.ports import free_port
+from tests.worlds.waiting import until
 
 
 def test_the_engine_takes_ttl_ms_and_two_workers(tmp_path):

@@ -12,9 +12,9 @@ from shardkv import Admin
 from shardkv_node.runtime.failpoints import VARIABLE
 from tests.cluster.test_replica_operations import ROWS, finish, in_sync, working
 from tests.worlds.changes import SMALL, Meta
-from tests.worlds.cluster import until
 from tests.worlds.leftovers import left_over
 from tests.worlds.releases import SECOND, release
+from tests.worlds.waiting import until
 from tests.worlds.wired_cluster import WiredCluster
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]

@@ -7,7 +7,7 @@ import pytest
 from tests.cluster.test_direct import goes_direct
 from tests.releases.test_moves_across_releases import MixedCluster
 from tests.shardkv.client.faces import open_face
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 

@@ -7,8 +7,8 @@ from contextlib import closing
 import pytest
 
 from tests.releases.test_moves_across_releases import MixedCluster
-from tests.worlds.cluster import until
 from tests.worlds.releases import release
+from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 

@@ -15,8 +15,8 @@ from tests.cluster.test_replica_operations import finish
 from tests.releases.test_moves_across_releases import MixedCluster
 from tests.releases.test_transactions_across_releases import WITH_TRANSACTIONS
 from tests.worlds.changes import Meta
-from tests.worlds.cluster import until
 from tests.worlds.releases import release
+from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 

@@ -8,8 +8,8 @@ import pytest
 
 from shardkv import InvalidArgument, UnknownOperation
 from tests.releases.test_moves_across_releases import MixedCluster
-from tests.worlds.cluster import until
 from tests.worlds.releases import THIRD, release
+from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 

@@ -14,7 +14,8 @@ from shardkv.transport.server import Server
 from shardkv.wire.frames import Refused, Rows, Values, Written
 from shardkv.wire.hello import Identity
 from shardkv_router.service import RouterService
-from tests.router.world import Node, RouterWorld, router_world, until
+from tests.router.world import Node, RouterWorld, router_world
+from tests.worlds.waiting import async_until
 
 
 class Client:
@@ -38,7 +39,7 @@ class Client:
 
 
 async def answers_to(came: list[list[Any]]) -> list[Any]:
-    await until(lambda: all(came))
+    await async_until(lambda: all(came))
     found = []
     for (reply,) in came:
         assert isinstance(reply, Values | Written | Refused | ShardKVError)

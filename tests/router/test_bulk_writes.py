@@ -11,7 +11,8 @@ from shardkv.wire.frames import WANT_TURN
 from shardkv.wire.hello import Identity
 from shardkv_router import bulk_window
 from shardkv_router.protocols.text_connection import TextConnection
-from tests.router.world import Node, hold, reply_ok, router_world, until, write
+from tests.router.world import Node, hold, reply_ok, router_world, write
+from tests.worlds.waiting import async_until
 
 LIMITS = Limits(bytes_in_flight_max=400 * KIB)
 """The window holds two writes."""
@@ -37,15 +38,15 @@ async def test_other_writes_pass_and_bulk_callers_take_turns():
     node = Node("node-1", hold)
     async with router_world(node, limits=LIMITS) as world:
         sent = load(world, 7, 8) + load(world, 9, 1) + world.send(write(b"a"))
-        await until(lambda: len(node.asked) == 3)
+        await async_until(lambda: len(node.asked) == 3)
         assert callers(node) == [7, 7, None]
         node.answers = reply_ok
         node.answer_held()
-        await until(lambda: all(each.answers for each in sent))
+        await async_until(lambda: all(each.answers for each in sent))
         assert 9 in callers(node)[3:5]
         assert [rows.keys[1] for rows in node.asked if rows.ctx == 7] == [b"a-%d" % number for number in range(8)]
         assert not any(each.answers[0].problems for each in sent)
-        await until(lambda: not world.forwarder._windows)
+        await async_until(lambda: not world.forwarder._windows)
 
 
 async def test_writes_that_wait_on_the_node_leave_the_window(monkeypatch):
@@ -53,7 +54,7 @@ async def test_writes_that_wait_on_the_node_leave_the_window(monkeypatch):
     node = Node("node-1", hold)
     async with router_world(node, limits=LIMITS) as world:
         load(world, 7, 5)
-        await until(lambda: len(node.asked) == 5)
+        await async_until(lambda: len(node.asked) == 5)
 
 
 async def test_a_write_that_was_never_sent_is_reported_as_not_applied():
@@ -63,7 +64,7 @@ async def test_a_write_that_was_never_sent_is_reported_as_not_applied():
         [late] = load(world, 7, 1, timeout_s=0.05)
         assert type(await late.error()) is DeadlineExceeded
         node.answer_held()
-        await until(lambda: not world.forwarder._windows)
+        await async_until(lambda: not world.forwarder._windows)
         assert len(node.asked) == 2
 
 
@@ -72,14 +73,14 @@ async def test_waiting_writes_follow_their_shard(event):
     one, two = Node("node-1", hold), Node("node-2")
     async with router_world(one, two, limits=LIMITS) as world:
         sent = load(world, 7, 6)
-        await until(lambda: len(one.asked) == 2)
+        await async_until(lambda: len(one.asked) == 2)
         if event == "move":
             world.follow(epoch=2, owners={1: "node-2"})
         else:
             await world.stopped(one)
             one.answers = reply_ok
             await one.start()
-        await until(lambda: all(each.answers for each in sent))
+        await async_until(lambda: all(each.answers for each in sent))
         assert not any(each.answers[0].problems for each in sent)
 
 

@@ -14,7 +14,8 @@ from shardkv_router import combining, forwarding
 from shardkv_router.client_request import ClientRequest
 from shardkv_router.combining import Combiner, is_plain
 from shardkv_router.slow_requests import explain
-from tests.router.world import Caller, Node, hold, problems_of, read, refuse, reply_ok, router_world, until, write
+from tests.router.world import Caller, Node, hold, problems_of, read, refuse, reply_ok, router_world, write
+from tests.worlds.waiting import async_until
 
 NUMBERS = count(1)
 
@@ -113,7 +114,7 @@ async def test_rows_that_may_have_been_applied_keep_their_write_id_and_no_other_
         done, unknown = send(world, sets(b"a1", b"a2"), sets(b"a3", b"b1"), combiner=combiner)
         await done.answered()
         await send(world, sets(b"a4", b"a5"), sets(b"a6", b"a7"), combiner=combiner)[0].answered()
-        await until(lambda: two.asked)
+        await async_until(lambda: two.asked)
         two.answer_held(refuse(OutcomeUnknown("Lost.")))
         two.answers = refuse(ValueTooLarge("Too large."))
         assert problems_of(await unknown.answered()) == {"outcome_unknown": [1]}
@@ -133,6 +134,6 @@ async def test_members_end_at_their_deadline(frame, code):
 async def test_the_slow_log_names_the_shards_of_each_member():
     async with router_world(Node("node-1", hold), Node("node-2", hold)) as world:
         callers = send(world, sets(b"a1", b"a2"), sets(b"a3", b"b1"))
-        await until(lambda: world.forwarder.awaited)
+        await async_until(lambda: world.forwarder.awaited)
         found = [explain(caller.rows, world.forwarder.awaited, world.topology) for caller in callers]
         assert [(one.shards, one.nodes) for one in found] == [([1], ["node-1"]), ([1, 2], ["node-1", "node-2"])]

@@ -26,19 +26,9 @@ from shardkv.limits import DEFAULT_LIMITS
 from shardkv.topology.documents import DesiredNodeDocument
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Request, Rows, Values, Written
-from tests.router.world import (
-    Node,
-    hold,
-    problems_of,
-    read,
-    refuse,
-    refuse_rows,
-    reply_ok,
-    router_world,
-    until,
-    write,
-)
+from tests.router.world import Node, hold, problems_of, read, refuse, refuse_rows, reply_ok, router_world, write
 from tests.worlds.proxy import fault_proxy
+from tests.worlds.waiting import async_until
 
 
 async def test_a_row_goes_to_the_owner_of_its_shard_with_shard_and_epoch() -> None:
@@ -56,11 +46,11 @@ async def test_a_write_with_an_id_that_was_sent_is_sent_again_and_says_so() -> N
     node = Node("node-1", hold)
     async with router_world(node) as world:
         (sent,) = world.send(write(b"a", number=3))
-        await until(lambda: node.asked)
+        await async_until(lambda: node.asked)
         assert node.connection is not None
         node.connection.close()
         node.answers = refuse(Draining("Going."))
-        await until(lambda: len(node.asked) > 1)
+        await async_until(lambda: len(node.asked) > 1)
         node.answers = reply_ok
         world.follow(epoch=2)
         assert not (await sent.answered()).problems
@@ -78,7 +68,7 @@ async def test_a_write_that_may_have_been_applied_is_in_doubt_until_it_is_answer
     node = Node("node-1", hold)
     async with router_world(node) as world:
         (sent,) = world.send(write(b"a", number=3))
-        await until(lambda: node.asked)
+        await async_until(lambda: node.asked)
         assert node.connection is not None
         node.answers = refuse(refusal)
         node.connection.close()
@@ -89,7 +79,7 @@ async def test_a_write_in_doubt_whose_node_stays_away_is_unknown_and_not_just_un
     node = Node("node-1", hold)
     async with router_world(node) as world:
         (sent,) = world.send(write(b"a", number=3), timeout_s=0.3)
-        await until(lambda: node.asked)
+        await async_until(lambda: node.asked)
         await node.stop()
         assert isinstance(await sent.error(), OutcomeUnknown)
 
@@ -98,7 +88,7 @@ async def test_a_write_without_an_id_that_was_sent_is_never_sent_again() -> None
     node = Node("node-1", hold)
     async with router_world(node) as world:
         (sent,) = world.send(write(b"a"))
-        await until(lambda: node.asked)
+        await async_until(lambda: node.asked)
         assert node.connection is not None
         node.connection.close()
         error = await sent.error()
@@ -112,10 +102,10 @@ async def test_a_read_whose_node_restarts_is_asked_again() -> None:
     node = Node("node-1", hold)
     async with router_world(node) as world:
         (sent,) = world.send(read(b"a"))
-        await until(lambda: node.asked)
+        await async_until(lambda: node.asked)
         await world.stopped(node)
         node.answers = reply_ok
-        await until(lambda: world.forwarder.parked)
+        await async_until(lambda: world.forwarder.parked)
         assert not sent.answers
         await node.start()
         assert (await sent.answered()).values == [b"a"]
@@ -136,7 +126,7 @@ async def test_a_refused_write_is_sent_again_until_it_is_taken(error: ShardKVErr
     node.answers = answers
     async with router_world(node) as world:
         (sent,) = world.send(write(b"a"))
-        await until(lambda: len(node.asked) > 1 or world.forwarder.parked)
+        await async_until(lambda: len(node.asked) > 1 or world.forwarder.parked)
         assert not sent.answers
         world.follow(epoch=2)
         assert not (await sent.answered()).problems
@@ -220,11 +210,11 @@ async def test_an_answer_to_a_row_that_was_given_up_is_not_taken_for_one_to_anot
     one, two = Node("node-1", hold), Node("node-2", hold)
     async with router_world(one, two) as world:
         (sent,) = world.send(write(b"a", b"b", number=1))
-        await until(lambda: one.asked and two.asked)
+        await async_until(lambda: one.asked and two.asked)
         ((request, _),) = next(iter(world.forwarder.in_flight)).row_slices
         request.fail([0], OutcomeUnknown("It took too long."))
         one.answer_held()
-        await until(lambda: not world.unanswered(one))
+        await async_until(lambda: not world.unanswered(one))
         assert not sent.answers, "nobody wrote the other row"
         two.answer_held(refuse(DiskFull("Full.")))
         assert problems_of(await sent.answered()) == {"outcome_unknown": [0], "disk_full": [1]}
@@ -243,7 +233,7 @@ async def test_a_drain_refuses_what_waits_instead_of_leaving_it_unknown() -> Non
     async with router_world(one, two) as world:
         await world.stopped(one)
         waiting, refused = world.send(write(b"a", number=1), write(b"b", number=1))
-        await until(lambda: two.asked)
+        await async_until(lambda: two.asked)
         world.forwarder.drain()
         (late,) = world.send(write(b"a"))
         for sent in (waiting, refused, late):
@@ -266,7 +256,7 @@ async def test_requests_wait_while_a_node_reads_nothing_and_go_when_it_does() ->
         assert not any(one.answers for one in sent)
         proxy.heal()
         for one in sent:
-            await until(lambda: one.answers, 10)  # noqa: B023
+            await async_until(lambda: one.answers, 10)  # noqa: B023
             assert isinstance(one.answers[0], Values)
 
 

@@ -25,18 +25,8 @@ from shardkv.wire.frames import WANT_VERSIONS, Request, Rows, Values, Write
 from shardkv.wire.messages import Kind
 from shardkv_router.forwarding import JOINED_BYTES_MAX
 from tests.router.clients import answers_to, clients_of
-from tests.router.world import (
-    Node,
-    answer_of,
-    hold,
-    problems_of,
-    read,
-    refuse_rows,
-    reply_ok,
-    router_world,
-    until,
-    write,
-)
+from tests.router.world import Node, answer_of, hold, problems_of, read, refuse_rows, reply_ok, router_world, write
+from tests.worlds.waiting import async_until
 
 KEYS = [b"d1", b"a1", b"c1", b"b1", b"a2", b"c2"]
 """Of shards 4, 1, 3, 2, 1, 3 when there are four; shards 1 and 3 are on the first node."""
@@ -99,7 +89,7 @@ async def test_only_the_refused_rows_are_sent_again_and_the_others_do_not_wait()
     async with router_world(node) as world:
         keys = [b"a0", b"a1", b"b2", b"a3", b"b4", b"a5"]
         sent = world.send(*(write(key) for key in keys))
-        await until(lambda: sent[5].answers)
+        await async_until(lambda: sent[5].answers)
         assert [bool(one.answers) for one in sent] == [True, True, False, False, False, True]
         draining.clear()
         world.follow(epoch=2)
@@ -116,7 +106,7 @@ async def test_a_request_over_many_shards_asks_each_node_once_and_refused_shards
     one.answers = refuse_rows(lambda shard, epoch, key: StaleEpoch("Old.") if (shard, epoch) == (3, 1) else None)
     async with router_world(one, two, shards=4) as world:
         (sent,) = world.send(rows)
-        await until(lambda: len(one.asked) > 1)
+        await async_until(lambda: len(one.asked) > 1)
         assert not sent.answers
         assert two.rows == [(4, 1, b"d1"), (2, 1, b"b1")]
         assert one.rows[:4] == [(1, 1, b"a1"), (3, 1, b"c1"), (1, 1, b"a2"), (3, 1, b"c2")]
@@ -144,7 +134,7 @@ async def test_a_node_that_dies_leaves_writes_unknown_and_reads_and_writes_with_
     one, two = Node("node-1", hold), Node("node-2")
     async with router_world(one, two, shards=4) as world:
         reading, known, writing = world.send(read(*KEYS), write(*KEYS, number=1), write(*KEYS))
-        await until(lambda: len(one.asked) == 3)
+        await async_until(lambda: len(one.asked) == 3)
         assert one.connection is not None
         one.answers = reply_ok
         one.connection.close()
@@ -163,7 +153,7 @@ async def test_a_slow_node_delays_only_its_own_rows() -> None:
         versions.want = WANT_VERSIONS
         increments = write(b"a1", b"b1", kinds=int(Kind.INCR), apart=True, number=2)
         sent = world.send(*requests, versions, increments)
-        await until(lambda: all(one.some for one in sent))
+        await async_until(lambda: all(one.some for one in sent))
         assert [some.places for caller in sent for some in caller.some] == [[0, 2], [1], [0], [0]]
         assert sent[0].some[0].values == [b"a1", b"a2"]  # type: ignore[union-attr]
         assert [caller.some[0].versions for caller in sent[1:]] == [None, [1], None]
@@ -266,15 +256,15 @@ async def test_a_client_that_is_gone_disturbs_nobody_in_its_frame() -> None:
     async with clients_of(node, count=3) as (gone, *others):
         gone.send(read(b"a1"), write(b"a2"))
         came = [client.send(read(b"a%d" % number), write(b"b")) for number, client in enumerate(others)]
-        await until(lambda: len(node.rows) == 6)
+        await async_until(lambda: len(node.rows) == 6)
         assert gone.peer._wire is not None
         gone.peer._wire.abort()
-        await until(lambda: not gone.peer.connected)
+        await async_until(lambda: not gone.peer.connected)
         node.answer_held()
         for number, replies in enumerate(came):
             reading, writing = await answers_to(replies)
             assert (reading.values, writing.problems) == ([b"a%d" % number], [])
-        await until(lambda: not gone.world.forwarder.in_flight)
+        await async_until(lambda: not gone.world.forwarder.in_flight)
         node.answers = reply_ok
         await gone.peer.wait_connected(5)
         assert (await gone.ask(read(b"a8")))[0].values == [b"a8"]
@@ -305,7 +295,7 @@ async def test_a_write_that_is_unknown_names_its_shard() -> None:
     node = Node("node-1", hold)
     async with router_world(node) as world:
         sent = world.send(write(b"a"), write(b"b"))
-        await until(lambda: node.asked)
+        await async_until(lambda: node.asked)
         assert node.connection is not None
         node.connection.close()
         errors = [await caller.error() for caller in sent]

@@ -13,7 +13,8 @@ from shardkv_node.writes.claims import table
 from shardkv_node.writes.claims.queue import Claim, Purpose
 from shardkv_node.writes.committer import Committer
 from tests.router.test_combining import gets, send, sets
-from tests.router.world import Node, read, router_world, until, write
+from tests.router.world import Node, read, router_world, write
+from tests.worlds.waiting import async_until
 
 WAYS = {
     "combined gets": lambda world: send(world, gets(b"a1", b"a2"), gets(b"a3", b"a-locked")),
@@ -41,8 +42,8 @@ async def test_only_the_client_with_the_locked_key_waits_and_it_waits_in_line(wa
         async with router_world(node, shards=1) as world:
             free, blocked = WAYS[way](world)
             assert not (await free.answered()).problems
-            await until(lambda: sum(b"a-locked" in frame.keys for frame in node.asked) > 1)
-            await until(lambda: lock.on_end or committer.claims.queues[tablet].waiting)
+            await async_until(lambda: sum(b"a-locked" in frame.keys for frame in node.asked) > 1)
+            await async_until(lambda: lock.on_end or committer.claims.queues[tablet].waiting)
             assert not blocked.answers and not node.asked[-1].want
             committer.claims.release(lock)
             assert not (await blocked.answered()).problems

@@ -7,14 +7,15 @@ import pytest
 from shardkv.errors import OutcomeUnknown
 from shardkv.wire.messages import Count, DeleteRange
 from tests.router.test_ranges import Shards
-from tests.router.world import Node, hold, router_world, until
+from tests.router.world import Node, hold, router_world
+from tests.worlds.waiting import async_until
 
 
 async def through_a_takeover(call, answers=None, partition="hash"):
     frozen = Node("node-1", hold)
     async with router_world(frozen, Node("node-2", answers), partition=partition) as world:
         calling = asyncio.ensure_future(call(world))
-        await until(lambda: frozen.asked)
+        await async_until(lambda: frozen.asked)
         world.follow(epoch=2, owners={1: "node-2"})
         return await asyncio.wait_for(calling, 20)
 

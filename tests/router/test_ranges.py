@@ -19,7 +19,8 @@ from shardkv.wire.messages import (
     Op,
 )
 from shardkv_router import ranges
-from tests.router.world import Node, RouterWorld, hold, refuse, router_world, until
+from tests.router.world import Node, RouterWorld, hold, refuse, router_world
+from tests.worlds.waiting import async_until
 
 STEP = 2
 """Keys that the nodes here look at in one step."""
@@ -161,7 +162,7 @@ async def test_a_node_that_restarts_is_waited_for() -> None:
     two.answers = hold
     async with router_world(one, two, partition="hash") as world:
         counting, deleting = asyncio.ensure_future(count(world)), asyncio.ensure_future(delete(world, b"", b"a"))
-        await until(lambda: len(two.asked) == 2)
+        await async_until(lambda: len(two.asked) == 2)
         await two.stop()
         two.answers = shards.answer
         await two.start()
@@ -175,7 +176,7 @@ async def test_a_delete_with_a_limit_is_not_repeated_and_tells_what_was_deleted(
     two.answers = hold
     async with router_world(one, two, partition="hash") as world:
         deleting = asyncio.ensure_future(delete(world, limit=5))
-        await until(lambda: two.asked)
+        await async_until(lambda: two.asked)
         assert two.connection is not None
         two.connection.close()
         with pytest.raises(OutcomeUnknown) as caught:
@@ -195,7 +196,7 @@ async def test_what_was_deleted_before_an_error_is_told(partition: Partition) ->
         assert caught.value.detail["deleted"] == 2
         shards.keys[1] = [b"C"]
         await two.stop()
-        await until(lambda: not world.links.usable("node-2"))
+        await async_until(lambda: not world.links.usable("node-2"))
         with pytest.raises(ShardUnavailable) as away:
             await delete(world)
         assert away.value.detail == {"shard": 2, "node": "node-2", "deleted": 1}
@@ -207,7 +208,7 @@ async def test_a_shard_that_is_refused_is_asked_again_until_it_is_taken() -> Non
     two.answers = refuse(WrongShard("Not mine yet."))
     async with router_world(one, two, partition="hash") as world:
         counting = asyncio.ensure_future(count(world))
-        await until(lambda: len(two.asked) >= 2)
+        await async_until(lambda: len(two.asked) >= 2)
         two.answers = shards.answer
         assert await counting == 3
 

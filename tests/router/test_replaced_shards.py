@@ -22,9 +22,9 @@ from tests.router.world import (
     refuse,
     refuse_rows,
     router_world,
-    until,
     write,
 )
+from tests.worlds.waiting import async_until
 
 MIDDLE = 2**63
 KEYS = [b"%d" % number for number in range(20)]
@@ -43,12 +43,12 @@ async def test_rows_without_an_answer_are_sent_to_the_new_owner_at_once(rows: Re
     one, two = Node("node-1", hold), Node("node-2")
     async with router_world(one, two) as world:
         (sent,) = world.send(rows)  # type: ignore[arg-type]
-        await until(lambda: one.asked)
+        await async_until(lambda: one.asked)
         world.follow(epoch=3, owners={1: "node-2"})
         assert not (await sent.answered()).problems
         assert two.rows == [(1, 3, b"a")]
         one.answer_held()
-        await until(lambda: not world.unanswered(one))
+        await async_until(lambda: not world.unanswered(one))
         assert len(sent.answers) == 1
         assert not world.forwarder.in_flight
 
@@ -57,9 +57,9 @@ async def test_only_the_rows_of_the_shard_that_moved_are_sent_again() -> None:
     one, two = Node("node-1", hold), Node("node-2")
     async with router_world(one, two, shards=4) as world:
         sent = world.send(read(b"a1", b"c1"), write(b"c2", number=1), write(b"c3"), read(b"a2"))
-        await until(lambda: len(one.asked) == 3)
+        await async_until(lambda: len(one.asked) == 3)
         world.put({"shards/3": msgspec.structs.replace(world.topology.shards[3], epoch=2, node="node-2")})
-        await until(lambda: two.asked)
+        await async_until(lambda: two.asked)
         assert sorted(two.rows) == [(3, 2, b"c1"), (3, 2, b"c2")]
         one.answer_held()
         assert [(await one.answered()).problems for one in sent] == [[]] * 4
@@ -69,7 +69,7 @@ async def test_a_write_without_an_id_that_was_sent_is_not_sent_to_the_new_owner(
     one, two = Node("node-1", hold), Node("node-2")
     async with router_world(one, two) as world:
         (sent,) = world.send(write(b"a"))
-        await until(lambda: one.asked)
+        await async_until(lambda: one.asked)
         world.follow(epoch=3, owners={1: "node-2"})
         assert one.connection is not None
         one.connection.close()
@@ -82,11 +82,11 @@ async def test_what_the_old_owner_refuses_is_for_the_new_one_to_answer(refusal: 
     one, two = Node("node-1", hold), Node("node-2", hold)
     async with router_world(one, two) as world:
         (sent,) = world.send(write(b"a", number=3, expected=[0]))
-        await until(lambda: one.asked)
+        await async_until(lambda: one.asked)
         world.follow(epoch=3, owners={1: "node-2"})
-        await until(lambda: two.asked)
+        await async_until(lambda: two.asked)
         one.answer_held(refuse(refusal))
-        await until(lambda: not world.unanswered(one))
+        await async_until(lambda: not world.unanswered(one))
         assert not sent.answers, "the new owner may apply it"
         two.answer_held()
         assert not (await sent.answered()).problems
@@ -97,12 +97,12 @@ async def test_a_connection_that_is_lost_after_its_rows_were_sent_elsewhere_chan
     one, two = Node("node-1", hold), Node("node-2", hold)
     async with router_world(one, two) as world:
         sent = world.send(write(b"a", number=3), read(b"a"))
-        await until(lambda: one.asked)
+        await async_until(lambda: one.asked)
         world.follow(epoch=3, owners={1: "node-2"})
-        await until(lambda: len(two.asked) == 2)
+        await async_until(lambda: len(two.asked) == 2)
         assert one.connection is not None
         one.connection.close()
-        await until(lambda: not world.links.usable("node-1"))
+        await async_until(lambda: not world.links.usable("node-1"))
         await world.connected()
         two.answer_held()
         for caller in sent:
@@ -114,10 +114,10 @@ async def test_a_refusal_that_comes_after_the_news_is_no_reason_to_wait() -> Non
     one, two = Node("node-1", hold), Node("node-2")
     async with router_world(one, two) as world:
         (sent,) = world.send(write(b"a"))
-        await until(lambda: one.asked)
+        await async_until(lambda: one.asked)
         world.follow(epoch=3, owners={1: "node-2"})
         one.answer_held(refuse(WrongShard("Not here.")))
-        await until(lambda: two.asked or world.forwarder._retry_timers)
+        await async_until(lambda: two.asked or world.forwarder._retry_timers)
         assert not world.forwarder._retry_timers
         assert not (await sent.answered()).problems
 
@@ -127,7 +127,7 @@ async def test_refused_rows_go_to_the_new_owner_the_moment_it_is_known(error: Sh
     one, two = Node("node-1", refuse(error)), Node("node-2")
     async with router_world(one, two) as world:
         (sent,) = world.send(write(b"a"))
-        await until(lambda: world.forwarder._retry_timers)
+        await async_until(lambda: world.forwarder._retry_timers)
         asked = len(one.asked)
         world.follow(epoch=3, owners={1: "node-2"})
         assert not world.forwarder._retry_timers
@@ -140,12 +140,12 @@ async def test_a_request_that_is_over_is_not_sent_again_by_its_timer() -> None:
     one.answers, two.answers = refuse(WrongShard("Not here.")), hold
     async with router_world(one, two) as world:
         (sent,) = world.send(read(b"a", b"b"))
-        await until(lambda: len(one.asked) > 2 and world.forwarder._retry_timers)
+        await async_until(lambda: len(one.asked) > 2 and world.forwarder._retry_timers)
         two.answer_held(refuse(InvalidArgument("Never.")))
-        await until(lambda: sent.answers)
+        await async_until(lambda: sent.answers)
         asked = len(one.asked)
         assert isinstance(await sent.error(), InvalidArgument)
-        await until(lambda: not world.forwarder._retry_timers and not world.forwarder.in_flight)
+        await async_until(lambda: not world.forwarder._retry_timers and not world.forwarder.in_flight)
         assert len(one.asked) == asked
 
 
@@ -153,7 +153,7 @@ async def test_a_read_of_a_shard_that_was_split_asks_both_halves() -> None:
     one, two = Node("node-1", ended), Node("node-2")
     async with router_world(one, two, partition="hash", shards=1) as world:
         (sent,) = world.send(read(*KEYS, versions=True))
-        await until(lambda: one.asked)
+        await async_until(lambda: one.asked)
         world.replace([1], CHILDREN)
         answer = await sent.answered()
         assert (answer.values, answer.versions) == (KEYS, [*map(len, KEYS)])
@@ -164,7 +164,7 @@ async def test_a_write_to_a_shard_that_was_split_goes_to_both_halves_with_its_id
     one, two = Node("node-1", ended), Node("node-2")
     async with router_world(one, two, partition="hash", shards=1) as world:
         (sent,) = world.send(write(*KEYS, number=5))
-        await until(lambda: one.asked)
+        await async_until(lambda: one.asked)
         world.replace([1], CHILDREN)
         assert not (await sent.answered()).problems
         for node, child in ((one, 8), (two, 9)):
@@ -179,7 +179,7 @@ async def test_a_write_with_conditions_that_is_no_longer_of_one_shard_is_not_app
     node = Node("node-1", hold if sent_before else ended)
     async with router_world(node, partition="hash", shards=1) as world:
         (sent,) = world.send(write(*KEYS, number=1, expected=[0] * len(KEYS)))
-        await until(lambda: node.asked)
+        await async_until(lambda: node.asked)
         world.replace([1], {8: (0, MIDDLE, "node-1"), 9: (MIDDLE, None, "node-1")})
         error = await sent.error()
         assert isinstance(error, OutcomeUnknown if sent_before else InvalidArgument)
@@ -190,7 +190,7 @@ async def test_the_rows_of_a_write_go_once_each_to_the_shard_that_theirs_were_me
     node = Node("node-1", ended)
     async with router_world(node, partition="hash", shards=2) as world:
         (sent,) = world.send(write(*KEYS, number=5))
-        await until(lambda: node.asked)
+        await async_until(lambda: node.asked)
         world.replace([1, 2], {7: (0, None, "node-1")})
         assert not (await sent.answered()).problems
         assert sorted(key for shard, _, key in node.rows if shard == 7) == sorted(KEYS)
@@ -215,7 +215,7 @@ async def test_a_keyspace_that_is_gone_is_named() -> None:
     node = Node("node-1", hold)
     async with router_world(node) as world:
         reading, writing = world.send(read(b"a"), write(b"a", number=1))
-        await until(lambda: len(node.asked) == 2)
+        await async_until(lambda: len(node.asked) == 2)
         world.put({"keyspaces/default": None, "shards/1": None, "shards/2": None})
         assert "no keyspace" in (await reading.error()).message
         assert problems_of(await writing.answered()) == {"outcome_unknown": [0]}

@@ -12,7 +12,8 @@ from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Request
 from shardkv.wire.messages import Page, ScanRequest
 from shardkv_router import retry
-from tests.router.world import Node, hold, refuse, reply_ok, router_world, until
+from tests.router.world import Node, hold, refuse, reply_ok, router_world
+from tests.worlds.waiting import async_until
 
 
 @pytest.mark.parametrize("partition", ["hash", "range"])
@@ -31,7 +32,7 @@ async def test_healthy_nodes_make_no_pages_while_one_is_away() -> None:
     one, two = Node("node-1"), Node("node-2")
     async with router_world(one, two, partition="hash") as world:
         await two.stop()
-        await until(lambda: not world.links.usable("node-2"))
+        await async_until(lambda: not world.links.usable("node-2"))
         asking = asyncio.ensure_future(world.page())
         await asyncio.sleep(0.2)
         assert not one.asked
@@ -57,7 +58,7 @@ async def test_a_range_scan_ends_its_page_before_a_shard_that_is_away(
     nodes = {"node-1": Node("node-1"), "node-2": Node("node-2")}
     async with router_world(*nodes.values(), park_ms=100) as world:
         await nodes[away].stop()
-        await until(lambda: not world.links.usable(away))
+        await async_until(lambda: not world.links.usable(away))
         page = await world.page(reverse=reverse)
         assert (page.keys, page.values, page.frontier) == ([keys], [keys], frontier)
         with pytest.raises(ShardUnavailable, match="is unavailable"):
@@ -70,7 +71,7 @@ async def test_a_partial_page_does_without_shards_that_are_away_and_names_them(p
     one, two = Node("node-1"), Node("node-2")
     async with router_world(one, two, partition=partition, shards=5) as world:  # type: ignore[arg-type]
         await two.stop()
-        await until(lambda: not world.links.usable("node-2"))
+        await async_until(lambda: not world.links.usable("node-2"))
         start = time.monotonic()
         page = await world.page(reverse=reverse, partial=True)
         assert time.monotonic() - start < 2, "it does not wait for what is away"
@@ -87,7 +88,7 @@ async def test_a_partial_page_waits_for_a_shard_that_is_moving() -> None:
     one, two = Node("node-1"), Node("node-2", refuse(WrongShard("Not mine.")))
     async with router_world(one, two, partition="hash") as world:
         asking = asyncio.ensure_future(world.page(partial=True))
-        await until(lambda: two.asked)
+        await async_until(lambda: two.asked)
         two.answers = reply_ok
         page = await asking
         assert (page.keys, page.problems) == ([b"a", b"b"], [])
@@ -123,11 +124,11 @@ async def test_a_slow_node_is_waited_for_until_the_callers_deadline() -> None:
     node = Node("node-1", hold)
     async with router_world(node, park_ms=50) as world:
         asking = asyncio.ensure_future(world.page(timeout_s=5))
-        await until(lambda: node.asked)
+        await async_until(lambda: node.asked)
         await asyncio.sleep(0.2)
         assert node.connection is not None
         reply_ok(node, node.connection, node.asked[0])
-        await until(lambda: len(node.asked) == 2)
+        await async_until(lambda: len(node.asked) == 2)
         reply_ok(node, node.connection, node.asked[1])
         assert (await asking).keys == [b"a", b"b"]
 
@@ -138,7 +139,7 @@ async def test_when_one_node_fails_nobody_waits_for_the_others() -> None:
     async with router_world(one, two, partition="hash") as world:
         with pytest.raises(RemoteProtocolError, match="answered for"):
             await world.page()
-        await until(lambda: not world.unanswered(one))
+        await async_until(lambda: not world.unanswered(one))
 
 
 def speaks_for_another(node: Node, connection: ServerConnection, request: Request) -> None:

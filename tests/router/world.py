@@ -46,6 +46,7 @@ from shardkv_router.node_calls import NodeLinks
 from shardkv_router.ranges import Ranges
 from shardkv_router.scanner import Scanner
 from shardkv_router.snapshots import Snapshots
+from tests.worlds.waiting import async_until
 
 Answer = Callable[["Node", ServerConnection, Request], None]
 Refusal = Callable[[int, int, bytes], ShardKVError | None]
@@ -208,7 +209,7 @@ class Caller:
 
     async def answered(self, timeout_s: float = 5) -> Any:
         """The answer, or the error for the whole."""
-        await until(lambda: self.answers, timeout_s)
+        await async_until(lambda: self.answers, timeout_s)
         await asyncio.sleep(0.02)
         assert len(self.answers) == 1, "a request ended twice"
         return self.answers[0]
@@ -296,12 +297,12 @@ class RouterWorld:
         self.forwarder.update(self.topology)
 
     async def connected(self) -> None:
-        await until(lambda: all(self.links.usable(node.name) for node in self.nodes))
+        await async_until(lambda: all(self.links.usable(node.name) for node in self.nodes))
 
     async def stopped(self, node: Node) -> None:
         """Stop a node, and wait until the router knows."""
         await node.stop()
-        await until(lambda: not self.links.usable(node.name))
+        await async_until(lambda: not self.links.usable(node.name))
 
     def unanswered(self, node: Node) -> int:
         """Requests that the router waits for an answer to."""
@@ -361,9 +362,3 @@ async def router_world(
         await world.links.close()
         for node in nodes:
             await node.stop()
-
-
-async def until(condition: Callable[[], object], timeout_s: float = 5) -> None:
-    async with asyncio.timeout(timeout_s):
-        while not condition():
-            await asyncio.sleep(0.002)

@@ -12,9 +12,9 @@ from shardkv.transport.address import parse_address
 from shardkv.wire.frames import Call, Refused, decode_reply, encode, encode_frame, route_of
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Login, Op, raw
-from tests.worlds.cluster import until
 from tests.worlds.forked import start_module
 from tests.worlds.ports import free_port
+from tests.worlds.waiting import until
 
 
 def call(op, payload=None, *, route=None, ctx=0):

@@ -11,7 +11,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from shardkv.security.certificates import create_authority, issue
 from shardkv.transport.tls import Tls
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 PEM = serialization.Encoding.PEM
 

@@ -29,11 +29,12 @@ from tests.model.faults import FAULTS
 from tests.model.replicas import REPLICA_FAULTS, replicated_setup
 from tests.model.run import model_run
 from tests.security.peers import Peer, call, http_get
-from tests.worlds.cluster import cluster_world, until
+from tests.worlds.cluster import cluster_world
 from tests.worlds.etcd import etcd_world
 from tests.worlds.ports import free_port
 from tests.worlds.releases import release
 from tests.worlds.secure import Pki, SecureCluster, secure_cluster
+from tests.worlds.waiting import until
 from tests.worlds.wired_cluster import Wires
 
 

@@ -20,8 +20,9 @@ from shardkv.transport import passwords
 from shardkv.transport.server import Server
 from shardkv.wire.hello import Carrier, Identity, answer_challenge, authenticate, prove
 from shardkv.wire.messages import Login
-from tests.shardkv.transport.test_server import Echo, until
+from tests.shardkv.transport.test_server import Echo
 from tests.worlds.secure import Pki
+from tests.worlds.waiting import async_until
 
 
 @contextlib.asynccontextmanager
@@ -112,7 +113,7 @@ async def test_stalled_peers_make_room(pki, start):
         assert len(server.connections) + len(server.arrivals) <= 21
         for writer in writers:
             writer.transport.abort()
-        await until(lambda: not (server.arrivals or server.newcomers))
+        await async_until(lambda: not (server.arrivals or server.newcomers))
 
 
 def zero_secret(pki):

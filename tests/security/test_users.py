@@ -20,7 +20,7 @@ from shardkv.wire.messages import Op
 from tests.cases import long_only
 from tests.security.peers import Peer, call
 from tests.shardkv.client.faces import FACES, open_face
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 KEYS = [f"k{number}" for number in range(40)]
 

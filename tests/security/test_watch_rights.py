@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from shardkv import AuthError, Client
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 
 def test_revoking_the_right_ends_a_waiting_watch(world):

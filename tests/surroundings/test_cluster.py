@@ -16,7 +16,8 @@ from shardkv.server.startup import exit_code_of
 from shardkv.transport import socket_file
 from shardkv.transport.address import check_not_itself, connected_socket, listening_socket
 from shardkv_node.engine.files.vfs import reported
-from tests.worlds.cluster import cluster_world, shardkv, until
+from tests.worlds.cluster import cluster_world, shardkv
+from tests.worlds.waiting import until
 
 
 def up(world):

@@ -10,7 +10,7 @@ import pytest
 from shardkv import StorageError
 from shardkv_node.engine import Engine
 from tests.surroundings.programs import run_python
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 
 def rows_of(path):

@@ -7,7 +7,7 @@ import pytest
 
 from shardkv.launcher.processes import find_running
 from shardkv.launcher.state import ClusterPaths
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 pytest_plugins = ["pytester"]
 pytestmark = pytest.mark.long

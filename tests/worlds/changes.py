@@ -25,10 +25,10 @@ from shardkv.topology.view import Topology
 from shardkv.transport.channel import Channel
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, MetaTxn, Op, decode_any
-from tests.worlds.cluster import poll_interval_s, until
 from tests.worlds.history import Writer, check_scan
 from tests.worlds.hot_keys import HotKeys, check_versions
 from tests.worlds.linearizability import Register, check
+from tests.worlds.waiting import poll_interval_s, until
 from tests.worlds.wired_cluster import WiredCluster
 
 T = TypeVar("T")

@@ -15,7 +15,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Literal
 
@@ -25,6 +25,7 @@ from shardkv.launcher.running_cluster import stop_cluster
 from shardkv.launcher.state import ClusterPaths
 from shardkv.transport.address import parse_address
 from tests.worlds.ports import connect, free_port
+from tests.worlds.waiting import until
 
 START_TIMEOUT_S = 60
 READY = "shardkv is ready"
@@ -183,15 +184,11 @@ def cluster_world(directory: Path, *options: str, config: str = "") -> Iterator[
         world.close()
 
 
-def until(condition: Callable[[], object], *, timeout_s: float = 30, what: str = "") -> None:
-    """Wait for a condition. Raises AssertionError after `timeout_s`."""
-    began = time.monotonic()
-    while not condition():
-        waited_s = time.monotonic() - began
-        assert waited_s < timeout_s, f"not within {timeout_s} s: {what or condition}"
-        time.sleep(poll_interval_s(waited_s))
-
-
-def poll_interval_s(waited_s: float) -> float:
-    """A tenth of the time waited so far: long waits cost little CPU, and no wait is much longer than needed."""
-    return min(max(waited_s / 10, 0.01), 0.2)
+@contextlib.contextmanager
+def frozen(world: ClusterWorld, *names: str) -> Iterator[None]:
+    """These processes stand still during the block. One that has left the cluster by its end is not woken."""
+    world.kill(*names, number=signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        world.kill(*(name for name in names if name in world.records()), number=signal.SIGCONT)

@@ -30,8 +30,8 @@ from shardkv import Admin, Client
 from shardkv.errors import ShardKVError
 from shardkv.launcher.readiness import ask
 from shardkv.wire.messages import NOTHING, Op, decode_any
-from tests.worlds.cluster import until
 from tests.worlds.network import Network, network
+from tests.worlds.waiting import until
 
 UNITS = Path(__file__).parents[2] / "configs" / "systemd" / "several-machines"
 CLIENT = "client"

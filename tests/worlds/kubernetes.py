@@ -21,8 +21,8 @@ from pathlib import Path
 import pytest
 
 from shardkv.security.certificates import create_authority, issue
-from tests.worlds.cluster import until
 from tests.worlds.network import network
+from tests.worlds.waiting import until
 
 CORE = "/api/v1/namespaces/default"
 ZONE_LABEL = "topology.kubernetes.io/zone"

@@ -20,8 +20,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.worlds.cluster import until
 from tests.worlds.network import Network, network
+from tests.worlds.waiting import until
 
 PROJECT = Path(__file__).parents[2]
 FILES = {

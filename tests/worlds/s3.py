@@ -7,8 +7,8 @@ import subprocess
 
 import pytest
 
-from tests.worlds.cluster import until
 from tests.worlds.ports import free_port
+from tests.worlds.waiting import until
 
 BUCKET = "backups"
 HOST = "127.0.0.1"

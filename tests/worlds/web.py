@@ -107,15 +107,6 @@ def mostly_frozen(pid):
     return repeating(freeze)
 
 
-@contextmanager
-def frozen(world, name):
-    world.kill(name, number=signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        world.kill(name, number=signal.SIGCONT)
-
-
 def shards_of(world, node):
     with Admin(world.address) as admin:
         return {shard.id for shard in admin.shards() if shard.node == node}

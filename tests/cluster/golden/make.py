@@ -42,7 +42,8 @@ from shardkv_node.engine.tools.walk_log import LogWalk, WalkedGroup
 from tests.cluster.golden import contents
 from tests.cluster.golden.identified_writes import IdentifiedWrite, send
 from tests.worlds.changes import Meta
-from tests.worlds.cluster import ClusterWorld, until
+from tests.worlds.cluster import ClusterWorld
+from tests.worlds.waiting import until
 
 VERSION = "v2"
 NODES = ["node-1", "node-3"]

@@ -21,7 +21,8 @@ from shardkv import Admin
 from shardkv.topology.documents import decode_document
 from tests.cluster.golden import contents
 from tests.cluster.golden.identified_writes import IdentifiedWrite, send
-from tests.worlds.cluster import ClusterWorld, until
+from tests.worlds.cluster import ClusterWorld
+from tests.worlds.waiting import until
 
 NODES = ["node-1", "node-3"]
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -16,13 +15,7 @@ from shardkv_node.engine.files.vfs import OsVfs, ReadableFile
 from shardkv_node.engine.scrub import Scrub
 from shardkv_node.engine.tables.meta import TableMeta
 from tests.node.engine.table_builders import write_table
-
-
-def until(met: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 10
-    while not met():
-        assert time.monotonic() < deadline, "it did not happen in 10 s"
-        time.sleep(0.005)
+from tests.worlds.waiting import until
 
 
 @pytest.fixture

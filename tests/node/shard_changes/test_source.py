@@ -27,17 +27,12 @@ from shardkv_node.shard_changes.change_task import Fencer, SplitMergeTask
 from tests.node.test_process import error_of, node_world, put, read
 from tests.shardkv.metadata.world import meta_client
 from tests.worlds.ports import kept_port
+from tests.worlds.waiting import async_until
 
 SHARD = 1
 TARGET = Identity("node", "node-2", "c1", 5)
 CHANGE = Change("c0ffee", "move", 1, 1, target="node-2", target_incarnation=5)
 BEGIN = SnapshotBegin(SHARD, since=2)
-
-
-async def until(holds):
-    async with asyncio.timeout(20):
-        while not holds():
-            await asyncio.sleep(0.005)
 
 
 class Source:
@@ -55,7 +50,7 @@ class Source:
 
     async def serve(self, document):
         await self.world.put_document(document)
-        await until(lambda: self.context.ownership.epoch_of(SHARD) == document.epoch)
+        await async_until(lambda: self.context.ownership.epoch_of(SHARD) == document.epoch)
 
     async def begin_move(self):
         owner = self.context.views.newest.nodes[self.shard.node]
@@ -113,7 +108,7 @@ async def test_a_snapshot_larger_than_a_frame_arrives(tmp_path, monkeypatch, flu
             assert error_of(await source.world.ask(put(key, value=value))) is None
         if flushed:
             await context.between_groups(context.store.freezer.flush_soon)
-            await until(lambda: context.store.tablets.in_tables(context.tablet_of_shard(SHARD)))
+            await async_until(lambda: context.store.tablets.in_tables(context.tablet_of_shard(SHARD)))
         await source.begin_move()
         pacing = Pacing(ChangeProgress("", SHARD, "ship"), lambda: 0)
         found, _ = await Download(context, await source.connect(), f"{context.incoming}/1", pacing).run(BEGIN, 0)
@@ -149,7 +144,7 @@ async def test_a_pin_ends_with_the_next_one_with_its_connection_and_with_the_mov
         with pytest.raises(ShardUnavailable, match="not part of this snapshot"):
             await call(peers[0], Op.SNAPSHOT_FILE, SnapshotFile("x.sst", 0, 1))
         await peers[0].close()
-        await until(lambda: pins[1].closed)
+        await async_until(lambda: pins[1].closed)
         await source.put(b"during")
         await source.serve(replicas.next_epoch(source.shard, "Aborted."))
         assert pins[2].closed and await source.has(b"during")
@@ -159,7 +154,7 @@ async def test_a_pin_ends_with_the_next_one_with_its_connection_and_with_the_mov
 async def test_a_move_that_an_earlier_version_starts_is_aborted(tmp_path):
     async with running(tmp_path) as source:
         await source.world.put_document(replace(source.shard, change=CHANGE))
-        await until(lambda: source.context.ownership.epoch_of(SHARD) == 2)
+        await async_until(lambda: source.context.ownership.epoch_of(SHARD) == 2)
         assert "upgraded" in source.shard.problem and source.shard.holders == [source.shard.node]
         assert await source.has(b"before")
 
@@ -178,12 +173,12 @@ async def test_a_split_that_is_stopped_just_as_its_rewrite_starts_cancels_it(tmp
         step = JoinChange("owner", split, (SHARD,), (1,), "node-1", (b"8/c0ffee", b"9/c0ffee"))
         store.groups.freezing = True
         task = SplitMergeTask(source.context, step)
-        await until(lambda: store.groups.waiting)
+        await async_until(lambda: store.groups.waiting)
         store.groups.freezing = False
         store.groups.run_waiting()
         (rewrite,) = store.splitter.running.values()
         await task.stop()
-        await until(lambda: rewrite.outcome is not None)
+        await async_until(lambda: rewrite.outcome is not None)
         await source.put(b"after")
 
 
@@ -207,13 +202,13 @@ async def test_a_split_reports_progress_during_a_job_and_after_it(tmp_path, monk
     async with running(tmp_path) as source:
         store, reconciler, results = source.context.store, source.world.node._reconciler, []
         await source.context.between_groups(store.freezer.flush_soon)
-        await until(lambda: store.tablets.in_tables(source.context.tablet_of_shard(SHARD)))
+        await async_until(lambda: store.tablets.in_tables(source.context.tablet_of_shard(SHARD)))
         await source.put(b"unflushed")
         monkeypatch.setattr(store.jobs, "runner", JobRunner(results.append, inline=True))
         split = Change("c0ffee", "split", 1, 1, at=1, children=[8, 9])
         step = JoinChange(role, split, (SHARD,), (1,), "node-1", (b"8/c0ffee", b"9/c0ffee"))
         reconciler._tasks[split.id] = SplitMergeTask(source.context, step)
-        await until(lambda: results)
+        await async_until(lambda: results)
         (during,) = reconciler.change_reports()
         results.pop()()
         (after,) = reconciler.change_reports()

@@ -15,7 +15,8 @@ import psutil
 
 from shardkv import Admin, ShardKVError
 from shardkv_node.runtime import failpoints
-from tests.worlds.cluster import ClusterWorld, until
+from tests.worlds.cluster import ClusterWorld
+from tests.worlds.waiting import until
 
 CENTURY_S = 100 * 365 * 86_400
 BEFORE = {b"m-counter": b"41", b"m-deleted": b"old", b"m-read": b"same", b"r-found": b"same"}

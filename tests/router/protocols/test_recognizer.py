@@ -13,7 +13,8 @@ from shardkv_router.protocols.recognizer import recognize
 from tests.router.protocols.conftest import FAST
 from tests.router.protocols.peers import JsonPeer, Peer, RedisPeer, needs, pack
 from tests.router.protocols.test_wire_v1 import HELLO
-from tests.worlds.cluster import cluster_world, until
+from tests.worlds.cluster import cluster_world
+from tests.worlds.waiting import until
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,8 @@ from shardkv import Admin
 from shardkv.limits import MIB
 from shardkv_router.protocols.redis.table import COMMANDS
 from tests.router.protocols.peers import NIL, NIL_ARRAY, RedisPeer, pack
-from tests.worlds.cluster import cluster_world, until
+from tests.worlds.cluster import cluster_world
+from tests.worlds.waiting import until
 
 SPREAD = [f"key{number}" for number in range(8)]
 

@@ -23,8 +23,8 @@ from shardkv_router import refreshed
 from shardkv_router.protocols.recognizer import Recognizer
 from tests.bench.cluster_servers import _running
 from tests.router.protocols.peers import NIL, RedisPeer, needs
-from tests.worlds.cluster import until
 from tests.worlds.ports import free_port
+from tests.worlds.waiting import until
 
 
 def info(peer, *sections):

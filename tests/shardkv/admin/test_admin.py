@@ -11,8 +11,9 @@ import pytest
 from shardkv import Admin, ClientClosed, InvalidArgument, OutcomeUnknown, RouterUnavailable, UnknownKeyspace
 from shardkv.launcher.running_cluster import cluster_status
 from shardkv.launcher.state import ClusterPaths
-from tests.worlds.cluster import ClusterWorld, cluster_world, until
+from tests.worlds.cluster import ClusterWorld, cluster_world
 from tests.worlds.ports import free_port
+from tests.worlds.waiting import until
 
 
 @pytest.fixture(scope="module")

@@ -13,8 +13,9 @@ from pathlib import Path
 import pytest
 
 from shardkv import Admin, InvalidArgument
-from tests.worlds.cluster import ClusterWorld, cluster_world, shardkv, until
+from tests.worlds.cluster import ClusterWorld, cluster_world, shardkv
 from tests.worlds.terminal import terminal
+from tests.worlds.waiting import until
 
 ROWS = 2000
 VALUE_BYTES = 2000

@@ -16,7 +16,8 @@ import pytest
 
 from shardkv import Admin, InvalidArgument
 from shardkv.admin import Job
-from tests.worlds.cluster import ClusterWorld, cluster_world, until
+from tests.worlds.cluster import ClusterWorld, cluster_world
+from tests.worlds.waiting import until
 
 GROW = Path(__file__).parents[3] / "configs" / "ops" / "grow_cluster.py"
 KEYS = 300

@@ -17,7 +17,7 @@ from shardkv.backup import prune_backups, verify_backups
 from shardkv.errors import DiskFull, ShardUnavailable
 from tests.shardkv.backup.make_golden import as_json
 from tests.shardkv.backup.world import GOLDEN, check_sequence, cluster, contents, fill, sequence, states, wait_only
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 

@@ -28,8 +28,9 @@ from shardkv.limits import MIB, Limits
 from tests.shardkv.backup.make_golden import YEAR_2100, as_json
 from tests.shardkv.backup.world import GOLDEN_CHANGES, cluster, contents, fill, states, wait_only
 from tests.shardkv.client.test_snapshots import ACCOUNTS, transfers
-from tests.worlds.cluster import shardkv, until
+from tests.worlds.cluster import shardkv
 from tests.worlds.releases import release
+from tests.worlds.waiting import until
 
 
 @contextmanager

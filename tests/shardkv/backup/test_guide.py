@@ -15,8 +15,8 @@ import pytest
 from shardkv import Admin, Client
 from shardkv.backup import list_periods
 from tests.cluster.test_operations_guide import matches
-from tests.worlds.cluster import until
 from tests.worlds.ports import free_port
+from tests.worlds.waiting import until
 
 GUIDE = (Path(__file__).parents[3] / "docs" / "backup.md").read_text()
 

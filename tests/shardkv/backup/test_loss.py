@@ -12,7 +12,7 @@ from shardkv.errors import InvalidArgument
 from shardkv.topology.tokens import TOKEN_OF
 from tests.shardkv.backup.test_follow import following
 from tests.shardkv.backup.world import cluster, contents
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 
 def lose(world, directory, node):

@@ -15,7 +15,7 @@ from shardkv_node.engine.store import QUIET_S
 from tests.shardkv.backup.make_golden import YEAR_2100, as_json
 from tests.shardkv.backup.test_repository import KINDS, flip
 from tests.shardkv.backup.world import GOLDEN, check_sequence, cluster, contents, fill, sequence, wait_only
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 
 def test_the_golden_backup_is_restored_exactly(world):

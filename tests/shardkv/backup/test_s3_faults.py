@@ -20,8 +20,8 @@ from shardkv.backup.location.repository import open_objects
 from shardkv.errors import InvalidArgument, StorageError, StoreLocked
 from shardkv.security.certificates import create_authority, issue
 from tests.shardkv.backup.world import GOLDEN, cluster, contents, fill, states
-from tests.worlds.cluster import until
 from tests.worlds.s3_mock import HANG_UP, LOCATION, mock_s3
+from tests.worlds.waiting import until
 
 ELSEWHERE = {"host": "other", "pid": 7, "pid_space": "other", "token": "t"}
 NO_KEYS = {"AWS_ACCESS_KEY_ID": None, "AWS_SECRET_ACCESS_KEY": None}

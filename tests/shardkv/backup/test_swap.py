@@ -7,7 +7,7 @@ from shardkv.backup.restoring.restore import _RestoreRun
 from shardkv.control.commands.restore import shards_of
 from shardkv.errors import ShardKVError
 from tests.shardkv.backup.world import cluster
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 
 @pytest.mark.long

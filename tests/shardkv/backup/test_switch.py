@@ -11,7 +11,7 @@ from shardkv.backup.restoring.restore import _RestoreRun
 from shardkv.control.shards.node_report import NodeReport, ShardReport
 from shardkv.errors import InvalidArgument, ShardUnavailable
 from tests.shardkv.backup.world import Interrupted, cluster, contents, fill
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 pytestmark = pytest.mark.long
 

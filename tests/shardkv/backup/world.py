@@ -9,7 +9,8 @@ from pathlib import Path
 
 from shardkv import Admin
 from shardkv.backup import list_backups
-from tests.worlds.cluster import SMALL_ENGINE, until
+from tests.worlds.cluster import SMALL_ENGINE
+from tests.worlds.waiting import until
 from tests.worlds.wired_cluster import wired_cluster
 
 GOLDEN = Path(__file__).parent / "golden" / "format-1"

@@ -18,7 +18,8 @@ from click.shell_completion import ShellComplete
 from shardkv import Admin
 from shardkv.cli.main import cli
 from tests.shardkv.conftest import Done, Run
-from tests.worlds.cluster import ClusterWorld, cluster_world, shardkv, until
+from tests.worlds.cluster import ClusterWorld, cluster_world, shardkv
+from tests.worlds.waiting import until
 
 ROWS = 200
 

@@ -8,7 +8,8 @@ from shardkv.admin import Keyspace, Node, Status
 from shardkv.cli.admin.cluster_status import cluster_text, serves
 from shardkv.cli.admin_options import plain
 from shardkv.control.status.status import Process
-from tests.worlds.cluster import cluster_world, until
+from tests.worlds.cluster import cluster_world
+from tests.worlds.waiting import until
 
 
 @pytest.mark.parametrize(

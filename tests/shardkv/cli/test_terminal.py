@@ -10,8 +10,8 @@ import pytest
 
 from shardkv import Admin
 from shardkv.cli.options import as_line
-from tests.worlds.cluster import until
 from tests.worlds.terminal import HANGS_S, terminal
+from tests.worlds.waiting import until
 
 
 def test_an_import_shows_rate_and_time_left(router, tmp_path):

@@ -36,7 +36,7 @@ from tests import make_client
 from tests.shardkv.client.conftest import HANGS_S
 from tests.shardkv.client.dict_router import DictRouter
 from tests.shardkv.client.faces import FACES, open_face
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 
 @pytest.mark.parametrize("name", make_client.TWINS)

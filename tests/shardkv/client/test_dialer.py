@@ -8,7 +8,7 @@ import pytest
 
 from shardkv import Admin, AsyncClient, Client, RouterUnavailable
 from shardkv.client.blocking.connection import BlockingConnection
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 
 @pytest.fixture

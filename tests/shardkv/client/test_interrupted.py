@@ -16,7 +16,7 @@ import pytest
 
 from shardkv import Client
 from tests.shardkv.client.dict_router import DictRouter
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 ROWS = 40
 pytestmark = pytest.mark.filterwarnings("ignore:unclosed", "ignore::pytest.PytestUnraisableExceptionWarning")

@@ -13,7 +13,7 @@ import pytest
 
 from shardkv import Client, ClientClosed, DeadlineExceeded
 from shardkv.wire.frames import Read, Write
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 
 @contextmanager

@@ -14,7 +14,8 @@ from shardkv import Admin, AsyncClient, Client, InvalidArgument, Overloaded, Sna
 from shardkv.cli.main import main
 from shardkv.limits import MIB
 from shardkv_node.snapshots.cuts import HOLD_S, HoldBudget
-from tests.worlds.cluster import SMALL_ENGINE, cluster_world, until
+from tests.worlds.cluster import SMALL_ENGINE, cluster_world
+from tests.worlds.waiting import until
 
 ACCOUNTS = [f"account:{number}" for number in range(12)]
 

@@ -17,7 +17,7 @@ from shardkv.limits import DEFAULT_LIMITS
 from shardkv.wire.frames import Write
 from shardkv.wire.messages import Op
 from tests.shardkv.client.dict_router import DictRouter
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 
 def test_threads_share_a_client_and_each_gets_its_own_answers(router):

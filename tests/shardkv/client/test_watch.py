@@ -27,7 +27,7 @@ from shardkv import (
 from shardkv.client.core.scan import encode_cursor
 from shardkv.client.core.watch import WatchCursor
 from shardkv.wire.watch import WatchPart
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 
 @pytest.fixture(params=["hash", "range"])

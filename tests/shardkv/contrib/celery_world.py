@@ -12,7 +12,7 @@ from celery import Celery
 
 from shardkv import Client
 from shardkv.contrib.celery import register
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 ROOT = Path(__file__).parents[3]
 WAIT_S = 60

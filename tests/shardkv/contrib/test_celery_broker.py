@@ -10,8 +10,8 @@ from kombu.exceptions import OperationalError
 
 from shardkv import Client, InvalidArgument
 from shardkv.contrib.celery import register
-from tests.worlds.cluster import until
 from tests.worlds.ports import free_port
+from tests.worlds.waiting import until
 
 WAIT_S = 60
 TASKS = Queue("tasks")

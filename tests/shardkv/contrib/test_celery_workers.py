@@ -13,9 +13,9 @@ from celery.exceptions import TaskRevokedError
 
 from shardkv import Admin, AuthError
 from tests.shardkv.contrib.celery_world import ROOT, WAIT_S
-from tests.worlds.cluster import until
 from tests.worlds.replicated_hosts import READY_TIMEOUT_S, is_out_of_sync
 from tests.worlds.secure import secure_cluster
+from tests.worlds.waiting import until
 from tests.worlds.wired_cluster import WiredCluster
 
 LEASE_S = 3

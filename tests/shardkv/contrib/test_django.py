@@ -16,7 +16,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from shardkv import Client
 from shardkv.contrib.django import ShardKVCache
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 PAGE = Path(__file__).parents[3] / "docs" / "web-applications.md"
 RUN_PAGE = r"""

@@ -21,8 +21,9 @@ from shardkv.launcher.state import ClusterPaths
 from shardkv.platform.system import birth_of
 from shardkv.transport.address import parse_address
 from tests.shardkv.conftest import Run
-from tests.worlds.cluster import ClusterWorld, cluster_world, shardkv, until
+from tests.worlds.cluster import ClusterWorld, cluster_world, shardkv
 from tests.worlds.ports import free_port
+from tests.worlds.waiting import until
 
 CONFIG = """
 [launcher]

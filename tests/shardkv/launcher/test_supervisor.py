@@ -24,7 +24,7 @@ from shardkv.launcher.state import ClusterPaths, ProcessesFile, read_state, writ
 from shardkv.launcher.supervisor import Supervisor
 from shardkv.server.config import load_config
 from shardkv.topology.documents import DesiredNodeDocument
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 OPTIONS = {
     "cluster.nodes": 2,

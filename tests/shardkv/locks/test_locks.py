@@ -11,7 +11,7 @@ import pytest
 
 from shardkv import AsyncClient, Client, InvalidArgument, LockHeld, LockLost
 from shardkv_node.engine import Engine
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 
 @pytest.fixture(autouse=True)

@@ -32,8 +32,8 @@ from shardkv.transport.server_connection import Incoming, ServerConnection
 from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import ADMIN_BYTES_MAX, MetaCompare, MetaPut, MetaTxn, Op, ReportRequest, decode_any, raw
-from tests.shardkv.metadata.test_service import wait_for
 from tests.shardkv.metadata.world import meta_client, meta_world
+from tests.worlds.waiting import async_until
 
 ME = Identity("meta", "meta", "c1")
 
@@ -106,7 +106,7 @@ def _raise_counter(topology: Topology) -> Sequence[MetaTxn]:
 def test_a_plan_is_carried_out_step_by_step_to_its_end(tmp_path: Path) -> None:
     async def story(world: Controlled) -> None:
         await world.put("jobs/1", encode_document(JobDocument(1, "rebalance")))
-        await wait_for(lambda: 1 in world.view.topology.jobs and len(world.view.topology.jobs[1].done) == 5)
+        await async_until(lambda: 1 in world.view.topology.jobs and len(world.view.topology.jobs[1].done) == 5)
         assert world.view.topology.jobs[1].done == [0, 1, 2, 3, 4]
         assert world.loop.txns == 5
 
@@ -127,7 +127,7 @@ def test_an_unknown_outcome_is_settled_by_the_next_transaction(tmp_path: Path) -
 
         await world.put("jobs/1", encode_document(JobDocument(1, "rebalance")))
         world.store.txn = txn  # type: ignore[method-assign]
-        await wait_for(lambda: 1 in world.view.topology.jobs and len(world.view.topology.jobs[1].done) >= 3)
+        await async_until(lambda: 1 in world.view.topology.jobs and len(world.view.topology.jobs[1].done) >= 3)
         assert world.view.topology.jobs[1].done == list(range(len(world.view.topology.jobs[1].done)))
 
     run(tmp_path, _raise_counter, story)
@@ -141,12 +141,12 @@ def test_a_plan_that_is_always_refused_is_not_tried_in_a_loop(tmp_path: Path) ->
         return [MetaTxn([MetaCompare("never", 7)], [MetaPut("a", b"1")])]
 
     async def story(world: Controlled) -> None:
-        await wait_for(lambda: planned)
+        await async_until(lambda: planned)
         await asyncio.sleep(0.3)
         assert len(planned) <= 3
         seen = len(planned)
         await world.put("jobs/1", encode_document(JobDocument(1, "rebalance")))
-        await wait_for(lambda: len(planned) > seen)
+        await async_until(lambda: len(planned) > seen)
 
     run(tmp_path, plan, story)
 
@@ -167,7 +167,7 @@ def test_a_leader_of_the_past_carries_out_nothing(tmp_path: Path) -> None:
         core = FakeCore(tick)
         loop = ControlLoop(store, view, me=lambda: ME, new_controller=lambda: core, round_s=lambda _: 0.01)
         running = asyncio.ensure_future(loop.run(past))
-        await wait_for(lambda: len(refused) >= 2)
+        await async_until(lambda: len(refused) >= 2)
         assert all(refused)
         for task in (running, following):
             task.cancel()
@@ -187,7 +187,7 @@ def test_a_mistake_in_a_decision_does_not_end_the_process(tmp_path: Path) -> Non
         for job in (1, 2):
             await world.put(f"jobs/{job}", encode_document(JobDocument(job, "rebalance")))
             await asyncio.sleep(0.02)
-        await wait_for(lambda: len(world.view.topology.jobs[1].done) == 5)
+        await async_until(lambda: len(world.view.topology.jobs[1].done) == 5)
 
     run(tmp_path, tick, story)
 
@@ -241,18 +241,18 @@ def test_nodes_are_asked_while_the_plan_needs_it_and_a_hanging_one_holds_up_noth
 
     async def story(world: Controlled) -> None:
         async with nodes(world, "node-1", "node-2", "node-3", hanging="node-2") as asked:
-            await wait_for(lambda: len(world.view.topology.nodes) == 3)
+            await async_until(lambda: len(world.view.topology.nodes) == 3)
             await asyncio.sleep(0.1)
             assert not any(node.asked for node in asked.values())
             await world.put("jobs/1", encode_document(JobDocument(1, "rebalance")))
-            await wait_for(lambda: all(name in heard and heard[name].revision >= 5 for name in ("node-1", "node-3")))
+            await async_until(lambda: all(name in heard and heard[name].revision >= 5 for name in ("node-1", "node-3")))
             assert "node-2" not in heard
             assert asked["node-2"].asked == 1
             await world.put("nodes/node-3", None)
-            await wait_for(lambda: not asked["node-3"].server.connections)
+            await async_until(lambda: not asked["node-3"].server.connections)
             assert asked["node-1"].server.connections
             await world.put("jobs/1", None)
-            await wait_for(lambda: not asked["node-1"].server.connections)
+            await async_until(lambda: not asked["node-1"].server.connections)
 
     run(tmp_path, core, story, every_s)
 
@@ -262,10 +262,10 @@ def test_a_node_reports_at_once_when_the_interval_gets_shorter(tmp_path: Path) -
 
     async def story(world: Controlled) -> None:
         async with nodes(world, "node-1") as asked:
-            await wait_for(lambda: "node-1" in core.heard)
+            await async_until(lambda: "node-1" in core.heard)
             assert asked["node-1"].asked == 1
             await world.put("jobs/1", encode_document(JobDocument(1, "rebalance")))
-            await wait_for(lambda: asked["node-1"].asked > 1)
+            await async_until(lambda: asked["node-1"].asked > 1)
 
     run(tmp_path, core, story, lambda topology: 1000 if topology.jobs else 2000)
 
@@ -282,9 +282,9 @@ def test_a_topology_that_a_node_has_carried_out_is_decided_on_before_the_next_ro
 
     async def story(world: Controlled) -> None:
         async with nodes(world, "node-1"):
-            await wait_for(lambda: known[-1] == 1)
+            await async_until(lambda: known[-1] == 1)
             await world.put("jobs/1", encode_document(JobDocument(1, "rebalance")))
-            await wait_for(lambda: known[-1] == 2)
+            await async_until(lambda: known[-1] == 2)
 
     run(tmp_path, core, story, lambda topology: 1000 if topology.jobs else 2000)
 
@@ -295,13 +295,13 @@ def test_a_node_is_asked_about_dropped_shards_before_its_next_report_is_due(tmp_
 
     async def story(world: Controlled) -> None:
         async with nodes(world, "node-1") as asked:
-            await wait_for(lambda: "node-1" in core.heard)
+            await async_until(lambda: "node-1" in core.heard)
             shard = ShardDocument(7, "a", 0, None, 2, "node-1", dropped=True)
             await world.put("keyspaces/a", encode_document(KeyspaceDocument("a", "hash", dropped=True)))
             assert asked["node-1"].asked == 1
             asked["node-1"].asked = 100  # the next report has this revision, beyond that of the shard
             revision = await world.put("shards/7", encode_document(shard))
-            await wait_for(lambda: core.heard["node-1"].revision > 100)
+            await async_until(lambda: core.heard["node-1"].revision > 100)
             await asyncio.sleep(0.05)
             requests = [bytes(payload) for payload in asked["node-1"].payloads]
             assert requests == [bytes(raw(ReportRequest())), bytes(raw(ReportRequest(revision, REPORT_WAIT_MS, [7])))]

@@ -21,11 +21,11 @@ from shardkv.topology.documents import ClusterDocument, RouterDocument, encode_d
 from shardkv.topology.view import Topology
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaCompare, MetaPut
-from tests.shardkv.metadata.test_service import wait_for
 from tests.shardkv.metadata.test_store_spec import Followed, content, put
 from tests.shardkv.metadata.world import Follower, MetaWorld
 from tests.worlds.etcd import EtcdWorld, etcd_world
 from tests.worlds.proxy import fault_proxy
+from tests.worlds.waiting import async_until
 
 
 @pytest.fixture(scope="module")
@@ -363,7 +363,7 @@ def test_a_process_whose_view_lags_catches_up_before_it_tells_who_knows_more(
             assert not view.topology.routers
             link.heal()
             await ahead.stop()
-            await wait_for(lambda: view.topology.routers)
+            await async_until(lambda: view.topology.routers)
             monkeypatch.setattr(view, "take", real)
             later = client_of(behind)
             await later.txn([], [router(2)])

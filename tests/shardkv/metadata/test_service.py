@@ -31,6 +31,7 @@ from shardkv.wire.messages import MetaCompare, MetaEntries, MetaPut, MetaTxn, Me
 from shardkv_router.registration import register_router, sign_off_router
 from tests.shardkv.metadata.world import Follower, meta_client, meta_world, node_document
 from tests.worlds.proxy import fault_proxy
+from tests.worlds.waiting import async_until
 
 Story = Callable[[Path], Coroutine[Any, Any, None]]
 
@@ -110,9 +111,9 @@ def test_a_broken_connection_leaves_no_watch_behind(tmp_path: Path) -> None:
             async with meta_client(world.address) as client:
                 follower = Follower(client)
                 await follower.until(lambda view: view.cluster)
-                await wait_for(lambda: world.service.status()["watches"] == 1)
+                await async_until(lambda: world.service.status()["watches"] == 1)
                 await follower.stop()
-            await wait_for(lambda: world.service.status()["watches"] == 0)
+            await async_until(lambda: world.service.status()["watches"] == 0)
 
     run(story, tmp_path)
 
@@ -255,12 +256,6 @@ async def keys(client: MetaClient, prefix: str = "") -> list[str]:
     return [entry.key for entry in (await client.read(prefix)).entries if entry.key != LEADER_KEY]
 
 
-async def wait_for(holds: Callable[[], object]) -> None:
-    async with asyncio.timeout(5):
-        while not holds():
-            await asyncio.sleep(0.005)
-
-
 def test_a_registration_whose_answer_was_lost_is_settled_by_asking_again(tmp_path: Path) -> None:
     async def story(directory: Path) -> None:
         async with meta_world(directory) as world, meta_client(world.address) as client:
@@ -337,7 +332,7 @@ def test_a_transaction_nobody_answered_is_unknown_and_one_that_was_not_sent_is_n
             with pytest.raises(OutcomeUnknown, match="may or may not have been applied"):
                 await client.txn([], [MetaPut("a", b"1")], timeout_s=0.1)
             await world.stop()
-            await wait_for(lambda: not client.connected)
+            await async_until(lambda: not client.connected)
             with pytest.raises(UnavailableError):
                 await client.txn([], [MetaPut("a", b"1")], timeout_s=0.1)
             await world.start()

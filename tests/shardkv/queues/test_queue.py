@@ -9,7 +9,7 @@ import pytest
 
 from shardkv import InvalidArgument, LeaseLost, Queue, ValueTooLarge
 from shardkv.queues import job_changes
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 WAIT_S = 30
 LARGE = b"x" * 5000

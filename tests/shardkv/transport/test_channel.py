@@ -18,8 +18,9 @@ from shardkv.transport.server_connection import Incoming
 from shardkv.wire.frames import Answer, FrameDecoder, RawAnswer, Read, Reply, Values, encode, encode_frame
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, Op
-from tests.shardkv.transport.test_server import LIMITS, SERVER, Echo, call, until, world
+from tests.shardkv.transport.test_server import LIMITS, SERVER, Echo, call, world
 from tests.worlds.proxy import fault_proxy
+from tests.worlds.waiting import async_until
 
 ME = Identity("router", "r")
 
@@ -86,9 +87,9 @@ async def test_a_request_made_while_the_connection_breaks_is_not_forgotten() -> 
                 outcomes.append("refused")
 
         peer.send(call(Op.META_READ), on_broken)
-        await until(lambda: w.service.held)
+        await async_until(lambda: w.service.held)
         w.service.held[0][0].close()
-        await until(lambda: len(outcomes) == 2, 2)
+        await async_until(lambda: len(outcomes) == 2, 2)
         assert outcomes == [OutcomeUnknown, "refused"]
 
 
@@ -97,12 +98,12 @@ async def test_what_never_left_is_not_an_unknown_outcome() -> None:
         await peer.wait_connected(5)
         outcomes: list[object] = []
         peer.send(call(Op.META_READ), lambda reply: outcomes.append(type(reply)))
-        await until(lambda: w.service.held)
+        await async_until(lambda: w.service.held)
         assert peer._wire is not None
         peer._wire.abort()
         with pytest.raises(UnavailableError, match="is closing"):
             peer.send(call(Op.META_READ), outcomes.append)
-        await until(lambda: outcomes, 2)
+        await async_until(lambda: outcomes, 2)
         assert outcomes == [OutcomeUnknown]
         assert len(w.service.held) == 1
 
@@ -112,13 +113,13 @@ async def test_forgetting_a_request_of_a_broken_connection_forgets_no_other() ->
         await peer.wait_connected(5)
         outcomes: list[object] = []
         old = peer.send(call(Op.META_READ), outcomes.append)
-        await until(lambda: w.service.held)
+        await async_until(lambda: w.service.held)
         w.service.held[0][0].close()
-        await until(lambda: len(outcomes) == 1)
+        await async_until(lambda: len(outcomes) == 1)
         await peer.wait_connected(5)
         peer.send(call(Op.PING), outcomes.append)
         peer.forget(old)
-        await until(lambda: len(outcomes) == 2, 2)
+        await async_until(lambda: len(outcomes) == 2, 2)
 
 
 async def test_requests_sent_together_may_be_more_than_one_frame_holds() -> None:
@@ -132,7 +133,7 @@ async def test_a_request_no_frame_holds_costs_nobody_else() -> None:
     async with world() as w, peer_to(w.port) as peer:
         await peer.wait_connected(5)
         waiting = asyncio.create_task(peer.call(Op.META_READ, None, timeout_s=5))
-        await until(lambda: w.service.held)
+        await async_until(lambda: w.service.held)
         with pytest.raises(BatchTooLarge, match="a frame holds 100000"):
             await peer.call(Op.COUNT, b"k" * 200_000, timeout_s=5)
         connection, request_id = w.service.held[0]
@@ -165,8 +166,8 @@ async def test_closing_in_the_middle_of_the_hello_leaves_no_socket() -> None:
     listener = Listener(greets=False)
     async with listening(listener) as port:
         async with peer_to(port):
-            await until(lambda: listener.accepted)
-        await until(lambda: listener.ended, 2)
+            await async_until(lambda: listener.accepted)
+        await async_until(lambda: listener.ended, 2)
 
 
 async def test_a_process_that_hangs_up_after_every_hello_is_not_stormed() -> None:
@@ -180,7 +181,7 @@ def test_another_process_at_the_address_is_logged_once(caplog: pytest.LogCapture
     async def main() -> None:
         listener = Listener()
         async with listening(listener) as port, peer_to(port, expected=Identity("node", "node-9")):
-            await until(lambda: listener.accepted >= 4)
+            await async_until(lambda: listener.accepted >= 4)
 
     asyncio.run(main())
     (line,) = [message for message in caplog.messages if "peer_refused" in message]
@@ -191,7 +192,7 @@ async def test_a_hello_cut_short_is_not_an_unknown_outcome() -> None:
     async with world() as w, fault_proxy("127.0.0.1", w.port) as proxy:
         proxy.refuse()
         async with peer_to(proxy.port) as peer:
-            await until(lambda: proxy.connections > 1)
+            await async_until(lambda: proxy.connections > 1)
             with pytest.raises(UnavailableError):
                 await peer.call(Op.PING, None, timeout_s=0.1)
             proxy.heal()
@@ -231,7 +232,7 @@ async def test_a_link_that_breaks_after_long_use_is_mended_at_once(monkeypatch: 
             assert await peer.call(Op.PING, None, timeout_s=5) == NOTHING
             await asyncio.sleep(0.06)
             proxy.cut()
-            await until(lambda: not peer.connected)
+            await async_until(lambda: not peer.connected)
         assert await peer.call(Op.PING, None, timeout_s=5) == NOTHING
 
 
@@ -246,7 +247,7 @@ async def test_a_link_that_died_without_a_word_is_made_anew() -> None:
             await peer.call(Op.PING, None, timeout_s=0.05)
         outcomes: list[Reply | ShardKVError] = []
         peer.send(call(Op.META_READ), outcomes.append)
-        await until(lambda: outcomes)
+        await async_until(lambda: outcomes)
         proxy.heal()
         assert isinstance(outcomes[0], OutcomeUnknown)
         assert "silent for too long" in str(outcomes[0])
@@ -263,7 +264,7 @@ async def test_a_peer_that_is_long_in_answering_but_lives_is_kept() -> None:
         assert peer.connected
         ((connection, request_id),) = w.service.held
         connection.reply(request_id, None)
-        await until(lambda: outcomes)
+        await async_until(lambda: outcomes)
         assert isinstance(outcomes[0], RawAnswer)
 
 
@@ -285,7 +286,7 @@ async def test_rows_apart_are_answered_in_as_many_pieces_as_the_peer_likes() -> 
 
         w.service.handle = handle  # type: ignore[method-assign]
         peer.send(Read(0, 0, 0, None, [b"a", b"b", b"c"], apart=True), on_reply)
-        await until(lambda: len(heard) == 3)
+        await async_until(lambda: len(heard) == 3)
         assert heard == [b"2", b"0", b"1"]
         assert peer._wire is not None
         assert not peer._wire.pending
@@ -306,4 +307,4 @@ async def test_a_peer_that_says_nonsense_right_after_its_hello_is_tried_again() 
 
         async with peer_to(port, on_up=on_up) as peer:
             peers.append(peer)
-            await until(lambda: listener.accepted > 2)
+            await async_until(lambda: listener.accepted > 2)

@@ -43,6 +43,7 @@ from shardkv.wire.frames import (
 )
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, Op, decode_any, raw
+from tests.worlds.waiting import async_until
 
 LIMITS = Limits(frame_bytes_max=100_000, requests_in_flight_max=10, hello_timeout_ms=300)
 SERVER = Identity("node", "node-1", "cluster-a", 7)
@@ -135,18 +136,12 @@ def read(request_id: int, *keys: bytes, ms: int | None = None) -> Read:
 HELLO = call(Op.HELLO, Identity("client", "raw").hello(), request_id=0)
 
 
-async def until(condition: object, timeout_s: float = 5) -> None:
-    async with asyncio.timeout(timeout_s):
-        while not condition():  # type: ignore[operator]
-            await asyncio.sleep(0.005)
-
-
 async def reply_to(peer: Channel, request: Request) -> Reply | ShardKVError:
     """What comes of a request of any kind."""
     replies: list[Reply | ShardKVError] = []
     await peer.wait_connected(5)
     peer.send(request, replies.append)
-    await until(lambda: replies)
+    await async_until(lambda: replies)
     return replies[0]
 
 
@@ -175,7 +170,7 @@ async def test_a_bug_or_an_unknown_operation_costs_one_request_only() -> None:
 async def test_a_cancelled_call_never_gives_its_reply_to_the_next() -> None:
     async with world() as w, w.peer() as peer:
         cancelled = asyncio.create_task(peer.call(Op.META_READ, None, timeout_s=5))
-        await until(lambda: w.service.held)
+        await async_until(lambda: w.service.held)
         cancelled.cancel()
         connection, request_id = w.service.held[0]
         connection.reply(request_id, b"late")
@@ -188,7 +183,7 @@ async def test_no_answer_is_a_deadline_and_a_cut_is_an_unknown_outcome() -> None
         with pytest.raises(DeadlineExceeded):
             await peer.call(Op.META_READ, None, timeout_s=0.05)
         waiting = asyncio.create_task(peer.call(Op.META_READ, None, timeout_s=5))
-        await until(lambda: len(w.service.held) == 2)
+        await async_until(lambda: len(w.service.held) == 2)
         w.service.held[0][0].close()
         with pytest.raises(OutcomeUnknown, match="broke before the answer came"):
             await waiting
@@ -277,7 +272,7 @@ async def test_a_connection_over_its_limit_is_not_read_until_half_is_answered(mo
         held = w.service.held
         assert len(held) < 40
         while len(answers) < 40:
-            await until(lambda: held or len(answers) == 40)
+            await async_until(lambda: held or len(answers) == 40)
             for connection, request_id in [held.pop() for _ in range(len(held))]:
                 connection.reply(request_id, None)
             await asyncio.sleep(0)
@@ -309,9 +304,9 @@ async def test_a_write_with_more_to_tell_than_a_frame_holds_is_not_called_refuse
 async def test_a_drain_refuses_new_requests_and_waits_for_those_in_flight() -> None:
     async with world() as w, w.peer() as peer:
         waiting = asyncio.create_task(peer.call(Op.META_READ, None, timeout_s=5))
-        await until(lambda: w.service.held)
+        await async_until(lambda: w.service.held)
         draining = asyncio.create_task(w.server.drain(grace_s=5))
-        await until(lambda: w.server.draining)
+        await async_until(lambda: w.server.draining)
         with pytest.raises(Draining):
             await peer.call(Op.COUNT, b"k", timeout_s=5)
         connection, request_id = w.service.held[0]

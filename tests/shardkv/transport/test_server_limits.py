@@ -11,20 +11,21 @@ from shardkv.limits import MIB, Limits
 from shardkv.transport import server as server_module
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op
-from tests.shardkv.transport.test_server import call, until, world
+from tests.shardkv.transport.test_server import call, world
 from tests.shardkv.transport.test_server_time import Raw, serve
+from tests.worlds.waiting import async_until
 
 
 async def test_bytes_in_flight_are_bounded_and_go_on_when_answered() -> None:
     server, service, client = await serve(Limits(bytes_in_flight_max=100_000))
     for number in range(1, 11):
         client.send(call(Op.META_READ, b"x" * 30_000, request_id=number))
-    await until(lambda: service.held)
+    await async_until(lambda: service.held)
     await asyncio.sleep(0.05)
     assert len(service.held) == 4
     answered = 0
     while answered < 10:
-        await until(lambda: service.held)
+        await async_until(lambda: service.held)
         connection, request_id = service.held.pop(0)
         connection.reply(request_id, None)
         await client.answer()
@@ -41,7 +42,7 @@ async def test_a_peer_that_reads_late_is_served_no_faster_than_it_reads() -> Non
     (connection,) = server.connections
     transport = connection._transport
     assert transport is not None
-    await until(lambda: transport.get_write_buffer_size())
+    await async_until(lambda: transport.get_write_buffer_size())
     await asyncio.sleep(0.05)
     assert transport.get_write_buffer_size() < 10 * MIB
     assert connection._bodies
@@ -53,10 +54,10 @@ async def test_a_peer_that_reads_late_is_served_no_faster_than_it_reads() -> Non
 async def test_a_peer_that_leaves_too_much_unread_is_closed() -> None:
     server, service, client = await serve(Limits(output_bytes_max=MIB, frame_bytes_max=MIB))
     client.send(*(call(Op.META_READ, request_id=number) for number in range(1, 16)))
-    await until(lambda: len(service.held) == 15)
+    await async_until(lambda: len(service.held) == 15)
     for connection, request_id in service.held:
         connection.reply(request_id, b"x" * 800_000)
-    await until(lambda: service.closed)
+    await async_until(lambda: service.closed)
     await server.drain(grace_s=0)
 
 
@@ -90,7 +91,7 @@ async def test_who_says_nothing_for_long_is_closed_unless_an_answer_is_due(monke
 async def test_what_a_server_refused_a_connection_for_reaches_those_who_waited() -> None:
     async with world() as w, w.peer(Identity("client", "test")) as peer:
         waiting = asyncio.create_task(peer.call(Op.META_READ, None, timeout_s=5))
-        await until(lambda: w.service.held)
+        await async_until(lambda: w.service.held)
         with pytest.raises(OutcomeUnknown, match="the limit here is 100000 bytes"):
             await peer.call(Op.COUNT, b"k" * 200_000, timeout_s=5)
         with pytest.raises(OutcomeUnknown, match="the limit here is 100000 bytes"):

@@ -13,8 +13,9 @@ from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call, encode, encode_frame
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Context, Op, decode_any
-from tests.shardkv.transport.test_server import call, frame, until
+from tests.shardkv.transport.test_server import call, frame
 from tests.shardkv.transport.test_server_time import Raw, serve
+from tests.worlds.waiting import async_until
 
 
 @pytest.fixture(autouse=True)
@@ -56,7 +57,7 @@ async def test_a_client_has_fewer_at_work_at_once_than_a_router(role: str, begun
     peer = Raw(first.port)
     await peer.connect(call(Op.HELLO, Identity(role, "r").hello(), request_id=0))
     peer.send(*many(Op.META_READ, range(1, 51)))
-    await until(lambda: len(service.held) == begun)
+    await async_until(lambda: len(service.held) == begun)
     await asyncio.sleep(0.02)
     assert len(service.held) == begun
     await server.drain(grace_s=0)
@@ -67,7 +68,7 @@ async def test_a_full_process_refuses_those_who_fill_it_and_serves_the_others() 
     modest = Raw(flood.port)
     await modest.connect()
     flood.send(*many(Op.META_READ, range(1, 16)))
-    await until(lambda: server.admission.is_overloaded)
+    await async_until(lambda: server.admission.is_overloaded)
     flood.send(call(Op.META_READ, request_id=99))
     refused = await flood.refusal()
     assert (refused.id, refused.code) == (99, "overloaded")
@@ -78,7 +79,7 @@ async def test_a_full_process_refuses_those_who_fill_it_and_serves_the_others() 
         connection.reply(request_id, None)
     for _ in range(15):
         await flood.answer()
-    await until(lambda: not server.admission.is_overloaded)
+    await async_until(lambda: not server.admission.is_overloaded)
     flood.send(call(Op.PING, request_id=99))
     await flood.answer()
     await server.drain(grace_s=0)
@@ -87,7 +88,7 @@ async def test_a_full_process_refuses_those_who_fill_it_and_serves_the_others() 
 async def test_a_full_process_registers_contexts_for_what_comes_after() -> None:
     server, service, flood = await serve(Limits(process_requests_in_flight_max=10))
     flood.send(*many(Op.META_READ, range(1, 16)))
-    await until(lambda: server.admission.is_overloaded)
+    await async_until(lambda: server.admission.is_overloaded)
     flood.send(call(Op.CONTEXT, Context(1, "orders", None, None), request_id=99))
     await flood.answer()
     assert service.held[0][0].contexts[1].keyspace == "orders"
@@ -102,8 +103,8 @@ async def test_unfinished_frames_are_finished_one_by_one_when_they_fill_the_proc
     body = encode(call(Op.PING, bytes(16 * MIB)))
     for client in clients:
         client.writer.write(encode_frame(body)[:-1])
-    await until(lambda: server.admission.is_overloaded)
-    await until(lambda: sum(connection._reading for connection in server.connections) == 1)
+    await async_until(lambda: server.admission.is_overloaded)
+    await async_until(lambda: sum(connection._reading for connection in server.connections) == 1)
     assert server.admission.total.bytes < 60 * MIB
     for client in clients:
         client.writer.write(body[-1:])
@@ -149,10 +150,10 @@ async def test_who_takes_nothing_of_what_waits_for_it_is_cut_off() -> None:
     transport = client.writer.transport
     transport.pause_reading()  # type: ignore[attr-defined]
     client.send(*many(Op.META_READ, range(1, 16)))
-    await until(lambda: len(service.held) == 15)
+    await async_until(lambda: len(service.held) == 15)
     for connection, request_id in service.held:
         connection.reply(request_id, bytes(800_000))
-    await until(lambda: service.closed)
+    await async_until(lambda: service.closed)
     await server.drain(grace_s=0)
 
 
@@ -162,13 +163,13 @@ async def test_a_refused_peer_that_does_not_read_why_is_not_kept(monkeypatch: py
     server, service, client = await serve(Limits(frame_bytes_max=MIB))
     client.writer.transport.pause_reading()  # type: ignore[attr-defined]
     client.send(*many(Op.META_READ, range(1, 16)))
-    await until(lambda: len(service.held) == 15)
+    await async_until(lambda: len(service.held) == 15)
     for connection, request_id in service.held:
         connection.reply(request_id, bytes(800_000))
     client.writer.write(b"\xff\xff\xff\xff" + bytes(100))
-    await until(lambda: server.lingering)
+    await async_until(lambda: server.lingering)
     assert not server.connections
-    await until(lambda: not server.lingering)
+    await async_until(lambda: not server.lingering)
     await server.drain(grace_s=0)
 
 
@@ -180,7 +181,7 @@ async def test_who_is_refused_while_it_sends_can_still_read_why() -> None:
     assert await client.reader.read() == b""
     assert not server.connections
     client.writer.close()
-    await until(lambda: not server.lingering)
+    await async_until(lambda: not server.lingering)
     await server.drain(grace_s=0)
 
 
@@ -193,10 +194,10 @@ async def test_replies_nobody_reads_are_bounded_for_the_process_too() -> None:
     for client in clients:
         client.writer.transport.pause_reading()  # type: ignore[attr-defined]
         client.send(*many(Op.META_READ, range(1, 16)))
-    await until(lambda: len(service.held) == 90)
+    await async_until(lambda: len(service.held) == 90)
     for connection, request_id in service.held:
         connection.reply(request_id, bytes(800_000))
-    await until(lambda: service.closed and not server.admission.over_unread_limit)
+    await async_until(lambda: service.closed and not server.admission.over_unread_limit)
     assert server.connections
     await server.drain(grace_s=0)
 
@@ -219,7 +220,7 @@ async def test_others_go_before_bulk_callers_without_starving_them(modest_caller
     bulk, modest = [Busy(is_bulk=True) for _ in range(32)], [Busy(is_bulk=False) for _ in range(modest_callers)]
     for connection in bulk + modest:
         server.add_ready(connection)
-    await until(lambda: len(order) >= 500)
+    await async_until(lambda: len(order) >= 500)
     assert order.index(modest[0]) <= 1
     assert {*order[:500]} == {*bulk, *modest}
     if modest_callers == 1:

@@ -12,7 +12,8 @@ from shardkv.transport import server as server_module
 from shardkv.transport.server import Server
 from shardkv.wire.frames import FrameDecoder, RawAnswer, Refused, Reply, Request, Values, Write, decode_reply
 from shardkv.wire.messages import Kind, Op, decode_any
-from tests.shardkv.transport.test_server import HELLO, SERVER, Echo, call, frame, read, until
+from tests.shardkv.transport.test_server import HELLO, SERVER, Echo, call, frame, read
+from tests.worlds.waiting import async_until
 
 
 class Raw:
@@ -102,7 +103,7 @@ async def test_a_request_that_waited_past_its_deadline_is_not_begun(monkeypatch)
     monkeypatch.setattr("shardkv.transport.frame_connection.STALL_S", 60)
     server, service, client = await serve(Limits(requests_in_flight_max=1))
     client.send(call(Op.META_READ, request_id=1), call(Op.META_READ, request_id=2, ms=50))
-    await until(lambda: service.held)
+    await async_until(lambda: service.held)
     await asyncio.sleep(0.1)
     connection, request_id = service.held[0]
     connection.reply(request_id, None)
@@ -120,7 +121,7 @@ async def test_a_drain_waits_until_what_was_answered_is_sent() -> None:
     (connection,) = server.connections
     transport = connection._transport
     assert transport is not None
-    await until(lambda: transport.get_write_buffer_size() and connection.in_flight == 1)
+    await async_until(lambda: transport.get_write_buffer_size() and connection.in_flight == 1)
     draining = asyncio.ensure_future(server.drain(grace_s=5))
     for _ in range(100):
         await client.answer()
@@ -134,7 +135,7 @@ async def test_the_drain_does_not_end_before_the_last_byte_left() -> None:
     (connection,) = server.connections
     transport = connection._transport
     assert transport is not None
-    await until(lambda: transport.get_write_buffer_size() and connection.in_flight == 1)
+    await async_until(lambda: transport.get_write_buffer_size() and connection.in_flight == 1)
     draining = asyncio.ensure_future(server.drain(grace_s=5))
     await asyncio.sleep(0.05)
     assert not draining.done()

@@ -9,8 +9,9 @@ import pytest
 
 from shardkv import Client
 from tests.cluster.test_operations_guide import matches
-from tests.worlds.cluster import shardkv, until
+from tests.worlds.cluster import shardkv
 from tests.worlds.ports import free_port
+from tests.worlds.waiting import until
 from tests.worlds.web import mostly_frozen, repeating
 
 GUIDE = (Path(__file__).parents[3] / "docs" / "monitoring.md").read_text()

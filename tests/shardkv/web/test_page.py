@@ -5,8 +5,9 @@ import shutil
 import pytest
 
 from shardkv import Admin
-from tests.worlds.cluster import until
-from tests.worlds.web import frozen, mostly_frozen, repeating, shards_of
+from tests.worlds.cluster import frozen
+from tests.worlds.waiting import until
+from tests.worlds.web import mostly_frozen, repeating, shards_of
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(not shutil.which("chromium"), reason="chromium is not installed")]
 

@@ -18,12 +18,12 @@ from shardkv import Admin, ConditionFailed, WriteBatch
 from shardkv.cli.main import main
 from shardkv.platform import extras
 from shardkv.web.exposition import DETAILS
-from tests.worlds.cluster import shardkv, until
+from tests.worlds.cluster import frozen, shardkv
 from tests.worlds.etcd_cluster import etcd_cluster
 from tests.worlds.ports import free_port
+from tests.worlds.waiting import until
 from tests.worlds.web import (
     Web,
-    frozen,
     mostly_frozen,
     record_backup,
     record_followed,

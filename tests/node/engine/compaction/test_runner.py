@@ -35,6 +35,7 @@ from shardkv_node.engine.log.writer import LogWriter
 from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.engine.tables.meta import JobResult
 from tests.node.engine.table_builders import open_table, options, read_all, write_table
+from tests.worlds.waiting import until
 
 CRASH_ONCE = """
 import os, sys
@@ -108,13 +109,6 @@ def check_result(tmp_path: Path, outcome: Outcome) -> JobResult:
     return outcome
 
 
-def wait_until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 20
-    while not condition():
-        assert time.monotonic() < deadline, "the condition never came"
-        time.sleep(0.005)
-
-
 @pytest.mark.new_interpreters
 def test_a_worker_does_jobs_and_ends_with_the_runner(tmp_path: Path) -> None:
     owner = Owner()
@@ -166,7 +160,7 @@ def test_a_flush_never_waits_behind_a_compaction(tmp_path: Path) -> None:
         )
         runner.submit(empty, owner.outcomes.append)
         assert owner.wait() == [JobResult({})]
-        wait_until(lambda: len(runner.worker_pids) == 2)
+        until(lambda: len(runner.worker_pids) == 2)
 
 
 def test_a_flush_in_the_middle_of_a_compaction_leaves_both_whole(tmp_path: Path) -> None:
@@ -187,7 +181,7 @@ def test_a_flush_in_the_middle_of_a_compaction_leaves_both_whole(tmp_path: Path)
     )
     with running(owner) as runner:
         runner.submit(compaction, owner.outcomes.append)
-        wait_until(lambda: bool(os.listdir(tmp_path / "out")))
+        until(lambda: bool(os.listdir(tmp_path / "out")))
         runner.submit(flush, owner.outcomes.append)
         first, second = owner.wait(2)
     assert isinstance(first, JobResult) and isinstance(second, JobResult)
@@ -311,7 +305,7 @@ def test_close_does_not_wait_for_a_job(tmp_path: Path) -> None:
     with running(owner, (sys.executable, "-c", NEVER_ANSWERS)) as runner:
         runner.submit(some_job(tmp_path), owner.outcomes.append)
         runner.submit(some_job(tmp_path / "out"), owner.outcomes.append)
-        wait_until(lambda: bool(runner.worker_pids))
+        until(lambda: bool(runner.worker_pids))
         (pid,) = runner.worker_pids
         started = time.monotonic()
         runner.close()
@@ -325,7 +319,7 @@ def test_an_idle_worker_is_ended_and_comes_back(tmp_path: Path) -> None:
     with running(owner, idle_s=0.05) as runner:
         runner.submit(some_job(tmp_path), owner.outcomes.append)
         owner.wait()
-        wait_until(lambda: runner.worker_pids == [])
+        until(lambda: runner.worker_pids == [])
         (tmp_path / "again").mkdir()
         runner.submit(some_job(tmp_path / "again"), owner.outcomes.append)
         check_result(tmp_path / "again", owner.wait(2)[1])
@@ -349,7 +343,7 @@ def test_a_worker_dies_with_a_parent_that_was_killed(tmp_path: Path) -> None:
     parent.wait()
     parent.stdin.close()
     parent.stdout.close()
-    wait_until(lambda: not worker.is_running() or worker.status() == psutil.STATUS_ZOMBIE)
+    until(lambda: not worker.is_running() or worker.status() == psutil.STATUS_ZOMBIE)
 
 
 def test_a_worker_inherits_no_lock(tmp_path: Path) -> None:

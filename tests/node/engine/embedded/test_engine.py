@@ -30,9 +30,8 @@ from shardkv.wire.checks import next_prefix
 from shardkv_node.engine import Engine, store
 from shardkv_node.engine.embedded import engine as engine_module
 from shardkv_node.engine.files.vfs import WritableFile
-from tests.node.engine.compaction.test_runner import wait_until
 from tests.node.engine.crash_vfs import CrashVfs
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 
 def test_put_get_delete_batch_and_scan_survive_a_restart(tmp_path: Path) -> None:
@@ -475,10 +474,10 @@ def test_tables_are_merged_and_deleted_rows_give_their_space_back_once_writers_s
         for low in range(0, len(keys), 1000):
             engine.put_many({key: key * 20 for key in keys[low : low + 1000]})
 
-        wait_until(lambda: engine.stats()["flushes"] > 1 and len(list(tmp_path.glob("tables/*"))) == 1)
+        until(lambda: engine.stats()["flushes"] > 1 and len(list(tmp_path.glob("tables/*"))) == 1)
         assert engine.count() == len(keys)
         engine.delete(keys[0], *keys[1:])
-        wait_until(lambda: not list(tmp_path.glob("tables/*")))
+        until(lambda: not list(tmp_path.glob("tables/*")))
         assert engine.count() == 0
 
 

@@ -7,7 +7,7 @@ import pytest
 from shardkv import ConditionFailed
 from shardkv_node.engine import Engine
 from tests.node.engine.embedded.test_group_commit import gated_engine
-from tests.worlds.cluster import until
+from tests.worlds.waiting import until
 
 READS = [
     lambda engine: engine.get("k"),

@@ -4,7 +4,6 @@ import gc
 import itertools
 import signal
 import sys
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -12,6 +11,7 @@ import pytest
 from shardkv import StoreClosed
 from shardkv_node.engine import Engine
 from shardkv_node.engine.embedded import turns
+from tests.worlds.waiting import until
 
 
 @pytest.fixture
@@ -26,11 +26,6 @@ def threads():
         yield pool
 
 
-def wait_until(condition):
-    while not condition():
-        time.sleep(0.001)
-
-
 def in_one_group(engine, threads, *calls):
     """Run calls so that their writes form one group, in this order. Returns their results."""
     commits, running = engine._commits, []
@@ -38,7 +33,7 @@ def in_one_group(engine, threads, *calls):
         commits._pauses += 1
     for call in calls:
         running.append(threads.submit(call))
-        wait_until(lambda: len(commits._queue) == len(running))
+        until(lambda: len(commits._queue) == len(running))
     with engine._mutex:
         commits._pauses -= 1
         commits._pass_on()
@@ -69,7 +64,7 @@ def test_other_threads_wait_from_the_third_attempt_on(engine, threads, monkeypat
     def function(tx):
         number = tx.incr("n")
         writes.append(threads.submit(engine.put, b"n", b"%d" % (100 * (len(writes) + 1))))
-        wait_until(lambda: writes[-1].done() or len(engine._commits.turns.queue) == 2)
+        until(lambda: writes[-1].done() or len(engine._commits.turns.queue) == 2)
         engine.put("own", "passes")
         return number
 

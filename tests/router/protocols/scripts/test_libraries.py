@@ -11,7 +11,8 @@ import pytest
 from redis import Redis
 
 from tests.router.protocols.peers import needs
-from tests.worlds.cluster import cluster_world, until
+from tests.worlds.cluster import cluster_world
+from tests.worlds.waiting import until
 
 PROCESSES = 3
 LIMIT = 25

@@ -21,7 +21,8 @@ from shardkv_router.protocols.redis.scripts.sandbox import Sandbox
 from shardkv_router.protocols.redis.scripts.workers import INTERPRETER_VARIABLES, ScriptWorkers
 from tests.router.protocols.conftest import FAST
 from tests.router.protocols.peers import NIL, RedisPeer, pack
-from tests.worlds.cluster import cluster_world, until
+from tests.worlds.cluster import cluster_world
+from tests.worlds.waiting import until
 
 SMALL = Settings(Limits(value_bytes_max=MIB, frame_bytes_max=2 * MIB, operations_max=100), 1000, 8 * MIB)
 REACHABLE = """

@@ -1,0 +1,28 @@
+"""Waiting for a condition, in a thread or in an event loop. The limits are generous: a busy machine is no failure."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+
+
+def until(condition: Callable[[], object], *, timeout_s: float = 30, what: str = "") -> None:
+    """Wait for a condition. Raises AssertionError after `timeout_s`."""
+    began = time.monotonic()
+    while not condition():
+        waited_s = time.monotonic() - began
+        assert waited_s < timeout_s, f"not within {timeout_s} s: {what or condition}"
+        time.sleep(poll_interval_s(waited_s))
+
+
+async def async_until(condition: Callable[[], object], timeout_s: float = 30) -> None:
+    """Wait for a condition while the event loop runs. Raises TimeoutError after `timeout_s`."""
+    async with asyncio.timeout(timeout_s):
+        while not condition():
+            await asyncio.sleep(0.002)
+
+
+def poll_interval_s(waited_s: float) -> float:
+    """A tenth of the time waited so far: long waits cost little CPU, and no wait is much longer than needed."""
+    return min(max(waited_s / 10, 0.01), 0.2)
