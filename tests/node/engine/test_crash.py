@@ -16,67 +16,20 @@ from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import WriteRequest
 from tests.cases import long_only
-from tests.node.engine.crash_vfs import SECTOR_BYTES, CrashVfs, keep_everything, keep_nothing, keep_some
+from tests.node.engine.crash_vfs import SECTOR_BYTES, CrashVfs, SnapshotVfs, keep_everything, keep_nothing, keep_some
 from tests.node.engine.store_driver import (
     STORE,
     TINY,
     Driver,
     Rows,
-    commit,
     open_store,
     random_operations,
     run_failing,
     scan,
 )
+from tests.node.engine.write_workload import check, run_workload
 
-WRITES = 45
 TINY_OS = replace(TINY, durability="os")
-
-
-class SnapshotVfs(CrashVfs):
-    """Shows what a crash just before each operation would leave, to `look`."""
-
-    def __init__(self, look: Callable[[SnapshotVfs], None]) -> None:
-        super().__init__()
-        self.look = look
-
-    def operate(self, what: str, path: str) -> None:
-        if what not in ("read", "open"):
-            self.look(self)
-        super().operate(what, path)
-
-
-def run_workload(vfs: CrashVfs, driver_made: Callable[[Driver], None] = lambda driver: None) -> Driver:
-    chance = random.Random(7)
-    driver = Driver(open_store(vfs))
-    driver_made(driver)
-    for number in range(WRITES):
-        driver.write(random_operations(chance))
-        if number == 30:
-            driver.store.freezer.flush()
-            driver.store.request_compaction()
-    driver.store.close()
-    return driver
-
-
-def check(vfs: CrashVfs, driver: Driver | None, *, context: str) -> None:
-    """The store opens and holds exactly the acknowledged writes, or one more; and it goes on working."""
-    allowed: list[Rows] = [{}] if driver is None else driver.states[driver.acked :]
-    store = open_store(vfs)
-    tablet = next(iter(store.tablets.labels), 0)
-    if not tablet:
-        assert driver is None or driver.acked == 0, context
-        tablet = store.tablets.create(b"t")
-    rows = scan(store, tablet)
-    assert rows in allowed, f"{context}: {sorted(rows)} is none of {len(allowed)} allowed states"
-    assert all(store.get(tablet, b"k%02d" % n) == rows.get(b"k%02d" % n) for n in range(40)), context
-    commit(store, tablet, [(b"after", b"crash"), (b"k01", None)])
-    store.close()
-    store = open_store(vfs)
-    expected = {**rows, b"after": b"crash"}
-    expected.pop(b"k01", None)
-    assert scan(store, tablet) == expected, context
-    store.close()
 
 
 @pytest.mark.parametrize("percent", [0, 70, *long_only(30, 100)])

@@ -9,11 +9,11 @@ import pytest
 
 from shardkv.errors import Corruption, StoreMismatch, UnsupportedFormat
 from shardkv_node.engine.files import filenames
-from tests.node.engine import test_change_crash as changes
-from tests.node.engine import test_tablet_crash as tablets
-from tests.node.engine.crash_vfs import CrashVfs, keep_everything, keep_nothing, keep_some
+from tests.node.engine import change_workload as changes
+from tests.node.engine import tablet_workload as tablets
+from tests.node.engine.crash_vfs import CrashVfs, SnapshotVfs, keep_everything, keep_nothing, keep_some
 from tests.node.engine.store_driver import STORE, TINY, Driver, Rows, commit, open_store, run_failing, scan
-from tests.node.engine.test_crash import SnapshotVfs, check, run_workload
+from tests.node.engine.write_workload import check, run_workload
 
 LARGER = replace(TINY, memtable_bytes_max=1 << 20, l0_compaction_trigger=9, manifest_bytes_max=1 << 20)
 

@@ -12,9 +12,9 @@ from shardkv_node.engine.log.syncer import InlineSyncer
 from shardkv_node.engine.rows.columns import PUT_EXPIRING
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import WriteRequest
-from tests.node.engine.crash_vfs import CrashVfs, keep_everything, keep_nothing, keep_some
+from tests.node.engine.crash_vfs import CrashVfs, SnapshotVfs, keep_everything, keep_nothing, keep_some
 from tests.node.engine.store_driver import STORE, TINY, Driver, commit_write, run_failing
-from tests.node.engine.test_crash import SnapshotVfs, check
+from tests.node.engine.write_workload import check
 
 OPTIONS = replace(TINY, memtable_bytes_max=8000, l0_compaction_trigger=4)
 LONG_AGO_MS = 1_000_000_000_000

@@ -9,11 +9,9 @@ from dataclasses import replace
 import pytest
 
 from shardkv.errors import ConfigError, DiskFull, InvalidArgument, StorageError, StoreClosed, StoreLocked, StorePoisoned
-from shardkv_node.engine.compaction.runner import JobRunner
 from shardkv_node.engine.files.vfs import storage_error
 from shardkv_node.engine.log.syncer import InlineSyncer
 from shardkv_node.engine.memtable.cells import LARGE_VALUE_BYTES
-from shardkv_node.engine.options import Options
 from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING
 from shardkv_node.engine.store import RECOVERED_SEGMENTS_MAX, Store
 from shardkv_node.engine.tables.meta import TableMeta
@@ -21,6 +19,7 @@ from shardkv_node.engine.tables.reader import SSTable
 from shardkv_node.engine.tools.compact import compact_store
 from shardkv_node.engine.writes.write_request import WriteRequest
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything
+from tests.node.engine.held_work import PausedRunner, paused_store
 from tests.node.engine.store_driver import STORE, TINY, commit, open_store, plain_writes, scan
 
 ROOMY = replace(TINY, memtable_bytes_max=1 << 20)
@@ -179,31 +178,6 @@ def test_deletes_above_older_levels_survive_every_compaction() -> None:
     store.request_compaction()
     stats = store.stats()
     assert scan(store, tablet) == {} and sum(stats[name] for name in stats if name.endswith("_tables")) == 0
-
-
-class PausedRunner(JobRunner):
-    """Keeps jobs until `run_next` or `run_all`."""
-
-    def __init__(self, vfs: CrashVfs) -> None:
-        super().__init__(lambda call: call(), inline=True, vfs=vfs)
-        self.waiting: list[tuple[object, object]] = []
-
-    def submit(self, job, done) -> None:  # type: ignore[no-untyped-def]
-        self.waiting.append((job, done))
-
-    def run_next(self) -> None:
-        super().submit(*self.waiting.pop(0))  # type: ignore[arg-type]
-
-    def run_all(self) -> None:
-        while self.waiting:
-            self.run_next()
-
-
-def paused_store(vfs: CrashVfs, options: Options = TINY) -> tuple[Store, PausedRunner]:
-    store = open_store(vfs, options)
-    runner = PausedRunner(vfs)
-    store.jobs.runner = runner
-    return store, runner
 
 
 def test_a_store_stalls_when_flushes_are_behind_and_goes_on_after_them() -> None:

@@ -13,25 +13,19 @@ from hypothesis import strategies as st
 from shardkv.errors import Corruption, DiskFull, StorageError
 from shardkv_node.engine.compaction import flush
 from shardkv_node.engine.compaction.compaction import run
-from shardkv_node.engine.compaction.job import CompactionInput, CompactionJob, FlushJob, SegmentSpan
+from shardkv_node.engine.compaction.job import CompactionInput, CompactionJob, SegmentSpan
 from shardkv_node.engine.log.entries import RowsEntry
 from shardkv_node.engine.log.writer import LogWriter
 from shardkv_node.engine.rows.columns import DELETE, PUT, collapse
 from shardkv_node.engine.tables.lookup import TableLookup
 from shardkv_node.engine.tables.meta import JobResult, TableMeta
 from tests.cases import examples
+from tests.node.engine.compaction.builders import TABLES, flush_job, new_vfs
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.table_builders import open_table, options, read_all, value_in, write_table
 
-TABLES = "/tables"
 Op = tuple[int, bytes, bytes | None]
 """(tablet, key, value or None for a delete)"""
-
-
-def new_vfs() -> CrashVfs:
-    vfs = CrashVfs()
-    vfs.make_dirs(TABLES)
-    return vfs
 
 
 def write_log(vfs: CrashVfs, batches: list[list[Op]], *, number: int = 1, seqno: int = 1) -> SegmentSpan:
@@ -57,17 +51,6 @@ def write_log(vfs: CrashVfs, batches: list[list[Op]], *, number: int = 1, seqno:
     log.sync()
     log.close()
     return SegmentSpan(path, log.offset)
-
-
-def flush_job(segments: list[SegmentSpan], tablets: dict[int, tuple[int, int]], **changes: int) -> FlushJob:
-    return FlushJob(
-        job_id="00000000",
-        output_directory=TABLES,
-        file_number=1,
-        segments=segments,
-        tablets=tablets,
-        options=options(**changes),
-    )
 
 
 def rows_in(vfs: CrashVfs, metas: list[TableMeta]) -> dict[bytes, bytes | None]:

@@ -16,7 +16,7 @@ from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING, Columns,
 from shardkv_node.engine.tables import merger
 from shardkv_node.engine.tables.meta import TableMeta
 from shardkv_node.engine.tables.rows_body import EncodedRows, decode_rows
-from tests.node.engine.compaction.test_jobs import TABLES, flush_job, new_vfs
+from tests.node.engine.compaction.builders import TABLES, flush_job, new_vfs
 from tests.node.engine.table_builders import open_table
 
 pytestmark = pytest.mark.skipif(merger.compiled is None, reason=f"the merge is {merger.description}")

@@ -19,7 +19,7 @@ from shardkv_node.engine.embedded.engine import Engine
 from shardkv_node.engine.manifest.manifest import TablesEdit, changed_levels
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.tables.meta import TableMeta
-from tests.node.engine.compaction.test_picker import MIB, UNFINISHED, table
+from tests.node.engine.compaction.builders import MIB, UNFINISHED, table
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.store_driver import TINY, Driver, open_store, random_operations, scan
 from tests.node.engine.table_builders import check_levels

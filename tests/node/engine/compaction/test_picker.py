@@ -11,16 +11,11 @@ from msgspec.structs import replace
 from shardkv_node.engine.compaction.picker import CompactionTask, PickerOptions, pick, pick_all
 from shardkv_node.engine.tables.meta import TableMeta
 from tests.cases import examples
+from tests.node.engine.compaction.builders import MIB, UNFINISHED, table
 from tests.node.engine.table_builders import check_levels
 
-MIB = 1024 * 1024
 OPTIONS = PickerOptions(l0_trigger=4)
-UNFINISHED = CompactionTask(2, 3, [], bottommost=True, stop=b"m")
 FREE: list[list[TableMeta]] = [[] for _level in range(6)]
-
-
-def table(name: str, first: str, last: str, *, size: int = MIB, tombstones: int = 0) -> TableMeta:
-    return TableMeta(name, size, 0, 1, first.encode(), last.encode(), 1, 9, 10 * size // MIB or 1, tombstones, 0, size)
 
 
 def names(task: CompactionTask | None) -> list[list[str]]:

@@ -15,7 +15,7 @@ from shardkv_node.engine.files import filenames
 from shardkv_node.engine.rows.columns import PUT, PUT_EXPIRING
 from shardkv_node.engine.tables.meta import TableMeta
 from shardkv_node.engine.writes.write_request import WriteRequest
-from tests.node.engine.compaction.test_settling import NOW_MS, OPTIONS, World
+from tests.node.engine.compaction.world import NOW_MS, OPTIONS, World
 from tests.node.engine.store_driver import STORE, commit, commit_write, scan
 
 KEYS = [b"k%04d" % number for number in range(300)]

@@ -10,44 +10,14 @@ import pytest
 
 from shardkv_node.engine.compaction.picker import is_worth_merging
 from shardkv_node.engine.log.syncer import InlineSyncer
-from shardkv_node.engine.options import Options
 from shardkv_node.engine.rows.columns import PUT_EXPIRING
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.tables.meta import TableMeta
 from shardkv_node.engine.writes.write_request import WriteRequest
-from tests.node.engine.crash_vfs import CrashVfs
+from tests.node.engine.compaction.world import NOW_MS, OPTIONS, World
 from tests.node.engine.store_driver import STORE, commit, commit_write, scan
 
-OPTIONS = Options(workers=0, memtable_bytes_max=1 << 20, disk_reserve_bytes=0, scrub_bytes_per_s=0)
-NOW_MS = 1_700_000_000_000
 ROWS = [b"k%04d" % number for number in range(600)]
-
-
-class World:
-    """A store and its clock."""
-
-    def __init__(self, options: Options = OPTIONS) -> None:
-        self.passed_s = 0.0
-        self.vfs = CrashVfs()
-        self.store = Store.open(
-            STORE,
-            options,
-            vfs=self.vfs,
-            post=lambda call: call(),
-            syncer=InlineSyncer(),
-            now_ms=lambda: NOW_MS + int(self.passed_s * 1000),
-            monotonic=lambda: self.passed_s,
-        )
-        self.tablet = self.store.tablets.create(b"t")
-
-    def rest(self, seconds: int) -> None:
-        """Nobody writes; the store is told of each second."""
-        for _ in range(seconds):
-            self.passed_s += 1
-            self.store.tick()
-
-    def disk_bytes(self) -> int:
-        return sum(len(file.data) for file in self.vfs.files.values())
 
 
 def delete(world: World) -> None:

@@ -6,7 +6,7 @@ import random
 
 from shardkv_node.engine.compaction.picker import PickerOptions, is_worth_merging, pick_all
 from shardkv_node.engine.options import Options
-from tests.node.engine.compaction.test_picker import MIB, table
+from tests.node.engine.compaction.builders import MIB, table
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.store_driver import commit, open_store, scan
 

@@ -25,7 +25,7 @@ from shardkv_node.engine.files.cleanup import InlineTasks, Step
 from shardkv_node.engine.files.vfs import ReadableFile
 from shardkv_node.engine.log.syncer import InlineSyncer
 from tests.node.engine.crash_vfs import CrashVfs
-from tests.node.engine.test_store import PausedRunner
+from tests.node.engine.held_work import PausedRunner
 
 LONG = pytest.mark.long
 Value = TypeVar("Value")

@@ -31,6 +31,7 @@ from shardkv_node.engine import Engine, store
 from shardkv_node.engine.embedded import engine as engine_module
 from shardkv_node.engine.files.vfs import WritableFile
 from tests.node.engine.crash_vfs import CrashVfs
+from tests.node.engine.embedded.gates import GatedVfs
 from tests.worlds.waiting import until
 
 
@@ -224,22 +225,6 @@ def test_writers_that_wait_are_told_when_the_engine_is_closed(tmp_path: Path) ->
         for end in ends:
             name, acked = end.split()
             assert len(list(engine.scan(prefix=name, keys_only=True))) == int(acked)
-
-
-class GatedVfs(CrashVfs):
-    """The first sync of the log after the gate was shut waits for it."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.open = threading.Event()
-        self.open.set()
-        self.waiting = threading.Event()
-
-    def operate(self, what: str, path: str) -> None:
-        if what == "sync" and ".wal" in path and not self.open.is_set() and not self.waiting.is_set():
-            self.waiting.set()
-            self.open.wait(20)
-        super().operate(what, path)
 
 
 def test_reads_go_on_during_a_sync_and_close_waits_for_it() -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from shardkv import ConditionFailed
 from shardkv_node.engine import Engine
-from tests.node.engine.embedded.test_group_commit import gated_engine
+from tests.node.engine.embedded.gates import gated_engine
 from tests.worlds.waiting import until
 
 READS = [

@@ -16,15 +16,15 @@ from shardkv.errors import DiskFull, StoreClosed, StorePoisoned
 from shardkv_node.engine import Engine
 from shardkv_node.engine.embedded.fast_path import CREDIT_BYTES, CREDIT_MS, FastPutPath
 from shardkv_node.engine.files.vfs import WritableFile
-from shardkv_node.engine.log.syncer import Done, InlineSyncer
+from shardkv_node.engine.log.syncer import InlineSyncer
 from shardkv_node.engine.memtable import memtable as memtables
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import WriteRequest
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything
-from tests.node.engine.embedded.test_engine import GatedVfs
-from tests.node.engine.embedded.test_group_commit import Interrupted, queued
+from tests.node.engine.embedded.gates import GatedVfs, Interrupted, queued
+from tests.node.engine.held_work import HeldSyncer
 from tests.node.engine.store_driver import STORE, open_store, scan, sync_group
 
 OPTIONS = Options(durability="os", workers=0, disk_reserve_bytes=0, scrub_bytes_per_s=0)
@@ -259,24 +259,6 @@ def test_a_disk_that_fills_up_stops_fast_puts_after_their_credit() -> None:
             engine.put(b"b", b"2")
     assert engine.get(b"b") == b"2"
     engine.close()
-
-
-class HeldSyncer:
-    """Syncs when it is told to."""
-
-    def __init__(self) -> None:
-        self.waiting: list[tuple[Callable[[], None], Done]] = []
-
-    def submit(self, sync: Callable[[], None], done: Done, *, delay_s: float = 0.0, may_block: bool = False) -> None:
-        self.waiting.append((sync, done))
-
-    def run(self) -> None:
-        sync, done = self.waiting.pop()
-        sync()
-        done(None)
-
-    def close(self) -> None:
-        pass
 
 
 def test_in_the_interval_mode_no_fast_put_is_without_a_sync_to_come() -> None:

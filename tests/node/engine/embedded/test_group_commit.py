@@ -18,25 +18,8 @@ from shardkv_node.engine.embedded.group_commit import GroupCommit
 from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.engine.writes.write_request import WriteRequest
 from tests.node.engine.crash_vfs import CrashVfs
-from tests.node.engine.embedded.test_engine import GatedVfs
+from tests.node.engine.embedded.gates import Interrupted, gated_engine, queued
 from tests.node.engine.store_driver import open_store
-
-
-def gated_engine() -> tuple[GatedVfs, Engine]:
-    vfs = GatedVfs()
-    engine = Engine.open("/data/store", vfs=vfs, workers=0, disk_reserve_bytes=0)
-    vfs.open.clear()
-    return vfs, engine
-
-
-def queued(engine: Engine, count: int) -> None:
-    """Wait until so many writes are queued behind the one that syncs."""
-    while len(engine._commits._queue) < count:
-        pass
-
-
-class Interrupted(Exception):
-    """What the test throws into a waiting thread, as Ctrl-C would."""
 
 
 def test_an_interrupted_waiter_hands_the_lead_to_the_next() -> None:

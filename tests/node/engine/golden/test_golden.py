@@ -25,9 +25,8 @@ from shardkv_node.engine.tools.repair import repair_store
 from shardkv_node.engine.tools.store_paths import StoreKind
 from shardkv_node.engine.tools.verify import verify_file, verify_store
 from shardkv_node.offline.store_command import store as store_command
-from tests.node.engine.crash_vfs import CrashVfs, keep_some
+from tests.node.engine.crash_vfs import CrashVfs, SnapshotVfs, keep_some
 from tests.node.engine.store_driver import STORE, commit, open_store, scan
-from tests.node.engine.test_crash import SnapshotVfs
 from tests.node.engine.tools.stores import image, open_at
 
 HERE = Path(__file__).parent

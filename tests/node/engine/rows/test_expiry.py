@@ -15,23 +15,9 @@ from shardkv_node.engine.log.syncer import InlineSyncer
 from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING, Columns, end_expired, pack_u64
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import WriteRequest
+from tests.node.engine.clock import START_MS, Clock, open_at
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything, keep_nothing
 from tests.node.engine.store_driver import STORE, TINY, commit, commit_write, scan
-
-START_MS = 1_700_000_000_000
-
-
-class Clock:
-    def __init__(self) -> None:
-        self.now_ms = START_MS
-
-    def __call__(self) -> int:
-        return self.now_ms
-
-
-def open_at(vfs: CrashVfs, clock: Clock) -> Store:
-    options = replace(TINY, l0_compaction_trigger=10)
-    return Store.open(STORE, options, vfs=vfs, post=lambda call: call(), syncer=InlineSyncer(), now_ms=clock)
 
 
 def put_until(store: Store, tablet: int, key: bytes, expiry_ms: int, value: bytes = b"v") -> None:

@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from shardkv.errors import ConditionFailed, InvalidArgument, ShardUnavailable, StorageError
-from shardkv.topology.tokens import hash_token
 from shardkv_node.engine.compaction.job import DedupeMergeJob
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.rows.columns import PUT
@@ -23,12 +22,20 @@ from shardkv_node.engine.writes.dedupe import united
 from shardkv_node.engine.writes.write_request import WriteRequest
 from tests.cases import combinations
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything, keep_nothing
-from tests.node.engine.split_merge.test_split import DEEP, LABELS, filled, table_paths, versions
+from tests.node.engine.held_work import PausedRunner, paused_store
+from tests.node.engine.split_merge.tablets import (
+    DEEP,
+    KEY,
+    LABELS,
+    TOKEN,
+    boundary,
+    filled,
+    sides,
+    table_paths,
+    versions,
+)
 from tests.node.engine.store_driver import STORE, TINY, Rows, commit, commit_write, open_store, scan
-from tests.node.engine.test_store import PausedRunner, paused_store
 
-TOKEN = 1 << 63
-KEY = b"k060"
 LANE = b"L" * 16
 LANES = [b"%016d" % n for n in range(12)]
 
@@ -41,15 +48,6 @@ def kept_split(store: Store, tablet: int, *, by_token: bool) -> tuple[int, int]:
     outcome = store.splitter.split_at_token(tablet, TOKEN, LABELS, keep_whole=True).outcome
     assert isinstance(outcome, tuple)
     return outcome[0], outcome[1]
-
-
-def sides(*, by_token: bool) -> Callable[[bytes], bool]:
-    """Whether a key belongs to the right side."""
-    return (lambda key: hash_token(key) >= TOKEN) if by_token else (lambda key: key >= KEY)
-
-
-def boundary(*, by_token: bool) -> bytes | int:
-    return TOKEN if by_token else KEY
 
 
 def merged_of(store: Store, left: int, right: int, *, by_token: bool) -> int:

@@ -10,10 +10,9 @@ from shardkv_node.engine.writes import history_rows as stored
 from shardkv_node.engine.writes.hidden_keys import PART, slot_key
 from shardkv_node.engine.writes.write_request import WriteRequest
 from tests.node.engine.crash_vfs import CrashVfs
-from tests.node.engine.split_merge.test_merge import boundary, sides
-from tests.node.engine.split_merge.test_split import DEEP
+from tests.node.engine.held_work import paused_store
+from tests.node.engine.split_merge.tablets import DEEP, boundary, sides
 from tests.node.engine.store_driver import commit_write, scan
-from tests.node.engine.test_store import paused_store
 
 KEYS = [b"k%03d" % number for number in range(55, 65)]
 

@@ -6,7 +6,6 @@ import queue
 import random
 from collections.abc import Callable
 from dataclasses import replace
-from functools import cache
 from pathlib import Path
 
 import pytest
@@ -16,58 +15,18 @@ from shardkv.topology.tokens import hash_token
 from shardkv_node.engine.compaction.job import CompactionJob
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.log.syncer import InlineSyncer
-from shardkv_node.engine.options import Options
 from shardkv_node.engine.rows.columns import PUT, PUT_EXPIRING
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.tools.verify import verify_store
 from shardkv_node.engine.writes.write_request import WriteRequest
 from tests.cases import combinations
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything, keep_nothing
-from tests.node.engine.embedded.test_fast_path import HeldSyncer
+from tests.node.engine.held_work import HeldSyncer, paused_store
+from tests.node.engine.split_merge.tablets import DEEP, LABELS, filled, table_paths, versions
 from tests.node.engine.store_driver import STORE, TINY, Rows, commit, commit_write, open_store, scan
 from tests.node.engine.table_builders import check_levels
-from tests.node.engine.test_store import paused_store
 
-LABELS = (b"left", b"right")
 MIDDLE = 1 << 63
-DEEP = replace(TINY, level1_bytes_max=3000, level_multiplier=2, compaction_bytes_max=1500)
-
-
-def filled(vfs: CrashVfs, options: Options = DEEP, *, writes: int = 200) -> tuple[Store, int, Rows]:
-    """A store with one tablet, all in tables on several levels, with deletes above the puts they end."""
-    if vfs.exists(STORE):
-        return fill(open_store(vfs, options), writes)
-    written, tablet, rows = _written(options, writes)
-    vfs.take_over(written)
-    return open_store(vfs, options), tablet, dict(rows)
-
-
-@cache
-def _written(options: Options, writes: int) -> tuple[CrashVfs, int, Rows]:
-    _, tablet, rows = fill(open_store(vfs := CrashVfs(), options), writes)
-    return vfs.crash(keep_everything), tablet, rows
-
-
-def fill(store: Store, writes: int) -> tuple[Store, int, Rows]:
-    tablet = store.tablets.create(b"whole")
-    chance, rows = random.Random(1), Rows()
-    for _ in range(writes):
-        key = b"k%03d" % chance.randrange(120)
-        value = None if chance.random() < 0.25 else chance.randbytes(chance.randrange(1, 90))
-        commit(store, tablet, [(key, value)])
-        rows.pop(key, None)
-        if value is not None:
-            rows[key] = value
-    store.freezer.flush()
-    return store, tablet, dict(sorted(rows.items()))
-
-
-def versions(store: Store, tablet: int, rows: Rows) -> dict[bytes, tuple[bytes, int] | None]:
-    return {key: store.get_versioned(tablet, key) for key in rows}
-
-
-def table_paths(vfs: CrashVfs) -> set[str]:
-    return {path for path in vfs.files if path.endswith(".sst")}
 
 
 @pytest.mark.parametrize("at_key", [b"k060", b"k0605", b"", b"a", b"z", b"k000", b"k119\0"])

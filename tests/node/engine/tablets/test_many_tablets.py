@@ -7,8 +7,8 @@ from dataclasses import replace
 from shardkv_node.engine.compaction.job import CompactionJob, FlushJob
 from shardkv_node.engine.store import Store
 from tests.node.engine.crash_vfs import CrashVfs
+from tests.node.engine.held_work import PausedRunner, paused_store
 from tests.node.engine.store_driver import TINY, commit, open_store, scan
-from tests.node.engine.test_store import PausedRunner, paused_store
 
 ROOMY = replace(TINY, memtable_bytes_max=1 << 20, level1_bytes_max=1 << 20, compaction_bytes_max=1 << 20)
 

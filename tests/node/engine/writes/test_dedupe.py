@@ -30,9 +30,8 @@ from shardkv_node.engine.tools.verify import verify_store
 from shardkv_node.engine.writes.dedupe import RETENTION_MS
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteGroup, WriteRequest
 from tests.cases import long_only
-from tests.node.engine.crash_vfs import CrashVfs, keep_everything, keep_nothing, keep_some
+from tests.node.engine.crash_vfs import CrashVfs, SnapshotVfs, keep_everything, keep_nothing, keep_some
 from tests.node.engine.store_driver import STORE, TINY, commit, commit_write, open_store, plain_writes, scan, sync_group
-from tests.node.engine.test_crash import SnapshotVfs
 
 LANE, OTHER = bytes(16), bytes(range(16))
 MIDDLE = 1 << 63

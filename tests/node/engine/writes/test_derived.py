@@ -15,8 +15,8 @@ from shardkv_node.engine import Engine
 from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import WriteRequest
+from tests.node.engine.clock import START_MS, Clock, open_at
 from tests.node.engine.crash_vfs import CrashVfs
-from tests.node.engine.rows.test_expiry import START_MS, Clock, open_at
 from tests.node.engine.store_driver import commit, commit_write, open_store, scan, sync_group
 
 SESSION = bytes(16)
