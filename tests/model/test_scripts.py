@@ -11,8 +11,8 @@ import pytest
 from tests.model.faults import FAULTS
 from tests.model.run import Setup, model_run
 from tests.router.protocols.peers import RedisPeer
-from tests.router.protocols.scripts.test_scripts import ACCOUNTS, TOTAL, TRANSFER
 from tests.worlds.cluster import SMALL_ENGINE
+from tests.worlds.lua_scripts import ACCOUNTS, TOTAL, TRANSFER
 from tests.worlds.waiting import until
 
 CALLERS, PAUSE_S, FAULT_S = 3, 0.05, 0.3

@@ -11,7 +11,7 @@ import msgspec
 from shardkv.wire.frames import Call
 from shardkv.wire.messages import Compact, CompactReply, Op
 from shardkv_node.reads.long_calls import CompactService
-from tests.node.test_committer import new_world, turn
+from tests.node.committer_world import new_world, turn
 
 
 async def test_a_run_freezes_the_memtables_once_although_writes_continue() -> None:

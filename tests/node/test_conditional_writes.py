@@ -11,21 +11,17 @@ import pytest
 
 from shardkv.limits import Limits
 from shardkv.transport.server import Server
-from shardkv.wire.frames import WANT_EXISTED, Read, Refused, Reply, Request, Values, Write, Written, route_of
+from shardkv.wire.frames import WANT_EXISTED, Read, Refused, Reply, Request, Values, Write, Written
 from shardkv.wire.hello import Identity
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.store import Store
 from shardkv_node.ownership import Ownership
 from shardkv_node.service import NodeService
 from shardkv_node.writes.committer import Committer
-from tests.shardkv.transport.test_server_time import Raw
+from tests.node.committer_world import ONE, OTHER, write
+from tests.worlds.echo_server import Raw
 
-ONE, OTHER = route_of(1, 1), route_of(2, 1)
 Ask = Callable[..., Awaitable[dict[int, Reply]]]
-
-
-def write(request_id: int, kinds: int | bytes, rows: dict[bytes, bytes], routes: list[int], **more: object) -> Write:
-    return Write(request_id, 0, 0, None, None, 0, kinds, [*rows], [*rows.values()], routes, **more)  # type: ignore[arg-type]
 
 
 @asynccontextmanager

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -18,44 +17,13 @@ from shardkv.wire.frames import Values
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op
 from shardkv_node.engine.log.syncer import InlineSyncer
-from shardkv_node.engine.options import Options
 from shardkv_node.engine.store import Store
 from shardkv_node.ownership import Ownership
 from shardkv_node.service import NodeService
 from shardkv_node.writes.committer import Committer
 from tests.node.engine.crash_vfs import CrashVfs, keep_some
-from tests.node.test_process import error_of, put, read, sent
-
-OPTIONS = Options(durability="always", workers=0, disk_reserve_bytes=0, memtable_bytes_max=20_000)
-HANG_S = 10.0
-"""For how long the disk hangs if the node cannot end it, because its event loop waits."""
-
-
-class HungDisk(CrashVfs):
-    """Hangs in one operation."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._first = "never"
-        self._steps_left = 0
-        self.hangs = self.hung = False
-        """Whether it hangs now, and whether it did before."""
-        self.continues = threading.Event()
-
-    def hang(self, first: str, *, step: int = 0) -> None:
-        """Hang `step` operations after the next one that starts with `first`."""
-        self._first, self._steps_left = first, step
-
-    def operate(self, what: str, path: str) -> None:
-        if f"{what} {path}".startswith(self._first):
-            self._first = ""  # each of the next ones counts
-            self._steps_left -= 1
-            if self._steps_left == -1:
-                assert path.startswith(("/store/wal", "/store/MANIFEST"))
-                self.hangs = True
-                self.continues.wait(HANG_S)
-                self.hangs, self.hung = False, True
-        super().operate(what, path)
+from tests.node.hung_disk import OPTIONS, HungDisk
+from tests.node.world import error_of, put, read, sent
 
 
 @asynccontextmanager

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
-from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
@@ -23,125 +20,18 @@ from shardkv.errors import (
     UnavailableError,
     WrongShard,
 )
-from shardkv.limits import DEFAULT_LIMITS
 from shardkv.metadata.registration import register_node
-from shardkv.topology.documents import NodeDocument, ShardDocument, decode_document, encode_document
-from shardkv.transport.channel import Channel
+from shardkv.topology.documents import NodeDocument, ShardDocument, decode_document
 from shardkv.wire.frames import (
     WANT_EXISTED,
     WANT_VERSIONS,
-    Call,
-    RawAnswer,
-    Read,
-    Refused,
-    Request,
-    Values,
-    Write,
     Written,
     encode,
-    route_of,
 )
-from shardkv.wire.hello import Identity
-from shardkv.wire.messages import Kind, MetaPut, Op, Page, ReportRequest, ScanRequest, raw
-from shardkv_node.engine.options import Options
-from shardkv_node.process import NodeProcess, NodeSettings
-from tests.shardkv.metadata.world import MetaWorld, meta_client, meta_world
-
-Answered = Values | Written | RawAnswer | Refused
-
-
-def read(*keys: bytes, shard: int = 1, epoch: int = 1, versions: bool = False) -> Read:
-    return Read(0, 0, 0, None, [*keys], [route_of(shard, epoch)] * len(keys), WANT_VERSIONS if versions else 0)
-
-
-def put(*keys: bytes, value: bytes = b"v", shard: int = 1, epoch: int = 1, **more: Any) -> Write:
-    routes = [route_of(shard, epoch)] * len(keys)
-    return Write(0, 0, 0, None, None, 0, int(Kind.PUT), [*keys], [value] * len(keys), routes, **more)
-
-
-def call(op: Op, message: object, *, shard: int | None = None, epoch: int = 1) -> Call:
-    return Call(0, 0, 0, None, op, raw(message), None if shard is None else route_of(shard, epoch))
-
-
-def error_of(reply: Answered) -> ShardKVError | None:
-    """The error that a frame, or all rows of it, came to; None: it came to an answer."""
-    if isinstance(reply, Refused):
-        return reply.error()
-    if isinstance(reply, Values | Written) and reply.problems:
-        assert not reply.places
-        (only,) = reply.problems
-        return only.error()
-    return None
-
-
-def sent(peer: Channel, request: Request) -> asyncio.Future[Any]:
-    """The reply to come to a request that leaves now."""
-    answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-    peer.send(request, answer.set_result)
-    return answer
-
-
-class World:
-    def __init__(self, meta: MetaWorld, node: NodeProcess) -> None:
-        self.meta, self.node = meta, node
-        self.stop = asyncio.Event()
-        self.running = asyncio.ensure_future(node.run(self.stop))
-
-    async def serving(self) -> None:
-        while not self.node._ownership.shards:
-            assert not self.running.done(), self.running
-            await asyncio.sleep(0.005)
-
-    async def ask(self, request: Request) -> Any:
-        """The reply to one request to the node, as a router sends it."""
-        (reply,) = await self.ask_all([request])
-        return reply
-
-    async def ask_all(self, requests: Sequence[Request]) -> list[Any]:
-        """The replies to requests that leave together."""
-        async with self.peer() as peer:
-            replies = await asyncio.gather(*(sent(peer, request) for request in requests))
-            assert all(isinstance(reply, Answered) for reply in replies)
-            return replies
-
-    @contextlib.asynccontextmanager
-    async def peer(self, role: str = "router") -> AsyncIterator[Channel]:
-        """A connection to the node, as a router has one."""
-        port = self.node._server._listeners[0].sockets[0].getsockname()[1]
-        peer = Channel([f"127.0.0.1:{port}"], me=lambda: Identity(role, "r"))
-        peer.start()
-        try:
-            await peer.wait_connected(5)
-            yield peer
-        finally:
-            await peer.close()
-
-    async def put_document(self, document: ShardDocument | NodeDocument) -> None:
-        key = f"shards/{document.id}" if isinstance(document, ShardDocument) else f"nodes/{document.name}"
-        async with meta_client(self.meta.address) as client:
-            await client.txn([], [MetaPut(key, encode_document(document))])
-
-
-@contextlib.asynccontextmanager
-async def node_world(directory: Path, durability: str = "always") -> AsyncIterator[World]:
-    (directory / "node").mkdir()
-    async with asyncio.timeout(20), meta_world(directory / "meta", nodes=1) as meta:
-        settings = NodeSettings(
-            name="node-1",
-            meta=[meta.address],
-            data_dir=str(directory / "node"),
-            bind="127.0.0.1",
-            port=0,
-            advertise=None,
-            engine=Options(durability=durability, workers=0, disk_reserve_bytes=0),
-            limits=DEFAULT_LIMITS,
-        )
-        world = World(meta, NodeProcess(settings))
-        try:
-            yield world
-        finally:
-            world.stop.set()
-            await asyncio.gather(world.running, return_exceptions=True)
+from shardkv.wire.messages import Kind, Op, Page, ReportRequest, ScanRequest
+from shardkv_node.process import NodeProcess
+from tests.node.world import Answered, call, error_of, node_world, put, read, sent
+from tests.shardkv.metadata.world import meta_client
 
 
 async def test_only_what_is_owned_at_exactly_its_epoch_is_served(tmp_path: Path) -> None:

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 from math import inf
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
 from shardkv.errors import (
@@ -37,20 +35,7 @@ from shardkv.wire.messages import (
     ScanRequest,
 )
 from shardkv_node.reads.long_calls import COUNT_STEPS, STEP_ROWS
-from tests.node.test_process import World, call, error_of, node_world, put, read, sent
-
-
-@asynccontextmanager
-async def serving(directory: Path) -> AsyncIterator[World]:
-    async with node_world(directory, durability="os") as world:
-        await world.serving()
-        yield world
-
-
-async def ask(world: World, op: Op, message: object, decode: Callable[[msgspec.Raw], Any]) -> Any:
-    """The answer of shard 1, or the error."""
-    reply = await world.ask(call(op, message, shard=1))
-    return error_of(reply) or decode(reply.payload)
+from tests.node.world import World, ask, call, error_of, found, put, read, sent, serving, tag_in
 
 
 async def write(world: World, *keys: bytes, value: bytes = b"v", **more: Any) -> Any:
@@ -66,12 +51,6 @@ async def add(world: World, key: bytes, value: bytes, **more: Any) -> Any:
     frame.kinds = int(Kind.INCR)
     reply = await world.ask(frame)
     return error_of(reply) or reply.sums[0]
-
-
-async def found(world: World, *keys: bytes, shard: int = 1) -> list[tuple[bytes | None, int]]:
-    """Value and version of each key."""
-    reply = await world.ask(read(*keys, shard=shard, versions=True))
-    return list(zip(reply.values, reply.versions, strict=True))
 
 
 async def test_a_version_that_was_read_can_be_asked_for(tmp_path: Path) -> None:
@@ -281,12 +260,6 @@ async def test_others_are_served_while_many_rows_apart_are_judged(tmp_path: Path
         assert max(sums) == 1_000
         assert sum(int(value or b"0") for value, _ in await found(world, *[b"%d" % n for n in range(7)])) == 7_000
         assert served >= 5
-
-
-def tag_in(world: World, shard: int) -> bytes:
-    """A tag that puts keys into this shard."""
-    view = world.node._views.newest.keyspace("default")
-    return next(tag for number in range(1000) if view.shard_for(tag := b"{%d}" % number).id == shard)
 
 
 async def steps(world: World, op: Op, stop: bytes | None, limit: int | None = None) -> list[int]:

@@ -8,8 +8,8 @@ from shardkv.topology.view import Topology
 from shardkv.transport.slow_log import Timing, divide_time
 from shardkv_node.engine.store import Store
 from shardkv_node.slow_requests import explain
-from tests.node.test_hung_disk import OPTIONS, HungDisk
-from tests.node.test_process import put
+from tests.node.hung_disk import OPTIONS, HungDisk
+from tests.node.world import put
 
 WAIT_S = 0.05
 

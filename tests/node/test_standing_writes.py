@@ -20,9 +20,9 @@ from shardkv_node.ownership import Ownership
 from shardkv_node.service import NodeService
 from shardkv_node.writes import write_queue
 from shardkv_node.writes.committer import Committer
+from tests.node.committer_world import HeldSyncer
 from tests.node.engine.crash_vfs import CrashVfs
-from tests.node.test_committer import HeldSyncer
-from tests.node.test_process import error_of, put, read
+from tests.node.world import error_of, put, read
 from tests.worlds.waiting import async_until
 
 LIMITS = Limits(requests_in_flight_max=400)

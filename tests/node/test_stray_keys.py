@@ -11,8 +11,7 @@ from shardkv.topology.tokens import place_keyspace
 from shardkv.topology.view import Topology
 from shardkv.wire.frames import route_of
 from shardkv.wire.messages import Count, CountReply, DeleteRange, DeleteRangeReply, Kind, Op, Page, ScanRequest
-from tests.node.test_process import call, error_of, put, sent
-from tests.node.test_service import ask, found, serving, tag_in
+from tests.node.world import ask, call, error_of, found, put, sent, serving, tag_in
 
 KEYS = [b"%c%d" % (letter, number) for letter in b"0ahz{" for number in range(40)] + [b"x{1}", b"y{1}", b"i", b"r"]
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import count
-
 import msgspec
 import pytest
 
@@ -11,28 +9,11 @@ from shardkv.errors import BatchTooLarge, OutcomeUnknown, ShardFenced, ValueTooL
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.wire.messages import Kind
 from shardkv_router import combining, forwarding
-from shardkv_router.client_request import ClientRequest
 from shardkv_router.combining import Combiner, is_plain
 from shardkv_router.slow_requests import explain
-from tests.router.world import Caller, Node, hold, problems_of, read, refuse, reply_ok, router_world, write
+from tests.router.small_requests import gets, send, sets
+from tests.router.world import Node, hold, problems_of, read, refuse, reply_ok, router_world
 from tests.worlds.waiting import async_until
-
-NUMBERS = count(1)
-
-
-def gets(*keys):
-    return read(*keys, apart=True)
-
-
-def sets(*keys):
-    return write(*keys, number=next(NUMBERS))
-
-
-def send(world, *frames, timeout_s=60, combiner=None):
-    now, callers = world.loop.time(), [Caller(rows, DEFAULT_LIMITS) for rows in frames]
-    requests = [ClientRequest(caller, caller.rows, now + timeout_s, "default", now) for caller in callers]
-    world.forwarder.place((combiner or Combiner(DEFAULT_LIMITS)).combine(requests, now))
-    return callers
 
 
 def refuse_frames_with(key, error):

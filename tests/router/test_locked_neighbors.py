@@ -12,7 +12,7 @@ from shardkv_node.service import NodeService
 from shardkv_node.writes.claims import table
 from shardkv_node.writes.claims.queue import Claim, Purpose
 from shardkv_node.writes.committer import Committer
-from tests.router.test_combining import gets, send, sets
+from tests.router.small_requests import gets, send, sets
 from tests.router.world import Node, read, router_world, write
 from tests.worlds.waiting import async_until
 

@@ -6,7 +6,7 @@ import pytest
 
 from shardkv.errors import OutcomeUnknown
 from shardkv.wire.messages import Count, DeleteRange
-from tests.router.test_ranges import Shards
+from tests.router.range_world import Shards
 from tests.router.world import Node, hold, router_world
 from tests.worlds.waiting import async_until
 

@@ -11,7 +11,7 @@ from shardkv.errors import ConditionFailed, InvalidArgument, OutcomeUnknown, Sha
 from shardkv.topology.tokens import hash_token
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Request
-from tests.router.test_ranges import Shards, count, delete, two_nodes
+from tests.router.range_world import Shards, count, delete, two_nodes
 from tests.router.world import (
     SESSION,
     Node,

@@ -5,7 +5,7 @@ import itertools
 from shardkv.topology.tokens import has_one_tag, hash_token
 from shardkv.wire.checks import next_prefix
 from shardkv.wire.messages import Count, DeleteRange
-from tests.router.test_ranges import Shards
+from tests.router.range_world import Shards
 from tests.router.world import Node, router_world
 
 

@@ -20,7 +20,7 @@ from shardkv.transport import passwords
 from shardkv.transport.server import Server
 from shardkv.wire.hello import Carrier, Identity, answer_challenge, authenticate, prove
 from shardkv.wire.messages import Login
-from tests.shardkv.transport.test_server import Echo
+from tests.worlds.echo_server import Echo
 from tests.worlds.secure import Pki
 from tests.worlds.waiting import async_until
 

@@ -12,8 +12,8 @@ from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.replication.core import membership
 from shardkv_node.replication.download import Download
 from shardkv_node.replication.log import storage
+from tests.node.committer_world import new_world
 from tests.node.replication.scenarios import Scenario
-from tests.node.test_committer import new_world
 
 
 def test_a_tick_examines_no_shard_while_all_is_well_or_a_node_stays_away():

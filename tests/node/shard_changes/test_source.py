@@ -24,7 +24,7 @@ from shardkv_node.replication.log.records import NO_ROWS, Group, Link
 from shardkv_node.replication.tablet_source import SnapshotBegin, SnapshotDump, SnapshotFile
 from shardkv_node.runtime.pacing import ChangeProgress, Pacing
 from shardkv_node.shard_changes.change_task import Fencer, SplitMergeTask
-from tests.node.test_process import error_of, node_world, put, read
+from tests.node.world import error_of, node_world, put, read
 from tests.shardkv.metadata.world import meta_client
 from tests.worlds.ports import kept_port
 from tests.worlds.waiting import async_until
@@ -101,7 +101,7 @@ async def test_a_request_that_is_ahead_of_the_view_gets_its_snapshot(tmp_path, m
 @pytest.mark.parametrize("flushed", [False, True])
 async def test_a_snapshot_larger_than_a_frame_arrives(tmp_path, monkeypatch, flushed):
     limits = Limits(key_bytes_max=100, value_bytes_max=30 * KIB, frame_bytes_max=64 * KIB)
-    monkeypatch.setattr("tests.node.test_process.DEFAULT_LIMITS", limits)
+    monkeypatch.setattr("tests.node.world.DEFAULT_LIMITS", limits)
     async with running(tmp_path) as source:
         context, rows = source.context, {b"%d" % n: random.Random(n).randbytes(30 * KIB) for n in range(10)}
         for key, value in rows.items():

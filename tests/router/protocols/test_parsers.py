@@ -27,36 +27,13 @@ from shardkv_router.protocols.redis.patterns import Pattern
 from shardkv_router.protocols.redis.table import COMMANDS
 from tests.router.protocols.commands import WORDS
 from tests.router.protocols.conftest import FAST
+from tests.router.protocols.old_peer import HELLO, OldPeer, frame
 from tests.router.protocols.peers import JsonPeer, RedisPeer, pack
-from tests.router.protocols.test_wire_v1 import HELLO, OldPeer, frame
 from tests.worlds.cluster import cluster_world
+from tests.worlds.damage import PIECES, damaged
 
 FUZZ_S = 300
-PIECES = [
-    b"\r\n",
-    b"\n",
-    b"*",
-    b"$",
-    b"$1\r\n",
-    b"*2\r\n",
-    b"-1",
-    b"9" * 10,
-    b'"',
-    b"\\",
-    b"[" * 150,
-    b"\xdd",
-    b"\xff",
-    b"a",
-]
 ARGUMENTS = [*(word for words in WORDS.values() for word in words), "MATCH", "COUNT", "IFEQ", "REV", "AUTH", "SETNAME"]
-
-
-def damaged(rng, data):
-    data = bytearray(data)
-    for _ in range(rng.choice([0, 1, 1, 3])):
-        at = rng.randrange(len(data) + 1)
-        data[at : at + rng.randrange(3)] = rng.choice([b"", rng.randbytes(1), rng.choice(PIECES)])
-    return bytes(data)
 
 
 def cut(rng, data):

@@ -11,8 +11,8 @@ import pytest
 
 from shardkv_router.protocols.recognizer import recognize
 from tests.router.protocols.conftest import FAST
+from tests.router.protocols.old_peer import HELLO
 from tests.router.protocols.peers import JsonPeer, Peer, RedisPeer, needs, pack
-from tests.router.protocols.test_wire_v1 import HELLO
 from tests.worlds.cluster import cluster_world
 from tests.worlds.waiting import until
 

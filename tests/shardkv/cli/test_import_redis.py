@@ -21,8 +21,8 @@ from shardkv.errors import InvalidArgument
 from shardkv.limits import MIB
 from tests.bench.cluster_servers import _running
 from tests.router.protocols.peers import needs
-from tests.router.protocols.test_parsers import damaged
 from tests.worlds.commands import forked_command
+from tests.worlds.damage import damaged
 from tests.worlds.ports import free_port
 
 PASSWORD = "s3cr/et@#?"

@@ -18,7 +18,7 @@ from shardkv.transport.server_connection import FRAME_ROWS, ROWS_PER_TURN, Incom
 from shardkv.wire.frames import FrameDecoder, Read, Refused, Reply, Values, decode_reply
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Hello, Op
-from tests.shardkv.transport.test_server import SERVER, call, frame, read
+from tests.worlds.echo_server import SERVER, call, frame, read
 
 
 class Link(asyncio.Transport):

@@ -18,7 +18,7 @@ from shardkv.transport.server_connection import Incoming
 from shardkv.wire.frames import Answer, FrameDecoder, RawAnswer, Read, Reply, Values, encode, encode_frame
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, Op
-from tests.shardkv.transport.test_server import LIMITS, SERVER, Echo, call, world
+from tests.worlds.echo_server import LIMITS, SERVER, Echo, call, world
 from tests.worlds.proxy import fault_proxy
 from tests.worlds.waiting import async_until
 

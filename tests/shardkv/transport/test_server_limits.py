@@ -11,8 +11,7 @@ from shardkv.limits import MIB, Limits
 from shardkv.transport import server as server_module
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op
-from tests.shardkv.transport.test_server import call, world
-from tests.shardkv.transport.test_server_time import Raw, serve
+from tests.worlds.echo_server import Raw, call, serve, world
 from tests.worlds.waiting import async_until
 
 

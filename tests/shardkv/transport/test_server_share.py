@@ -13,8 +13,7 @@ from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call, encode, encode_frame
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Context, Op, decode_any
-from tests.shardkv.transport.test_server import call, frame
-from tests.shardkv.transport.test_server_time import Raw, serve
+from tests.worlds.echo_server import Raw, call, frame, serve
 from tests.worlds.waiting import async_until
 
 

@@ -9,61 +9,15 @@ import pytest
 from shardkv.limits import Limits
 from shardkv.metadata.store import wall_ms
 from shardkv.transport import server as server_module
-from shardkv.transport.server import Server
-from shardkv.wire.frames import FrameDecoder, RawAnswer, Refused, Reply, Request, Values, Write, decode_reply
+from shardkv.wire.frames import Refused, Values, Write
 from shardkv.wire.messages import Kind, Op, decode_any
-from tests.shardkv.transport.test_server import HELLO, SERVER, Echo, call, frame, read
+from tests.worlds.echo_server import call, read, serve
 from tests.worlds.waiting import async_until
-
-
-class Raw:
-    """A client that chooses its own ids."""
-
-    def __init__(self, port: int) -> None:
-        self.port = port
-        self.replies: list[Reply] = []
-        self._decoder = FrameDecoder(10**9)
-
-    async def connect(self, hello: Request = HELLO) -> None:
-        self.reader, self.writer = await asyncio.open_connection("127.0.0.1", self.port)
-        self.send(hello)
-        assert isinstance(await self.reply(), RawAnswer)
-
-    def send(self, *requests: Request) -> None:
-        self.writer.write(frame(*requests))
-
-    async def reply(self) -> Reply:
-        async with asyncio.timeout(5):
-            while not self.replies:
-                data = await self.reader.read(65536)
-                assert data, "the connection was closed"
-                self.replies += [decode_reply(body) for body in self._decoder.feed(data)]
-        return self.replies.pop(0)
-
-    async def answer(self) -> RawAnswer:
-        """The next reply, which answers a call."""
-        reply = await self.reply()
-        assert isinstance(reply, RawAnswer), reply
-        return reply
-
-    async def refusal(self) -> Refused:
-        """The next reply, which refuses a frame."""
-        reply = await self.reply()
-        assert isinstance(reply, Refused), reply
-        return reply
 
 
 @pytest.fixture(autouse=True)
 def quick_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_module, "SWEEP_INTERVAL_S", 0.02)
-
-
-async def serve(limits: Limits | None = None) -> tuple[Server, Echo, Raw]:
-    service = Echo()
-    server = Server(service, me=lambda: SERVER, limits=limits or Limits())
-    client = Raw(await server.listen("127.0.0.1", 0))
-    await client.connect()
-    return server, service, client
 
 
 async def test_a_late_answer_is_never_taken_for_that_of_another_request() -> None:

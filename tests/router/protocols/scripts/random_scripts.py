@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from tests.router.protocols.commands import KEYS, ON_KEYS
-from tests.router.protocols.test_parsers import damaged
+from tests.worlds.damage import damaged
 
 COMMANDS = ",".join(shape for shape in ON_KEYS.split(",") if "TTL key" not in shape and "TIME" not in shape)
 ATOMS = [

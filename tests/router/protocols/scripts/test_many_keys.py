@@ -20,20 +20,7 @@ from shardkv_router.protocols.redis.scripts.messages import Need, Rows, Run
 from shardkv_router.protocols.redis.scripts.workers import ScriptWorkers
 from shardkv_router.protocols.redis.transaction import RedisAttempt
 from tests.router.protocols.peers import NIL, RedisPeer, pack
-
-DELETE_LISTED = """local count = 0
-    for _, key in ipairs(redis.call('keys', ARGV[1] .. '*')) do count = count + redis.call('del', key) end
-    return count"""
-DELETE_SCANNED = """local cursor, count = '0', 0
-    repeat
-        local page = redis.call('scan', cursor, 'match', ARGV[1] .. '*')
-        for _, key in ipairs(page[2]) do count = count + #redis.call('getdel', key) end
-        cursor = page[1]
-    until cursor == '0'
-    return count"""
-COUNT_COMPUTED = """local count = 0
-    for number = 0, ARGV[2] - 1 do count = count + #(redis.call('get', ARGV[1] .. number) or '') end
-    return count"""
+from tests.worlds.lua_scripts import COUNT_COMPUTED, DELETE_LISTED, DELETE_SCANNED
 
 
 def fill(redis, prefix, count, value="x"):

@@ -16,10 +16,7 @@ from shardkv_router.protocols.redis.scripts import cache
 from tests.router.protocols.conftest import FAST
 from tests.router.protocols.peers import NIL, NIL_ARRAY, RedisPeer
 from tests.worlds.cluster import cluster_world
-
-ACCOUNTS = [f"account{number}" for number in range(6)]
-TRANSFER = "redis.call('decrby', ARGV[1], 5) redis.call('incrby', ARGV[2], 5) return redis.call('incr', 'transfers')"
-TOTAL = "local sum = 0 for _, key in ipairs(ARGV) do sum = sum + (redis.call('get', key) or 0) end return sum"
+from tests.worlds.lua_scripts import ACCOUNTS, TOTAL, TRANSFER
 
 
 def peak_bytes(pid):
