@@ -24,8 +24,8 @@ from shardkv.topology.documents import SHARDS, ShardDocument, decode_document, e
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaCompare, MetaPut
 from tests.shardkv.client.faces import open_face
-from tests.shardkv.client.test_interrupted import everywhere
 from tests.worlds.cluster import SMALL_ENGINE, ClusterWorld, cluster_world
+from tests.worlds.interrupts import everywhere
 from tests.worlds.waiting import until
 
 THREADS = 16

@@ -9,7 +9,7 @@ from shardkv import Admin, CursorExpired, UnknownOperation
 from tests.cluster.test_replica_operations import finish
 from tests.releases.test_moves_across_releases import MixedCluster
 from tests.releases.test_watch_across_releases import WITH_WATCHES
-from tests.shardkv.backup.test_follow import following
+from tests.worlds.following import following
 from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]

@@ -37,8 +37,7 @@ from shardkv.limits import MIB, Limits
 from shardkv.wire.frames import encode
 from shardkv_node.backup.dump_file import read_slices
 from shardkv_node.engine.files.vfs import OsVfs
-from tests.shardkv.backup.test_repository import files, flip
-from tests.shardkv.backup.world import GOLDEN_CHANGES, Interrupted
+from tests.shardkv.backup.world import GOLDEN_CHANGES, Interrupted, files, flip
 from tests.worlds.s3_mock import LOCATION
 
 

@@ -16,18 +16,20 @@ from shardkv import Admin
 from shardkv.backup import prune_backups, verify_backups
 from shardkv.errors import DiskFull, ShardUnavailable
 from tests.shardkv.backup.make_golden import as_json
-from tests.shardkv.backup.world import GOLDEN, check_sequence, cluster, contents, fill, sequence, states, wait_only
+from tests.shardkv.backup.world import (
+    GOLDEN,
+    check_sequence,
+    cluster,
+    contents,
+    fill,
+    killed_at,
+    sequence,
+    states,
+    wait_only,
+)
 from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
-
-
-def killed_at(step, world, *arguments):
-    """Return False if the command has fewer steps."""
-    command = [sys.executable, "-m", "tests.shardkv.backup.killed_command", str(step), "backup", *map(str, arguments)]
-    code = subprocess.run([*command, "--router", world.addresses[0]], timeout=120).returncode
-    assert code in (0, -signal.SIGKILL)
-    return code != 0
 
 
 def test_create_is_killed_at_each_step(world, tmp_path):

@@ -3,7 +3,6 @@
 import itertools
 import json
 import os
-import queue
 import shutil
 import signal
 import subprocess
@@ -11,8 +10,6 @@ import sys
 import threading
 import time
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -27,49 +24,17 @@ from shardkv.errors import InvalidArgument, StorageError, StoreLocked, UnknownKe
 from shardkv.limits import MIB, Limits
 from tests.shardkv.backup.make_golden import YEAR_2100, as_json
 from tests.shardkv.backup.world import GOLDEN_CHANGES, cluster, contents, fill, states, wait_only
-from tests.shardkv.client.test_snapshots import ACCOUNTS, transfers
 from tests.worlds.cluster import shardkv
+from tests.worlds.following import following, restored
 from tests.worlds.releases import release
+from tests.worlds.transfers import ACCOUNTS, transfers
 from tests.worlds.waiting import until
-
-
-@contextmanager
-def following(world, location, **options):
-    """Yield a function that returns the time of a moment stored after its call. Its `reports` has all others."""
-    moments, stop = queue.SimpleQueue(), threading.Event()
-
-    def report(progress):
-        moments.put(progress.stored_ms) if progress.stored_ms else moment.reports.append(progress)
-
-    def moment():
-        now_ms, stored_ms = time.time() * 1000, 0
-        while stored_ms <= now_ms + 100:  # a cut may start before the call, and be timed after it
-            until(lambda: not moments.empty() or (running.done() and running.result()), timeout_s=60)
-            stored_ms = moments.get()
-        return format_time(stored_ms)
-
-    moment.reports = []
-    with ThreadPoolExecutor(1) as thread:
-        options = {"every": 0.2, "stop": stop, "on_progress": report} | options
-        running = thread.submit(world.admin.follow_backup, location, **options)
-        try:
-            moment()
-            yield moment
-        finally:
-            stop.set()
-            running.result()
 
 
 def marks(location, keyspace="default"):
     changes = StoredChanges(open_objects(location))
     marked = [each for each in sorted(changes.sizes) if each.taken_ms]
     return [format_time(each.taken_ms) for each in marked if keyspace in changes.header(each).cursors]
-
-
-def restored(world, location, at, keyspace="default"):
-    result = world.admin.restore_backup(location, at=at, keyspace=keyspace, as_name="copy", replace=True)
-    assert format_time(result.taken_ms) == at
-    return contents(world, "copy")
 
 
 @pytest.mark.parametrize("name", ["changes-1", "changes-2"])

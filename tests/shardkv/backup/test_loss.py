@@ -10,8 +10,8 @@ from shardkv.backup.times import read_time
 from shardkv.cli.main import main
 from shardkv.errors import InvalidArgument
 from shardkv.topology.tokens import TOKEN_OF
-from tests.shardkv.backup.test_follow import following
 from tests.shardkv.backup.world import cluster, contents
+from tests.worlds.following import following
 from tests.worlds.waiting import until
 
 

@@ -13,20 +13,7 @@ from shardkv.backup.location.format import BackupDamage, decode_manifest
 from shardkv.backup.location.objects import Directory
 from shardkv.cli.main import main
 from shardkv.errors import InvalidArgument, StorageError, StoreLocked, UnsupportedFormat
-from tests.shardkv.backup.world import GOLDEN, Interrupted, states
-
-MANIFEST = "backups/000002-*/manifest"
-KINDS = [MANIFEST, "backups/000002-*/*.dump", "tables/*/*.sst"]
-
-
-def flip(path):
-    data = bytearray(path.read_bytes())
-    data[len(data) // 2] ^= 1
-    path.write_bytes(data)
-
-
-def files(location):
-    return {path for path in location.rglob("*") if path.is_file() and path.name not in ("lock", ".gitignore")}
+from tests.shardkv.backup.world import GOLDEN, KINDS, MANIFEST, Interrupted, files, flip, states
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -13,8 +13,7 @@ from shardkv.errors import InvalidArgument, StorageError
 from shardkv.wire.messages import Op
 from shardkv_node.engine.store import QUIET_S
 from tests.shardkv.backup.make_golden import YEAR_2100, as_json
-from tests.shardkv.backup.test_repository import KINDS, flip
-from tests.shardkv.backup.world import GOLDEN, check_sequence, cluster, contents, fill, sequence, wait_only
+from tests.shardkv.backup.world import GOLDEN, KINDS, check_sequence, cluster, contents, fill, flip, sequence, wait_only
 from tests.worlds.waiting import until
 
 

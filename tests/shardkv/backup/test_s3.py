@@ -8,9 +8,8 @@ import pytest
 from shardkv.backup import list_backups, prune_backups, unlock_backups, verify_backups
 from shardkv.backup.location.repository import open_objects
 from shardkv.errors import StorageError, StoreLocked
-from tests.shardkv.backup.test_failures import killed_at
-from tests.shardkv.backup.test_follow import following, restored
-from tests.shardkv.backup.world import Interrupted, contents, fill, states
+from tests.shardkv.backup.world import Interrupted, contents, fill, killed_at, states
+from tests.worlds.following import following, restored
 from tests.worlds.s3 import BUCKET, s3_server
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]

@@ -5,8 +5,7 @@ import pytest
 from shardkv.backup.restoring import restore, switch
 from shardkv.cli.main import main
 from shardkv.errors import ShardUnavailable
-from tests.shardkv.backup.test_repository import flip
-from tests.shardkv.backup.world import Interrupted, cluster, contents, fill, wait_only
+from tests.shardkv.backup.world import Interrupted, cluster, contents, fill, flip, wait_only
 
 
 @pytest.mark.long

@@ -16,8 +16,7 @@ from shardkv.backup.location.repository import Repository
 from shardkv.backup.transfer import Transfer
 from shardkv.cli.main import main
 from shardkv.errors import DiskFull, InvalidArgument, StorageError
-from tests.shardkv.backup.test_repository import files, flip
-from tests.shardkv.backup.world import GOLDEN, Interrupted, cluster, contents, fill, states
+from tests.shardkv.backup.world import GOLDEN, Interrupted, cluster, contents, files, fill, flip, states
 
 RECORDS = GOLDEN.with_name("records-1")
 """To be laid over GOLDEN: backup 1 is being deleted, 2 is complete with a marked dump, and 3 was interrupted."""

@@ -3,6 +3,9 @@
 import contextlib
 import itertools
 import random
+import signal
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -15,6 +18,8 @@ from tests.worlds.wired_cluster import wired_cluster
 
 GOLDEN = Path(__file__).parent / "golden" / "format-1"
 GOLDEN_CHANGES = GOLDEN.with_name("changes-1")
+MANIFEST = "backups/000002-*/manifest"
+KINDS = [MANIFEST, "backups/000002-*/*.dump", "tables/*/*.sst"]
 
 
 @contextlib.contextmanager
@@ -88,3 +93,21 @@ def check_sequence(world, location, cuts, keyspaces):
         found = sorted(int(key) for name in keyspaces for key in contents(world, name))
         assert found == list(range(len(found))), id
         assert len(found) >= before
+
+
+def killed_at(step, world, *arguments):
+    """Return False if the command has fewer steps."""
+    command = [sys.executable, "-m", "tests.shardkv.backup.killed_command", str(step), "backup", *map(str, arguments)]
+    code = subprocess.run([*command, "--router", world.addresses[0]], timeout=120).returncode
+    assert code in (0, -signal.SIGKILL)
+    return code != 0
+
+
+def flip(path):
+    data = bytearray(path.read_bytes())
+    data[len(data) // 2] ^= 1
+    path.write_bytes(data)
+
+
+def files(location):
+    return {path for path in location.rglob("*") if path.is_file() and path.name not in ("lock", ".gitignore")}

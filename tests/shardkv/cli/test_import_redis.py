@@ -19,45 +19,10 @@ from shardkv.cli.data.importing.redis_replies import ErrorReply, Skipped, read_r
 from shardkv.cli.data.importing.redis_url import is_url, parse_url
 from shardkv.errors import InvalidArgument
 from shardkv.limits import MIB
-from tests.bench.cluster_servers import _running
 from tests.router.protocols.peers import needs
-from tests.worlds.commands import forked_command
+from tests.shardkv.cli.redis_source import PASSWORD, redis_server
 from tests.worlds.damage import damaged
 from tests.worlds.ports import free_port
-
-PASSWORD = "s3cr/et@#?"
-
-
-@contextlib.contextmanager
-def redis_server(directory, *options):
-    port = free_port()
-    command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--dir", str(directory), "--save", ""]
-    with _running([*command, *options], directory, ("127.0.0.1", port)):
-        yield port
-
-
-@pytest.fixture
-def source(tmp_path):
-    """The URL of database 3 of a server with a password, and a client of it."""
-    with (
-        redis_server(tmp_path, "--requirepass", PASSWORD) as port,
-        redis.Redis("127.0.0.1", port, 3, PASSWORD) as client,
-    ):
-        yield f"redis://:{PASSWORD}@127.0.0.1:{port}/3", client
-
-
-@pytest.fixture
-def target(shared_cluster):
-    """A function that imports into a new keyspace, and a client of that."""
-    keyspace = shared_cluster.new_keyspace(shards=2)
-    with shared_cluster.client(keyspace=keyspace) as db:
-        yield lambda *words: run("--router", shared_cluster.address, "--keyspace", keyspace, "import", *words), db
-
-
-def run(*words):
-    code, output = forked_command(*words)
-    assert "s3cr" not in output
-    return code, output
 
 
 @needs("redis-server")

@@ -15,11 +15,9 @@ from shardkv.cli.data.importing.redis_server import RedisServerInfo, parse_hello
 from shardkv.cli.data.importing.redis_url import TLS_OPTIONS, parse_url
 from shardkv.errors import InvalidArgument, ShardKVError
 from tests.router.protocols.peers import needs
-from tests.shardkv.cli.test_import_redis import redis_server, source, target  # noqa: F401
+from tests.shardkv.cli.redis_source import redis_server
 from tests.worlds.ports import free_port
 from tests.worlds.waiting import until
-
-# ruff: noqa: F811
 
 
 def random_url(rng):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import subprocess
 import sys
@@ -12,6 +11,7 @@ import pytest
 
 from shardkv import Admin, Client, RouterUnavailable
 from shardkv.cli.main import COMMANDS, cli
+from tests.shardkv.cli.kept_cluster import keep_cluster
 
 
 def tree(command: click.Command, path: tuple[str, ...] = ()):
@@ -143,13 +143,6 @@ def test_every_command_and_client_means_the_same_cluster(run, monkeypatch, tmp_p
         db.count()
     assert "both select a cluster" in run("count", "--router", "127.0.0.1:1", "--data-dir", "other").err
     assert "There is no cluster in nowhere" in run("count", "--data-dir", "nowhere").err
-
-
-def keep_cluster(data_dir, *, bind, port):
-    """What a launcher leaves in a data directory, as far as an address is concerned."""
-    (data_dir / "run").mkdir(parents=True)
-    (data_dir / "run" / "cluster.json").write_text(json.dumps({"format": 1, "port": port}))
-    (data_dir / "run" / "processes.json").write_text(json.dumps({"format": 1, "bind": bind}))
 
 
 def test_what_was_probably_meant_is_named(run, router):

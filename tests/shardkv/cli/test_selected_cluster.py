@@ -13,7 +13,7 @@ import pytest
 
 from shardkv import Admin, InvalidArgument
 from tests.shardkv.admin.test_elastic import GROW
-from tests.shardkv.cli.test_main import keep_cluster
+from tests.shardkv.cli.kept_cluster import keep_cluster
 from tests.worlds.cluster import cluster_world
 
 

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 import pytest
 
 from shardkv.client.core.calls import (
     CallState,
-    ClientCall,
     PageCall,
     ReadCall,
     WriteCall,
@@ -25,62 +23,23 @@ from shardkv.errors import (
     OutcomeUnknown,
     RemoteProtocolError,
     RouterUnavailable,
-    ShardKVError,
     ShardUnavailable,
     StorePoisoned,
 )
 from shardkv.wire.frames import (
     WANT_EXISTED,
     WANT_VERSIONS,
-    Message,
-    Problem,
-    RawAnswer,
     Read,
-    Refused,
     Values,
     Write,
     Written,
-    problem,
-    refused,
 )
-from shardkv.wire.messages import Kind, Page, ScanRequest, raw
-
-
-def values(*found: bytes | None, versions: list[int] | None = None) -> Values:
-    return Values(1, 0, list(found), versions)
-
-
-def written(problems: Sequence[Problem] = (), **columns: Any) -> Written:
-    return Written(1, 0, problems=list(problems), **columns)
-
-
-def answer(message: Message) -> RawAnswer:
-    """To a call."""
-    return RawAnswer(1, 0, raw(message))
-
-
-def refusal(error: ShardKVError) -> Refused:
-    return refused(1, 0, error)
-
-
-def of_shard(shard: int, error: ShardKVError, *places: int) -> Problem:
-    """Why the rows at these places have no answer."""
-    error.detail["shard"] = shard
-    return problem(list(places), error)
+from shardkv.wire.messages import Kind, Page, ScanRequest
+from tests.shardkv.client.replies import answer, of_shard, refusal, sent, values, write, written
 
 
 def read(*keys: bytes, want: int = 0) -> ReadCall:
     return ReadCall(Read(0, 0, 0, None, list(keys), want=want))
-
-
-def write(*keys: bytes, may_cut: bool = False, **columns: Any) -> WriteCall:
-    return WriteCall(
-        Write(0, 0, 0, None, None, 0, Kind.PUT, list(keys), [b"v-" + key for key in keys], **columns), may_cut=may_cut
-    )
-
-
-def sent(call: ClientCall) -> Any:
-    return call.request()
 
 
 def test_a_read_is_asked_again_after_a_broken_connection_or_a_retriable_error():

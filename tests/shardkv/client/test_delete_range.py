@@ -15,7 +15,7 @@ from shardkv.errors import (
     ShardUnavailable,
 )
 from shardkv.wire.messages import DeleteRange, DeleteRangeReply
-from tests.shardkv.client.test_calls import answer, refusal, sent
+from tests.shardkv.client.replies import answer, refusal, sent
 
 BROKEN = ConnectionLost("The connection broke.", sent=True)
 

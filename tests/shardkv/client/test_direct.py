@@ -21,24 +21,10 @@ from shardkv.errors import (
     WrongShard,
 )
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.topology.documents import ShardDocument
-from shardkv.topology.scatter import NodeRows, Routes
-from shardkv.topology.view import KeyspaceView
-from shardkv.wire.frames import WANT_VERSIONS, Read, Values, Write, Written, problem, route_of
+from shardkv.topology.scatter import NodeRows
+from shardkv.wire.frames import WANT_VERSIONS, Read, Values, Write, Written, problem
 from shardkv.write_batch import WriteBatch
-from tests.shardkv.client.test_calls import of_shard, refusal, sent, values, written
-
-VIEW = KeyspaceView(
-    "default",
-    "range",
-    [
-        ShardDocument(1, "default", b"", b"h", 4, "node-1"),
-        ShardDocument(2, "default", b"h", b"p", 5, "node-2"),
-        ShardDocument(3, "default", b"p", None, 6, "node-1"),
-    ],
-)
-ROUTES = Routes("c1", 9, VIEW, {"node-1": "h:1", "node-2": "h:2"})
-FIRST, SECOND, THIRD = route_of(1, 4), route_of(2, 5), route_of(3, 6)
+from tests.shardkv.client.replies import FIRST, ROUTES, SECOND, THIRD, of_shard, refusal, sent, values, written
 
 
 def directly(call: ClientCall) -> DirectRows:

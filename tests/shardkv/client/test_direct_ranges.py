@@ -12,7 +12,7 @@ from shardkv.wire.frames import RawAnswer
 from shardkv.wire.messages import CountReply, CountSoFar, Page, ScanRequest, raw
 from shardkv.wire.snapshot import SnapshotName
 from shardkv.wire.transactions import ClaimKind, ClaimRequest
-from tests.shardkv.client.test_direct import FIRST, ROUTES, SECOND
+from tests.shardkv.client.replies import FIRST, ROUTES, SECOND
 
 
 def scan_of(start, stop, **options):

@@ -11,7 +11,7 @@ from shardkv.client.core.outcome import ConnectionLost
 from shardkv.client.core.retries import TIMEOUT_S_MAX, SessionPool
 from shardkv.errors import BatchTooLarge, InvalidArgument, OutcomeUnknown, Overloaded, ShardUnavailable
 from shardkv.wire.frames import Write
-from tests.shardkv.client.test_calls import of_shard, refusal, write, written
+from tests.shardkv.client.replies import of_shard, refusal, write, written
 
 CUT = ConnectionLost("The connection broke.", sent=True)
 SESSION = b"session".ljust(16)

@@ -2,11 +2,8 @@
 
 import json
 import math
-import random
-import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 
 import pytest
 
@@ -15,37 +12,12 @@ from shardkv.cli.main import main
 from shardkv.limits import MIB
 from shardkv_node.snapshots.cuts import HOLD_S, HoldBudget
 from tests.worlds.cluster import SMALL_ENGINE, cluster_world
+from tests.worlds.transfers import ACCOUNTS, transfers
 from tests.worlds.waiting import until
-
-ACCOUNTS = [f"account:{number}" for number in range(12)]
 
 
 def open_snapshots(db):
     return sum(node["snapshots"]["open"] for node in db.status()["nodes"].values())
-
-
-@contextmanager
-def transfers(db):
-    """Move money between the accounts, whose total is 0."""
-
-    def transfer(tx, source, target):
-        tx.add(source, -7)
-        tx.add(target, 7)
-
-    def work(rng):
-        while not stop.is_set():
-            db.transact(transfer, *rng.sample(ACCOUNTS, 2), timeout=60)
-
-    stop = threading.Event()
-    with ThreadPoolExecutor(2) as pool:
-        running = [pool.submit(work, random.Random(seed)) for seed in range(2)]
-        try:
-            until(lambda: db.count(prefix="account:") == len(ACCOUNTS))
-            yield
-        finally:
-            stop.set()
-            for each in running:
-                each.result()
 
 
 @pytest.mark.parametrize("partition", ["hash", "range"])

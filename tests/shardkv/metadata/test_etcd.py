@@ -5,8 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from collections.abc import AsyncIterator, Coroutine, Iterator
-from contextlib import asynccontextmanager
+from collections.abc import Coroutine, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -17,12 +16,12 @@ from shardkv.metadata import etcd, etcd_gateway
 from shardkv.metadata.client import MetaClient
 from shardkv.metadata.etcd import EtcdStore
 from shardkv.metadata.store import MetaStore, StoreSpec, parse_store
-from shardkv.topology.documents import ClusterDocument, RouterDocument, encode_document
-from shardkv.topology.view import Topology
+from shardkv.topology.documents import ClusterDocument, encode_document
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaCompare, MetaPut
-from tests.shardkv.metadata.test_store_spec import Followed, content, put
-from tests.shardkv.metadata.world import Follower, MetaWorld
+from tests.shardkv.metadata.on_etcd import client_of, metas, open_at, pid, router
+from tests.shardkv.metadata.stores import Followed, content, put
+from tests.shardkv.metadata.world import Follower
 from tests.worlds.etcd import EtcdWorld, etcd_world
 from tests.worlds.proxy import fault_proxy
 from tests.worlds.waiting import async_until
@@ -55,16 +54,6 @@ def run(story: Coroutine[Any, Any, None], timeout_s: float = 60) -> None:
             await story
 
     asyncio.run(bounded())
-
-
-@asynccontextmanager
-async def open_at(endpoints: str, name: str) -> AsyncIterator[EtcdStore]:
-    choice = parse_store(f"etcd://{endpoints}/{name}")
-    store = EtcdStore(choice.endpoints, choice.name)
-    try:
-        yield store
-    finally:
-        await store.aclose()
 
 
 async def stopped(task: asyncio.Future[None]) -> None:
@@ -283,44 +272,6 @@ def test_a_follower_leaves_a_member_that_lost_the_majority(tmp_path: Path) -> No
 
 
 # Several metadata processes
-
-
-class EtcdMetaWorld(MetaWorld):
-    def __init__(self, endpoints: str, name: str) -> None:
-        super().__init__(Path())
-        self._choice = parse_store(f"etcd://{endpoints}/{name}")
-
-    def open_store(self) -> MetaStore:
-        return EtcdStore(self._choice.endpoints, self._choice.name)
-
-
-@asynccontextmanager
-async def metas(endpoints: str, name: str, count: int) -> AsyncIterator[list[MetaWorld]]:
-    """So many metadata services on one etcd; those that were stopped meanwhile stay so."""
-    worlds: list[MetaWorld] = [EtcdMetaWorld(endpoints, name) for _ in range(count)]
-    try:
-        for world in worlds:
-            await world.start()
-        yield worlds
-    finally:
-        for world in worlds:
-            if world.running:
-                await world.stop()
-
-
-def client_of(*worlds: MetaWorld) -> MetaClient:
-    client = MetaClient([world.address for world in worlds], me=lambda: Identity("node", "node-1"))
-    client.start()
-    return client
-
-
-def router(number: int) -> MetaPut:
-    document = RouterDocument("router-1", f"127.0.0.1:{number}", number)
-    return MetaPut("routers/router-1", encode_document(document))
-
-
-def pid(view: Topology) -> int:
-    return view.routers["router-1"].pid if view.routers else 0
 
 
 def test_a_follower_goes_on_at_another_process_and_never_back(one: EtcdWorld) -> None:

@@ -9,8 +9,8 @@ from shardkv.errors import InvalidArgument, MetadataUnavailable, OutcomeUnknown
 from shardkv.metadata import etcd_gateway
 from shardkv.metadata.store import Changes
 from shardkv.wire.messages import MetaCompare, MetaEntry, MetaPut
-from tests.shardkv.metadata.test_etcd import client_of, metas, open_at, pid, router
-from tests.shardkv.metadata.test_store_spec import Followed, content, put
+from tests.shardkv.metadata.on_etcd import client_of, metas, open_at, pid, router
+from tests.shardkv.metadata.stores import Followed, content, put
 from tests.shardkv.metadata.world import Follower
 from tests.worlds.etcd import etcd_world
 from tests.worlds.proxy import fault_proxy

@@ -9,19 +9,8 @@ import pytest
 
 from shardkv import InvalidArgument, LeaseLost, Queue, ValueTooLarge
 from shardkv.queues import job_changes
+from tests.shardkv.queues.jobs import LARGE, WAIT_S, end_leases, numbers
 from tests.worlds.waiting import until
-
-WAIT_S = 30
-LARGE = b"x" * 5000
-
-
-def numbers(queue):
-    return queue.counts()[1:5]
-
-
-def end_leases(db):
-    """Do what the TTLs would."""
-    db.delete_many([key for key in db.scan(prefix="queue:", keys_only=True) if b"}:lease:" in key])
 
 
 def test_jobs_come_in_order_and_leave_no_keys(db):

@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 
 from shardkv import Admin, AsyncClient, AsyncQueue, ClientClosed, InvalidArgument, LeaseLost, Overloaded
-from tests.shardkv.queues.test_queue import LARGE, WAIT_S, end_leases, numbers
+from tests.shardkv.queues.jobs import LARGE, WAIT_S, end_leases, numbers
 from tests.worlds.waiting import until
 
 HOUR_US = 3600 * 10**6

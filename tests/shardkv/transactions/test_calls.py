@@ -30,17 +30,6 @@ from shardkv_node.engine import Engine
 KEYS = [f"key:{number}" for number in range(8)]
 
 
-@pytest.fixture(params=["engine", "client"])
-def db(request, tmp_path):
-    if request.param == "engine":
-        opened = Engine.open(tmp_path, codec="json", workers=0, durability="os")
-    else:
-        cluster = request.getfixturevalue("shared_cluster")
-        opened = Client(cluster.address, keyspace=cluster.new_keyspace("hash", shards=3), timeout=60, codec="json")
-    with opened:
-        yield opened
-
-
 def disturbed_once(db, read, disturb):
     """Run a transaction that writes what it reads, with a plain write in its first attempt. Returns all it has read."""
     seen = []

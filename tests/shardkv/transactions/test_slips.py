@@ -10,9 +10,6 @@ from functools import partial
 import pytest
 
 from shardkv import AsyncClient, ConditionFailed, InvalidArgument
-from tests.shardkv.transactions.test_calls import db  # noqa: F401 - a fixture
-
-# ruff: noqa: F811
 
 
 def async_client(cluster):

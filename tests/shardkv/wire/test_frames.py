@@ -40,6 +40,7 @@ from shardkv.wire.frames import (
     shard_of,
 )
 from shardkv.wire.messages import Kind, Op, decode_any, raw
+from tests.shardkv.wire.odd_values import ODD
 
 REQUESTS: list[Request] = [
     Read(9, 77, 1, 250, [b"a", b"b"], [route_of(4, 2)] * 2, WANT_VERSIONS, apart=True, partial=True),
@@ -108,28 +109,6 @@ def test_garbage_raises_nothing_but_what_is_declared(body: bytes) -> None:
             decode(body)
         except UNDECODABLE as error:
             assert malformed(error).message.startswith("A frame is malformed: ")
-
-
-ODD: list[object] = [
-    None,
-    True,
-    0,
-    -1,
-    2**64 - 1,
-    1.5,
-    b"",
-    b"k",
-    "",
-    "text",
-    [],
-    [None],
-    [b"k"],
-    [b"k", None],
-    [1],
-    [-1],
-    [[1]],
-    {},
-]
 
 
 @settings(deadline=None)

@@ -23,7 +23,7 @@ from shardkv.wire.messages import (
     decode_admin,
     raw,
 )
-from tests.shardkv.wire.test_frames import ODD
+from tests.shardkv.wire.odd_values import ODD
 
 MAP_BOMB = b"\x91\xdd\x00\xff\xff\xff" + b"\x80" * 0xFFFFFF
 
