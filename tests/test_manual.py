@@ -11,7 +11,7 @@ import click
 import shardkv
 from shardkv.admin import Settings
 from tests.make_reference import ARGUMENT_TYPES, DOCS, commands, fields, pages, result_types
-from tests.test_readme import DOCUMENTS, ROOT
+from tests.worlds.documents import DOCUMENTS, ROOT
 
 
 def test_the_references_are_current():

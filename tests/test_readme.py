@@ -13,19 +13,10 @@ from pathlib import Path
 import pytest
 
 from tests.worlds.cluster import ClusterWorld, cluster_world
+from tests.worlds.documents import DOCUMENTS, ROOT
 
-ROOT = Path(__file__).parents[1]
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 GUIDE = (ROOT / "docs" / "getting-started.md").read_text(encoding="utf-8")
-DOCUMENTS = [
-    *sorted(ROOT.glob("*.md")),
-    *sorted((ROOT / "docs").glob("*.md")),
-    ROOT / "examples/shop/README.md",
-    ROOT / "shardkv/wire/PROTOCOL.md",
-    ROOT / "shardkv/control/SHARD_CHANGES.md",
-    ROOT / "shardkv/tables/TABLES.md",
-    *sorted((ROOT / "node/shardkv_node").glob("*/*.md")),
-]
 
 TUTORIAL = ROOT / "docs" / "tutorial"
 PYTHON_BLOCKS = re.findall(r"^```python\n(.*?)^```", GUIDE, re.M | re.S)

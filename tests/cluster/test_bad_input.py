@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -12,17 +12,15 @@ import pytest
 from shardkv import Client, WriteBatch
 from shardkv.errors import (
     BatchTooLarge,
-    InvalidArgument,
     InvalidKey,
     InvalidRange,
     KeyTooLarge,
-    RequestError,
     RouterUnavailable,
-    ShardKVError,
     UnknownKeyspace,
     ValueTooLarge,
 )
-from tests.cluster.test_hostile_peers import unharmed
+from tests.cluster.refusals import refusal
+from tests.cluster.strangers import unharmed
 from tests.worlds.cluster import ClusterWorld, shardkv
 from tests.worlds.commands import forked_command
 from tests.worlds.ports import free_port
@@ -42,20 +40,6 @@ def keyspace(shared_cluster: ClusterWorld) -> str:
 def db(shared_cluster: ClusterWorld, keyspace: str) -> Iterator[Client[bytes]]:
     with unharmed(shared_cluster), shared_cluster.client(timeout=20, keyspace=keyspace) as client:
         yield client
-
-
-def is_sentence(message: str) -> bool:
-    return message.endswith(".") and len(message) > 20 and "Error(" not in message and "Traceback" not in message
-
-
-def refusal(call: Callable[[], object], expected: type[ShardKVError] = InvalidArgument) -> str:
-    """The message of the error that `call` must raise."""
-    with pytest.raises(expected) as caught:
-        call()
-    assert type(caught.value) is expected
-    assert isinstance(caught.value, RequestError)
-    assert is_sentence(str(caught.value)), str(caught.value)
-    return str(caught.value)
 
 
 # Keys, values, batches

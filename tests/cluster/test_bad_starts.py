@@ -13,8 +13,8 @@ import pytest
 from shardkv import Client, WriteBatch
 from shardkv.errors import BatchTooLarge, KeyTooLarge, ValueTooLarge
 from shardkv.limits import Limits
-from tests.cluster.test_bad_input import refusal
-from tests.cluster.test_hostile_peers import unharmed
+from tests.cluster.refusals import refusal
+from tests.cluster.strangers import unharmed
 from tests.worlds.cluster import ClusterWorld, cluster_world
 from tests.worlds.commands import forked_command as command
 from tests.worlds.ports import free_port

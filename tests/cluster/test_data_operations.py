@@ -6,8 +6,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import threading
-from collections.abc import Callable
 from functools import partial
 
 import pytest
@@ -19,6 +17,7 @@ from shardkv.errors import (
     InvalidNumber,
 )
 from tests.cases import long_only
+from tests.cluster.threads import in_threads
 from tests.worlds.cluster import ClusterWorld
 from tests.worlds.waiting import until
 
@@ -31,26 +30,6 @@ def connect(request: pytest.FixtureRequest, shared_cluster: ClusterWorld) -> Con
     """Open a client of this module's own keyspace."""
     keyspace = shared_cluster.new_keyspace(request.param, shards=6)
     return partial(Client, shared_cluster.address, keyspace=keyspace, timeout=30)
-
-
-def in_threads(*works: Callable[[], None]) -> None:
-    """Run them at the same time; the first surprise is raised."""
-    surprises: list[BaseException] = []
-
-    def carefully(work: Callable[[], None]) -> None:
-        try:
-            work()
-        except BaseException as error:  # noqa: BLE001 - told by the test's own thread
-            surprises.append(error)
-
-    threads = [threading.Thread(target=carefully, args=(work,), daemon=True) for work in works]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(60)
-        assert not thread.is_alive(), "a call did not end"
-    if surprises:
-        raise surprises[0]
 
 
 def churn(db: Client[bytes], name: str) -> None:

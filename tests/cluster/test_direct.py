@@ -25,11 +25,11 @@ from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaCompare, MetaPut
 from tests.shardkv.client.faces import open_face
 from tests.worlds.cluster import SMALL_ENGINE, ClusterWorld, cluster_world
+from tests.worlds.direct import KEYS, goes_direct
 from tests.worlds.interrupts import everywhere
 from tests.worlds.waiting import until
 
 THREADS = 16
-KEYS = [b"%c-%d" % (byte, number) for byte in b"0aeimquy" for number in range(12)]
 
 
 CONFIG = SMALL_ENGINE + "[launcher]\nrestart_first_ms = 50\nrestart_most_ms = 50\n"
@@ -69,19 +69,6 @@ EACH_WAY = pytest.mark.parametrize(
     ],
     indirect=True,
 )
-
-
-def through_router(db: Any) -> int:
-    """How many reads, writes, pages, counts and claims the router was asked for."""
-    requests = db.status()["router"]["requests"]
-    return sum(requests[name] for name in ("read", "write", "scan", "count", "claim"))
-
-
-def goes_direct(db: Any, call: Callable[[], object]) -> bool:
-    """Whether what `call` does reaches no router."""
-    before = through_router(db)
-    call()
-    return through_router(db) == before
 
 
 def wait_direct(db: Any) -> None:

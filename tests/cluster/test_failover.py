@@ -5,7 +5,6 @@ import shutil
 import signal
 from contextlib import closing, contextmanager
 from functools import partial
-from unittest.mock import patch
 
 import pytest
 
@@ -13,8 +12,7 @@ from shardkv import Admin
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.store import Store
 from tests.worlds.fragile_node import lose_unsynced
-from tests.worlds.hot_keys import HotKeys, check_versions
-from tests.worlds.linearizability import Register, check
+from tests.worlds.hot_keys import linearizable
 from tests.worlds.nemesis import Nemesis
 from tests.worlds.proxy import Way
 from tests.worlds.releases import SECOND, release
@@ -80,22 +78,6 @@ def frozen(world, node):
     world.signal(node, signal.SIGSTOP)
     yield
     world.signal(node, signal.SIGCONT)
-
-
-@contextmanager
-def linearizable(world):
-    load = HotKeys(world.addresses, [b"hot %d" % number for number in range(6)], seed=1, threads=3, tasks=6)
-    with patch("tests.worlds.hot_keys.PAUSE_MOST_S", 0.1):  # each call costs CPU on three nodes
-        load.start()
-        try:
-            yield
-        finally:
-            load.stop()
-    assert not load.surprises, load.surprises
-    check_versions(load.versions)
-    check(load.operations, Register())
-    assert load.counts["unknown"] and load.counts["compared"]
-    print(dict(load.counts))
 
 
 def fail_over(world, admin, fault, node, wait_for_round):

@@ -19,21 +19,12 @@ import pytest
 
 from shardkv import AsyncClient, Client, WriteBatch
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, RouterUnavailable, ShardKVError, UnavailableError
-from shardkv.limits import Limits
 from tests.cases import long_only
+from tests.cluster.faulty_links import CONFIG, restore
 from tests.worlds.proxy import Way
 from tests.worlds.waiting import until
 from tests.worlds.wired_cluster import WiredCluster, wired_cluster
 
-CONFIG = """
-[engine]
-durability = "os"
-memtable_bytes_max = 2097152
-block_cache_bytes = 1048576
-[limits]
-silence_timeout_ms = 1000
-"""
-IMPATIENT = Limits(silence_timeout_ms=1000)
 TIMEOUT_S = 0.4
 MARGIN = 1.5
 """A call may take its timeout times this; what is above 1 is for a busy machine, as is LAG_SHARES."""
@@ -57,16 +48,6 @@ def healthy(world: WiredCluster) -> Iterator[None]:
     """Every test begins and ends with a cluster that serves."""
     yield
     restore(world)
-
-
-def restore(world: WiredCluster) -> None:
-    """No faults, every process running, every shard served."""
-    world.heal()
-    for name in [*world.nodes, *world.routers]:
-        world.signal(name, signal.SIGCONT)
-        if not world.runs(name):
-            world.restart(name)
-    world.wait_serving()
 
 
 # One deadline

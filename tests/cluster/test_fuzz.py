@@ -27,7 +27,7 @@ from shardkv.transport.address import Address, parse_address
 from shardkv.wire.frames import SESSION_ID_BYTES, FrameDecoder, Refused, decode_reply, route_of
 from shardkv.wire.messages import MAGIC, PROTOCOL_VERSION, Op
 from shardkv_router.protocols.recognizer import recognize
-from tests.cluster.test_hostile_peers import unharmed
+from tests.cluster.strangers import unharmed
 from tests.worlds.cluster import ClusterWorld, cluster_world
 from tests.worlds.ports import connect
 

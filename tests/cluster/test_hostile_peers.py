@@ -6,7 +6,6 @@ Every test ends with `unharmed`: the same processes run, none was restarted, wha
 from __future__ import annotations
 
 import contextlib
-import os
 import random
 import select
 import socket
@@ -27,41 +26,44 @@ from shardkv.wire.frames import (
     RawAnswer,
     Read,
     Refused,
-    Reply,
     Request,
     Values,
     Write,
     Written,
-    decode_reply,
     encode,
     route_of,
 )
 from shardkv.wire.messages import (
-    MAGIC,
     NOTHING,
-    PROTOCOL_VERSION,
     Context,
     Count,
-    Hello,
     MetaWatch,
     Op,
     ScanRequest,
-    raw,
+)
+from tests.cluster.strangers import (
+    ANSWER_S,
+    EPOCH,
+    FRAME_BYTES_MAX,
+    MIB,
+    PROCESSES,
+    SHARD,
+    Stranger,
+    call,
+    frame,
+    hello,
+    is_sentence,
+    read,
+    to_node,
+    unharmed,
 )
 from tests.worlds.cluster import ClusterWorld, cluster_world
 from tests.worlds.waiting import until
 
-MIB = 1 << 20
-FRAME_BYTES_MAX = 32 * MIB
-ANSWER_S = 30.0
-"""Only a hang takes this long."""
 CONFIG = """
 [limits]
 hello_timeout_ms = 500
 """
-PROCESSES = ["router-1", "node-1", "meta"]
-SHARD, EPOCH = 1, 1
-"""The first shard; the one node owns it."""
 SHARDS = [[SHARD, EPOCH]]
 SESSION = bytes(range(16))
 
@@ -80,114 +82,10 @@ def nobody_suffers(world: ClusterWorld) -> Iterator[None]:
         yield
 
 
-@contextlib.contextmanager
-def unharmed(world: ClusterWorld, *, deletes: bool = False) -> Iterator[None]:
-    """Nothing in here may end a process or lose what was written before, unless it `deletes` ranges."""
-    value = os.urandom(8)
-    with world.client(timeout=10) as db:
-        db.put_many({b"0-before": value, b"z-before": value})
-        before = lives(world)
-        yield
-        found = db.get_many([b"0-before", b"z-before"])
-        assert deletes or found == {b"0-before": value, b"z-before": value}
-        db.put("after", value)
-        assert lives(world) == before
-
-
-def lives(world: ClusterWorld) -> dict[str, tuple[int, float, int]]:
-    """Which process each name is, and how often it was restarted."""
-    return {
-        name: (record["pid"], psutil.Process(record["pid"]).create_time(), record["restarts"])
-        for name, record in world.records().items()
-    }
-
-
-class Stranger:
-    """A raw connection to one process of the cluster."""
-
-    def __init__(self, world: ClusterWorld, name: str, *, greet: bool) -> None:
-        self.socket = world.connect(name, ANSWER_S)
-        self._answers = self.socket.makefile("rb")
-        if greet:
-            self.socket.sendall(hello())
-            assert self.answer().id == 0
-
-    def __enter__(self) -> Stranger:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._answers.close()
-        self.socket.close()
-
-    def send(self, request: Any) -> None:
-        """Send a request, or a list that looks like one."""
-        self.socket.sendall(frame(encode(request)))
-
-    def ask(self, request: Any) -> Reply:
-        self.send(request)
-        return self.answer()
-
-    def refusal(self, request: Any) -> tuple[str, str]:
-        """Code and message of the error a request, or the first of its rows, must get."""
-        reply = self.ask(request)
-        error = reply if isinstance(reply, Refused) else reply.problems[0]  # type: ignore[union-attr]
-        return error.code, error.message
-
-    def closing_error(self) -> Refused:
-        """The next reply, which must be an error about the whole connection, and the last one."""
-        reply = self.answer()
-        assert isinstance(reply, Refused), reply
-        assert reply.id == 0
-        assert is_sentence(reply.message), reply.message
-        assert self.closed()
-        return reply
-
-    def answer(self) -> Reply:
-        """The next reply."""
-        header = self._answers.read(4)
-        assert len(header) == 4, "the connection was closed without a word"
-        return decode_reply(self._answers.read(int.from_bytes(header, "big")))
-
-    def closed(self) -> bool:
-        """Whether the other side closed, once everything was read. Raises TimeoutError when it does not."""
-        with contextlib.suppress(ConnectionError):
-            while self._answers.read(65536):
-                pass
-        return True
-
-
-def call(op: int, payload: Any, *, request_id: int = 7, ctx: int = 0) -> Call:
-    return Call(request_id, 0, ctx, None, op, payload if isinstance(payload, msgspec.Raw) else raw(payload))
-
-
-def read(*keys: bytes, request_id: int = 7, ctx: int = 0, ms: int | None = None) -> Read:
-    return Read(request_id, 0, ctx, ms, list(keys))
-
-
 def write(keys: list[bytes], values: list[bytes], kinds: int | bytes = 1, **columns: Any) -> Write:
     """`columns`: those that most writes do without."""
     sessions, numbers = columns.pop("sessions", None), columns.pop("numbers", 0)
     return Write(7, 0, 0, None, sessions, numbers, kinds, keys, values, **columns)
-
-
-def to_node(request: Request) -> Request:
-    """The same request, naming its shard as a router does."""
-    route = route_of(SHARD, EPOCH)
-    if isinstance(request, Call):
-        return msgspec.structs.replace(request, route=route)
-    return msgspec.structs.replace(request, routes=[route] * len(request.keys))
-
-
-def frame(body: bytes) -> bytes:
-    return struct.pack(">I", len(body)) + body
-
-
-def hello(*, magic: str = MAGIC, protocol: int = PROTOCOL_VERSION, role: str = "client", cluster: Any = None) -> bytes:
-    return frame(encode(call(Op.HELLO, Hello(magic, protocol, role, "stranger", cluster, 0), request_id=0)))
-
-
-def is_sentence(message: str) -> bool:
-    return message[:1].isupper() and message.endswith(".") and "Error(" not in message and "Traceback" not in message
 
 
 # What is not the protocol

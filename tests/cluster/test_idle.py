@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from shardkv.wire.frames import Write, encode
-from tests.cluster.test_hostile_peers import frame, hello, to_node
+from tests.cluster.strangers import frame, hello, to_node
 from tests.worlds.cluster import ClusterWorld, cluster_world
 from tests.worlds.waiting import until
 

@@ -16,7 +16,7 @@ import pytest
 from shardkv import Client, Missing
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError, ShardUnavailable, UnavailableError
 from shardkv.topology.tokens import hash_token
-from tests.cluster.test_data_operations import in_threads
+from tests.cluster.threads import in_threads
 from tests.shardkv.client.faces import open_face
 from tests.worlds.cluster import SMALL_ENGINE, ClusterWorld, cluster_world
 from tests.worlds.waiting import until

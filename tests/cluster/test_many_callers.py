@@ -17,7 +17,7 @@ import pytest
 
 from shardkv import AsyncClient, Client, WriteBatch
 from shardkv.errors import ClientClosed, DeadlineExceeded, OutcomeUnknown, ShardKVError, UnavailableError
-from tests.cluster.test_hostile_peers import unharmed
+from tests.cluster.strangers import unharmed
 from tests.worlds.cluster import ClusterWorld
 
 THREADS = 16

@@ -11,8 +11,8 @@ import pytest
 
 from shardkv.client.blocking import transport
 from shardkv.platform.system import has_spare_descriptors
-from tests.cluster.test_direct import KEYS, goes_direct
 from tests.worlds.cluster import cluster_world
+from tests.worlds.direct import KEYS, goes_direct
 from tests.worlds.waiting import until
 
 

@@ -7,8 +7,8 @@ from functools import partial
 import pytest
 
 from shardkv import Admin
-from tests.cluster.test_replica_operations import CLOCK_AHEAD, finish
 from tests.worlds.cluster import cluster_world
+from tests.worlds.replicated import CLOCK_AHEAD, finish
 from tests.worlds.waiting import until
 
 TTL_S = 1800

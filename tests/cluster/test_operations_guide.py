@@ -19,8 +19,8 @@ import pytest
 
 from shardkv.cli.main import cli
 from tests.worlds.cluster import cluster_world
+from tests.worlds.documents import ROOT, matches
 
-ROOT = Path(__file__).parents[2]
 GUIDE = (ROOT / "docs" / "operations.md").read_text(encoding="utf-8")
 UNITS = sorted((ROOT / "configs" / "systemd").rglob("*.service"))
 
@@ -32,13 +32,6 @@ def steps() -> Iterator[tuple[str, str]]:
             if part:
                 command, _, output = part.partition("\n")
                 yield command.removeprefix("$ "), output
-
-
-def matches(shown: str, printed: str) -> bool:
-    """Whether what was printed is as shown, spaces aside."""
-    pattern = r"\s+".join(map(re.escape, shown.split())).replace(r"\.\.\.", ".*?")
-    pattern = re.sub(r"(\\s\+)?\.\*\?(\\s\+)?", r"\\s*.*?\\s*", pattern)
-    return re.fullmatch(pattern, printed.strip(), re.S) is not None
 
 
 @pytest.mark.timeout(300)

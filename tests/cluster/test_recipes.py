@@ -4,36 +4,17 @@ from __future__ import annotations
 
 import doctest
 import functools
-import re
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from shardkv import Client
 from tests.worlds.cluster import ClusterWorld
+from tests.worlds.documents import DOCS, PAGES, blocks
 
-DOCS = Path(__file__).parents[2] / "docs"
 ADDRESS = "127.0.0.1:7400"
-PAGES = {
-    page: re.split(r"^## ", (DOCS / page).read_text(encoding="utf-8"), flags=re.M)
-    for page in (
-        "client-guide.md",
-        "client-reference.md",
-        "recipes.md",
-        "data-modeling.md",
-        "transactions.md",
-        "watch.md",
-        "tables.md",
-        "queues.md",
-    )
-}
 SECTIONS = [(page, section) for page, (_, *sections) in PAGES.items() for section in sections if "```py" in section]
-
-
-def blocks(text: str, language: str) -> str:
-    return "\n".join(re.findall(rf"^```{language}\n(.*?)^```", text, re.M | re.S))
 
 
 @pytest.fixture(scope="module")

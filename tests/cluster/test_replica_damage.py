@@ -12,8 +12,8 @@ from shardkv_node.engine.options import Options
 from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.engine.store import Store
 from shardkv_node.offline.meta_rebuild import rebuild
-from tests.cluster.test_replica_operations import ROWS, command, filled, in_sync, working
 from tests.worlds.cluster import frozen, shardkv
+from tests.worlds.replicated import ROWS, command, filled, in_sync, working
 from tests.worlds.waiting import until
 
 

@@ -9,8 +9,8 @@ import pytest
 
 from shardkv import Client
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, UnavailableError
-from tests.cluster.test_failover import linearizable
 from tests.worlds.hosts import CLIENT, NODE_PORT, ROUTER_PORT
+from tests.worlds.hot_keys import linearizable
 from tests.worlds.replicated_hosts import READY_TIMEOUT_S, is_out_of_sync, replicated_hosts
 from tests.worlds.rivals import rivals
 from tests.worlds.waiting import until

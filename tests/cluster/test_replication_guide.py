@@ -12,7 +12,7 @@ import pytest
 from shardkv.errors import LaunchError
 from shardkv.launcher.running_cluster import stop_cluster
 from shardkv.launcher.state import ClusterPaths
-from tests.cluster.test_operations_guide import ROOT, matches
+from tests.worlds.documents import ROOT, matches
 
 
 @pytest.mark.long

@@ -3,8 +3,8 @@
 import pytest
 
 from shardkv import Admin
-from tests.cluster.test_replica_operations import CONFIG, ROWS, finish, in_sync, wipe
 from tests.worlds.cluster import cluster_world, frozen
+from tests.worlds.replicated import CONFIG, ROWS, finish, in_sync, wipe
 from tests.worlds.waiting import until
 
 pytestmark = pytest.mark.long

@@ -16,7 +16,7 @@ import psutil
 import pytest
 
 from shardkv import AsyncClient, Client
-from tests.cluster.test_faulty_links import CONFIG, IMPATIENT, restore
+from tests.cluster.faulty_links import CONFIG, IMPATIENT, restore
 from tests.worlds.proxy import Proxy
 from tests.worlds.wired_cluster import WiredCluster, wired_cluster
 

@@ -11,7 +11,7 @@ import pytest
 
 from shardkv.wire.frames import RawAnswer
 from shardkv.wire.messages import Op
-from tests.cluster.test_hostile_peers import (
+from tests.cluster.strangers import (
     FRAME_BYTES_MAX,
     MIB,
     PROCESSES,

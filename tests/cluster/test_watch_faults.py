@@ -30,10 +30,10 @@ from shardkv import (
     WriteBatch,
 )
 from shardkv.wire.watch import WAIT_MS_MAX
-from tests.cluster.test_call_budget import _calls, _total
-from tests.cluster.test_recipes import PAGES, blocks
+from tests.cluster.call_counts import count_calls, total_calls
 from tests.worlds import counting
 from tests.worlds.cluster import cluster_world, frozen, shardkv
+from tests.worlds.documents import PAGES, blocks
 from tests.worlds.waiting import until
 from tests.worlds.web import web_world
 
@@ -214,7 +214,7 @@ def watched_world(tmp_path_factory):
 
 def test_idle_watchers_add_no_calls_to_a_put(tmp_path, monkeypatch):
     def calls_for_a_put():
-        return min(_total(_calls(world, lambda: db.put("other", "v"))) for _ in range(5))
+        return min(total_calls(count_calls(world, lambda: db.put("other", "v"))) for _ in range(5))
 
     async def with_watchers(count):
         async with AsyncClient(world.address, timeout=60) as adb:

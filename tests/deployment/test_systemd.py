@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.deployment.test_host_up import found, owner
+from tests.deployment.founding import found, owner
 from tests.worlds.machines import PROJECT, machines_world
 from tests.worlds.waiting import until
 

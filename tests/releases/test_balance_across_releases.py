@@ -5,10 +5,9 @@ from contextlib import closing
 import pytest
 
 from shardkv import Admin
-from tests.cluster.test_replica_operations import ROWS, finish, working
-from tests.releases.test_moves_across_releases import CONFIG, MixedCluster
-from tests.releases.test_transactions_across_releases import WITH_TRANSACTIONS
+from tests.releases.mixed_cluster import CONFIG, WITH_TRANSACTIONS, MixedCluster
 from tests.worlds.releases import release
+from tests.worlds.replicated import ROWS, finish, working
 from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]

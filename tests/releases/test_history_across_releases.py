@@ -6,10 +6,9 @@ from contextlib import closing
 import pytest
 
 from shardkv import Admin, CursorExpired, UnknownOperation
-from tests.cluster.test_replica_operations import finish
-from tests.releases.test_moves_across_releases import MixedCluster
-from tests.releases.test_watch_across_releases import WITH_WATCHES
+from tests.releases.mixed_cluster import WITH_WATCHES, MixedCluster
 from tests.worlds.following import following
+from tests.worlds.replicated import finish
 from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]

@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.releases.test_moves_across_releases import MixedCluster
+from tests.releases.mixed_cluster import MixedCluster
 from tests.worlds.releases import release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]

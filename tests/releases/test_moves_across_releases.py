@@ -1,8 +1,6 @@
 """Moves and replicas in a cluster that the last release has created."""
 
-import os
 import shutil
-import subprocess
 from contextlib import closing
 
 import psutil
@@ -10,45 +8,16 @@ import pytest
 
 from shardkv import Admin
 from shardkv_node.runtime.failpoints import VARIABLE
-from tests.cluster.test_replica_operations import ROWS, finish, in_sync, working
-from tests.worlds.changes import SMALL, Meta
+from tests.releases.mixed_cluster import CONFIG, MixedCluster
 from tests.worlds.leftovers import left_over
-from tests.worlds.releases import SECOND, release
+from tests.worlds.replicated import ROWS, finish, in_sync, working
 from tests.worlds.waiting import until
-from tests.worlds.wired_cluster import WiredCluster
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
-CONFIG = SMALL + "[router]\npark_ms = 30000\n"
 EVERYTHING = ("meta", "router-1", "node-1", "node-2", "node-3")
 BALLAST = {b"ballast:%d" % number: b"%05d" % number * 200 for number in range(1500)}
 """Enough for table files in the old format."""
-
-
-class MixedCluster(WiredCluster):
-    """Each process runs the last release until it is upgraded."""
-
-    commit, upgraded = SECOND, frozenset()
-
-    def restart(self, name, **environment):
-        if name in self.upgraded:
-            super().restart(name, **environment)
-            return
-        command = [release(self.commit).python, "-I", "-m", *self._commands[name], "--config", str(self._config)]
-        with (self.directory / f"{name}.out").open("ab") as output:
-            self._processes[name] = subprocess.Popen(
-                command, cwd=self.directory, env=os.environ | environment, stdout=output, stderr=output
-            )
-
-    def upgrade(self, *names):
-        self.upgraded |= {*names}
-        for step in (self.kill, self.restart):
-            for name in names:
-                step(name)
-        self.wait_serving()
-
-    def shard(self):
-        return Meta(self.proxies["meta"].address).shard(1)
 
 
 @pytest.fixture

@@ -9,9 +9,9 @@ import pytest
 
 from shardkv import Admin
 from shardkv_node.replication.core.membership import OVERDUE_S
-from tests.cluster.test_replica_operations import ROWS, finish, in_sync
-from tests.releases.test_moves_across_releases import MixedCluster
+from tests.releases.mixed_cluster import MixedCluster
 from tests.worlds.releases import THIRD
+from tests.worlds.replicated import ROWS, finish, in_sync
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 

@@ -4,9 +4,9 @@ from contextlib import closing
 
 import pytest
 
-from tests.cluster.test_direct import goes_direct
-from tests.releases.test_moves_across_releases import MixedCluster
+from tests.releases.mixed_cluster import MixedCluster
 from tests.shardkv.client.faces import open_face
+from tests.worlds.direct import goes_direct
 from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]

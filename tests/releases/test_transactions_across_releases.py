@@ -6,14 +6,12 @@ from contextlib import closing
 
 import pytest
 
-from tests.releases.test_moves_across_releases import MixedCluster
+from tests.releases.mixed_cluster import WITH_TRANSACTIONS, MixedCluster
 from tests.worlds.releases import release
 from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
-WITH_TRANSACTIONS = "5da0e0c8"
-"""Version 0.3.0."""
 ACCOUNTS = [f"account:{number}" for number in range(4)]
 CALLERS = """
 import random, select, sys

@@ -11,11 +11,10 @@ import pytest
 
 from shardkv import Admin, Client, ShardKVError
 from shardkv_node.runtime.failpoints import VARIABLE
-from tests.cluster.test_replica_operations import finish
-from tests.releases.test_moves_across_releases import MixedCluster
-from tests.releases.test_transactions_across_releases import WITH_TRANSACTIONS
+from tests.releases.mixed_cluster import WITH_TRANSACTIONS, MixedCluster
 from tests.worlds.changes import Meta
 from tests.worlds.releases import release
+from tests.worlds.replicated import finish
 from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]

@@ -7,14 +7,12 @@ from contextlib import closing, suppress
 import pytest
 
 from shardkv import InvalidArgument, UnknownOperation
-from tests.releases.test_moves_across_releases import MixedCluster
+from tests.releases.mixed_cluster import WITH_WATCHES, MixedCluster
 from tests.worlds.releases import THIRD, release
 from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
-WITH_WATCHES = "5da0e0c8"
-"""Version 0.3.0."""
 OLD_CLIENT = """
 import sys
 from shardkv import Client

@@ -16,13 +16,15 @@ import threading
 import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
+from unittest.mock import patch
 
 from shardkv import AsyncClient, Client
 from shardkv.errors import ConditionFailed, DeadlineExceeded, OutcomeUnknown, UnavailableError
 from shardkv.limits import Limits
-from tests.worlds.linearizability import FOREVER, UNKNOWN, Delete, DeleteIf, Get, Operation, Put, PutIf
+from tests.worlds.linearizability import FOREVER, UNKNOWN, Delete, DeleteIf, Get, Operation, Put, PutIf, Register, check
 
 REFUSALS = (DeadlineExceeded, UnavailableError)
 """The errors that say "not applied" and may be expected under faults; anything else is a surprise."""
@@ -279,3 +281,19 @@ async def _told(asked: Awaitable[object], cancel_after_s: float | None) -> tuple
         return None, asyncio.CancelledError()
     error = task.exception()
     return (None, error) if error is not None else (task.result(), None)
+
+
+@contextmanager
+def linearizable(world):
+    load = HotKeys(world.addresses, [b"hot %d" % number for number in range(6)], seed=1, threads=3, tasks=6)
+    with patch("tests.worlds.hot_keys.PAUSE_MOST_S", 0.1):  # each call costs CPU on three nodes
+        load.start()
+        try:
+            yield
+        finally:
+            load.stop()
+    assert not load.surprises, load.surprises
+    check_versions(load.versions)
+    check(load.operations, Register())
+    assert load.counts["unknown"] and load.counts["compared"]
+    print(dict(load.counts))

@@ -8,8 +8,6 @@ A copy of the data is started as it is, on a port of its own.
 
 from __future__ import annotations
 
-import json
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -20,35 +18,12 @@ import pytest
 from shardkv import Admin
 from shardkv.topology.documents import decode_document
 from tests.cluster.golden import contents
+from tests.cluster.golden.directories import GOLDEN, Golden, check_rows
 from tests.cluster.golden.identified_writes import IdentifiedWrite, send
 from tests.worlds.cluster import ClusterWorld
 from tests.worlds.waiting import until
 
 NODES = ["node-1", "node-3"]
-
-
-class Golden:
-    """A committed data directory, and what it must show."""
-
-    def __init__(self, version: str) -> None:
-        directory = Path(__file__).parent / version
-        self.data = directory / "data"
-        self.expected: dict[str, Any] = json.loads((directory / "expected.json").read_text())
-        self.documents: dict[str, Any] = self.expected["documents"]
-        self.interrupted: dict[str, int] = self.expected["interrupted"]
-
-    def copy_to(self, directory: Path) -> Path:
-        """Copy the data directory. Git does not record that only the owner may read the secret."""
-        shutil.copytree(self.data, directory)
-        for secret in directory.glob("run/secret"):
-            secret.chmod(0o600)
-        return directory
-
-    def of_kind(self, kind: str) -> list[dict[str, Any]]:
-        return [document for key, document in self.documents.items() if key.startswith(kind)]
-
-
-GOLDEN = {version: Golden(version) for version in ("v1", "v2")}
 
 
 def missing(found: Any, expected: Any, where: str = "") -> list[str]:
@@ -98,15 +73,6 @@ def world(golden: Golden, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 def admin(world: ClusterWorld) -> Iterator[Admin]:
     with Admin(world.address) as found:
         yield found
-
-
-def check_rows(world: ClusterWorld, golden: Golden) -> None:
-    for keyspace, rows in golden.expected["rows"].items():
-        expected = {key.encode("latin-1"): (value.encode("latin-1"), version) for key, (value, version) in rows.items()}
-        absent = [key.encode("latin-1") for key in golden.expected["absent"][keyspace]]
-        with world.client(keyspace=keyspace) as db:
-            assert list(db.scan()) == [(key, value) for key, (value, _) in sorted(expected.items())]
-            assert db.get_many([*expected, *absent], with_version=True) == {**expected, **dict.fromkeys(absent)}
 
 
 # The stored structures, before any program has changed them

@@ -17,9 +17,9 @@ import pytest
 from shardkv import Admin, InvalidArgument
 from shardkv.admin import Job
 from tests.worlds.cluster import ClusterWorld, cluster_world
+from tests.worlds.documents import GROW
 from tests.worlds.waiting import until
 
-GROW = Path(__file__).parents[3] / "configs" / "ops" / "grow_cluster.py"
 KEYS = 300
 JOB_TIMEOUT_S = 60.0
 Partition = Literal["hash", "range"]

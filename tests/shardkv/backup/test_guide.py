@@ -14,7 +14,7 @@ import pytest
 
 from shardkv import Admin, Client
 from shardkv.backup import list_periods
-from tests.cluster.test_operations_guide import matches
+from tests.worlds.documents import matches
 from tests.worlds.ports import free_port
 from tests.worlds.waiting import until
 

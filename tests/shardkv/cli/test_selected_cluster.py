@@ -12,9 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from shardkv import Admin, InvalidArgument
-from tests.shardkv.admin.test_elastic import GROW
 from tests.shardkv.cli.kept_cluster import keep_cluster
 from tests.worlds.cluster import cluster_world
+from tests.worlds.documents import GROW
 
 
 @pytest.mark.parametrize("line", ["cluster down", "cluster restart --rolling", "cluster logs", "meta rebuild"])

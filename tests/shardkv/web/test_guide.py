@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from shardkv import Client
-from tests.cluster.test_operations_guide import matches
 from tests.worlds.cluster import shardkv
+from tests.worlds.documents import matches
 from tests.worlds.ports import free_port
 from tests.worlds.waiting import until
 from tests.worlds.web import mostly_frozen, repeating

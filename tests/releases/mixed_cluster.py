@@ -1,0 +1,40 @@
+"""A cluster half-way through an upgrade."""
+
+import os
+import subprocess
+
+from tests.worlds.changes import SMALL, Meta
+from tests.worlds.releases import SECOND, release
+from tests.worlds.wired_cluster import WiredCluster
+
+CONFIG = SMALL + "[router]\npark_ms = 30000\n"
+WITH_TRANSACTIONS = "5da0e0c8"
+"""Version 0.3.0."""
+WITH_WATCHES = "5da0e0c8"
+"""Version 0.3.0."""
+
+
+class MixedCluster(WiredCluster):
+    """Each process runs the last release until it is upgraded."""
+
+    commit, upgraded = SECOND, frozenset()
+
+    def restart(self, name, **environment):
+        if name in self.upgraded:
+            super().restart(name, **environment)
+            return
+        command = [release(self.commit).python, "-I", "-m", *self._commands[name], "--config", str(self._config)]
+        with (self.directory / f"{name}.out").open("ab") as output:
+            self._processes[name] = subprocess.Popen(
+                command, cwd=self.directory, env=os.environ | environment, stdout=output, stderr=output
+            )
+
+    def upgrade(self, *names):
+        self.upgraded |= {*names}
+        for step in (self.kill, self.restart):
+            for name in names:
+                step(name)
+        self.wait_serving()
+
+    def shard(self):
+        return Meta(self.proxies["meta"].address).shard(1)

@@ -1,0 +1,43 @@
+"""The checkout's documents, and the examples and sessions that they show."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+DOCUMENTS = [
+    *sorted(ROOT.glob("*.md")),
+    *sorted((ROOT / "docs").glob("*.md")),
+    ROOT / "examples/shop/README.md",
+    ROOT / "shardkv/wire/PROTOCOL.md",
+    ROOT / "shardkv/control/SHARD_CHANGES.md",
+    ROOT / "shardkv/tables/TABLES.md",
+    *sorted((ROOT / "node/shardkv_node").glob("*/*.md")),
+]
+DOCS = ROOT / "docs"
+PAGES = {
+    page: re.split(r"^## ", (DOCS / page).read_text(encoding="utf-8"), flags=re.M)
+    for page in (
+        "client-guide.md",
+        "client-reference.md",
+        "recipes.md",
+        "data-modeling.md",
+        "transactions.md",
+        "watch.md",
+        "tables.md",
+        "queues.md",
+    )
+}
+GROW = ROOT / "configs" / "ops" / "grow_cluster.py"
+
+
+def matches(shown: str, printed: str) -> bool:
+    """Whether what was printed is as shown, spaces aside."""
+    pattern = r"\s+".join(map(re.escape, shown.split())).replace(r"\.\.\.", ".*?")
+    pattern = re.sub(r"(\\s\+)?\.\*\?(\\s\+)?", r"\\s*.*?\\s*", pattern)
+    return re.fullmatch(pattern, printed.strip(), re.S) is not None
+
+
+def blocks(text: str, language: str) -> str:
+    return "\n".join(re.findall(rf"^```{language}\n(.*?)^```", text, re.M | re.S))
