@@ -35,10 +35,7 @@ from shardkv.control.recovery.recovery import plan_recovery
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.status.certificate_expiry import expiry_warnings, reload_warnings
 from shardkv.control.status.comparison import Compare, Comparison
-from shardkv.control.status.status import (
-    Compaction,
-    Process,
-    ProcessRole,
+from shardkv.control.status.describe import (
     describe_job,
     describe_keyspaces,
     describe_nodes,
@@ -46,6 +43,7 @@ from shardkv.control.status.status import (
     describe_status,
     with_advice,
 )
+from shardkv.control.status.status import Compaction, Process, ProcessRole
 from shardkv.errors import InvalidArgument, MetadataUnavailable, ShardKVError, UnknownOperation
 from shardkv.metadata.access_states import AccessStates
 from shardkv.metadata.backups import backup_done, backup_view, follow_done, follow_ended, restore_document

@@ -1,7 +1,7 @@
 """The status of a cluster as `Admin` returns it, and the advice in it.
 
-    status                      the result classes, such as `Status` and `Node`, and the functions that build them from
-                                a `ClusterState`
+    status                      the result classes, such as `Status` and `Node`
+    describe                    builds them from a `ClusterState`
     advice                      each problem, with what to do about it
     copy_advice, balance_advice, certificate_expiry, slow_nodes, zone_status
                                 one subject of advice each
@@ -12,7 +12,7 @@ field is removed. Advice names a step that works: the operator of the simulation
 
 To add a field to the status:
 
-  1. Add it to its class with a default and a docstring, and set it in the matching `describe_*` function.
+  1. Add it to its class in status.py, with a default and a docstring, and set it in describe.py.
   2. If only a node knows the value, first add it to `NodeReport` in ../shards/node_report.py, with a default, and set
      it in the node's shard_changes/shard_reporter.py. A report may be missing, or come from an older node.
   3. Show it in shardkv/cli/admin/cluster_status.py or in `shardkv.web`, if people need it.

@@ -10,14 +10,14 @@ import pytest
 from shardkv.control.commands.commands import ADMIN_COMMANDS, next_node_name, plan
 from shardkv.control.shards.node_report import ChangeReport
 from shardkv.control.state.cluster_state import LastReport
-from shardkv.control.status.status import (
-    Process,
+from shardkv.control.status.describe import (
     describe_job,
     describe_keyspaces,
     describe_nodes,
     describe_shards,
     describe_status,
 )
+from shardkv.control.status.status import Process
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import (
     Change,

@@ -10,7 +10,7 @@ from shardkv.control.controller import Controller
 from shardkv.control.shards.node_report import ReplicationReport, ShardReport
 from shardkv.control.state.balance_holds import is_balancing, pinned_shards
 from shardkv.control.status.balance_advice import balance_advice, balance_notes
-from shardkv.control.status.status import describe_status
+from shardkv.control.status.describe import describe_status
 from shardkv.topology.remedies import Step
 from tests.shardkv.control.replica_world import SHARD_BYTES, ReplicaWorld
 

@@ -12,7 +12,7 @@ from shardkv import Admin
 from shardkv.control.commands.cluster_replicas import one_copy_notes, set_default_replicas
 from shardkv.control.jobs.replica_count import submit_replicas
 from shardkv.control.state import job_documents, keyspaces
-from shardkv.control.status.status import describe_job, describe_status
+from shardkv.control.status.describe import describe_job, describe_status
 from shardkv.errors import InvalidArgument, StoreMismatch
 from shardkv.metadata.service import _check_shape
 from shardkv.topology.documents import JobDocument

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from shardkv.control.shards.node_report import ReplicationReport
 from shardkv.control.state.cluster_state import LastReport
-from shardkv.control.status.status import describe_status
+from shardkv.control.status.describe import describe_status
 from shardkv.topology.remedies import Step
 from tests.shardkv.control.replica_world import ReplicaWorld
 

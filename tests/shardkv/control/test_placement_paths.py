@@ -10,7 +10,7 @@ from shardkv.control.commands import restore
 from shardkv.control.commands.commands import plan
 from shardkv.control.planning.layout import Layout
 from shardkv.control.shards.node_report import ShardReport
-from shardkv.control.status.status import describe_status
+from shardkv.control.status.describe import describe_status
 from shardkv.topology.documents import FEATURES, HASH_TOKENS, KeyspaceDocument, MetaDocument, Restoring
 from tests.shardkv.control.replica_world import SHARD_BYTES, ReplicaWorld
 

@@ -8,7 +8,7 @@ from shardkv.control.shards.deletion import is_retired
 from shardkv.control.shards.node_report import TabletReport
 from shardkv.control.shards.node_steps import Drop, ReportOrphan, required_steps
 from shardkv.control.state.keyspaces import create_keyspace, place_piece
-from shardkv.control.status.status import describe_status
+from shardkv.control.status.describe import describe_status
 from shardkv.errors import StoreMismatch
 from shardkv.topology.documents import (
     RESTORED,

@@ -8,7 +8,7 @@ from shardkv.control.recovery.recovery import plan_recovery
 from shardkv.control.shards.node_report import LagReport, NodeReport, ReplicationReport
 from shardkv.control.state.cluster_state import LastReport
 from shardkv.control.state.replica_status import Behind
-from shardkv.control.status.status import describe_status
+from shardkv.control.status.describe import describe_status
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import ClusterDocument, Loss, Replica
 from shardkv.topology.remedies import advice_of

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from shardkv.control.shards.node_report import ReplicationReport
-from shardkv.control.status.status import describe_status
+from shardkv.control.status.describe import describe_status
 from shardkv.errors import InvalidArgument, ShardUnavailable
 from shardkv.topology.documents import DesiredNodeDocument
 from shardkv.topology.remedies import ACTIONS, Step, advice, advice_of

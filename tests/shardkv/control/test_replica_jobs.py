@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from shardkv.control.commands.commands import plan
 from shardkv.control.planning.planner import ShardLoad, plan_rebalance
 from shardkv.control.shards.node_report import ReplicationReport
-from shardkv.control.status.status import describe_job, describe_status
+from shardkv.control.status.describe import describe_job, describe_status
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import RouterDocument
 from tests.shardkv.control.replica_world import SHARD_BYTES, ReplicaWorld

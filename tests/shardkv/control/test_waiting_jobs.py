@@ -8,7 +8,7 @@ from shardkv.control.commands import commands
 from shardkv.control.jobs.job_steps import JobRun
 from shardkv.control.shards import shard_changes
 from shardkv.control.state import keyspaces
-from shardkv.control.status.status import describe_status
+from shardkv.control.status.describe import describe_status
 from shardkv.topology.remedies import Step
 from tests.shardkv.control.replica_world import SHARD_BYTES, ReplicaWorld
 

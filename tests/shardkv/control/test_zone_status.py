@@ -9,7 +9,8 @@ from msgspec.structs import replace
 
 from shardkv.cli.admin.cluster_status import cluster_text
 from shardkv.cli.admin_options import plain
-from shardkv.control.status.status import Process, describe_job, describe_status
+from shardkv.control.status.describe import describe_job, describe_status
+from shardkv.control.status.status import Process
 from shardkv.topology.documents import FEATURES, MetaDocument, RouterDocument
 from shardkv.topology.remedies import Step
 from shardkv.web.collector import ClusterSample

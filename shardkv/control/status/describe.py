@@ -1,0 +1,285 @@
+"""Builds the results of status.py from the topology and the reports of the nodes. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from shardkv.control.commands.cluster_replicas import one_copy_notes
+from shardkv.control.planning.planner import ASSUMED_BYTES_S
+from shardkv.control.shards.node_report import ChangeReport, ReplicationReport, ShardReport
+from shardkv.control.shards.replicas import copies_of
+from shardkv.control.state.balance_holds import pinned_nodes, pinned_shards
+from shardkv.control.state.cluster_state import ClusterState
+from shardkv.control.state.job_documents import ENDED
+from shardkv.control.state.keyspaces import desired_state, starter_of
+from shardkv.control.state.replica_status import (
+    describe_behind,
+    describe_replicas,
+    hosts_of,
+    is_available,
+    is_fully_replicated,
+)
+from shardkv.control.status.advice import advise
+from shardkv.control.status.balance_advice import balance_notes
+from shardkv.control.status.copy_advice import disk_problem
+from shardkv.control.status.slow_nodes import slow_links, slow_nodes
+from shardkv.control.status.status import (
+    ChangeStatus,
+    Job,
+    Keyspace,
+    KeyspaceState,
+    Node,
+    NodeState,
+    Process,
+    Shard,
+    Status,
+)
+from shardkv.control.status.zone_status import describe_zones, with_zones
+from shardkv.topology.documents import (
+    SHARD_ID_COUNTER,
+    JobDocument,
+    Partition,
+    ShardDocument,
+)
+from shardkv.topology.remedies import Advice
+
+
+# Jobs
+
+
+def describe_job(cluster: ClusterState, job: JobDocument) -> Job:
+    """Return the status of a job, including the reported progress of its changes."""
+    changing = () if job.state in ENDED else cluster.topology.shards.changing.values()
+    ids = {shard.change.id for shard in changing if shard.change and shard.change.job == job.id}
+    changes = [change for change in _reported_changes(cluster) if change.id in ids]
+    bytes_done, bytes_total = _bytes_of(cluster, job, changes)
+    bytes_s = sum(change.bytes_s for change in changes)
+    document = msgspec.structs.asdict(job)
+    del document["attempts"]
+    if job.kind == "add" and job.state == "planned" and cluster.is_up(job.args["node"]):
+        document["problem"] = ""  # the node has joined since the controller last looked
+    return Job(
+        asked=document.pop("args"),
+        **document,
+        reason=job.args.get("reason", ""),
+        changes=changes,
+        bytes_done=bytes_done,
+        bytes_total=bytes_total,
+        bytes_s=bytes_s,
+        shards_total=len(_resized(cluster, job) or {move.shard for move in job.moves}),
+        eta_s=_eta_s(cluster, job, bytes_total - bytes_done, bytes_s),
+    )
+
+
+def _resized(cluster: ClusterState, job: JobDocument) -> list[ShardDocument]:
+    """The shards whose number of replicas a job sets."""
+    view = cluster.topology.keyspaces.get(job.args.get("keyspace", ""))
+    return view.shards if view is not None and job.state not in ENDED else []
+
+
+def _bytes_of(cluster: ClusterState, job: JobDocument, changes: list[ChangeReport]) -> tuple[int, int]:
+    """(bytes moved, bytes to move) of the whole job, including the progress of current changes."""
+    finished = {*job.done, *job.skipped}
+    in_progress = {change.shard: change for change in changes}
+    sizes: dict[int, list[int]] = {}  # by shard: the copies that are still to come, in order
+    done = 0
+    for move in job.moves:
+        shard = cluster.topology.shards.get(move.shard)
+        if move.shard in finished or (shard and move.target in shard.isr and move.source not in shard.holders):
+            done += move.bytes
+        else:
+            sizes.setdefault(move.shard, []).append(move.bytes)
+    sizes |= {shard.id: [cluster.bytes_of(shard.id)] for shard in _resized(cluster, job)}
+    total = done
+    for number in sizes.keys() | in_progress.keys():
+        size, *later = sizes.get(number, [0])
+        if number in finished:
+            done += size
+        elif change := in_progress.get(number):
+            size = max(size, change.bytes_total, cluster.bytes_of(number))
+            fraction = change.bytes_done / change.bytes_total if change.bytes_total else 0.0
+            done += min(size, int(size * fraction) or change.bytes_done)
+        total += size + sum(later)
+    return done, total
+
+
+def _eta_s(cluster: ClusterState, job: JobDocument, left: int, bytes_s: float) -> float | None:
+    if job.state in ENDED:
+        return 0.0
+    if job.state != "running" or not left:
+        return None
+    limit = cluster.settings.refill_bytes_s if "replicas" in job.args else cluster.rate_of(job)
+    rate = bytes_s or limit or ASSUMED_BYTES_S
+    return left / rate
+
+
+# Shards, keyspaces, nodes
+
+
+def describe_shards(cluster: ClusterState, keyspace: str | None = None) -> list[Shard]:
+    """Return the shards in order of keyspace and token, without keyspaces that are being dropped."""
+    phases = {change.id: change.phase for change in _reported_changes(cluster)}
+    return [
+        _describe_shard(cluster, shard, view.partition, phases)
+        for name, view in sorted(cluster.topology.keyspaces.items())
+        if keyspace in (None, name)
+        for shard in view.shards
+    ]
+
+
+def _reported_changes(cluster: ClusterState) -> list[ChangeReport]:
+    return [change for last in cluster.last_reports.values() if last.report for change in last.report.changes]
+
+
+def _describe_shard(cluster: ClusterState, shard: ShardDocument, partition: Partition, phases: dict[str, str]) -> Shard:
+    report, change = cluster.report_of(shard), shard.change
+    status = None
+    if change is not None:
+        phase = phases.get(change.id, "")
+        status = ChangeStatus(change.id, change.kind, change.job, change.target, phase, change.paused)
+    return Shard(
+        id=shard.id,
+        keyspace=shard.keyspace,
+        partition=partition,
+        start=shard.start,
+        stop=shard.stop,
+        node=shard.node,
+        epoch=shard.epoch,
+        bytes=report.bytes if report else None,
+        ops_s=report.ops_s if report else None,
+        change=status,
+        problem=shard.problem,
+        min_isr=shard.min_isr,
+        replicas=describe_replicas(cluster, shard),
+    )
+
+
+def describe_keyspaces(cluster: ClusterState, only: str | None = None) -> list[Keyspace]:
+    """Return the keyspaces, sorted by name. `only`: just this one, if it exists."""
+    documents, keyspaces = cluster.topology.keyspace_documents, []
+    names = sorted(documents) if only is None else [only] if only in documents else []
+    for name in names:
+        document, shards = documents[name], cluster.topology.shards.by_keyspace.get(name, {})
+        state: KeyspaceState = "being made" if document.placing or document.restoring else "serving"
+        reports = [cluster.report_of(shard) for shard in shards.values()]
+        size = None if None in reports else sum(report.bytes for report in reports if report)
+        complete = sum(is_fully_replicated(cluster, shard, document.replicas) for shard in shards.values())
+        keyspaces.append(
+            Keyspace(
+                name,
+                document.partition,
+                "being dropped" if document.dropped else state,
+                len(shards),
+                size,
+                replicas=document.replicas,
+                fully_replicated=complete if only is None else None,
+                behind=describe_behind(cluster, [*shards.values()]) if only is None else [],
+                unavailable=sum(not is_available(cluster, each) for each in shards.values()) if only is None else None,
+                sharing_hosts=sum(hosts_of(cluster, shard) < copies_of(shard) for shard in shards.values()),
+            )
+        )
+    return keyspaces
+
+
+def describe_nodes(cluster: ClusterState) -> list[Node]:
+    """Return all nodes that are registered, added, or own shards, sorted by name."""
+    topology = cluster.topology
+    owned: dict[str, list[ShardDocument]] = {}
+    for shard in topology.shards.values():
+        for name in shard.holders:
+            owned.setdefault(name, []).append(shard)
+    names = {*topology.nodes, *topology.wanted, *owned}
+    nodes = [_describe_node(cluster, name, owned.get(name, [])) for name in sorted(names, key=lambda n: (len(n), n))]
+    reports = [last.report for name, last in cluster.last_reports.items() if last.report and cluster.is_up(name)]
+    slow = slow_nodes({node.name: node.latency for node in nodes if node.latency is not None})
+    waiting = {report.name for report in reports if report.replication.slow_links}  # for a slow follower
+    slow = {name: reason for name, reason in slow.items() if name not in waiting} | slow_links(reports)
+    return [msgspec.structs.replace(node, slow=slow.get(node.name, "")) for node in nodes]
+
+
+def _describe_node(cluster: ClusterState, name: str, held: list[ShardDocument]) -> Node:
+    owned = [shard for shard in held if shard.node == name]
+    registered, wanted = cluster.topology.nodes.get(name), cluster.topology.wanted.get(name)
+    last = cluster.last_reports.get(name)
+    report = last.report if last is not None and cluster.is_up(name) else None
+    reports: list[ShardReport] = (
+        [shard_report for shard in owned if (shard_report := cluster.report_of(shard))] if report else []
+    )
+    counters = report.replication if report else ReplicationReport()
+    desired = desired_state(cluster.topology, name)
+    return Node(
+        name=name,
+        state=_node_state(up=report is not None, joined=registered is not None, wish=desired),
+        wish=desired,  # type: ignore[arg-type]
+        host=(registered.host if registered else "") or (wanted.host if wanted else ""),
+        zone=registered.zone if registered else "",
+        address=registered.address if registered else "",
+        started_by=starter_of(cluster.topology, name),
+        incarnation=registered.incarnation if registered else 0,
+        shards=len(owned),
+        replicas=len(held),
+        sole_copies=sum(shard.isr == [name] for shard in owned),
+        takeovers=counters.takeovers,
+        isr_changes=counters.isr_shrinks + counters.isr_expands,
+        bytes=sum(cluster.bytes_of(shard.id) for shard in held) if report else None,
+        ops_s=sum(each.ops_s for each in reports) if report else None,
+        free_bytes=report.free_bytes if report else None,
+        fenced=report.fenced if report else [],
+        missing=report.missing if report else [],
+        kept=report.kept if report else [],
+        latency=report.latency if report else None,
+        outdated=report.outdated if report else "",
+        version=report.version if report else "",
+        disk_problem=disk_problem(report) if report else "",
+        watches=report.watches if report else 0,
+        history_bytes=report.history_bytes if report else 0,
+        locks_in_doubt=report.locks_in_doubt if report else 0,
+        in_doubt_s=report.in_doubt_s if report else 0.0,
+    )
+
+
+def _node_state(*, up: bool, joined: bool, wish: str) -> NodeState:
+    if up:
+        return "serving"
+    if wish == "removed":
+        return "removed"
+    return "not answering" if joined else "not joined"
+
+
+# The whole cluster
+
+
+def describe_status(
+    cluster: ClusterState, processes: Sequence[Process] = (), *, seen_by: str = "", store_problem: str = ""
+) -> Status:
+    """Return the status of the cluster. See `Status` for the arguments."""
+    topology = cluster.topology
+    nodes = describe_nodes(cluster)
+    processes = with_zones(topology, processes)
+    jobs = [describe_job(cluster, job) for _, job in sorted(topology.jobs.items()) if job.state not in ENDED]
+    cluster_id = topology.cluster.cluster_id if topology.cluster else ""
+    status = Status(
+        cluster_id,
+        topology.revision,
+        nodes,
+        describe_keyspaces(cluster),
+        jobs,
+        processes=[*processes],
+        seen_by=seen_by,
+        placing=not topology.shards and SHARD_ID_COUNTER not in topology.counters,
+        store_problem=store_problem,
+        default_replicas=topology.cluster.replicas if topology.cluster else None,
+        notes=[*one_copy_notes(topology), *balance_notes(cluster)],
+        pinned_shards=sorted(pinned_shards(topology)),
+        pinned_nodes=sorted(pinned_nodes(topology)),
+        zone_survival=describe_zones(cluster, processes, store_problem),
+    )
+    return with_advice(status, advise(cluster, nodes, jobs, processes, store_problem))
+
+
+def with_advice(status: Status, more: Sequence[Advice]) -> Status:
+    """Add advice to a status, as text and as data."""
+    texts = [*status.advice, *(each.text for each in more)]
+    return msgspec.structs.replace(status, advice=texts, remedies=[*status.remedies, *more])
