@@ -68,6 +68,18 @@ def test_the_writer_writes_the_worked_example() -> None:
     assert bytes(vfs.files[PATH].data) == example_bytes()
 
 
+def test_a_single_put_is_logged_like_any_group() -> None:
+    vfs = CrashVfs()
+    log = LogWriter.create(vfs, PATH, store_id=STORE_ID, number=2, previous=(1, 56), hlc=0)
+    log.append_put(tablet=1, version=7, key=b"k", value=b"v", hlc=10)
+    log.append_put(tablet=1, version=8, key=b"l", value=b"", hlc=11)
+    reader = open_reader(vfs)
+    groups = list(reader.groups())
+    assert list(map(reader.decode, groups)) == [[put(7)], [put(8, b"l", b"")]]
+    assert [(group.hlc, group.synced_offset) for group in groups] == [(10, HEADER_BYTES), (11, HEADER_BYTES)]
+    assert (log.hlc, log.offset) == (11, groups[-1].end)
+
+
 def test_entries_of_both_forms_are_read_back() -> None:
     everything: list[Entry] = [
         WriteEntry(1, 2, 3, (b"client", 9), [b"a", b"b"], b"\x01\x02", bytes(16), [b"x", b""]),

@@ -121,6 +121,25 @@ def test_a_bounded_scan_reads_only_its_range(reverse: bool) -> None:
 
 
 @pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("count", [1, 2, 50])
+def test_short_reads_of_uncached_blocks_skip_no_row(count: int, reverse: bool) -> None:
+    vfs = CrashVfs()
+    rows = numbered(300)
+    table = open_table(vfs, PATH, write_table(vfs, PATH, rows), cache_bytes=None)
+    start, stop = b"key000010", b"key000290"
+    unread = [row for row in rows.items() if start <= row[0] < stop]
+    while True:
+        parts, end = table.read(start, stop, reverse=reverse, rows=count, bytes_max=1 << 20)
+        got = [row for columns, low, high in parts for row in rows_of(columns.slice(low, high))]
+        assert got == (unread[-count:] if reverse else unread[:count])
+        unread = unread[:-count] if reverse else unread[count:]
+        if end is None:
+            break
+        start, stop = (start, end) if reverse else (end, stop)
+    assert not unread
+
+
+@pytest.mark.parametrize("reverse", [False, True])
 def test_a_job_reads_each_partition_block_once(reverse: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     vfs = CrashVfs()
     meta = write_table(vfs, PATH, numbered(20_000), options=options(block_bytes=1024))

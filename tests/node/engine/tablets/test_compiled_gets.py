@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from contextlib import suppress
 
+import msgspec
 import pytest
 
 from shardkv.errors import Corruption
@@ -108,3 +109,36 @@ def test_same_decoded_rows(seed, monkeypatch):
             found = Columns(*compiled.decode_rows(bodies, start, rows))
             assert found.check() is None
             assert rows_of(found) == [row for row in expected if row[0] >= start][:rows]
+
+
+def body_of(rows, kinds, versions, expiries):
+    """Encode a body whose parts need not fit together."""
+    return (
+        rows_body.START
+        + len(rows).to_bytes(4)
+        + b"".join(map(msgspec.msgpack.encode, [*rows, kinds, versions, expiries]))
+    )
+
+
+def test_a_damaged_body_is_decoded_as_in_python_or_left_to_it(monkeypatch):
+    monkeypatch.setattr(rows_body, "compiled", None)
+    rows = [b"a", b"v", b"b", b""]
+    common = body_of(rows, PUT, 1 << 40, 0)
+    each = body_of(rows, bytes([PUT_EXPIRING, DELETE]), pack_u64([1, 2]), pack_u64([5, 0]))
+    bodies = [
+        common + b"\0",
+        body_of(rows, 0x100 + PUT, 1, 0),
+        body_of(rows, bytes([PUT]), 1, 0),
+        body_of(rows, PUT, pack_u64([1, 2, 3]), 0),
+    ]
+    for body in (common, each):
+        bodies += [body[:at] + bytes([byte]) + body[at + 1 :] for at in range(len(body)) for byte in range(256)]
+    decoded = set()
+    for body in bodies:
+        try:
+            found = Columns(*compiled.decode_rows([body], b"", 100))
+        except ValueError:
+            continue
+        assert rows_of(found) == rows_of(rows_body.decode_rows([body]))
+        decoded.add(body)
+    assert {common, each} < decoded
