@@ -13,17 +13,20 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from itertools import chain, repeat
+from typing import TYPE_CHECKING
 
 from xxhash import xxh3_64_intdigest
 
 from shardkv_node.engine.rows.columns import Columns
 from shardkv_node.engine.tables.clipped import ClippedTable
 from shardkv_node.engine.tables.filter import BITS, has_bits
-from shardkv_node.engine.tables.reader import SSTable
 from shardkv_node.engine.tables.sorted_run import SortedRun
 from shardkv_node.engine.tables.table_index import Slot
 
-_Part = tuple[SSTable | ClippedTable, Slot]
+if TYPE_CHECKING:  # a worker of 0.3.0 may load this file after an installation, and has the class under another name
+    from shardkv_node.engine.tables.reader import SSTable
+
+_Part = tuple["SSTable | ClippedTable", Slot]
 """A partition, and its table."""
 
 
