@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from shardkv import Client
+from shardkv.platform.kernels import KERNELS, load_kernel
 from tests.cluster.call_counts import count_calls, total_calls
 from tests.worlds import counting
 from tests.worlds.cluster import ClusterWorld, cluster_world
@@ -23,6 +24,10 @@ BUDGETS: dict[str, tuple[int, Callable[[Client], object]]] = {
     "scan of 10 rows over 16 shards": (400, lambda db: list(db.scan(limit=10))),
 }
 """More than a change needs is a reason to look at it, not to raise the number."""
+
+pytestmark = pytest.mark.skipif(
+    any(load_kernel(name)[0] is None for name in KERNELS), reason="the budgets are those of the compiled modules"
+)
 
 
 @pytest.fixture(scope="module")
