@@ -2,17 +2,22 @@
 
     PYTHON_OF_THE_RELEASE -I tests/releases/make_golden.py tests/releases/golden/RELEASE.tar.gz NAME_OF_A_NEW_NODE
 
-The archive also has `expected.json`: what that release itself read before it was killed.
+The archive also has `expected.json`: what that release itself read before it was killed. From 0.4.0 on, the keyspace
+`layers` has a table, a queue and the values of Celery and Django, and `backups` has what the keyspace `lost` has lost.
 """
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 import tarfile
 import tempfile
+import threading
 import time
 from contextlib import chdir
+from dataclasses import dataclass
+from datetime import date
 from itertools import islice
 from pathlib import Path
 
@@ -21,11 +26,27 @@ import psutil
 from shardkv import Admin, Client
 from shardkv_node.engine import Engine
 
-PORT = 7390
+PORT = int(os.environ.get("PORT", "7390"))
 CENTURY_S = 100 * 365 * 86_400
 KEYS = [*(f"k{number:03}" for number in range(300)), "counter", "lasting", "expired"]
 EVENTS = len(KEYS[1:300:50] + KEYS[:300:3] + KEYS[3:300:17])
 """The watched writes: those of the transaction, and of turn 3."""
+HAS_LAYERS = hasattr(Client, "table")
+CACHED = {"number": 7, "pickled": {"day": date(2027, 1, 31)}}
+PAYLOADS = [{"to": "ann"}, "text", b"large" * 20_000]
+"""In the order of their priorities. The last one has a key of its own."""
+LOST_ROWS = {b"in the backup": b"1", b"in the changes": b"2"}
+
+
+@dataclass
+class Order:
+    customer: str
+    number: int
+    placed: date
+    invoice: str | None
+
+
+ORDERS = [Order("ann", -1, date(2027, 2, 1), None), Order("bob", 300, date(2027, 1, 31), "R-17")]
 
 
 def write(db, turn):
@@ -58,6 +79,75 @@ def watched(db, cursor, count):
     return sorted(events)
 
 
+def orders_in(db):
+    from shardkv import Table
+
+    indexes = {"indexes": {"by_day": "placed"}, "unique": {"invoice": "invoice"}}
+    return db.table(Table("orders", Order, key=("customer", "number"), **indexes))
+
+
+def adapters_of(address):
+    """Return Django's cache and a Celery app, both on the keyspace `layers`."""
+    from celery import Celery
+
+    from shardkv.contrib.celery import register
+    from shardkv.contrib.django import ShardKVCache
+
+    register()
+    url = f"shardkv://{address}/layers"
+    app = Celery(broker=url, backend=url, set_as_current=False)
+    app.conf.result_expires = None
+    return ShardKVCache(url, {"TIMEOUT": None}), app
+
+
+def fill_layers(admin, address):
+    from kombu import Exchange, Queue
+
+    from shardkv.contrib.celery.chords import ChordProgress
+
+    admin.create_keyspace("layers", shards=1)
+    with Client(address, keyspace="layers", timeout=60) as db:
+        orders_in(db).put_many(ORDERS)
+        mail = db.queue("mail")
+        mail.put("dead")
+        mail.take().fail("refused", retry=False)
+        mail.put("delayed", delay=CENTURY_S / 2)
+        for rank, payload in enumerate(PAYLOADS):
+            mail.put(payload, priority=9 - rank)
+        chord = ChordProgress(db, "celery-chord-", "group", ttl=None)
+        chord.set_size(2)
+        chord.record("first", 0, b"outcome")
+    cache, app = adapters_of(address)
+    cache.set_many(CACHED)
+    app.backend.store_result("finished", [1, 2], "SUCCESS")
+    app.send_task("add", (2, 3), queue=Queue("sums", Exchange("math", "topic"), "sum.#"), routing_key="sum.small")
+
+
+def lose_followed_keyspace(admin, address):
+    """Leave stored changes, and an accepted loss of the rows that they have."""
+    admin.create_keyspace("lost", shards=1, replicas=1)
+    if (shard := admin.shards("lost")[0]).node != "node-3":
+        admin.wait_job(admin.move_shard(shard.id, "node-3").id)
+    stop, is_following = threading.Event(), threading.Event()
+    options = {"keyspaces": ["lost"], "stop": stop, "on_progress": lambda each: each.stored_ms and is_following.set()}
+    follower = threading.Thread(target=admin.follow_backup, args=["backups"], kwargs=options, daemon=True)
+    first, second = LOST_ROWS.items()
+    with Client(address, keyspace="lost", timeout=60) as db:
+        db.put(*first)
+        follower.start()
+        assert is_following.wait(60)
+        db.put(*second)
+    stop.set()
+    follower.join()
+    records = json.loads(Path("data/run/processes.json").read_text())["processes"]
+    node = psutil.Process(next(record["pid"] for record in records if record["name"] == "node-3"))
+    node.suspend()  # so that it is not restarted before its directory is gone
+    shutil.rmtree("data/node-3")
+    node.kill()
+    assert admin.recover(["node-3"])
+    admin.wait_ready()
+
+
 def fill_cluster(address, node):
     with Admin(address, timeout=60) as admin:
         admin.create_keyspace("ordered", partition="range", split_at=["k100", "k200"])
@@ -73,6 +163,12 @@ def fill_cluster(address, node):
         if hasattr(admin, "set_replicas"):
             admin.wait_joined(admin.add_node("node-3", rebalance=False).node)
             admin.wait_job(admin.set_replicas("ordered", 3).id)
+        if HAS_LAYERS:
+            admin.set_cluster_replicas(3)
+            admin.change_settings(auto_balance=False, balance_after_ms=12_345)
+            admin.wait_ready()
+            fill_layers(admin, address)
+            lose_followed_keyspace(admin, address)
         cursors = {name: watched_transaction(db) for name, db in clients.items() if hasattr(db, "watch")}
         for db in clients.values():
             write(db, 3)
@@ -86,6 +182,9 @@ def fill_cluster(address, node):
 
 def make(archive, node):
     up = f"-m shardkv cluster up --detach --nodes 1 --routers 1 --shards 2 --data-dir data --port {PORT}"
+    if HAS_LAYERS:
+        Path("zone.toml").write_text('[cluster]\nzone = "east"\n')
+        up += " --config zone.toml"
     subprocess.run([sys.executable, *up.split()], check=True)
     status = subprocess.check_output(
         [sys.executable, "-m", "shardkv", "cluster", "status", "--json", "--data-dir=data"]

@@ -2,25 +2,29 @@
 
 import json
 import subprocess
-from contextlib import closing
+from contextlib import closing, contextmanager
+from datetime import date
 from pathlib import Path
 
 import pytest
 
 from shardkv import Admin
+from shardkv.contrib.celery.chords import ChordProgress
 from shardkv_node.engine import Engine
+from tests.releases import make_golden
 from tests.releases.make_golden import CENTURY_S, read, watched
 from tests.worlds.cluster import ClusterWorld
 from tests.worlds.releases import FIRST, SECOND, THIRD
 
 
-@pytest.mark.parametrize("release", [FIRST, SECOND, THIRD, "0.3.0"])
-def test_the_data_of_a_release_opens_whole(release, tmp_path):
-    subprocess.run(["tar", "-xf", Path(__file__).with_name("golden") / f"{release}.tar.gz"], cwd=tmp_path, check=True)
-    expected = json.loads((tmp_path / "expected.json").read_text())
-    with Engine.open(tmp_path / "embedded", workers=0) as store:
+@contextmanager
+def checked_cluster(release, directory):
+    """Start the cluster of an archive, check what all releases store, and yield it with its `Admin`."""
+    subprocess.run(["tar", "-xf", Path(__file__).with_name("golden") / f"{release}.tar.gz"], cwd=directory, check=True)
+    expected = json.loads((directory / "expected.json").read_text())
+    with Engine.open(directory / "embedded", workers=0) as store:
         assert read(store) == expected["embedded"]
-    with closing(ClusterWorld(tmp_path, "--routers", "1")) as world, Admin(world.address, timeout=30) as admin:
+    with closing(ClusterWorld(directory, "--routers", "1")) as world, Admin(world.address, timeout=30) as admin:
         world.start()
         for shard, (number, node, epoch) in zip(admin.shards(), expected["shards"], strict=True):
             has_new_primary = len(shard.replicas) > 1 and shard.epoch > epoch
@@ -31,3 +35,57 @@ def test_the_data_of_a_release_opens_whole(release, tmp_path):
                 assert CENTURY_S / 2 < db.ttl("lasting") < CENTURY_S * 1.1
                 if watch := expected.get("watches", {}).get(keyspace):
                     assert watched(db, watch["cursor"], len(watch["events"])) == watch["events"]
+        yield world, admin
+
+
+@pytest.mark.parametrize("release", [FIRST, SECOND, THIRD, "0.3.0"])
+def test_the_data_of_a_release_opens_whole(release, tmp_path):
+    with checked_cluster(release, tmp_path) as (_, admin):
+        assert admin.status().default_replicas == 1
+
+
+def test_the_data_of_0_4_0_opens_whole_with_its_layers_and_stored_changes(tmp_path):
+    with checked_cluster("0.4.0", tmp_path) as (world, admin):
+        status, settings = admin.status(), admin.settings()
+        assert status.default_replicas == 3 and status.followed is not None
+        assert (settings.auto_balance, settings.balance_after_ms) == (False, 12_345)
+        with world.client(keyspace="layers", timeout=30) as db:
+            check_table(make_golden.orders_in(db))
+            check_queue(db.queue("mail"))
+            check_chord(ChordProgress(db, "celery-chord-", "group", ttl=None))
+        cache, app = make_golden.adapters_of(world.address)
+        assert cache.get_many(make_golden.CACHED) == make_golden.CACHED
+        check_celery(app)
+        with world.client(keyspace="lost", timeout=30) as db:
+            assert db.count() == 0
+            admin.restore_backup(tmp_path / "backups", lost=True)
+            assert dict(db.scan()) == make_golden.LOST_ROWS
+
+
+def check_table(orders):
+    ann, bob = make_golden.ORDERS
+    assert list(orders.scan()) == [ann, bob]
+    assert list(orders.index("by_day").scan(start=date(2027, 1, 1))) == [bob, ann]
+    assert orders.index("invoice").get("R-17") == bob
+
+
+def check_queue(mail):
+    counts = mail.counts()
+    assert (counts.ready, counts.delayed, counts.dead) == (3, 1, 1)
+    assert [(letter.payload, letter.error) for letter in mail.dead_letters()] == [("dead", "refused")]
+    assert [job.payload for job in mail.take_many(9)] == make_golden.PAYLOADS
+
+
+def check_chord(chord):
+    bodies = []
+    chord.record("second", 1, b"later")
+    chord.send_if_complete(lambda size: bodies.append((size, chord.outcomes())))
+    assert bodies == [(2, [b"outcome", b"later"])]
+
+
+def check_celery(app):
+    assert app.AsyncResult("finished").get(timeout=30) == [1, 2]
+    with app.connection_for_write() as connection:
+        connection.Producer().publish([[4, 5]], exchange="math", routing_key="sum.large")  # by the stored binding
+        messages = [connection.default_channel.basic_get("sums", no_ack=True) for _ in range(2)]
+        assert [message.decode()[0] for message in messages] == [[2, 3], [4, 5]]
