@@ -2,31 +2,43 @@
 
     python -m tests.releases.surface        adds today's facts to that file; run it for each release
 
-It never removes a line. This file imports no other tests, so that an earlier release can run it too.
+It never removes a line. This file imports no other tests, so that an earlier release can run it too:
+
+    PYTHON_OF_THE_RELEASE -I tests/releases/surface.py
 """
 
 import contextlib
+import dis
+import http.client
 import importlib.util
 import inspect
 import json
+import logging.handlers
+import re
 import shutil
 import socket
 import subprocess
 import sys
 import tempfile
+from itertools import pairwise
 from pathlib import Path
 from unittest.mock import Mock
 
 import click
 import msgspec
+import redis
 from click.testing import CliRunner
 
+import shardkv
 from shardkv import AsyncClient, Client, WriteBatch, errors, pytest_plugin
 from shardkv.cli import main
 from shardkv.wire import frames, messages
 from shardkv_node.engine import Engine
+from shardkv_router.protocols import json_lines
+from shardkv_router.protocols.redis import table
 
 LIST = Path(__file__).with_name("surface.txt")
+CHECKOUT = Path(shardkv.__file__).parents[1]
 PACKAGES = ("shardkv", "shardkv.admin", "shardkv.backup", "shardkv_node.engine")
 CLASSES = ("shardkv.pytest_plugin.ShardkvCluster", "shardkv.compat.KVClient", "shardkv_node.compat.StorageEngine")
 RETURNED = ((Client, "Scan"), (AsyncClient, "AsyncScan"))
@@ -43,11 +55,14 @@ PROGRAMS = (
 """Targets of `python -m`. During an upgrade, the processes of the old release start those of the new one."""
 PICKLED = (errors.ShardKVError, WriteBatch)
 """A pickle names the module of its class."""
+INTERNAL_VARIABLES = ("SHARDKV_STOP_WITH_PARENT",)
 KEY_COMMANDS = (
     "put a 1; get a; exists a; incr a; expire a 100; ttl a; persist a; batch b 2 c 3; scan; count; "
     "range a z; ping; watch a --initial --limit 1; "
     "export {work}/rows.jsonl; import {work}/rows.jsonl; pop b; delete a; delete-range --prefix c --yes; "
-    "bench --workload read --keys 5 --operations 5 --clients 1; shard list"
+    "bench --workload read --keys 5 --operations 5 --clients 1; shard list; "
+    "queue list; queue show mail; queue retry mail --all; queue purge mail --all --yes; "
+    "cluster history; cluster free-history --all --yes"
 )
 OTHER_COMMANDS = (
     "keyspace list; cluster settings; cluster status --data-dir {data}; cluster rebalance --dry-run; "
@@ -56,17 +71,22 @@ OTHER_COMMANDS = (
     "keyspace drop surface --yes"
 )
 CHANGING_COMMANDS = (
-    "cluster up --detach --nodes=1 --shards=2 --port={port}; cluster add-node; shard split 1; shard merge 3 4; "
+    "cluster up --detach --nodes=1 --shards=2 --port={port} --web-port={web_port}; "
+    "cluster add-node; shard split 1; shard merge 3 4; "
     "cluster add-node --no-rebalance; shard move 5 node-3; cluster remove-node node-3 --yes; job list; job show 1; "
     "job watch 1; cluster compact; cluster logs; cluster restart --rolling; "
     "keyspace set default --replicas 1; cluster wait; cluster verify; cluster slow; "
     "backup create b; backup follow b --every 1; backup list b; backup verify b; backup restore b --replace --yes; "
-    "backup restore b --prefix a --dry-run; backup prune b --keep 1; backup unlock b; "
+    "backup restore b --prefix a --dry-run; backup prune b --keep 1; backup unlock b; backup unfollow --yes; "
+    "cluster recover --accept-clock node-1 --yes; "
     "user add ann; user grant ann read; user list; user revoke ann read; user rotate ann; user remove ann; "
-    "cluster add-node --host 127.0.0.1 --no-wait; job pause 7; job resume 7; job cancel 7; cluster down"
+    "cluster add-node --host 127.0.0.1 --no-wait; job pause 7; job resume 7; job cancel 7; "
+    "cluster add-node --no-rebalance; cluster set-replicas 3 --no-wait; cluster down"
 )
 """They need a cluster of their own."""
-GROUPS = ("keyspace", "cluster", "store", "shard", "job", "meta", "backup", "user")
+GROUPS = ("keyspace", "cluster", "store", "shard", "job", "meta", "backup", "user", "queue")
+SERVED = ("http ", "metric ", "info ")
+"""Kinds of facts that come from `_served`."""
 USERS_NAMES = ("keyspaces", "before", "after", "asked")
 """JSON objects whose keys depend on the cluster."""
 
@@ -78,7 +98,79 @@ def declared():
     for package in map(importlib.import_module, PACKAGES):
         for name in package.__all__:
             facts.update(_python(f"python {package.__name__}.{name}", getattr(package, name)))
-    return {*facts, *_commands("command shardkv", main.cli), *_configuration(), *_wire(), *_plugin(), *_modules()}
+    facts |= {f"redis {name.decode()}" for name in table.COMMANDS}
+    facts |= {f"json-lines {name}" for name in json_lines.COMMANDS}
+    facts.update(_commands("command shardkv", main.cli), _configuration(), _wire(), _plugin(), _modules())
+    return {*facts, *_variables(), *_logger(), *_chart()}
+
+
+def adapters():
+    """Return the facts about `shardkv.contrib`, which needs Celery and Django."""
+    if not importlib.util.find_spec("shardkv.contrib"):
+        return set()
+    from celery import Celery
+
+    from shardkv.contrib import celery, django
+
+    facts = {
+        *_python("contrib celery.register", celery.register),
+        *_python("contrib django.ShardKVCache", django.ShardKVCache),
+        *(f"contrib django option {name}" for name in django.CLIENT_OPTIONS + django.OWN_OPTIONS),
+    }
+    celery.register()
+    for url in ("shardkv://127.0.0.1:1", "shardkvs://127.0.0.1:1"):  # nothing connects
+        with Celery(broker=url, backend=url, set_as_current=False) as app:
+            broker, results = _ReadOptions(unused=0), _ReadOptions(unused=0)
+            app.conf.result_backend_transport_options = results
+            assert app.backend
+            connection = app.connection_for_write()
+            connection.transport_options = broker
+            assert connection.transport
+        scheme = url.partition(":")[0]
+        facts |= {f"contrib celery {scheme} broker option {name}" for name in broker.read}
+        facts |= {f"contrib celery {scheme} result option {name}" for name in results.read}
+    return facts
+
+
+class _ReadOptions(dict):
+    """Options that record which of them are read."""
+
+    read = frozenset()
+
+    def get(self, name, default=None):
+        self.read |= {name}
+        return default
+
+
+def _variables():
+    for file in (CHECKOUT / "shardkv").rglob("*.py"):
+        names = re.findall(r'"((?:SHARDKV|AWS)_[A-Z0-9_]+)"', file.read_text())
+        yield from (f"variable {name}" for name in names if name not in INTERNAL_VARIABLES)
+
+
+def _logger():
+    """A client logs its retries below the logger that the docs name."""
+    logger, handler = logging.getLogger("shardkv"), logging.handlers.BufferingHandler(capacity=1000)
+    level = logger.level
+    logger.setLevel("INFO")
+    logger.addHandler(handler)
+    try:
+        with socket.socket() as refusing, contextlib.suppress(errors.ShardKVError):
+            refusing.bind(("127.0.0.1", 0))
+            with Client(f"127.0.0.1:{refusing.getsockname()[1]}", timeout=0.2) as db:
+                db.get("key")
+    finally:
+        logger.removeHandler(handler)
+        logger.setLevel(level)
+    return ["logger shardkv"] if handler.buffer else []
+
+
+def _chart():
+    section = ""
+    values = (CHECKOUT / "configs/helm/shardkv/values.yaml").read_text()
+    for indent, key in re.findall(r"^(  )?(\w+):", values, re.MULTILINE):
+        section = section if indent else key
+        yield f"helm {section}.{key}" if indent else f"helm {key}"
 
 
 def _modules():
@@ -113,6 +205,7 @@ def _python(path, thing):
             member = getattr(thing, name, None)
             if not name.startswith("_") or (name.endswith("__") and inspect.isfunction(member)):
                 yield from _python(f"{path}.{name}", member if inspect.isroutine(member) else None)
+        yield from (f"{path}.{name}" for base in ours for name in _attributes(base) if not name.startswith("_"))
     elif inspect.isroutine(thing) and (not path.endswith("__") or path.endswith("__init__")):
         for position, each in enumerate(inspect.signature(thing).parameters.values()):
             if each.name != "self" and each.kind not in (each.VAR_KEYWORD, each.VAR_POSITIONAL):
@@ -121,6 +214,16 @@ def _python(path, thing):
                     yield f"{path}({each.name}) at {position}"
                 if each.default is not each.empty:
                     yield f"{path}({each.name}) is optional"
+
+
+def _attributes(kind):
+    """Yield the attributes that only instances have: those that the class annotates, or that `__init__` assigns."""
+    yield from inspect.get_annotations(kind)
+    if inspect.isfunction(initializer := vars(kind).get("__init__")):
+        for load, store in pairwise(dis.get_instructions(initializer)):
+            owner = load.argval[-1] if isinstance(load.argval, tuple) and load.argval else load.argval  # Python 3.13
+            if store.opname == "STORE_ATTR" and owner == "self":
+                yield store.argval
 
 
 def _commands(path, command):
@@ -164,14 +267,32 @@ def printed(address, data, work):
     in_keyspace = [f"{line} --keyspace surface" for line in KEY_COMMANDS.split("; ")]
     for line in ("keyspace create surface --shards 1", *in_keyspace, *OTHER_COMMANDS.split("; ")):
         words = [word.format(**paths) for word in line.split()]
+        if not _exists(words):
+            continue
+        if words[:2] == ["queue", "list"]:
+            _make_dead_letter(address)
         result = CliRunner().invoke(main.cli, [*words, "--json"], env={"SHARDKV_ROUTER": address})
         assert result.stdout, (line, result.output, result.exception)
         facts.update(_output(words, result.stdout))
     return facts
 
 
+def _exists(words):
+    """Whether the running release has the command."""
+    command = main.cli
+    for name in command_of(words).split():
+        command = command and command.get_command(click.Context(command), name)
+    return command is not None
+
+
+def _make_dead_letter(address):
+    with Client(address, keyspace="surface", timeout=60) as db:
+        db.queue("mail").put({})
+        db.queue("mail").take().fail("refused", retry=False)
+
+
 def printed_in_changes(work):
-    """Return the same for the commands that change a cluster. `work`: an empty directory."""
+    """Return the same for the commands that change a cluster, and what its servers answer. `work`: as above."""
 
     def run(*words):
         command = [sys.executable, "-m", "shardkv", *words, "--json"]
@@ -185,14 +306,36 @@ def printed_in_changes(work):
         return _output(words, done.stdout)
 
     facts, data = set(), work / "shardkv-data"
+    ports = {"port": _free_port(), "web_port": _free_port()}
     try:
-        for line in CHANGING_COMMANDS.format(port=_free_port()).split("; "):
-            facts.update(run(*line.split()))
+        for line in CHANGING_COMMANDS.format(**ports).split("; "):
+            if _exists(line.split()):
+                facts.update(run(*line.split()))
+            if line == "backup unlock b":  # by now, every metric has a value
+                facts.update(_served(**ports))
     except BaseException:
         run("cluster", "down")
         raise
     shutil.rmtree(data / "meta")
     return {*facts, *run("meta", "rebuild", data)}
+
+
+def _served(port, web_port):
+    """Yield the HTTP routes, the metrics with their labels, and the fields of Redis's INFO."""
+    with Client(f"127.0.0.1:{port}", direct=False, timeout=60) as db:
+        db.put("a", "1")
+    routes = [("router", port, "/ready"), *(("web", web_port, path) for path in ("/", "/metrics?local=1", "/metrics"))]
+    for process, at, path in routes:
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", at, timeout=60)) as connection:
+            connection.request("GET", path)
+            response = connection.getresponse()
+            yield f"http {process} {path} {response.status}"
+            text = response.read().decode()
+        for name, labels in re.findall(r"^(shardkv_\w+)(?:\{(.*)\})? ", text, re.MULTILINE):
+            yield f"metric {name}"
+            yield from (f"metric {name} {label}" for label in re.findall(r'(\w+)="', labels))
+    with redis.Redis("127.0.0.1", port) as db:
+        yield from (f"info {field}" for field in db.info("default") if field != "db0")
 
 
 def command_of(words):
@@ -230,7 +373,7 @@ def refresh():
         cluster, data = [sys.executable, "-m", "shardkv", "cluster"], f"{work}/data"
         subprocess.run([*cluster, "up", "--detach", "--nodes=1", f"--port={port}", "--data-dir", data], check=True)
         try:
-            facts |= declared() | printed(f"127.0.0.1:{port}", data, Path(work))
+            facts |= declared() | adapters() | printed(f"127.0.0.1:{port}", data, Path(work))
         finally:
             subprocess.run([*cluster, "down", "--data-dir", data], check=True)
     LIST.write_text("".join(f"{fact}\n" for fact in sorted({*LIST.read_text().splitlines(), *facts})))

@@ -10,10 +10,19 @@ PROMISED = set(surface.LIST.read_text().splitlines())
 JSON_FIELDS = {fact for fact in PROMISED if fact.startswith("json ")}
 CHANGING = {"meta rebuild", *(surface.command_of(line.split()) for line in surface.CHANGING_COMMANDS.split("; "))}
 OF_CHANGES = {fact for fact in JSON_FIELDS if surface.command_of(fact.split()[1:]) in CHANGING}
+SERVED = {fact for fact in PROMISED if fact.startswith(surface.SERVED)}
+OF_ADAPTERS = {fact for fact in PROMISED if fact.startswith("contrib ")}
 
 
 def test_no_name_argument_command_flag_key_or_wire_field_is_gone():
-    assert sorted(PROMISED - JSON_FIELDS - surface.declared()) == []
+    assert sorted(PROMISED - JSON_FIELDS - SERVED - OF_ADAPTERS - surface.declared()) == []
+
+
+@pytest.mark.long
+def test_no_name_or_option_of_the_adapters_is_gone():
+    pytest.importorskip("celery")
+    pytest.importorskip("django")
+    assert OF_ADAPTERS and sorted(OF_ADAPTERS - surface.adapters()) == []
 
 
 def test_no_json_field_is_gone(shared_cluster, tmp_path):
@@ -23,8 +32,8 @@ def test_no_json_field_is_gone(shared_cluster, tmp_path):
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_no_json_field_of_a_command_that_changes_a_cluster_is_gone(tmp_path):
-    assert OF_CHANGES and sorted(OF_CHANGES - surface.printed_in_changes(tmp_path)) == []
+def test_no_route_metric_or_json_field_of_a_command_that_changes_a_cluster_is_gone(tmp_path):
+    assert OF_CHANGES and SERVED and sorted((OF_CHANGES | SERVED) - surface.printed_in_changes(tmp_path)) == []
 
 
 def test_the_chart_has_the_version_of_the_release():
