@@ -8,10 +8,6 @@ from tests.worlds.releases import SECOND, release
 from tests.worlds.wired_cluster import WiredCluster
 
 CONFIG = SMALL + "[router]\npark_ms = 30000\n"
-WITH_TRANSACTIONS = "5da0e0c8"
-"""Version 0.3.0."""
-WITH_WATCHES = "5da0e0c8"
-"""Version 0.3.0."""
 
 
 class MixedCluster(WiredCluster):

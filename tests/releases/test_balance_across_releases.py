@@ -5,8 +5,8 @@ from contextlib import closing
 import pytest
 
 from shardkv import Admin
-from tests.releases.mixed_cluster import CONFIG, WITH_TRANSACTIONS, MixedCluster
-from tests.worlds.releases import release
+from tests.releases.mixed_cluster import CONFIG, MixedCluster
+from tests.worlds.releases import FOURTH, release
 from tests.worlds.replicated import ROWS, finish, working
 from tests.worlds.waiting import until
 
@@ -28,7 +28,7 @@ def mentions_setting(admin):
 
 def test_it_is_off_until_it_is_set_and_rests_beside_an_old_node(tmp_path):
     with closing(MixedCluster(tmp_path, partition="hash", nodes=2, routers=1, config=CONFIG)) as world:
-        world.commit = WITH_TRANSACTIONS
+        world.commit = FOURTH
         world.start()
         with Admin(world.addresses, timeout=60) as admin, world.client(timeout=60) as db:
             db.put_many(ROWS)
@@ -51,4 +51,4 @@ def test_it_is_off_until_it_is_set_and_rests_beside_an_old_node(tmp_path):
                 admin.change_settings(auto_balance=True)
                 until(lambda: any(shard.node == "node-3" for shard in admin.shards()), timeout_s=60)
             assert db.get_many([*ROWS]) == ROWS
-        assert "size" in release(WITH_TRANSACTIONS).run(OLD_ADMIN, world.addresses[0])
+        assert "size" in release(FOURTH).run(OLD_ADMIN, world.addresses[0])

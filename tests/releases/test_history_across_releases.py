@@ -6,8 +6,9 @@ from contextlib import closing
 import pytest
 
 from shardkv import Admin, CursorExpired, UnknownOperation
-from tests.releases.mixed_cluster import WITH_WATCHES, MixedCluster
+from tests.releases.mixed_cluster import MixedCluster
 from tests.worlds.following import following
+from tests.worlds.releases import FOURTH
 from tests.worlds.replicated import finish
 from tests.worlds.waiting import until
 
@@ -22,7 +23,7 @@ def world(tmp_path):
     """Keyspace `watched` has one shard, with a replica on each node. Only one node is upgraded."""
     config = f"[node]\nhistory_bytes = {HISTORY_BYTES}\n"
     with closing(MixedCluster(tmp_path, partition="hash", nodes=3, routers=1, config=config)) as world:
-        world.commit = WITH_WATCHES
+        world.commit = FOURTH
         world.start()
         world.upgrade("meta", "router-1", NEW)
         with Admin(world.addresses, timeout=60) as world.admin:

@@ -6,11 +6,10 @@ from contextlib import closing
 import pytest
 
 from tests.releases.mixed_cluster import MixedCluster
-from tests.worlds.releases import release
+from tests.worlds.releases import FOURTH, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
-RELEASE = "5da0e0c8"
 TURNS = 30
 OLD_WORKER = f"""
 import sys, time
@@ -36,13 +35,13 @@ def test_old_and_new_clients_exclude_each_other_at_every_step_of_an_upgrade(tmp_
         return turns
 
     with closing(MixedCluster(tmp_path, partition="hash", nodes=1, routers=1, config="")) as world:
-        world.commit = RELEASE
+        world.commit = FOURTH
         world.start()
         for upgraded in [(), ("meta", "router-1"), ("node-1",)]:
             world.upgrade(*upgraded)
             with world.client(timeout=60) as db, ThreadPoolExecutor(3) as pool:
                 db.put("count", "0")
-                old = pool.submit(release(RELEASE).run, OLD_WORKER, db._transport.addresses)
+                old = pool.submit(release(FOURTH).run, OLD_WORKER, db._transport.addresses)
                 turns = sum(each.result() for each in [pool.submit(work), pool.submit(work)])
                 old.result()
                 assert int(db.get("count")) == turns + TURNS

@@ -7,12 +7,11 @@ import pytest
 from tests.releases.mixed_cluster import MixedCluster
 from tests.shardkv.client.faces import open_face
 from tests.worlds.direct import goes_direct
+from tests.worlds.releases import FOURTH
 from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
-RELEASE = "5da0e0c8"
-"""Version 0.3.0."""
 KEYS = [b"{tag}%05d" % number for number in range(9000)]
 
 
@@ -23,7 +22,7 @@ def test_scans_within_a_tag_during_an_upgrade(tmp_path, face, order):
         assert db.count(prefix="{tag}") == len(KEYS)
 
     with closing(MixedCluster(tmp_path, partition="hash", nodes=2, routers=1, config="")) as world:
-        world.commit = RELEASE
+        world.commit = FOURTH
         world.start()
         with open_face(face, world.addresses[0], timeout=60) as db, world.client(timeout=60) as blocking:
             db.put_many(dict.fromkeys(KEYS, b"v" * 20))

@@ -6,8 +6,8 @@ from contextlib import closing
 
 import pytest
 
-from tests.releases.mixed_cluster import WITH_TRANSACTIONS, MixedCluster
-from tests.worlds.releases import release
+from tests.releases.mixed_cluster import MixedCluster
+from tests.worlds.releases import FOURTH, release
 from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
@@ -50,7 +50,7 @@ with ThreadPoolExecutor(2) as pool:
 @pytest.mark.parametrize("order", [["node-1", "router-1", "meta", "node-2"], ["router-1", "node-2", "meta", "node-1"]])
 def test_old_and_new_clients_transfer_during_an_upgrade(tmp_path, order):
     with closing(MixedCluster(tmp_path, partition="hash", nodes=2, routers=1, config="")) as world:
-        world.commit = WITH_TRANSACTIONS
+        world.commit = FOURTH
         world.start()
         with world.client(timeout=90, codec="json") as db:
             db.put_many(dict.fromkeys(ACCOUNTS, 100) | {f"row:{number}": 1 for number in range(150)})
@@ -61,7 +61,7 @@ def test_old_and_new_clients_transfer_during_an_upgrade(tmp_path, order):
                     stdout=subprocess.PIPE,
                     text=True,
                 )
-                for name, python in {"old": release(WITH_TRANSACTIONS).python, "new": sys.executable}.items()
+                for name, python in {"old": release(FOURTH).python, "new": sys.executable}.items()
             }
 
             def have_advanced(before):

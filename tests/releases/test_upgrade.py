@@ -1,16 +1,14 @@
-"""The programs of the last release together with today's."""
+"""The programs of earlier releases together with today's."""
 
 import json
-import os
-import signal
 import subprocess
-from contextlib import contextmanager
 
 import pytest
 
 from shardkv import Admin, Client, InvalidArgument, __version__
-from tests.worlds.ports import free_port
-from tests.worlds.releases import FIRST, ROOT, SECOND, THIRD, Installation, release
+from shardkv_node.engine import Engine
+from tests.releases.launched_cluster import UpgradableInstallation, old_cluster
+from tests.worlds.releases import FIRST, FOURTH, SECOND, THIRD, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
@@ -18,7 +16,7 @@ CALLS = """
 import asyncio, sys
 from shardkv import Admin, AsyncClient, Client, ConditionFailed, __version__
 
-assert __version__ in ("0.1.0", "0.2.0")
+assert __version__ in ("0.1.0", "0.2.0", "0.3.0")
 address, keyspace = sys.argv[1:]
 rows = {b"k%03d" % number: b"v" for number in range(200)}
 
@@ -61,97 +59,96 @@ while not select.select([sys.stdin], [], [], 0.002)[0]:
 assert dict(db.scan(prefix="row")) == {b"row%d" % n: b"%d" % n * 300 for n in range(count)}
 """
 
+AWAIT_INSTALLATION = """
+import asyncio, sys
+import {program}
+print("loaded", flush=True)
+input()
+"""
 
-@pytest.mark.parametrize("commit", [SECOND, THIRD])
+FIRST_LOGIN = """
+from shardkv.errors import AuthError
+from shardkv.transport.passwords import Passwords
+from shardkv.wire.messages import Login
+try:
+    asyncio.run(Passwords().check(Login("ann", b"wrong"), [], "host"))
+except AuthError:
+    print("passed")
+"""
+
+FIRST_DAMAGE = """
+from shardkv_node.engine.files.damage import Damage
+from shardkv_node.engine.files.vfs import OsVfs
+from shardkv_node.engine.tables.walk import TableWalk
+assert any(isinstance(step, Damage) for step in TableWalk(OsVfs(), "damaged").steps())
+print("passed")
+"""
+
+FIRST_FULL_DISK = """
+from shardkv_node.engine.files.vfs import OsVfs
+assert OsVfs().takes_writes(".")
+print("passed")
+"""
+
+FIRST_MERGE = """
+from shardkv_node.engine.compaction.dedupe_merge_job import run_dedupe_merge
+print("passed")
+"""
+
+LATE_IMPORTS = {
+    "login to a router": ("shardkv_router.process", FIRST_LOGIN),
+    "login to a node": ("shardkv_node.process", FIRST_LOGIN),
+    "login to a metadata process": ("shardkv.metadata.service", FIRST_LOGIN),
+    "scrub finds damage": ("shardkv_node.process", FIRST_DAMAGE),
+    "full disk": ("shardkv_node.process", FIRST_FULL_DISK),
+    "merge in a node": ("shardkv_node.process", FIRST_MERGE),
+    "merge in a worker": ("shardkv_node.engine.compaction.worker", FIRST_MERGE),
+}
+"""What a server of 0.3.0 imports on first use, which may come after an installation. These modules cannot move."""
+
+
+@pytest.mark.parametrize("commit", [SECOND, THIRD, FOURTH])
 @pytest.mark.parametrize("partition", ["hash", "range"])
-def test_clients_of_the_last_release_work(shared_cluster, partition, commit):
+def test_clients_of_an_earlier_release_work(shared_cluster, partition, commit):
     assert release(commit).run(CALLS, shared_cluster.address, shared_cluster.new_keyspace(partition)) == "passed\n"
 
 
-@contextmanager
-def old_cluster(commit, directory, options="--nodes 2"):
-    """Yield its address, a function that runs `shardkv`, and one that replaces the installed files with today's."""
-    installation, files, port = Installation(directory / "venv"), directory / "installed", free_port()
-    files.symlink_to(release(commit).source)
-    installation.install(files)
-
-    def run(line, *, code=0):
-        done = subprocess.run([installation.shardkv, *line.split()], cwd=directory, capture_output=True, text=True)
-        assert done.returncode == code, done.stdout + done.stderr
-        return done.stderr if code else done.stdout
-
-    def upgrade():
-        (directory / "new").symlink_to(ROOT)
-        (directory / "new").replace(files)
-
-    (directory / "small.toml").write_text("[engine]\nmemtable_bytes_max = 65536\n")
-    run(f"cluster up --detach {options} --routers 2 --shards 4 --port {port} --config small.toml")
-    try:
-        yield f"127.0.0.1:{port}", run, upgrade
-    finally:
-        run("cluster down")
+@pytest.mark.parametrize(
+    ("commit", "event"),
+    [(FOURTH, event) for event in LATE_IMPORTS] + [(THIRD, event) for event in LATE_IMPORTS if "login" in event],
+)
+def test_a_running_server_finds_its_late_imports_in_the_new_files(tmp_path, commit, event):
+    with Engine.open(tmp_path / "store", workers=0) as store:
+        store.put("key", "value")
+        store.flush()
+    table = next((tmp_path / "store").rglob("*.sst")).read_bytes()
+    (tmp_path / "damaged").write_bytes(table.replace(b"value", b"VALUE"))
+    installation = UpgradableInstallation.of(commit, tmp_path / "venv")
+    program, first_use = LATE_IMPORTS[event]
+    command = [installation.python, "-I", "-c", AWAIT_INSTALLATION.format(program=program) + first_use]
+    with subprocess.Popen(command, cwd=tmp_path, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as server:
+        assert server.stdout.readline() == b"loaded\n"
+        installation.upgrade()
+        assert server.communicate(b"\n")[0] == b"passed\n"
 
 
-def versions(run):
-    cluster = json.loads(run("cluster status --json"))["cluster"]
-    return {process["version"] for process in cluster["nodes"] + cluster["processes"]}
-
-
-def test_a_rolling_restart_upgrades_the_last_release_under_load(tmp_path):
-    with old_cluster(SECOND, tmp_path) as (address, run, upgrade):
-        command = [release(SECOND).python, "-I", "-c", LOAD, address, "{}"]
+@pytest.mark.parametrize(("commit", "options"), [(SECOND, "--nodes 2"), (THIRD, "--replicas 3 --secure")])
+def test_a_rolling_restart_upgrades_a_release_without_transactions_under_load(tmp_path, commit, options):
+    with old_cluster(commit, tmp_path, options) as cluster:
+        login = cluster.add_user("admin") if "--secure" in options else {}
+        command = [release(commit).python, "-I", "-c", LOAD, cluster.address, json.dumps(login)]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as load:
             assert load.stdout.readline() == b"running\n"
-            upgrade()
-            assert __version__ not in versions(run)
-            run("cluster restart --rolling")
-            assert versions(run) == {__version__}
-            launcher = json.loads(run("cluster status --json"))["launcher_pid"]
-            os.kill(launcher, signal.SIGKILL)
-            run("cluster up --detach --routers 2 --config small.toml")
-            assert json.loads(run("cluster status --json"))["launcher_version"] == __version__
-            with Admin(address, timeout=60) as admin:
-                assert admin.wait_job(admin.move_shard(1, "node-2").id).state == "done"
+            cluster.installation.upgrade()
+            assert __version__ not in cluster.versions()
+            cluster.restart_as_documented()
+            with Admin(cluster.address, timeout=60, **login) as admin:
+                shard = next(shard for shard in admin.shards() if shard.node != "node-2")
+                assert admin.wait_job(admin.move_shard(shard.id, "node-2").id).state == "done"
         assert load.returncode == 0
 
 
-def test_a_replicated_and_secured_cluster_gains_the_new_features_with_its_last_restart(tmp_path):
-    with old_cluster(THIRD, tmp_path, "--replicas 3 --secure") as (address, run, upgrade):
-        token, ca_file = run("user add app").strip(), str(tmp_path / "shardkv-data/tls/ca.pem")
-        login = {"user": "app", "password": token, "ca_file": ca_file}
-        run("user grant app write")
-        command = [release(THIRD).python, "-I", "-c", LOAD, address, json.dumps(login)]
-        with (
-            subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as load,
-            Client(address, timeout=60, **login) as db,
-        ):
-
-            def transfer():
-                db.transact(lambda tx: [tx.add(f"account{number}", 1) for number in range(8)])
-
-            assert load.stdout.readline() == b"running\n"
-            upgrade()
-            for name in ("meta", "router-1", "router-2", "node-1", "node-2"):
-                run(f"cluster restart {name}")
-                run("cluster wait")
-            assert versions(run) == {"0.2.0", __version__}
-            with pytest.raises(InvalidArgument, match=r"without transactions.*node-3"):
-                transfer()
-            with pytest.raises(InvalidArgument, match=r"without watches.*node-3"):
-                db.watch(prefix="account")
-            with db.lock("lock", ttl=60):
-                assert db.count(prefix="account") == 0
-            run("cluster restart --rolling")
-            assert versions(run) == {__version__}
-            with db.watch("account7") as watch:
-                transfer()
-                assert next(watch).value == b"1"
-            assert [value for _, value in db.scan(prefix="account")] == [b"1"] * 8
-            run("cluster verify")
-        assert load.returncode == 0
-
-
-def test_a_node_of_the_last_release_cannot_join_after_the_upgrade(tmp_path):
+def test_the_last_restart_enables_transactions_and_watches_and_then_no_node_of_0_2_0_can_join(tmp_path):
     def start_old_node(name, directory):
         options = ["--name", name, "--meta", meta, "--data-dir", directory]
         command = [release(THIRD).shardkv, "node", "run", *options]
@@ -159,24 +156,39 @@ def test_a_node_of_the_last_release_cannot_join_after_the_upgrade(tmp_path):
         assert done.returncode
         return done.stderr
 
-    with old_cluster(THIRD, tmp_path) as (address, run, upgrade):
-        upgrade()
-        run("cluster restart --rolling")
-        with Client(address, timeout=60) as db:
-            db.transact(lambda tx: [tx.add(f"account{number}", 1) for number in range(40)])
-        records = json.loads((tmp_path / "shardkv-data/run/processes.json").read_text())["processes"]
-        meta = next(record["address"] for record in records if record["name"] == "meta")
+    def transfer():
+        db.transact(lambda tx: [tx.add(f"account{number}", 1) for number in range(40)])
+
+    with old_cluster(THIRD, tmp_path) as cluster, Client(cluster.address, timeout=60) as db:
+        cluster.installation.upgrade()
+        for name in ("meta", "router-1", "router-2", "node-1"):
+            cluster.run(f"cluster restart {name}")
+            cluster.run("cluster wait")
+        assert cluster.versions() == {"0.2.0", __version__}
+        with pytest.raises(InvalidArgument, match=r"without transactions.*node-2"):
+            transfer()
+        with pytest.raises(InvalidArgument, match=r"without watches.*node-2"):
+            db.watch(prefix="account")
+        with db.lock("lock", ttl=60):
+            assert db.count(prefix="account") == 0
+
+        cluster.run("cluster restart --rolling")
+        with db.watch("account7") as watch:
+            transfer()
+            assert next(watch).value == b"1"
+        assert [value for _, value in db.scan(prefix="account")] == [b"1"] * 40
+        meta = cluster.record_of("meta")["address"]
         assert "without transactions" in start_old_node("node-3", "new-node")
-        with Admin(address, timeout=60) as admin:
+        with Admin(cluster.address, timeout=60) as admin:
             assert [node.name for node in admin.nodes()] == ["node-1", "node-2"]
     assert "format 3" in start_old_node("node-1", "shardkv-data/node-1")
 
 
 def test_the_first_release_needs_a_full_stop_and_is_told_so(tmp_path):
-    with old_cluster(FIRST, tmp_path) as (address, run, upgrade):
-        run(f"put a kept --router {address}")
-        upgrade()
-        assert "shardkv cluster down" in run("cluster restart --rolling", code=3)
-        run("cluster down")
-        run("cluster up --detach")
-        assert run(f"get a --router {address}").strip() == "kept"
+    with old_cluster(FIRST, tmp_path) as cluster:
+        cluster.run(f"put a kept --router {cluster.address}")
+        cluster.installation.upgrade()
+        assert "shardkv cluster down" in cluster.run("cluster restart --rolling", code=3)
+        cluster.run("cluster down")
+        cluster.run("cluster up --detach")
+        assert cluster.run(f"get a --router {cluster.address}").strip() == "kept"

@@ -11,9 +11,9 @@ import pytest
 
 from shardkv import Admin, Client, ShardKVError
 from shardkv_node.runtime.failpoints import VARIABLE
-from tests.releases.mixed_cluster import WITH_TRANSACTIONS, MixedCluster
+from tests.releases.mixed_cluster import MixedCluster
 from tests.worlds.changes import Meta
-from tests.worlds.releases import release
+from tests.worlds.releases import FOURTH, release
 from tests.worlds.replicated import finish
 from tests.worlds.waiting import until
 
@@ -45,7 +45,7 @@ asyncio.run(main())
 
 def start_tasks(world):
     """Let old and new clients count in shared frames. They end at their first input."""
-    pythons = {"old": release(WITH_TRANSACTIONS).python, "new": sys.executable}
+    pythons = {"old": release(FOURTH).python, "new": sys.executable}
     return [
         subprocess.Popen([python, "-I", "-c", TASKS, world.addresses[0], name], stdin=subprocess.PIPE)
         for name, python in pythons.items()
@@ -66,7 +66,7 @@ def book(tx):
 @pytest.mark.parametrize("upgraded", [[], ["router-1", "node-1"], ["node-1", "node-2"]], ids=str)
 def test_threads_on_a_hot_key_beside_shared_frames_and_a_silent_router(tmp_path, upgraded):
     with closing(MixedCluster(tmp_path, partition="hash", nodes=2, routers=2, config="")) as world:
-        world.commit, world.upgraded = WITH_TRANSACTIONS, frozenset(upgraded)
+        world.commit, world.upgraded = FOURTH, frozenset(upgraded)
         world.start()
         callers = start_tasks(world)
         try:
@@ -86,7 +86,7 @@ def test_threads_on_a_hot_key_beside_shared_frames_and_a_silent_router(tmp_path,
 @pytest.mark.parametrize("upgraded", [["node-1", "node-2"], ["node-1", "node-2", "router-1"]], ids=str)
 def test_shared_frames_beside_a_lagging_follower(tmp_path, upgraded):
     with closing(MixedCluster(tmp_path, partition="hash", nodes=4, routers=1, config="")) as world:
-        world.commit, world.upgraded = WITH_TRANSACTIONS, frozenset(upgraded)
+        world.commit, world.upgraded = FOURTH, frozenset(upgraded)
         world.start()
         with Admin(world.addresses, timeout=60) as admin, world.client(timeout=60) as db:
             finish(admin, admin.set_replicas("default", 3))
@@ -112,7 +112,7 @@ def test_partial_results_name_the_keys_of_a_commit_in_doubt(tmp_path, upgraded):
     rows = {b"row:%d" % number: b"old" for number in range(40)}
     locked = [*rows][:20]
     with closing(MixedCluster(tmp_path, partition="hash", nodes=2, routers=1, config="")) as world:
-        world.commit, world.upgraded = WITH_TRANSACTIONS, frozenset(upgraded)
+        world.commit, world.upgraded = FOURTH, frozenset(upgraded)
         world.start()
         for name in world.nodes:
             world.kill(name)

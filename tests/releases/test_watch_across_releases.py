@@ -7,8 +7,8 @@ from contextlib import closing, suppress
 import pytest
 
 from shardkv import InvalidArgument, UnknownOperation
-from tests.releases.mixed_cluster import WITH_WATCHES, MixedCluster
-from tests.worlds.releases import THIRD, release
+from tests.releases.mixed_cluster import MixedCluster
+from tests.worlds.releases import FOURTH, THIRD, release
 from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -70,14 +70,14 @@ def test_watches_are_refused_and_locks_work_until_the_last_restart(tmp_path):
 
 def test_old_and_new_clients_catch_up_and_share_a_cursor_during_an_upgrade(tmp_path):
     with closing(MixedCluster(tmp_path, partition="hash", nodes=2, routers=1, config="")) as world:
-        world.commit = WITH_WATCHES
+        world.commit = FOURTH
         world.start()
         with world.client(timeout=90) as db:
             with db.watch() as watch:
                 cursor = watch.cursor
             for names in ((), ("meta", "node-1"), ("router-1",), ("node-2",)):
                 world.upgrade(*names)
-                cursor = release(WITH_WATCHES).run(OLD_CLIENT, world.addresses[0], cursor).strip()
+                cursor = release(FOURTH).run(OLD_CLIENT, world.addresses[0], cursor).strip()
                 with db.watch(cursor=cursor) as watch:
                     for written in ([], [b"new-%d" % number for number in range(9)], []):
                         seen = [event.key for event in watch.poll(0)]

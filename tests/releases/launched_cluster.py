@@ -1,0 +1,93 @@
+"""A cluster that an earlier release has launched, and whose installation is upgraded while it runs."""
+
+import json
+import os
+import signal
+import subprocess
+from contextlib import contextmanager
+
+from shardkv import __version__
+from tests.worlds.ports import free_port
+from tests.worlds.releases import ROOT, Installation, release
+
+
+class UpgradableInstallation(Installation):
+    """An installation of a release for one test, whose files can be replaced under its running processes."""
+
+    @classmethod
+    def of(cls, commit, directory):
+        installation = cls(directory)
+        directory.mkdir()
+        installation.source.symlink_to(release(commit).source)
+        installation.install(installation.source)
+        return installation
+
+    def upgrade(self):
+        """Put today's files at the same paths. As after `pip install --upgrade`, none of the old ones is left."""
+        new = self.directory / "new"
+        new.symlink_to(ROOT)
+        new.replace(self.source)
+
+
+class LaunchedCluster:
+    """A cluster from `cluster up`, with two routers. All commands come from its own installation."""
+
+    def __init__(self, commit, directory):
+        self.installation = UpgradableInstallation.of(commit, directory / "venv")
+        self.directory = directory
+        self.port = free_port()
+        self.address = f"127.0.0.1:{self.port}"
+        self._options = ""
+
+    def up(self, options):
+        self._options = f"{options} --routers 2 --shards 4 --port {self.port} --config small.toml"
+        (self.directory / "small.toml").write_text("[engine]\nmemtable_bytes_max = 65536\n")
+        self.run(f"cluster up --detach {self._options}")
+
+    def run(self, line, *, code=0, input=None):
+        """Run `shardkv`, and return its output; if it is to fail, its errors."""
+        command = [self.installation.shardkv, *line.split()]
+        done = subprocess.run(command, cwd=self.directory, capture_output=True, text=True, input=input)
+        assert done.returncode == code, done.stdout + done.stderr
+        return done.stderr if code else done.stdout
+
+    def start(self, line):
+        """Start `shardkv`, with pipes for its input and output."""
+        command = [self.installation.shardkv, *line.split()]
+        return subprocess.Popen(command, cwd=self.directory, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+
+    def status(self):
+        return json.loads(self.run("cluster status --json"))
+
+    def versions(self):
+        cluster = self.status()["cluster"]
+        return {process["version"] for process in cluster["nodes"] + cluster["processes"]}
+
+    def record_of(self, name):
+        """Return what the launcher has recorded about a process."""
+        records = json.loads((self.directory / "shardkv-data/run/processes.json").read_text())["processes"]
+        return next(record for record in records if record["name"] == name)
+
+    def restart_as_documented(self):
+        """Take the steps of docs/upgrading.md that follow the installation."""
+        self.run("cluster restart --rolling")
+        assert self.versions() == {__version__}
+        os.kill(self.status()["launcher_pid"], signal.SIGKILL)
+        self.run(f"cluster up --detach {self._options}")
+        assert self.status()["launcher_version"] == __version__
+
+    def add_user(self, right):
+        """Return the arguments with which a client logs in as a new user."""
+        token = self.run("user add app").strip()
+        self.run(f"user grant app {right}")
+        return {"user": "app", "password": token, "ca_file": str(self.directory / "shardkv-data/tls/ca.pem")}
+
+
+@contextmanager
+def old_cluster(commit, directory, options="--nodes 2"):
+    cluster = LaunchedCluster(commit, directory)
+    cluster.up(options)
+    try:
+        yield cluster
+    finally:
+        cluster.run("cluster down")

@@ -1,0 +1,122 @@
+"""A secured, replicated 0.3.0 is upgraded in place, under transactions, watchers and `backup follow`."""
+
+import base64
+import http.client
+import json
+import os
+import signal
+import subprocess
+import time
+from contextlib import ExitStack, closing, contextmanager
+from datetime import UTC, datetime, timedelta
+
+import pytest
+import redis
+
+from shardkv import Admin, Client, LockHeld, __version__
+from tests.releases import upgrade_load
+from tests.releases.launched_cluster import old_cluster
+from tests.worlds.ports import free_port
+from tests.worlds.releases import FOURTH, release
+from tests.worlds.waiting import until
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+
+SCRIPT = """
+local keys = redis.call('KEYS', 'lua:*')
+for _, key in ipairs(keys) do redis.call('INCRBY', KEYS[1], redis.call('GET', key)) end
+return keys
+"""
+PASSWORD = "a-password-for-the-test"
+
+
+@contextmanager
+def ended(process):
+    """Stop the process at the end of the block, if it still runs."""
+    with process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+
+
+def stored_moment(follower, db, name):
+    """Write `name` as the value of `moment`. Return the time of a stored moment that has it, and its fewest rows."""
+    db.put("moment", name)
+    rows = db.count(prefix="row")
+    written_ms = time.time() * 1000
+    stored_ms = next(ms for line in follower.stdout if (ms := json.loads(line)["stored_ms"]) > written_ms + 100)
+    return datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=stored_ms), rows
+
+
+def use_old_processes(cluster, admin, login, web_port):
+    """Make the processes of 0.3.0 load modules and start programs, which now come from the new files."""
+    cluster.run("user add ann --password-stdin", input=PASSWORD)
+    cluster.run("user grant ann admin")
+    tls = {"ssl": True, "ssl_ca_certs": login["ca_file"]}
+    with redis.Redis("127.0.0.1", cluster.port, username="ann", password=PASSWORD, **tls) as db:
+        db.mset({"lua:a": 1, "lua:b": 2})
+        assert db.eval(SCRIPT, 1, "total") == [b"lua:a", b"lua:b"]
+        assert db.get("total") == b"3"
+    with closing(http.client.HTTPConnection("127.0.0.1", web_port)) as web:
+        credentials = base64.b64encode(f"ann:{PASSWORD}".encode()).decode()
+        web.request("GET", "/metrics", headers={"Authorization": f"Basic {credentials}"})
+        assert b"shardkv_" in web.getresponse().read()
+    before = {shard.id for shard in admin.shards()}
+    assert admin.wait_job(admin.split_shard(1).id).state == "done"
+    halves = [shard.id for shard in admin.shards() if shard.id not in before]
+    assert admin.wait_job(admin.merge_shards(*halves).id).state == "done"
+    cluster.run("cluster compact")
+    assert cluster.versions() == {"0.3.0"}
+
+
+def use_old_launcher(cluster, admin):
+    """It starts nodes of the new release."""
+    cluster.run("cluster add-node --no-rebalance")
+    os.kill(cluster.record_of("node-2")["pid"], signal.SIGKILL)
+    expected = {"node-1": "0.3.0", "node-2": __version__, "node-3": "0.3.0", "node-4": __version__}
+    until(lambda: {node.name: node.version for node in admin.nodes()} == expected, timeout_s=60)
+    cluster.run("cluster wait")
+
+
+def test_nothing_is_lost_or_missed_and_moments_from_both_sides_restore(tmp_path):
+    web_port = free_port()
+    with ExitStack() as stack:
+        options = f"--replicas 3 --secure --lua --web-port {web_port}"
+        cluster = stack.enter_context(old_cluster(FOURTH, tmp_path, options))
+        login = cluster.add_user("admin")
+        db = stack.enter_context(Client(cluster.address, timeout=60, **login))
+        admin = stack.enter_context(Admin(cluster.address, timeout=120, **login))
+        command = [release(FOURTH).python, "-I", upgrade_load.__file__, cluster.address, json.dumps(login)]
+        load = stack.enter_context(ended(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)))
+        assert load.stdout.readline() == b"running\n"
+        holder = stack.enter_context(ended(cluster.start("lock --ttl 40 nightly -- cat")))
+        until(lambda: db.exists("nightly"), timeout_s=60)
+
+        follow = "backup follow backups --every 1 --json"
+        with ended(cluster.start(follow)) as follower:
+            moments = {"before": stored_moment(follower, db, "before")}
+            cluster.installation.upgrade()
+            use_old_processes(cluster, admin, login, web_port)
+            use_old_launcher(cluster, admin)
+            cluster.restart_as_documented()
+            moments["restarted"] = stored_moment(follower, db, "restarted")
+        with ended(cluster.start(follow)) as follower:
+            stored_moment(follower, db, "first-of-the-new-follower")
+            moments["after"] = stored_moment(follower, db, "after")
+
+        with pytest.raises(LockHeld):
+            db.lock("nightly", ttl=1, wait=0).acquire()
+        for process in (holder, load):
+            process.stdin.close()
+            assert process.wait() == 0
+        cluster.run("cluster verify")
+        cluster.run("backup verify backups")
+        for name, (at, fewest_rows) in moments.items():
+            admin.restore_backup(tmp_path / "backups", at=at, keyspace="default", as_name=name, replicas=1)
+            with Client(cluster.address, keyspace=name, timeout=60, **login) as restored:
+                assert restored.get("moment") == name.encode()
+                assert upgrade_load.check_state(restored) >= fewest_rows
+        assert moments["before"][1] < moments["restarted"][1] < moments["after"][1], "the load has paused"
+    for log in (tmp_path / "shardkv-data/logs").iterdir():
+        assert "Traceback" not in log.read_text(), log
