@@ -133,12 +133,13 @@ def adapters():
 
 
 class _ReadOptions(dict):
-    """Options that record which of them are read."""
+    """Options that record which of them shardkv reads. Celery reads its own, too."""
 
     read = frozenset()
 
     def get(self, name, default=None):
-        self.read |= {name}
+        if inspect.currentframe().f_back.f_globals["__name__"].startswith("shardkv"):
+            self.read |= {name}
         return default
 
 
