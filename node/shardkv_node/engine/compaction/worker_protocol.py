@@ -5,8 +5,9 @@
     reply    = [1, tables]                          done: JobResult
              | [2, code, message, detail, hint]     failed: an error of shardkv.errors
 
-The next request follows the reply. The worker exits when the store closes its end. Both ends run the same release, so
-there is no version number: a worker never outlives the process that started it.
+The next request follows the reply. The worker exits when the store closes its end. There is no version number. But
+after an installation, a store of the earlier release starts workers of the new one, so jobs and results only gain
+fields at their end, with a default.
 """
 
 from __future__ import annotations

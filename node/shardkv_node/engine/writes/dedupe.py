@@ -32,7 +32,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import compress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from xxhash import xxh3_64_digest
@@ -43,9 +43,11 @@ from shardkv.units import format_number
 from shardkv_node.engine.log.entries import RowsEntry, WriteId
 from shardkv_node.engine.memtable.cells import EXPIRING_HEADER_BYTES
 from shardkv_node.engine.rows.columns import PUT_EXPIRING, compiled, pack_u64
-from shardkv_node.engine.tablets.tablet import Tablet
 from shardkv_node.engine.writes.hidden_keys import POPPED_SUFFIX
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
+
+if TYPE_CHECKING:  # a worker of 0.3.0 may load this file after an installation, and cannot load that one
+    from shardkv_node.engine.tablets.tablet import Tablet
 
 RETENTION_MS = 25 * 3600 * 1000
 """How long a record is kept. This exceeds the maximum timeout of a request (server.DEADLINE_MS_MAX)."""
