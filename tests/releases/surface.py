@@ -299,6 +299,7 @@ def printed_in_changes(work):
         command = [sys.executable, "-m", "shardkv", *words, "--json"]
         if words[:2] == ("backup", "follow"):  # it never ends
             with subprocess.Popen(command, cwd=work, stdout=subprocess.PIPE) as process:
+                process.stdout.readline()  # it reports this moment to the cluster before it prints the next
                 line = process.stdout.readline()
                 process.terminate()
             return _output(words, line)
@@ -312,7 +313,7 @@ def printed_in_changes(work):
         for line in CHANGING_COMMANDS.format(**ports).split("; "):
             if _exists(line.split()):
                 facts.update(run(*line.split()))
-            if line == "backup unlock b":  # by now, every metric has a value
+            if line == "backup unlock b":  # by now, the metrics of backups have values
                 facts.update(_served(**ports))
     except BaseException:
         run("cluster", "down")

@@ -3,10 +3,17 @@
 import json
 import subprocess
 
+import msgspec
 import pytest
 
 from shardkv import Admin, Client, InvalidArgument, __version__
 from shardkv_node.engine import Engine
+from shardkv_node.engine.compaction.compaction import run
+from shardkv_node.engine.compaction.job import CompactionInput, CompactionJob, DedupeMergeJob
+from shardkv_node.engine.compaction.worker_process import WorkerProcess
+from shardkv_node.engine.files.vfs import OsVfs
+from shardkv_node.engine.writes.dedupe import DedupeRecord
+from tests.node.engine.table_builders import DEFAULT_OPTIONS, write_table
 from tests.releases.launched_cluster import UpgradableInstallation, old_cluster
 from tests.worlds.releases import FIRST, FOURTH, SECOND, THIRD, release
 
@@ -101,8 +108,7 @@ LATE_IMPORTS = {
     "login to a metadata process": ("shardkv.metadata.service", FIRST_LOGIN),
     "scrub finds damage": ("shardkv_node.process", FIRST_DAMAGE),
     "full disk": ("shardkv_node.process", FIRST_FULL_DISK),
-    "merge in a node": ("shardkv_node.process", FIRST_MERGE),
-    "merge in a worker": ("shardkv_node.engine.compaction.worker", FIRST_MERGE),
+    "merge without a worker": ("shardkv_node.process", FIRST_MERGE),
 }
 """What a server of 0.3.0 imports on first use, which may come after an installation. These modules cannot move."""
 
@@ -130,6 +136,26 @@ def test_a_running_server_finds_its_late_imports_in_the_new_files(tmp_path, comm
         assert server.stdout.readline() == b"loaded\n"
         installation.upgrade()
         assert server.communicate(b"\n")[0] == b"passed\n"
+
+
+def test_a_running_storage_worker_merges_write_ids_with_the_new_files(tmp_path):
+    def table(name, session):
+        record = msgspec.msgpack.encode(DedupeRecord(number=1, version=1, operations=1, keys=bytes(8)))
+        path = str(tmp_path / name)
+        return [[CompactionInput(path, write_table(OsVfs(), path, {session: record}))]]
+
+    left, right = table("left", b"a" * 16), table("right", b"b" * 16)
+    output = {"output_directory": str(tmp_path), "file_number": 1, "options": DEFAULT_OPTIONS, "tablet": 1}
+    installation = UpgradableInstallation.of(FOURTH, tmp_path / "venv")
+    worker = WorkerProcess((installation.python, "-I", "-m", "shardkv_node.engine.compaction.worker"))
+    try:
+        assert worker.run(CompactionJob(job_id="00000001", runs=left, drop_tombstones=True, **output))
+        installation.upgrade()
+        job = DedupeMergeJob(job_id="00000002", left=left, right=right, looked_up=(left, right), **output)
+        merged = worker.run(job)
+    finally:
+        worker.stop()
+    assert merged == run(OsVfs(), msgspec.structs.replace(job, output_directory=str(tmp_path / "venv")))
 
 
 @pytest.mark.parametrize(("commit", "options"), [(SECOND, "--nodes 2"), (THIRD, "--replicas 3 --secure")])

@@ -4,6 +4,7 @@ import base64
 import http.client
 import json
 import os
+import re
 import signal
 import subprocess
 import time
@@ -28,6 +29,8 @@ for _, key in ipairs(keys) do redis.call('INCRBY', KEYS[1], redis.call('GET', ke
 return keys
 """
 PASSWORD = "a-password-for-the-test"
+INTERRUPTED_START = re.compile(r'Traceback .*\n(  .*\n)*  File .*/compaction/worker.py", .*<module>\n(  .*\n)*.*')
+"""A storage worker that starts during the installation sees files of both releases. Its node starts another."""
 
 
 @contextmanager
@@ -119,4 +122,5 @@ def test_nothing_is_lost_or_missed_and_moments_from_both_sides_restore(tmp_path)
                 assert upgrade_load.check_state(restored) >= fewest_rows
         assert moments["before"][1] < moments["restarted"][1] < moments["after"][1], "the load has paused"
     for log in (tmp_path / "shardkv-data/logs").iterdir():
-        assert "Traceback" not in log.read_text(), log
+        text = INTERRUPTED_START.sub("", log.read_text())
+        assert not re.findall(".*(?:Traceback|ImportError|ModuleNotFound).*", text), log
