@@ -17,12 +17,17 @@ Invariant: a command replies as Redis does, errors included, except for the diff
 
 To add a command on keys:
 
-  1. Write a function of a `Draft` and the command's words, like `strlen` in strings.py. It must be pure, because it
-     runs several times: first on an empty draft, to find out what to fetch. So which keys it reads must depend only on
-     its words, never on a value. The same function serves the command alone, in a MULTI and in scripts.
-  2. Add it to `_COMMANDS` in table.py, with `writes=True` if it changes anything. Remove it from `_REASONS` if it is
-     there.
-  3. Add it to tests/router/protocols/commands.py, whose random commands are compared with a real Redis, and to
+  1. Write a function of a `Draft` and the command's words, like `append` in strings.py. It serves the command alone, in
+     a MULTI and in scripts, and needs no check of rights.
+       - It must be pure, because it runs several times: first on an empty draft, to find out what to fetch. So which
+         keys it reads, and whether with `get`, must depend only on its words. Only `get` is sure to return the value.
+       - `put` removes the TTL, unless you pass that of the old row.
+       - If what it does to one key depends on another, add both to `draft.inseparable`, as `rename` does. Otherwise
+         their shards may be written separately.
+  2. Add it to `_COMMANDS` in table.py, and remove it from `_REASONS` if it is there. Set `writes=True` if it changes
+     anything: only that keeps it out of read-only scripts. With `one_key=True`, a pipeline of it runs in parallel.
+  3. Add it to `ON_KEYS` in tests/router/protocols/commands.py. From there, test_command_table.py checks those flags,
+     and test_same_as_redis.py compares it with a real Redis, but is skipped without `redis-server`. Also add it to
      tests/security/test_every_right.py.
   4. List it in docs/redis.md.
 """
