@@ -6,8 +6,9 @@
 
 Before these, ../service.py checks the route, and waits for the locks of transactions.
 
-Invariant: a reply that reveals data without logging a write leaves through the `ReadGate`. Otherwise a primary that was
-replaced could answer with old values (P7 in ../replication/REPLICATION.md).
+Invariant: the answer to a read, scan or count leaves through the `ReadGate`. Otherwise a primary that was replaced
+could answer with old values (P7 in ../replication/REPLICATION.md). The exception is a read that a transaction checks
+afterwards (T15). Transactions, snapshots and watches confirm their own replies, without the gate.
 
 See test_read_gate.py and test_taking_turns.py in tests/node/.
 """

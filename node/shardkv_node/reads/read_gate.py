@@ -1,4 +1,4 @@
-"""`ReadGate`: the one place where replies that reveal data leave a node without having logged a write.
+"""`ReadGate`: holds the replies to reads, scans and counts until they are safe to send.
 
 Two things can hold them back (P7 and P14 of replication/REPLICATION.md):
   - For a replicated shard, the reply is computed first, and sent once the followers have confirmed that this node is

@@ -14,5 +14,6 @@
 
 Invariants: each step is durable before the next. A task that fails aborts its change.
 
-A new step needs a failpoint (../runtime/failpoints.py), so that tests can kill the node there.
+A new step needs a failpoint (../runtime/failpoints.py), so that tests can kill the node there. List it in `STEPS` of
+tests/simulation/faults.py.
 """

@@ -6,7 +6,8 @@
     claims        makes writes wait for the transactions that hold their keys
     lanes         keeps the writes that need a slow follower apart from all others
 
-Invariants: a tablet is in at most one group in flight. A write is acknowledged only after it was applied.
+Invariants: a tablet is in at most one group in flight. A write is acknowledged only after it was applied, and
+with replicas or durability `always`, synced.
 
 What a write means, such as a condition or an increment, is decided in ../engine/writes/. See test_committer.py and
 test_power_loss.py in tests/node/.

@@ -8,7 +8,7 @@ can be restored. ../location/changes_format.py has the format.
     series_upkeep  starts, resumes and checks series
     history        lists and frees the history that the nodes keep for watches
 
-Invariant: the objects up to a mark have all changes before it, and only whole transactions count towards it.
+Invariant: the objects up to a mark have all changes before it, and a mark never divides a transaction.
 
 The tests are in tests/shardkv/backup/test_follow.py, and the removals in tests/simulation/cut_removals.py.
 """

@@ -8,8 +8,8 @@
     dialer, sockets, tls_socket     open a connection
     watch, threads                  the loop of a `Watch`; the background threads
 
-Invariants: a connection is closed after any failure, so a late reply never answers another request. A forked child
-never uses the connections of its parent.
+Invariants: a pooled connection is closed after any failure, so a late reply never answers another request. A forked
+child never uses the connections of its parent.
 
 The tests are in tests/shardkv/client/; those of forks are in tests/surroundings/.
 """

@@ -8,8 +8,8 @@
                                     the moves for each goal
     planner                         the plans that previews, jobs and the automatic balance all use
 
-Invariants: no move goes to a node without room, or spreads a shard over fewer zones or hosts. The moves for each goal
-come to an end.
+Invariants: no move goes to a node without room. Balancing never gathers the copies of a shard in fewer zones or on
+fewer hosts; emptying a node may have to. The moves for each goal come to an end.
 
 A new goal is a new `*_moves` file that `planner` calls. Test it in tests/shardkv/control/test_planner_goals.py.
 """

@@ -4,8 +4,8 @@
     table  the queues of all shards, on the event loop
     doubt  lets partial scans skip keys whose commit is undecided
 
-Invariants: a claim is granted when no claim that clashes with it is granted or ahead of it. Claims are only in memory,
-and end when the node stops serving the shard.
+Invariants: a claim is granted when no claim that clashes with it is granted or ahead of it; T17, T20 and T28 have the
+exceptions. Claims are only in memory, and end when the node stops serving the shard.
 
 The node's transactions/TRANSACTIONS.md has the rules, and says how to change one.
 """
