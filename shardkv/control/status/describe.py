@@ -45,7 +45,6 @@ from shardkv.topology.documents import (
 )
 from shardkv.topology.remedies import Advice
 
-
 # Jobs
 
 
