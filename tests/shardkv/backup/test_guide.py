@@ -1,4 +1,4 @@
-"""The commands and the program in docs/backup.md."""
+"""The commands and the programs in docs/backup.md."""
 
 import json
 import os
@@ -57,6 +57,33 @@ class Losses:
         if "--at latest" in command:
             self.stop_following()
 
+    def undo_a_delete(self):
+        """Follow "Bring back only deleted keys": the deleted keys must return, and later writes must stay."""
+        section = GUIDE.partition("### Bring back only deleted keys")[2]
+        commands, program = re.findall(r"```(?:sh|python)\n(.*?)```", section, re.S)[:2]
+        Path("undelete.py").write_text(program)
+        self._start_following()
+        with Client(timeout=30, decode_responses=True) as db:
+            db.put_many({"user:2": "Bob", "user:3": "Cy", "other": "deleted on purpose"}, ttl=3600)
+            self._wait_stored()
+            before_s = time.time()
+            self._wait_stored()
+            db.delete("user:1", "user:2", "user:3", "other")
+            db.put_many({"user:3": "newer", "user:4": "new"})
+
+            for command in commands.replace("14:01", f"@{before_s:.3f}").splitlines():
+                done = self._run(command)
+                assert done.returncode == 0, (command, done.stderr)
+
+            assert dict(db.scan(prefix="user:")) == {
+                "user:1": "Ada",
+                "user:2": "Bob",
+                "user:3": "newer",
+                "user:4": "new",
+            }
+            assert 0 < db.ttl("user:2") < 3600
+            assert not db.exists("other")
+
     def _start_following(self):
         self._follow = subprocess.Popen(["shardkv", "backup", "follow", "backups", "--every", "0.5", "--quiet"])
         self._wait_stored()
@@ -101,9 +128,10 @@ def test_the_guide_is_true(tmp_path, monkeypatch, capsys):
             assert matches(shown, done.stdout), (command, done.stdout)
             losses.after(command)
         assert losses.checks == 2
-        exec(re.search(r"```python\n(.*?)```", GUIDE, re.S)[1], {})
+        exec(re.search(r"## From Python.*?```python\n(.*?)```", GUIDE, re.S)[1], {})
         assert "Progress(" in capsys.readouterr().out
         assert run("shardkv get --keyspace copy user:1").stdout == "Ada"
+        losses.undo_a_delete()
     finally:
         losses.stop_following()
         run("shardkv cluster down")
