@@ -21,6 +21,7 @@ Left out: TLS, Lua, full socket buffers, worker processes, failed reads, and rac
     transactions                                a story with transactions, and the check for a serial order
     schedule                                    one random story for each seed; `tiny_limits` shrinks its limits
     scenarios                                   directed stories: every finding is kept as one
+    interruptions                               each fault at each step of each change of a shard
     removals                                    each safety rule, removed; the checks must notice
 
 A story is ordinary blocking code: whenever it sleeps or waits for a socket, the scheduler runs.

@@ -31,7 +31,11 @@ def parse():
     parser.add_argument("--seeds", type=int, help="run this many seeds, however long that takes")
     parser.add_argument("--keep-going", action="store_true", help="continue after a finding")
     parser.add_argument("--trace", action="store_true", help="print the logs of all processes")
-    parser.add_argument("--scenario", help="run these scenarios, separated by commas, or `all`, once each by default")
+    parser.add_argument(
+        "--scenario",
+        help="run these, separated by commas, once each by default: scenarios, `all` of them, or the cases of "
+        "interruptions.py whose names start so, such as hand_over/",
+    )
     parser.add_argument("--without", help="remove this rule of removals.py")
     parser.add_argument("--faults", help="only these faults, separated by commas")
     parser.add_argument("--operations", help="only these operations")
@@ -73,7 +77,7 @@ def main():
 
 def _stories(parser, options):
     """Return the stories to run for each seed, by name."""
-    from tests.simulation import crowds, faults, operations, removals, scenarios, schedule
+    from tests.simulation import crowds, faults, interruptions, operations, removals, scenarios, schedule
 
     def names(option, valid):
         chosen = tuple(filter(None, (getattr(options, option) or "").split(",")))
@@ -81,6 +85,12 @@ def _stories(parser, options):
             parser.error(f"--{option} takes: {', '.join(valid)}")
         return chosen
 
+    if "/" in (options.scenario or ""):
+        starts = tuple(options.scenario.split(","))
+        cases = {name: story for name, story in interruptions.CASES.items() if name.startswith(starts)}
+        if unknown := [start for start in starts if not any(name.startswith(start) for name in cases)]:
+            parser.error(f"No case starts with {unknown[0]}. The first one is {next(iter(interruptions.CASES))}.")
+        return cases
     if chosen := names("scenario", ["all", *scenarios.SCENARIOS]):
         return {name: story for name, story in scenarios.SCENARIOS.items() if {name, "all"} & {*chosen}}
     names("without", removals.REMOVALS)

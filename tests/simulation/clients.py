@@ -9,7 +9,7 @@ from shardkv import AsyncClient, Client, errors
 from tests.simulation import scheduler, seams
 from tests.simulation.cluster import ROUTERS
 from tests.simulation.copies import MARK
-from tests.simulation.faults import COMMIT_STEPS
+from tests.simulation.faults import COMMIT_STEPS, REPLICATION_STEPS
 from tests.simulation.history import Action
 from tests.simulation.scheduler import rng
 from tests.worlds.linearizability import UNKNOWN
@@ -43,7 +43,7 @@ class Clients:
         self._values, self._marks = count(), []
         self._hurried_calls, self._hurry = 0, asyncio.Event()
         self._sleepers = {}
-        seams.on_failpoint.append(lambda step: step in COMMIT_STEPS or self.hurry())
+        seams.on_failpoint.append(lambda step: step in COMMIT_STEPS or step in REPLICATION_STEPS or self.hurry())
         for number in range(3):
             loop = scheduler.Loop(f"client-{number + 1}")
             loop.create_task(self._run(loop, direct=number > 0))

@@ -9,8 +9,10 @@ import pytest
 
 from shardkv import Admin
 from tests.simulation.faults import STEPS
+from tests.simulation.interruptions import CASES
 from tests.simulation.operations import OPERATIONS
 from tests.simulation.scenarios import SCENARIOS
+from tests.worlds.change_steps import SHARD_OPERATIONS
 
 ROOT = Path(__file__).parents[2]
 CHANGE_NOTHING = {
@@ -44,6 +46,11 @@ def test_faults_can_strike_at_every_failpoint():
     assert {*re.findall(r'failpoint\("([\w.]+)"', sources)} <= {*STEPS}
 
 
+def test_every_failpoint_of_a_change_is_a_step_of_some_case():
+    walked = {step.partition(":")[2] for operation in SHARD_OPERATIONS.values() for step in operation.steps}
+    assert walked == {step for step in STEPS if not step.startswith(("home.", "part.", "backup.", "restore."))}
+
+
 @pytest.mark.timeout(600)
 def test_a_seed_replays_exactly_also_after_another_one_and_with_its_trace():
     traces = assert_no_finding(2, "--seed", 0, "--seeds", 2, "--kind", "busy", "--length", 1)
@@ -63,8 +70,15 @@ def test_a_seed_replays_exactly_also_after_another_one_and_with_its_trace():
 )  # fmt: skip
 @pytest.mark.timeout(900)
 def test_scenarios(module, seeds):
-    names = [name for name, each in SCENARIOS.items() if each.__module__.endswith(module)]
+    names = [name for name, each in SCENARIOS.items() if each.__module__.endswith(f".{module}")]
     assert_no_finding(len(names) * seeds, "--scenario", ",".join(names), "--seeds", seeds)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("change", SHARD_OPERATIONS)
+def test_a_change_ends_whatever_strikes_at_any_step(change):
+    assert_no_finding(sum(name.startswith(f"{change}/") for name in CASES), "--scenario", f"{change}/")
 
 
 @pytest.mark.long

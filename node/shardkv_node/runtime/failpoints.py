@@ -29,6 +29,13 @@ A split or merge. With replicas, every member passes `owner.staged`, and the ste
     owner.drop          before a parent's tablet is dropped
     owner.unfence       before the fence is removed
 
+A shard in the replication log, whenever its primary or its in-sync replicas change.
+
+    primary.held        the primary holds the requests, for a handover or a change
+    txn.built           the transaction that changes the primary or the in-sync replicas is not sent yet
+    txn.applied         it was applied, and the node knows that
+    primary.starting    a primary starts its epoch, and does not serve yet
+
 A commit, in order. `home` is the primary of its home key, `part` that of another shard. A transaction within one shard
 passes only the first step.
 

@@ -120,6 +120,7 @@ class ChangeResolver:
 
     async def send_once(self, txn: MetaTxn) -> bool:
         """Send a transaction, and return whether it is known to be applied. The caller decides about the next one."""
+        failpoint("txn.built")
         try:
             reply = await self._meta.txn(txn.compares, txn.puts, timeout_s=TXN_TIMEOUT_S)
         except ShardKVError as error:
@@ -127,6 +128,7 @@ class ChangeResolver:
             return False
         if reply.applied:
             self._views.predict(txn, reply.revision)
+            failpoint("txn.applied")
         return reply.applied
 
     async def close(self) -> None:

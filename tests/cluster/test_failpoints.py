@@ -1,14 +1,12 @@
-"""At each step of each operation on a replicated shard, a process is killed or frozen.
+"""A real node is killed at each failpoint of a change of a shard: once for an only copy, and once with replicas.
 
-The node whose step it is stops there, the fault strikes, and the node continues unless it is the victim. The `learner`
-is the node that gets a replica. Afterward the job is done, every counter has each
-increment once, each replica holds the same rows, and no tablet is left over. No ISR is ever below `min_isr`.
+Afterward the job is done, every counter has each increment once, each replica holds the same rows, and no tablet is
+left over. No ISR is ever below `min_isr`. tests/simulation/interruptions.py has all other victims and faults.
 """
 
 import itertools
 import signal
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from functools import partial
@@ -18,7 +16,9 @@ import pytest
 
 from shardkv import Admin
 from shardkv.errors import InvalidArgument, ShardKVError
+from tests.worlds.change_steps import SHARD_OPERATIONS, split_in_half
 from tests.worlds.changes import SMALL, Meta, status_of
+from tests.worlds.leftovers import check_whole, left_over
 from tests.worlds.waiting import until
 from tests.worlds.wired_cluster import WiredCluster
 
@@ -28,45 +28,24 @@ CONFIG = SMALL + "[limits]\nsilence_timeout_ms = 1000\n[router]\npark_ms = 60000
 ROWS = {b"%c-row-%03d" % (b"akz"[number % 3], number): b"%d" % number * 20 for number in range(300)}
 COUNTERS = [b"a-count", b"f-count", b"p-count", b"z-count"]
 TIMEOUT_S = 60
-FREEZE_S = 2.5
-"""Longer than a takeover, a removal from the ISR, and the watchdog of a fence."""
-
-JOINING = "primary:source.begin learner:target.ship learner:target.staged primary:txn.built primary:txn.applied"
-COMMITTING = "learner:target.commit primary:source.commit primary:source.committed"
-REWRITING = (
-    "primary:owner.fencing primary:owner.fenced primary:owner.staged follower:owner.staged follower:member.ready "
-    "primary:owner.commit primary:owner.committed primary:owner.adopt follower:owner.serve follower:owner.drop"
-)
-STEPS = {
-    "move": f"primary:primary.starting {JOINING} primary:source.fencing primary:source.fenced {COMMITTING} "
-    "learner:primary.starting primary:source.drop",
-    "move_follower": f"{COMMITTING} follower:source.drop",
-    "split": REWRITING,
-    "merge": REWRITING,
-    "hand_over": "primary:primary.held primary:txn.built primary:txn.applied successor:primary.starting",
-    "grow": f"primary:source.log primary:primary.starting {JOINING}",
-    "shrink": "primary:target.committed primary:target.applied primary:target.serve follower:source.drop",
-}
-"""By operation: who stops, and where."""
 
 
-def victims(operation):
-    roles = {step.partition(":")[0] for step in STEPS[operation].split()}
-    return sorted(roles | {"controller"} | (set() if operation == "grow" else {"follower"}))
+def one_case_for_each_failpoint():
+    """The changes that pass a failpoint take turns."""
+    passing = {}
+    for name, operation in SHARD_OPERATIONS.items():
+        has_replicas = max(operation.replicas_before, operation.replicas_after) > 1
+        for step in operation.steps:
+            passing.setdefault((step.partition(":")[2], has_replicas), []).append((name, step))
+    return [cases[number % len(cases)] for number, cases in enumerate(passing.values())]
 
 
-CASES = [
-    (operation, step, fault, victim)
-    for operation, steps in STEPS.items()
-    for step in steps.split()
-    for victim in victims(operation)
-    for fault in ("kill", "freeze")
-]
+CASES = one_case_for_each_failpoint()
 
 
 @pytest.fixture(scope="module")
 def world(tmp_path_factory):
-    directory = tmp_path_factory.mktemp("replica-matrix")
+    directory = tmp_path_factory.mktemp("failpoints")
     with closing(WiredCluster(directory, partition="hash", nodes=4, routers=1, config=CONFIG)) as found:
         found.run_instead("shardkv_node", "tests.worlds.stopping_node", str(directory))
         found.start()
@@ -102,12 +81,11 @@ class Case:
         self.world, self.admin, self.keyspace, self.operation = world, admin, keyspace, operation
         self.meta = Meta(world.proxies["meta"].address)
         self.rows = dict(ROWS)
-        if operation == "merge":
-            self.finish(self.split())
+        if operation.kind == "merge":
+            self.finish(split_in_half(admin, self.shards()[0]))
+            self.wait_clean()  # or the node stops for the last steps of the split
         self.shard = self.shards()[0]
-        followers = [name for name in self.shard.holders if name != self.shard.node]
-        self.roles = {"primary": [self.shard.node], "follower": followers[:1], "successor": followers[1:]}
-        self.roles |= {"learner": sorted({*world.nodes} - {*self.shard.holders}), "controller": ["meta"]}
+        self.roles = operation.roles(self.shard, world.nodes)
 
     def shards(self):
         return self.meta.topology().keyspace(self.keyspace).shards
@@ -116,27 +94,14 @@ class Case:
         job = self.admin.wait_job(job.id, timeout=TIMEOUT_S)
         assert job.state == "done", job
 
-    def split(self):
-        (shard,) = self.shards()
-        return self.admin.split_shard(shard.id, at=b"m" if isinstance(shard.start, bytes) else 2**63)
-
     def begin(self):
-        admin, shard, roles = self.admin, self.shard.id, self.roles
-        return {
-            "move": lambda: admin.move_shard(shard, roles["learner"][0], source=self.shard.node),
-            "move_follower": lambda: admin.move_shard(shard, roles["learner"][0], source=roles["follower"][0]),
-            "hand_over": lambda: admin.move_shard(shard, roles["successor"][0]),
-            "split": self.split,
-            "merge": lambda: admin.merge_shards(*(each.id for each in self.shards())),
-            "grow": lambda: admin.set_replicas(self.keyspace, 3),
-            "shrink": lambda: admin.set_replicas(self.keyspace, 1),
-        }[self.operation]()
+        return self.operation.begin(self.admin, self.shards(), self.roles)
 
     def stopped(self):
         nodes = self.world.nodes
         return [name for name in nodes if psutil.Process(self.world.pid(name)).status() == psutil.STATUS_STOPPED]
 
-    def interrupt(self, step, fault, victim):
+    def kill_at(self, step):
         world, (role, point) = self.world, step.split(":")
         files = [world.directory / f"{name}@{point}" for name in self.roles[role]]
         try:
@@ -147,13 +112,10 @@ class Case:
         finally:
             for file in files:
                 file.unlink(missing_ok=True)
-        involved = [*self.stopped(), *self.shards()[0].holders, *self.roles[victim]]
-        name = next(name for name in involved if name in self.roles[victim])
-        world.kill(name) if fault == "kill" else world.signal(name, signal.SIGSTOP)
-        for other in {*world.nodes} - {name}:
-            world.signal(other, signal.SIGCONT)
-        world.restart(name) if fault == "kill" else time.sleep(FREEZE_S)
-        resume(world)
+        name = self.stopped()[0]
+        world.kill(name)
+        resume(world)  # several learners may have stopped
+        world.restart(name)
         self.finish(job)
 
     def count(self, db, keys):
@@ -169,14 +131,20 @@ class Case:
         """Read all rows from each replica in turn."""
         self.admin.wait_ready(timeout=TIMEOUT_S)
         shards = self.shards()
-        assert len(shards) == (2 if self.operation == "split" else 1)
-        assert {len(shard.isr) for shard in shards} == {1 if self.operation == "shrink" else 3}
+        assert len(shards) == (2 if self.operation.kind == "split" else 1)
+        assert {len(shard.isr) for shard in shards} == {self.operation.replicas_after}
         for shard in shards:
             for name in [shard.node, *{*shard.holders} - {shard.node}]:
                 with suppress(InvalidArgument):  # it is the primary already
                     self.finish(self.admin.move_shard(shard.id, name))
                 assert dict(db.scan()) == self.rows, name
-        until(lambda: all(map(self.is_clean, self.world.nodes)), what="nothing is left over")
+        self.wait_clean()
+        check_whole(self.meta.topology())
+
+    def wait_clean(self):
+        until(lambda: all(map(self.is_clean, self.world.nodes)), what="no tablet is left over")
+        if self.operation.replicas_after == 1:
+            until(lambda: not left_over(self.world), what="nothing is left over")
 
     def is_clean(self, name):
         listed = sum(name in shard.holders for shard in self.meta.topology().shards.values())
@@ -185,27 +153,27 @@ class Case:
 
 
 def resume(world):
-    for name in ["meta", *world.nodes]:
+    for name in world.nodes:
         world.signal(name, signal.SIGCONT)
 
 
-@pytest.mark.parametrize(("operation", "step", "fault", "victim"), CASES)
-def test_an_operation_loses_nothing_whoever_fails_at_any_step(world, operation, step, fault, victim):
-    number = CASES.index((operation, step, fault, victim))
+@pytest.mark.parametrize(("change", "step"), CASES)
+def test_a_node_killed_at_a_failpoint_loses_nothing(world, change, step):
+    number, operation = CASES.index((change, step)), SHARD_OPERATIONS[change]
     keyspace, partition = f"case{number}", ("hash", "range")[number // 2 % 2]
     with (
         Admin(world.addresses, timeout=TIMEOUT_S) as admin,
         world.client(keyspace=keyspace, timeout=TIMEOUT_S, direct=False) as routed,
         world.client(keyspace=keyspace, timeout=TIMEOUT_S, direct=True) as direct,
     ):
-        admin.create_keyspace(keyspace, partition=partition, shards=1, replicas=1 if operation == "grow" else 3)
+        admin.create_keyspace(keyspace, partition=partition, shards=1, replicas=operation.replicas_before)
         try:
             routed.put_many(ROWS)
             case = Case(world, admin, keyspace, operation)
             admin.wait_ready(timeout=TIMEOUT_S)
             load = partial(case.count, routed, COUNTERS[::2]), partial(case.count, direct, COUNTERS[1::2])
             with repeating(*load, case.check_isr):
-                case.interrupt(step, fault, victim)
+                case.kill_at(step)
             case.check_replicas(routed)
             assert not [file for file in world.directory.glob("*.out") if "Traceback" in file.read_text()]
         except BaseException as error:
@@ -220,7 +188,7 @@ def test_other_transactions_do_not_abort_a_split(world):
     with Admin(world.addresses, timeout=TIMEOUT_S) as admin, world.client(keyspace="busy", timeout=TIMEOUT_S) as db:
         admin.create_keyspace("busy", shards=1, replicas=3)
         db.put_many(ROWS)
-        case, numbers = Case(world, admin, "busy", "split"), itertools.count(100)
+        case, numbers = Case(world, admin, "busy", SHARD_OPERATIONS["split_replicas"]), itertools.count(100)
         with Admin(world.addresses) as other, repeating(lambda: other.change_settings(jobs_kept=next(numbers))):
             case.finish(case.begin())
         assert [shard.epoch for shard in case.shards()] == [case.shard.epoch + 1] * 2
