@@ -175,6 +175,11 @@ COMMIT_REMOVALS = {
         (Locker.lock_to_commit, "if owner:", "if False:"),
     ),
     "T20/reserved": (HOT, "calls have failed", (Retries.begin, "self._reserve(self._attempt.footprint)", "()")),
+    "T20/redis": (
+        "redis_commands_read_keys_that_expire",
+        "MGET of expiring keys failed",
+        (Retries.begin, "self._reserve(self._attempt.footprint)", "()"),
+    ),
     "T20/release": (ENDS_EARLY, "A call has ended", (Retries.end, "self._backend.release()", "()")),
     "T20/cancel": (ENDS_EARLY, "A call has ended", (Retries._reserve, "self._backend.release()", "()")),
     "T20/expiring": (COUNTING, "do not take turns", _returns(Locker.keys_expiring_soon, "set()")),
