@@ -42,6 +42,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterWorld]:
         yield running
 
 
+@pytest.mark.long
 def test_the_tutorial_prints_what_it_shows(world: ClusterWorld, tmp_path: Path) -> None:
     binaries = Path(sys.executable).parent
     shutil.copytree(TUTORIAL, tmp_path, dirs_exist_ok=True)

@@ -9,6 +9,7 @@ import pytest
 
 from shardkv import Corruption
 from shardkv_node.engine import Engine
+from tests.cases import long_only
 from tests.worlds.commands import forked_command
 
 ROWS = 600
@@ -99,7 +100,7 @@ def test_repair_saves_the_tables_that_a_cut_manifest_does_not_name(healthy: Path
     assert refused > 0
 
 
-@pytest.mark.parametrize("durability", ["always", "interval", "os"])
+@pytest.mark.parametrize("durability", ["always", *long_only("interval", "os")])
 def test_a_log_cut_short_after_the_store_was_closed_is_refused_and_named(tmp_path: Path, durability: str) -> None:
     with Engine.open(tmp_path / "store", workers=0, scrub_bytes_per_s=0, durability=durability) as engine:
         for number in range(5):

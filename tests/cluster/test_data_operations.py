@@ -38,6 +38,7 @@ def churn(db: Client[bytes], name: str) -> None:
         db.put_many({f"{first}{name}-{number}": "x" * 1000 for first in "5aMz" for number in range(turn, 80)})
 
 
+@pytest.mark.long
 def test_counting_by_compare_and_set_loses_no_step(connect: Connect) -> None:
     steps = 12
     with connect() as db:
@@ -76,6 +77,7 @@ def test_only_one_of_many_gets_what_must_be_absent(connect: Connect) -> None:
             assert db.get(f"lock-{turn}", with_version=True) == (b"mine", won[0])
 
 
+@pytest.mark.long
 def test_incr_from_many_clients_sums_exactly(connect: Connect) -> None:
     sums: list[int] = []
 
@@ -150,7 +152,8 @@ def random_key(rng: random.Random) -> bytes:
     return rng.choice([b"", b"5", b"a", b"M", b"mm", b"z", b"\xff"]) + b"model%04d" % rng.randrange(3000)
 
 
-@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("seed", [1, 2])
 def test_count_and_delete_range_equal_a_model(connect: Connect, seed: int) -> None:
     rng = random.Random(seed)
     with connect() as db:

@@ -240,6 +240,7 @@ def test_a_shard_that_moved_is_never_read_or_written_where_it_was(db: Any, world
         db.delete_range(all=True)
 
 
+@pytest.mark.long
 def test_sixteen_threads_share_a_direct_client(world: ClusterWorld) -> None:
     surprises: list[BaseException] = []
 
@@ -266,6 +267,7 @@ def test_sixteen_threads_share_a_direct_client(world: ClusterWorld) -> None:
     assert not surprises
 
 
+@pytest.mark.long
 def test_a_direct_call_that_is_interrupted_anywhere_disturbs_no_other(world: ClusterWorld) -> None:
     """By what a signal's handler raises: also while the client learns where keys are."""
     with open_face("sync direct", world.address, timeout=5, connections_max=3) as db:

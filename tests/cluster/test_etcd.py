@@ -52,6 +52,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
         yield found
 
 
+@pytest.mark.long
 def test_reads_and_writes_go_on_without_etcd_and_a_node_that_starts_meanwhile_waits_for_it(world: EtcdCluster) -> None:
     with world.client(timeout=10) as db:
         put_and_get(db, b"before")
@@ -173,6 +174,7 @@ def test_a_leader_that_was_stopped_for_longer_than_its_lease_is_one_of_many_when
     assert world.runs(old)
 
 
+@pytest.mark.long
 def test_a_change_reaches_who_follows_another_metadata_process_about_as_soon_as_it_is_answered(
     world: EtcdCluster,
 ) -> None:

@@ -397,6 +397,7 @@ def own_value(key: bytes) -> bytes:
     return key + b"." * (len(key) * 37 % 400)
 
 
+@pytest.mark.long
 def test_64_tasks_that_cancel_and_time_out_never_get_what_was_meant_for_another(world: WiredCluster) -> None:
     keys = [b"%c-late-%d" % (b"0agmsz"[number % 6], number) for number in range(64)]
     cancelled = timed_out = answered = 0

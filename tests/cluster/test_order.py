@@ -21,6 +21,7 @@ from shardkv.wire.frames import (
 )
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Context, Hello, Op, Page, ScanRequest, raw
+from tests.cases import long_only
 from tests.worlds.cluster import ClusterWorld
 
 TARGETS = ["node", "router"]
@@ -136,7 +137,7 @@ def test_on_an_ordered_connection_each_request_sees_those_before_it(single: Keys
     assert page_of(replies[4 * ROUNDS]) == ([b"a", b"b"], [value, value])
 
 
-@pytest.mark.parametrize("partition", ["hash", "range"])
+@pytest.mark.parametrize("partition", ["hash", *long_only("range")])
 def test_on_an_ordered_connection_to_a_router_order_holds_over_shards_and_nodes(
     shared_cluster: ClusterWorld, partition: Literal["hash", "range"]
 ) -> None:

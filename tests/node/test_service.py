@@ -35,6 +35,7 @@ from shardkv.wire.messages import (
     ScanRequest,
 )
 from shardkv_node.reads.long_calls import COUNT_STEPS, STEP_ROWS
+from tests.cases import long_only
 from tests.node.world import World, ask, call, error_of, found, put, read, sent, serving, tag_in
 
 
@@ -69,7 +70,7 @@ async def test_a_version_that_was_read_can_be_asked_for(tmp_path: Path) -> None:
         assert (plain.values, plain.versions) == ([b"2"], None)
 
 
-@pytest.mark.parametrize("versions", [False, True])
+@pytest.mark.parametrize("versions", [*long_only(False), True])
 async def test_values_of_all_shards_together_stop_at_the_size_of_a_frame(tmp_path: Path, versions: bool) -> None:
     async with serving(tmp_path) as world:
         big = bytes(DEFAULT_LIMITS.value_bytes_max)

@@ -11,6 +11,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from shardkv.security.certificates import create_authority, issue
 from shardkv.transport.tls import Tls
+from tests.cases import long_only
 from tests.worlds.waiting import until
 
 PEM = serialization.Encoding.PEM
@@ -83,10 +84,12 @@ def test_the_expiry_is_that_of_the_chain_in_use(pki):
     ("reason", "options"),
     [
         ("has expired", {"days": (-9, -1)}),
-        ("not valid yet", {"days": (1, 9)}),
-        ("host name 'shardkv'", {"host": "other"}),
         ("trusted CA", {"by": Issued("stranger")}),
-        ("not valid for a server", {"usage": ExtendedKeyUsageOID.CLIENT_AUTH}),
+        *long_only(
+            ("not valid yet", {"days": (1, 9)}),
+            ("host name 'shardkv'", {"host": "other"}),
+            ("not valid for a server", {"usage": ExtendedKeyUsageOID.CLIENT_AUTH}),
+        ),
     ],
 )
 def test_a_certificate_that_clients_would_refuse_replaces_no_working_one(pki, caplog, reason, options):

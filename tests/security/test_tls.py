@@ -20,6 +20,7 @@ from shardkv.transport import passwords
 from shardkv.transport.server import Server
 from shardkv.wire.hello import Carrier, Identity, answer_challenge, authenticate, prove
 from shardkv.wire.messages import Login
+from tests.cases import combinations
 from tests.worlds.echo_server import Echo
 from tests.worlds.secure import Pki
 from tests.worlds.waiting import async_until
@@ -49,8 +50,19 @@ async def echo(kind, address, **options):
         return await asyncio.to_thread(db.get, "k")
 
 
-@pytest.mark.parametrize("kind", [Client, AsyncClient, Admin])
-@pytest.mark.parametrize("cause", ["trusted CA", "host name '127.0.0.1'", "has expired", "does not use TLS"])
+@pytest.mark.parametrize(
+    ("cause", "kind"),
+    combinations(
+        ("trusted CA", "host name '127.0.0.1'", "has expired", "does not use TLS"),
+        (Client, AsyncClient, Admin),
+        default=[
+            ("trusted CA", Client),
+            ("host name '127.0.0.1'", AsyncClient),
+            ("has expired", Admin),
+            ("does not use TLS", Client),
+        ],
+    ),
+)
 async def test_a_failed_handshake_names_its_cause_and_another_router_is_used(pki, tmp_path, kind, cause):
     good = pki.tls()
     bad = Pki(tmp_path / "bad")

@@ -35,7 +35,7 @@ def go_direct(world, db):
     until(is_direct)
 
 
-@pytest.mark.parametrize("face", ["sync", "async direct", *long_only("async", "sync direct")])
+@pytest.mark.parametrize("face", ["async direct", *long_only("sync", "async", "sync direct")])
 def test_changes_of_rights_reach_open_connections(world, face):
     login = world.new_user("read", "write", prefix="k")
     with open_face(face, world.addresses, timeout=30, **login) as db, world.admin() as admin:

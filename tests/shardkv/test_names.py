@@ -35,16 +35,22 @@ SHARP = (
     "$(x)",
     "é",
 )
+sharp = st.lists(st.sampled_from(SHARP), max_size=4).map("".join)
 hostile = st.one_of(
     st.text(max_size=60),
-    st.lists(st.sampled_from(SHARP), max_size=4).map("".join),
+    sharp,
     st.from_regex(r"[A-Za-z0-9._-]{1,60}", fullmatch=True),
 )
 
 
-@pytest.mark.parametrize("names", [12, pytest.param(1000, marks=pytest.mark.long)])
-def test_a_hostile_name_changes_nothing_but_what_it_names(names: int) -> None:
-    settings(max_examples=names)(given(hostile)(changes_only_what_it_names))()
+def test_a_hostile_name_changes_nothing_but_what_it_names() -> None:
+    """Without `st.text`, which first spends seconds on its tables of Unicode."""
+    settings(max_examples=12)(given(sharp)(changes_only_what_it_names))()
+
+
+@pytest.mark.long
+def test_any_text_as_a_name_changes_nothing_but_what_it_names() -> None:
+    settings(max_examples=1000)(given(hostile)(changes_only_what_it_names))()
 
 
 @example("router-1")

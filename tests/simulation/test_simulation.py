@@ -52,22 +52,30 @@ def test_every_failpoint_of_a_change_is_a_step_of_some_case():
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.long
 def test_a_seed_replays_exactly_also_after_another_one_and_with_its_trace():
     traces = assert_no_finding(2, "--seed", 0, "--seeds", 2, "--kind", "busy", "--length", 1)
     assert traces[0] != traces[1]
     assert assert_no_finding(1, "--seed", 1, "--seeds", 1, "--kind", "busy", "--length", 1, "--trace") == traces[1:]
 
 
-@pytest.mark.parametrize(
-    ("module", "seeds"),
-    [
-        ("outdated_copies", 1),
-        ("remedies", 1),
-        *(pytest.param(name, 5, marks=pytest.mark.long) for name in sorted({
-            each.__module__.rpartition(".")[2] for each in SCENARIOS.values()
-        })),
-    ],
-)  # fmt: skip
+@pytest.mark.timeout(600)
+def test_a_scenario_replays_exactly_also_after_another_one_and_with_its_trace():
+    chosen = {"reverted_primary_meets_a_stale_follower", "rebuild_during_a_split"}
+    first, second = (name for name in SCENARIOS if name in chosen)
+    traces = assert_no_finding(2, "--scenario", f"{first},{second}")
+    assert traces[0] != traces[1]
+    assert assert_no_finding(1, "--scenario", second, "--trace") == traces[1:]
+
+
+@pytest.mark.timeout(600)
+def test_a_short_random_schedule():
+    assert_no_finding(1, "--seed", 1, "--seeds", 1, "--kind", "busy", "--length", 1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seeds", [5])
+@pytest.mark.parametrize("module", sorted({each.__module__.rpartition(".")[2] for each in SCENARIOS.values()}))
 @pytest.mark.timeout(900)
 def test_scenarios(module, seeds):
     names = [name for name, each in SCENARIOS.items() if each.__module__.endswith(f".{module}")]

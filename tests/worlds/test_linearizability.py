@@ -9,6 +9,7 @@ from itertools import count, permutations
 
 import pytest
 
+from tests.cases import long_only
 from tests.worlds.linearizability import (
     FOREVER,
     IMPOSSIBLE,
@@ -210,14 +211,14 @@ def test_it_agrees_with_trying_everything() -> None:
     assert min(verdicts) > 30, verdicts
 
 
-@pytest.mark.parametrize("reach", [1, 12, 30])
+@pytest.mark.parametrize("reach", [12, *long_only(1, 30)])
 def test_thousands_of_operations_with_many_unknown_ones_are_decided(reach: int) -> None:
     for seed in range(1):
         history = random_history(random.Random(seed), 4000, reach=reach, unknown=0.1)
         assert check(history, Register()) < 100_000
 
 
-@pytest.mark.parametrize("fault", ["lost", "stale", "resurrected"])
+@pytest.mark.parametrize("fault", ["stale", *long_only("lost", "resurrected")])
 def test_one_fault_among_thousands_is_found(fault: str) -> None:
     for seed in range(2):
         history = random_history(random.Random(seed), 1200, reach=4, unknown=0.05)

@@ -32,7 +32,7 @@ from tests.node.engine.write_workload import check, run_workload
 TINY_OS = replace(TINY, durability="os")
 
 
-@pytest.mark.parametrize("percent", [0, 70, *long_only(30, 100)])
+@pytest.mark.parametrize("percent", [70, *long_only(0, 30, 100)])
 def test_a_crash_before_any_operation_keeps_every_acknowledged_write_and_no_half_batch(percent: int) -> None:
     drivers: list[Driver] = []
     crashes: list[tuple[CrashVfs, Driver | None, str]] = []
@@ -74,7 +74,7 @@ def test_a_crash_during_recovery_loses_nothing_however_often() -> None:
     check(vfs, driver, context="after all")
 
 
-@pytest.mark.parametrize(("code", "sticky"), [(errno.ENOSPC, False), (errno.EIO, True), *long_only((errno.EIO, False))])
+@pytest.mark.parametrize(("code", "sticky"), [(errno.EIO, True), *long_only((errno.ENOSPC, False), (errno.EIO, False))])
 def test_any_operation_may_fail_and_no_acknowledged_write_is_lost(code: int, sticky: bool) -> None:
     clean = CrashVfs()
     run_workload(clean)

@@ -23,6 +23,7 @@ from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING, pack_u64
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.tablets import cleared
 from shardkv_node.engine.writes.write_request import WriteRequest
+from tests.cases import examples
 from tests.node.engine.crash_vfs import CrashVfs, keep_nothing, keep_some
 from tests.node.engine.moving import Move
 from tests.node.engine.store_driver import STORE, TINY, commit_write, sync_group
@@ -380,5 +381,5 @@ class StoreMachine(RuleBasedStateMachine):
         assert not [path for path in self.vfs.files if path.endswith(".tmp")]
 
 
-StoreMachine.TestCase.settings = settings(max_examples=20, stateful_step_count=40, deadline=None)
+StoreMachine.TestCase.settings = settings(max_examples=examples(20), stateful_step_count=40, deadline=None)
 test_any_history = StoreMachine.TestCase

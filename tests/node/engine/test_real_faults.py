@@ -13,10 +13,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.cases import long_only
 from tests.node.engine.real_faults import CANNOT_MOUNT, FAULTS
 
 
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("fault", [*long_only("no-reserve"), *(name for name in FAULTS if name != "no-reserve")])
 def test_writes_that_cannot_be_kept_are_refused_and_the_rest_is_served(fault: str, tmp_path: Path) -> None:
     if os.geteuid() != 0:
         pytest.skip("only root can mount file systems")

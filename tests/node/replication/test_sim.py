@@ -7,6 +7,7 @@ import pytest
 from shardkv.control.shards import replicas
 from shardkv.topology.documents import SHARDS
 from shardkv_node.replication.log import storage
+from tests.cases import long_only
 from tests.node.replication.mutants import MUTANTS, mutate
 from tests.node.replication.scenarios import Scenario, play
 from tests.node.replication.sick_scenarios import SCENARIOS
@@ -14,11 +15,13 @@ from tests.node.replication.sim import Storm
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_a_directed_schedule(scenario):
-    play(scenario)
+@pytest.mark.parametrize("seeds", [range(1), *long_only(range(1, 3))], ids=str)
+def test_a_directed_schedule(scenario, seeds):
+    play(scenario, seeds)
 
 
-@pytest.mark.parametrize("seeds", [range(40, 64), pytest.param(range(64, 440), marks=pytest.mark.long)], ids=str)
+@pytest.mark.long
+@pytest.mark.parametrize("seeds", [range(40, 64), range(64, 440)], ids=str)
 def test_random_faults_and_changes_lose_nothing(seeds):
     counts = sum((Storm(seed).run() for seed in seeds), Counter())
     assert counts.keys() >= {

@@ -134,7 +134,7 @@ def _sorted(steps: Iterable[Step]) -> list[str]:
     return sorted(re.sub(r"partner=\d+|Shard \d+ replaced", "", repr(step)) for step in steps)
 
 
-@pytest.mark.parametrize("seed", [*range(10), *long_only(*range(10, 40))])
+@pytest.mark.parametrize("seed", [*range(3), *long_only(*range(3, 40))])
 def test_the_part_that_changed_has_all_there_is_to_do(seed: int) -> None:
     world = World(seed)
     first = world.duties_of(*_of(full_diff(world.topology, world.labels)))

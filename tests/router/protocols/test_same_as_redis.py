@@ -44,7 +44,7 @@ def replies_of(peer, commands):
 
 @pytest.mark.parametrize(
     ("seed", "pipelines"),
-    [(0, 250), *(pytest.param(seed, 4000, marks=pytest.mark.long) for seed in range(1, 6))],
+    [(0, 100), *(pytest.param(seed, 4000, marks=pytest.mark.long) for seed in range(1, 6))],
 )
 def test_random_commands(redis, real, seed, pipelines):
     ours, theirs = (peer("HELLO", 2 + seed % 2) for peer in (redis, real))
@@ -56,7 +56,7 @@ def test_random_commands(redis, real, seed, pipelines):
 
 
 @pytest.mark.parametrize(
-    ("seed", "scripts"), [(0, 60), (1, 60), *(pytest.param(seed, 1000, marks=pytest.mark.long) for seed in (2, 3))]
+    ("seed", "scripts"), [(0, 60), *(pytest.param(seed, 1000, marks=pytest.mark.long) for seed in (1, 2, 3))]
 )
 def test_random_scripts(redis, real, seed, scripts):
     redis("HELLO", 2 + seed % 2), real("HELLO", 2 + seed % 2)

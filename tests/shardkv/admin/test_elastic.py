@@ -110,7 +110,8 @@ def test_a_cluster_grows_and_shrinks_under_writes(world: ClusterWorld, partition
         assert admin.status().advice == []
 
 
-@pytest.mark.parametrize("partition", ["range", pytest.param("hash", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("partition", ["range", "hash"])
 def test_the_script_that_grows_a_cluster(world: ClusterWorld, partition: Partition) -> None:
     def grow(*options: str) -> str:
         command: list[Any] = [sys.executable, GROW, "--router", world.address, *options]
@@ -157,6 +158,7 @@ def test_shards_are_moved_split_and_merged_under_writes(shared_cluster: ClusterW
         writer.check()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("partition", ["hash", pytest.param("range", marks=pytest.mark.long)])
 def test_a_move_of_a_job_that_is_cancelled_leaves_the_shard_where_it_was(
     shared_cluster: ClusterWorld, partition: Partition

@@ -19,6 +19,7 @@ from shardkv.backup.location import s3_lease, s3_requests
 from shardkv.backup.location.repository import open_objects
 from shardkv.errors import InvalidArgument, StorageError, StoreLocked
 from shardkv.security.certificates import create_authority, issue
+from tests.cases import long_only
 from tests.shardkv.backup.world import GOLDEN, cluster, contents, fill, states
 from tests.worlds.s3_mock import HANG_UP, LOCATION, mock_s3
 from tests.worlds.waiting import until
@@ -38,7 +39,7 @@ def set_variables(monkeypatch, variables):
         monkeypatch.delenv(name) if value is None else monkeypatch.setenv(name, value)
 
 
-@pytest.mark.parametrize("status", [503, 429, HANG_UP])
+@pytest.mark.parametrize("status", [503, HANG_UP, *long_only(429)])
 def test_each_request_outlasts_a_failure(s3, status):
     s3.load(GOLDEN)
     requests = itertools.count()

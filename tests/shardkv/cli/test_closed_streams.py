@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from shardkv.cli.main import main
+from tests.cases import long_only
 
 
 @pytest.mark.parametrize("command", ["import -", "put k -", "shell"])
@@ -23,7 +24,7 @@ def test_a_result_for_a_closed_output_is_an_error(command, router, run, monkeypa
     assert done.code == 2 and "Standard output is closed" in done.err
 
 
-@pytest.mark.parametrize("closed", [">&-", "<&- >&- 2>&-"])
+@pytest.mark.parametrize("closed", [*long_only(">&-"), "<&- >&- 2>&-"])
 def test_lock_needs_no_streams(closed, router):
     script = f'exec "$0" -m shardkv lock job sh -c "exit 7" {closed}'
     done = subprocess.run(["sh", "-c", script, sys.executable], capture_output=True, check=False)

@@ -23,7 +23,7 @@ from shardkv import (
     UnknownKeyspace,
 )
 from shardkv.topology.tokens import TOKEN_OF
-from tests.cases import examples
+from tests.cases import examples, long_only
 from tests.shardkv.client.faces import DIRECT_FACES, FACES, open_face
 from tests.worlds.cluster import ClusterWorld, cluster_world
 
@@ -73,6 +73,7 @@ def test_every_operation(db):
     assert db.status()["keyspaces"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("db", clients("hash sync direct"), indirect=True)
 def test_scans_equal_a_sorted_dict_across_flushes(db):
     """Random data, overwritten and deleted, several times the memtable; any range, either way, any limit."""
@@ -116,7 +117,7 @@ def test_values_larger_than_a_reply_may_be_together(db):
     assert sum(1 for _ in db.scan(prefix="big:", timeout=30)) == 3
 
 
-@pytest.mark.parametrize("direct", [False, True])
+@pytest.mark.parametrize("direct", [*long_only(False), True])
 async def test_each_of_many_calls_at_once_gets_its_own_answer(world: ClusterWorld, direct: bool):
     keys = [f"{head}:at-once:{number}" for head in ("a", "city:G", "city:T", "x") for number in range(100)]
 

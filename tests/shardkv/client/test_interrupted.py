@@ -44,7 +44,7 @@ CALLS: dict[str, Callable[[Client[bytes]], object]] = {
         pytest.param(
             what,
             connected,
-            marks=[] if what in (("put", "get_many", "scan") if connected else ("get",)) else pytest.mark.long,
+            marks=[] if what in (("put", "get_many") if connected else ("get",)) else pytest.mark.long,
             id=f"{what}-{'connected' if connected else 'new'}",
         )
         for what in CALLS

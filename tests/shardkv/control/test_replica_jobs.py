@@ -215,7 +215,7 @@ def test_a_handover_to_a_failed_node_is_withdrawn():
     assert world.book.shard(1).successor != "n2"
 
 
-@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 150), marks=pytest.mark.long)], ids=str)
+@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 150), marks=pytest.mark.long)], ids=str)
 def test_jobs_end_and_the_cluster_settles_after_any_mix_of_commands_and_failures(seeds):
     for seed in seeds:
         rng, world = random.Random(seed), ReplicaWorld("aabbcc", shards=6)

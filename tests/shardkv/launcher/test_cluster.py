@@ -20,6 +20,7 @@ from shardkv.launcher.running_cluster import cluster_status, launcher_pid
 from shardkv.launcher.state import ClusterPaths
 from shardkv.platform.system import birth_of
 from shardkv.transport.address import parse_address
+from tests.cases import long_only
 from tests.shardkv.conftest import Run
 from tests.worlds.cluster import ClusterWorld, cluster_world, shardkv
 from tests.worlds.ports import free_port
@@ -134,7 +135,7 @@ def test_a_second_up_names_the_launcher_that_is_there(world: ClusterWorld) -> No
     assert serving(world)
 
 
-@pytest.mark.parametrize("name", ["meta", "node-1", "router-1"])
+@pytest.mark.parametrize("name", ["node-1", *long_only("meta", "router-1")])
 def test_a_killed_process_is_started_again(world: ClusterWorld, name: str) -> None:
     before = world.pid(name)
     world.kill(name)

@@ -12,6 +12,7 @@ from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.state import keyspaces
 from shardkv.topology.documents import SHARDS, CounterDocument, Replica, encode_document
 from shardkv.topology.history import REBUILD_COUNTER, disputed_shards, lost_change, stays_outdated
+from tests.cases import long_only
 from tests.shardkv.control.world import Book, commit
 
 
@@ -40,7 +41,7 @@ def next_step(book, chance, name):
     return dropping or keyspaces.drop_keyspace(topology, "other")
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", [0, 1, *long_only(2, 3, 4)])
 def test_a_backup_is_recognized_although_its_revision_was_raised(seed):
     book, chance, states = Book("a", "b", shards=2), random.Random(seed), []
     for number in range(40):

@@ -59,7 +59,7 @@ def files_of(seed: int) -> list[object]:
     return [(meta, vfs.open_read(f"{TABLES}/{meta.file_name}").pread(0, meta.size)) for meta in metas]
 
 
-@pytest.mark.parametrize("seed", [*range(24), *(pytest.param(n, marks=pytest.mark.long) for n in range(24, 400))])
+@pytest.mark.parametrize("seed", [*range(10), *(pytest.param(n, marks=pytest.mark.long) for n in range(10, 400))])
 def test_same_tables(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     compiled = files_of(seed)
     monkeypatch.setattr(merger, "compiled", None)

@@ -243,7 +243,8 @@ def test_a_get_finds_the_last_value_or_a_newer_one_whatever_happens_at_any_step(
 READERS, WRITERS = 12, 4
 
 
-@pytest.mark.parametrize("seconds", [2, pytest.param(60, marks=LONG)])
+@pytest.mark.long
+@pytest.mark.parametrize("seconds", [2, 60])
 def test_threads_that_read_never_go_back_in_time(tmp_path: Path, seconds: float) -> None:
     """Each writer counts its keys up, in turn. A small memtable and few descriptors keep flushes, compactions and the
     opening of files busy. Ends with a close in the middle of the reads."""

@@ -287,6 +287,7 @@ def test_a_forked_child_is_refused_and_does_not_harm_the_parent(tmp_path: Path) 
         assert list(engine.scan(keys_only=True)) == [b"k", b"k2"]
 
 
+@pytest.mark.long
 def test_data_ten_times_the_memtable_and_larger_than_the_cache_reads_back_after_restart(tmp_path: Path) -> None:
     chance = random.Random(5)
     options = {
@@ -448,6 +449,7 @@ def test_a_flush_does_not_wait_for_a_sync_that_is_set_for_later(tmp_path: Path) 
         assert engine.stats()["memtable_rows"] == 0
 
 
+@pytest.mark.long
 def test_tables_are_merged_and_deleted_rows_give_their_space_back_once_writers_stop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

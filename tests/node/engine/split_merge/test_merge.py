@@ -130,9 +130,7 @@ def _written_two(seed: int, *, by_token: bool) -> tuple[CrashVfs, int, int, Rows
     return vfs.crash(keep_everything), *numbers, dict(sorted(rows.items()))  # type: ignore[return-value]
 
 
-@pytest.mark.parametrize(
-    ("seed", "by_token"), combinations(range(4), (False, True), default=[(0, False), (1, True), (2, True)])
-)
+@pytest.mark.parametrize(("seed", "by_token"), combinations(range(4), (False, True), default=[(0, False), (1, True)]))
 def test_a_merged_tablet_has_all_rows_of_both_with_their_versions(seed: int, by_token: bool) -> None:
     vfs = CrashVfs()
     store, left, right, rows = two(vfs, seed, by_token=by_token)
@@ -229,7 +227,7 @@ def paused_two(vfs: CrashVfs, seed: int, *, by_token: bool) -> tuple[Store, Paus
 
 
 @pytest.mark.parametrize(
-    ("seed", "by_token"), combinations(range(8), (False, True), default=[(0, False), (1, True), (2, True), (3, True)])
+    ("seed", "by_token"), combinations(range(8), (False, True), default=[(0, False), (1, True), (2, True)])
 )
 def test_tablets_are_written_to_while_they_are_merged_and_nothing_is_lost(seed: int, by_token: bool) -> None:
     store, runner, left, right, rows = paused_two(CrashVfs(), seed, by_token=by_token)
@@ -530,7 +528,7 @@ def written_by_lanes(store: Store, sides: Sequence[tuple[int, list[bytes]]], cha
         (False, True),
         range(6),
         (0, 10_000),
-        default=[(False, 0, 0), (False, 1, 10_000), (True, 2, 0), (True, 3, 10_000)],
+        default=[(False, 0, 0), (True, 3, 10_000)],
     ),
 )
 def test_records_united_in_passes_while_lanes_go_on_are_those_united_once_at_the_end(

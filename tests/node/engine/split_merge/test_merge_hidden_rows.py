@@ -9,6 +9,7 @@ from shardkv_node.engine.split_merge import dedupe_merge
 from shardkv_node.engine.writes import history_rows as stored
 from shardkv_node.engine.writes.hidden_keys import PART, slot_key
 from shardkv_node.engine.writes.write_request import WriteRequest
+from tests.cases import long_only
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.held_work import paused_store
 from tests.node.engine.split_merge.tablets import DEEP, boundary, sides
@@ -18,7 +19,7 @@ KEYS = [b"k%03d" % number for number in range(55, 65)]
 
 
 @pytest.mark.parametrize("by_token", [False, True])
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [0, *long_only(1)])
 def test_rows_written_and_deleted_between_the_passes(by_token, seed, monkeypatch):
     monkeypatch.setattr(dedupe_merge, "SESSIONS_MAX", 0)
     (store, runner), rng = paused_store(CrashVfs(), DEEP), random.Random(seed)

@@ -199,7 +199,7 @@ def test_an_empty_tablet_is_split_both_ways() -> None:
     assert all(scan(store, number) == {} for number in (left, *split.outcome))
 
 
-@pytest.mark.parametrize("seed", combinations(range(12), default=[(0,), (1,), (2,)]))
+@pytest.mark.parametrize("seed", combinations(range(12), default=[(1,)]))
 def test_a_tablet_is_read_and_written_while_it_is_split_at_a_token_and_nothing_is_lost(seed: int) -> None:
     vfs = CrashVfs()
     store, whole, rows = filled(vfs)

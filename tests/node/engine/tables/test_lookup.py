@@ -10,7 +10,7 @@ from shardkv_node.engine.tables.block_cache import RESERVED_SHARE
 from shardkv_node.engine.tables.lookup import TableLookup
 from shardkv_node.engine.tables.reader import SSTable
 from shardkv_node.engine.tables.sorted_run import SortedRun
-from tests.cases import combinations
+from tests.cases import combinations, long_only
 from tests.node.engine.table_builders import KEYS, TableWorld, overlapping_runs
 
 
@@ -19,7 +19,7 @@ from tests.node.engine.table_builders import KEYS, TableWorld, overlapping_runs
     combinations(
         (0, 8_000, 30_000, 10_000_000),
         (False, True),
-        default=[(0, False), (8_000, True), (30_000, False), (10_000_000, True)],
+        default=[(8_000, True), (30_000, False), (10_000_000, True)],
     ),
 )
 def test_a_lookup_finds_the_newest_row_whatever_is_held(cache_bytes: int, clips: bool) -> None:
@@ -40,7 +40,7 @@ def test_a_lookup_finds_the_newest_row_whatever_is_held(cache_bytes: int, clips:
             assert world.cache.reserved_bytes <= cache_bytes * RESERVED_SHARE
 
 
-@pytest.mark.parametrize("cache_bytes", [30_000, 10_000_000])
+@pytest.mark.parametrize("cache_bytes", [30_000, *long_only(10_000_000)])
 def test_what_tables_hold_for_good_goes_when_they_are_closed(cache_bytes: int) -> None:
     world = TableWorld(cache_bytes)
     runs = overlapping_runs(world, random.Random(2), clips=False)

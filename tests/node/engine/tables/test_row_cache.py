@@ -46,6 +46,7 @@ def test_a_cached_row_never_outlives_what_a_flush_or_compaction_put_in_its_place
     engine.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("durability", ["always", "os"])
 def test_random_writes_and_reads_under_a_small_cache_agree_with_a_dict(durability: str) -> None:
     engine = open_engine(CrashVfs(), block_cache_bytes=40_000, memtable_bytes_max=20_000, durability=durability)

@@ -13,7 +13,7 @@ from shardkv_node.engine.options import Options
 from shardkv_node.engine.readable_store import ReadableStore
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.tablets import cleared
-from tests.cases import combinations
+from tests.cases import combinations, long_only
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.store_driver import TINY, commit, open_store, plain_writes
 
@@ -35,7 +35,7 @@ def test_the_front_of_a_queue_is_found_without_a_walk_over_what_was_taken() -> N
     assert max(examined[1000:]) <= 2 * max(examined[:200])
 
 
-@pytest.mark.parametrize(("seed", "quick"), combinations(range(4), (False, True), default=[(1, True), (2, False)]))
+@pytest.mark.parametrize(("seed", "quick"), combinations(range(4), (False, True), default=[(1, True)]))
 def test_scans_find_every_row_whatever_was_deleted_and_written_again(
     seed: int, quick: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -114,7 +114,7 @@ def examined_for(reads: ReadableStore, tablets: list[int], prefix: bytes, *, rev
     return page.examined
 
 
-@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("reverse", [False, *long_only(True)])
 def test_a_thousand_heads_stay_quick_through_writes_a_flush_and_in_a_snapshot(reverse: bool) -> None:
     store = open_store(CrashVfs(), Options(workers=0, disk_reserve_bytes=0, scrub_bytes_per_s=0))
     tablet, queues = store.tablets.create(b"t"), [b"%04d:" % number for number in range(1000)]

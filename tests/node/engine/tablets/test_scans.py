@@ -16,7 +16,7 @@ from shardkv_node.engine.tablets.tablet import Tablet
 from tests.cases import combinations
 from tests.node.engine.table_builders import KEYS, TableWorld, open_table, overlapping_runs, write_table
 
-CACHES = combinations((0, 30_000, 10_000_000), (False, True), default=[(0, False), (30_000, True)])
+CACHES = combinations((0, 30_000, 10_000_000), (False, True), default=[(30_000, True)])
 
 
 def tablet_over(world: TableWorld, rng: random.Random, *, clips: bool) -> Tablet:

@@ -123,7 +123,7 @@ def test_a_time_to_live_is_as_long_on_a_node_with_another_clock(ahead_ms: int, s
     assert len(expected[0]) > len(expected[-1])
 
 
-@pytest.mark.parametrize("seed", [*range(4), *long_only(*range(4, 12))])
+@pytest.mark.parametrize("seed", [0, *long_only(*range(1, 12))])
 @pytest.mark.parametrize("place", [NEAR, FAR])
 def test_any_writes_during_a_move_are_there_afterwards_with_versions_expiries_and_tokens(seed: int, place: str) -> None:
     vfs, clock, chance = CrashVfs(), Clock(), random.Random(seed)

@@ -353,7 +353,7 @@ def test_both_halves_of_a_split_know_what_the_whole_has_made(*, by_token: bool) 
     assert verify_store(vfs, STORE).problems == []
 
 
-@pytest.mark.parametrize("by_token", [False, True])
+@pytest.mark.parametrize("by_token", [False, *long_only(True)])
 def test_a_crash_in_a_split_leaves_the_records_with_the_whole_or_with_both_halves(*, by_token: bool) -> None:
     crashes: list[CrashVfs] = []
     watching = []

@@ -12,6 +12,7 @@ from shardkv_node.engine.memtable import memtable as memtable_module
 from shardkv_node.engine.rows.columns import DELETE, PUT
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteGroup, WriteRequest
+from tests.cases import combinations
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything
 from tests.node.engine.store_driver import TINY, commit, open_store, plain_writes, scan, sync_group
 
@@ -60,9 +61,10 @@ def state(store: Store, tablets: int) -> list[object]:
     ]
 
 
-@pytest.mark.parametrize("part_rows", [7, 160_000])
-@pytest.mark.parametrize("options", [TINY, ROOMY])
-@pytest.mark.parametrize("tablets", [1, 5])
+@pytest.mark.parametrize(
+    ("tablets", "options", "part_rows"),
+    combinations((1, 5), (TINY, ROOMY), (7, 160_000), default=[(5, TINY, 160_000), (1, ROOMY, 7)]),
+)
 def test_together_and_alone_leave_the_same_behind(
     options: object, tablets: int, part_rows: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
