@@ -85,8 +85,6 @@ class WiredCluster:
         self._config.write_text(config)
         ports = {name: kept_port() for name in ["meta", *self.nodes, *self.routers]}
         self.proxies = {name: self.wires.add(port) for name, port in ports.items()}
-        self.meta_links: dict[str, list[Proxy]] = {}
-        """By node or router, if `split_meta_links`: its links to the metadata processes."""
         self._metas_known = self.proxies["meta"].address
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         meta = ["shardkv", "meta", "run", "--nodes", str(nodes), "--partition", partition, "--shards", str(2 * nodes)]
@@ -101,18 +99,6 @@ class WiredCluster:
         where = ["--port", str(ports[name]), "--advertise", self.proxies[name].address]
         return [program, "run", "--name", name, "--meta", self.proxies["meta"].address, *where, *more]
 
-    def split_meta_links(self) -> None:
-        """Give every node and router links of its own to the metadata processes, in `meta_links`. Before `start`."""
-        for name in [*self.nodes, *self.routers]:
-            self._split_meta_links(name)
-
-    def _split_meta_links(self, name: str) -> None:
-        command = self._commands[name]
-        at = command.index("--meta") + 1
-        links = [self.wires.add(int(address.rpartition(":")[2])) for address in command[at].split(",")]
-        command[at] = ",".join(link.address for link in links)
-        self.meta_links[name] = links
-
     def run_instead(self, program: str, *other: str) -> None:
         """Start another program, given these arguments first, where this one would be. Before `start`."""
         for command in self._commands.values():
@@ -126,8 +112,6 @@ class WiredCluster:
         command = self._command("shardkv_node", name, {name: port}, ["--data-dir", str(self.directory / name)])
         command[command.index("--meta") + 1] = self._metas_known
         self._commands[name] = command
-        if self.meta_links:
-            self._split_meta_links(name)
         self.restart(name)
         self.nodes.append(name)
 
@@ -138,12 +122,6 @@ class WiredCluster:
         command[command.index("--port") + 1] = str(kept_port())
         self._commands[name] = command
         self.restart(name)
-
-    def retire_node(self, name: str) -> None:
-        """End a node for good."""
-        self.nodes.remove(name)
-        self.signal(name, signal.SIGTERM)
-        self._processes[name].wait(30)
 
     @property
     def addresses(self) -> list[str]:
@@ -162,7 +140,7 @@ class WiredCluster:
             self.restart(name)
         self.wait_serving()
         unused = [name for name, proxy in self.proxies.items() if not proxy.bytes_passed]
-        if self.meta_links or "," in self._metas_known:  # they have links of their own, or all follow one of several
+        if "," in self._metas_known:  # all follow one of several
             unused = [name for name in unused if not name.startswith("meta")]
         assert not unused, f"faults on these links would go unnoticed: {unused}"
 
@@ -194,7 +172,7 @@ class WiredCluster:
 
     @property
     def links(self) -> list[Proxy]:
-        return [*self.proxies.values(), *(link for links in self.meta_links.values() for link in links)]
+        return list(self.proxies.values())
 
     def wait_serving(self, timeout_s: float = SERVING_TIMEOUT_S) -> None:
         """Until every shard answers a read through every router."""
