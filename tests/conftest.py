@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import gc
 import importlib
 import inspect
@@ -32,14 +33,20 @@ ORDER = (
     *("tests/router/", "tests/node/engine/test_", "tests/node/replication/"),
 )
 """First the longest files, then those that wait for processes and disks."""
+ASK_FOR_SHARED_CLUSTER = tuple(f"tests/shardkv/{part}/" for part in ("locks", "queues", "tables", "transactions"))
+"""Their fixtures do so only while they run, since the same tests also use an `Engine`."""
 LONG_TIMEOUT_S = 600
 """For long tests without their own. Some need 40 s of CPU, and get a third of a core."""
 
 
+def _is_default_run(config: pytest.Config) -> bool:
+    return config.getoption("markexpr") == "not long"
+
+
 def pytest_configure(config: pytest.Config) -> None:
-    """In the default run, property tests try 40 in 100 examples, and do not borrow constants from the sources."""
-    if config.getoption("markexpr") == "not long":
-        settings.register_profile("default run", settings(), max_examples=40)
+    """In the default run, property tests try 25 in 100 examples, and do not borrow constants from the sources."""
+    if _is_default_run(config):
+        settings.register_profile("default run", settings(), max_examples=25)
         settings.load_profile("default run")
         providers.is_local_module_file = lambda path: False  # or each process parses every source file
 
@@ -72,6 +79,15 @@ def _import_share(config: pytest.Config) -> None:
 
 
 @pytest.hookimpl(tryfirst=True)
+def pytest_pycollect_makeitem(collector: pytest.Module | pytest.Class, name: str, obj: object) -> list[object] | None:
+    """The default run does not build the thousands of cases of long tests, only to deselect them."""
+    if not name.startswith("test_") or not _is_default_run(collector.config):
+        return None
+    marks = [*collector.iter_markers(), *getattr(obj, "pytestmark", ())]
+    return [] if any(mark.name == "long" for mark in marks) else None
+
+
+@pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Imports would take a fifth of the default run. The long battery starts its processes as users do."""
     FORKS.enabled = not any(item.get_closest_marker(name) for name in ("long", "new_interpreters"))
@@ -87,9 +103,24 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     return True
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """The slow files first: several processes share the files, and a short one is the best one to end with."""
-    items.sort(key=lambda item: [not item.nodeid.startswith(start) for start in ORDER])
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """The slow files first: several processes share the files, and a short one is the best one to end with.
+
+    The default run ends with the files that use `shared_cluster`, which costs CPU time from its start on, even idle.
+    """
+    late = set()
+    if _is_default_run(config):
+        late = {
+            item.path
+            for item in items
+            if "shared_cluster" in item.fixturenames or item.nodeid.startswith(ASK_FOR_SHARED_CLUSTER)
+        }
+
+    @functools.cache
+    def rank(file: str) -> list[bool]:
+        return [config.rootpath / file in late, *(not file.startswith(start) for start in ORDER)]
+
+    items.sort(key=lambda item: rank(item.nodeid.partition("::")[0]))
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
