@@ -17,11 +17,13 @@ from shardkv import (
     AsyncQueueJob,
     AsyncTransaction,
     InvalidArgument,
+    KeyTooLarge,
     ShardKVError,
     Table,
     TablePage,
     TryAgain,
     UniqueViolation,
+    ValueTooLarge,
 )
 
 State = Literal["open", "shipped"]
@@ -110,7 +112,7 @@ app = FastAPI(lifespan=lifespan)
 
 @app.exception_handler(ShardKVError)
 async def on_error(request: Request, error: ShardKVError) -> JSONResponse:
-    statuses = {InvalidArgument: 400, UniqueViolation: 409, TryAgain: 503}
+    statuses = {InvalidArgument: 400, KeyTooLarge: 400, ValueTooLarge: 400, UniqueViolation: 409, TryAgain: 503}
     for kind, status in statuses.items():
         if isinstance(error, kind):
             return JSONResponse({"detail": error.message}, status)

@@ -47,3 +47,7 @@ def test_a_page_token_works_only_for_its_customer(web):
 
 def test_two_products_cannot_have_one_name(web):
     assert web.put("/products", json=TEA | {"sku": "other"}).status_code == 409
+
+
+def test_a_sku_that_is_too_long_for_a_key_is_bad_input(web):
+    assert web.put("/products", json=TEA | {"sku": "x" * 100_000, "name": "long"}).status_code == 400
