@@ -6,6 +6,7 @@ Left out: TLS, Lua, full socket buffers, worker processes, failed reads, and rac
 
     scheduler, threads, network, disk, store    the machinery; `seams` puts it in the place of the real one
     program_threads, programs                   threads or tasks that share a client
+    redis_connection                            a Redis client on the simulated network
     cluster                                     the machines and their processes
     clients, faults, operations                 what happens to them. Add each new call, fault and operation here
     ledger, redis_ledger, rows                  callers with keys of their own, and the model of each result
@@ -14,12 +15,14 @@ Left out: TLS, Lua, full socket buffers, worker processes, failed reads, and rac
     queues                                      a producer and workers; no job is lost, finished twice or held twice
     watchers                                    programs that watch keys, and the check of their events
     balance                                     zones, unequal disks, automatic moves, and the check of the placement
+    following, safekeeping                      the operator's backups, and the checks of what they restore
     operator                                    follows the advice of the cluster until it is ready
     history, copies, checks                     what must hold
     progress, node_checks                       no call fails on a calm cluster; a write is synced, and applied once
     story                                       all of these together
     transactions                                a story with transactions, and the check for a serial order
     schedule                                    one random story for each seed; `tiny_limits` shrinks its limits
+    stage                                       a quiet story for scenarios; its `db` sends raw frames, without retries
     scenarios                                   directed stories: every finding is kept as one
     interruptions                               each fault at each step of each change of a shard
     removals                                    each safety rule, removed; the checks must notice
