@@ -110,4 +110,6 @@ def _shard_follows(known: Topology, offered: Topology, number: int) -> bool:
         return now.epoch > was.epoch and (now.owned_since >= was.owned_since or now.last_change == was.last_change)
     if offered.revision_of(key) > known.revision_of(key):
         return now.node == was.node
-    return msgspec.structs.replace(now, parents=was.parents, parent_bounds=was.parent_bounds) == was
+    now = msgspec.structs.replace(now, parents=was.parents, parent_bounds=was.parent_bounds)
+    # A node of 0.3.0 saves documents without the fields that it does not know.
+    return msgspec.structs.replace(now, losses=was.losses, pinned_until=was.pinned_until) == was

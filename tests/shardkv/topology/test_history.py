@@ -10,7 +10,7 @@ from shardkv.control.controller import Controller
 from shardkv.control.shards import shard_changes
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.state import keyspaces
-from shardkv.topology.documents import SHARDS, CounterDocument, Replica, encode_document
+from shardkv.topology.documents import SHARDS, CounterDocument, Loss, Replica, encode_document
 from shardkv.topology.history import REBUILD_COUNTER, disputed_shards, lost_change, stays_outdated
 from tests.cases import long_only
 from tests.shardkv.control.world import Book, commit
@@ -91,3 +91,14 @@ def test_a_new_epoch_does_not_hide_a_lost_change():
     assert not stays_outdated(known, known, disputed)
     rebuilt = taken_over.with_entries(99, [(REBUILD_COUNTER, encode_document(CounterDocument(1)))])
     assert not stays_outdated(known, rebuilt, disputed)
+
+
+@pytest.mark.parametrize("fields", [{"pinned_until": 1}, {"losses": [Loss(0, None, term=2)]}])
+def test_a_store_follows_the_copy_that_a_node_of_0_3_0_has_saved_without_the_newer_fields(fields):
+    start = Book("a", "b", shards=2).topology
+    shard = next(iter(start.shards.values()))
+
+    def with_shard(document):
+        return start.with_entries(start.revision + 1, [(f"{SHARDS}{shard.id}", encode_document(document))])
+
+    assert not lost_change(with_shard(shard), with_shard(msgspec.structs.replace(shard, **fields)))
