@@ -179,7 +179,7 @@ def test_a_restore_in_doubt_is_neither_started_over_nor_discarded():
 def test_no_restart_is_advised_for_a_node_whose_directory_a_rebuild_missed():
     world = in_doubt_without("n2", "n3")
     world.book.put(
-        **{f"nodes/{name}": replace(node, address="127.0.0.1:1") for name, node in world.book.topology.nodes.items()}
+        **{f"nodes/{name}": replace(node, address="unix:/n") for name, node in world.book.topology.nodes.items()}
     )
     remedies = describe_status(world.state()).remedies
     assert {step.action for each in remedies for step in each.steps} == {"start", "recover"}
