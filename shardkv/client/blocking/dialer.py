@@ -28,7 +28,7 @@ from shardkv.transport.address import Address, format_address
 from shardkv.transport.overlap import ATTEMPT_TIMEOUT_S, overlap_after_s
 from shardkv.wire.hello import Identity, TlsError
 
-log = logging.getLogger("shardkv.client.dialer")
+log = logging.getLogger("shardkv.client.connection_pool")
 
 ALONE_TIMEOUT_S = 0.5
 """Timeout of an attempt in the calling thread, but at most half of the remaining time."""
