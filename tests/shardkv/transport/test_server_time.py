@@ -131,6 +131,6 @@ async def test_a_step_of_the_servers_clock_fails_no_call_on_an_idle_connection(m
         request.clock = wall_ms() << 16
         client.send(request)
         assert isinstance(await client.reply(), Values)
-        monkeypatch.setattr(server_module, "time_ns", lambda: (wall_ms() + 20_000) * 10**6, raising=False)
+        monkeypatch.setattr("shardkv.transport.frame_connection.time_ns", lambda: (wall_ms() + 20_000) * 10**6)
         await asyncio.sleep(0.12 * (number == 1))
     await server.drain(grace_s=0)
