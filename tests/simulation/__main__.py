@@ -15,8 +15,7 @@ import traceback
 from contextlib import ExitStack
 from functools import partial
 from itertools import count
-
-from tests.simulation import scheduler, seams
+from time import monotonic as real_monotonic
 
 CPU_S_MAX, REAL_S_MAX = 90, 400
 """For one story."""
@@ -54,11 +53,13 @@ def main():
     parser, options = parse()
     if os.environ.get("PYTHONHASHSEED") != "0":  # the order of sets of strings
         os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
+    gc.disable()
+    from tests.simulation import seams
+
     seams.install()
     stories = _stories(parser, options)
-    gc.disable()
     seeds = options.seeds or (1 if options.scenario else None)
-    end, runs, failures, cpu_s = seams.real_monotonic() + options.seconds, 0, 0, 0.0
+    end, runs, failures, cpu_s = real_monotonic() + options.seconds, 0, 0, 0.0
     for seed in range(options.seed, options.seed + seeds) if seeds else count(options.seed):
         for name, story in stories.items():
             is_clean, used_s = _in_child(partial(_tell, story, name, seed, options))
@@ -69,7 +70,7 @@ def main():
                 arguments += " --transactions" * options.transactions + " --watchers" * options.watchers
                 arguments += " --balance" * options.balance
                 print(f"  To replay it: {COMMAND} --seed {seed} --seeds 1{arguments} --trace")
-        if (failures and not options.keep_going) or (not seeds and seams.real_monotonic() >= end):
+        if (failures and not options.keep_going) or (not seeds and real_monotonic() >= end):
             break
     print(f"{runs} runs, {failures} with findings, {cpu_s:.1f} s of CPU: {60 * runs / cpu_s:.0f} per CPU-minute")
     return 1 if failures else 0
@@ -112,7 +113,7 @@ def _stories(parser, options):
 def _in_child(call):
     """Run `call` in a copy of this process, in a new directory. Returns its result, and its CPU time."""
     sys.stdout.flush()
-    directory = tempfile.mkdtemp(prefix=f"shardkv-{seams.real_monotonic()}-", dir=_memory_directory())
+    directory = tempfile.mkdtemp(prefix=f"shardkv-{real_monotonic()}-", dir=_memory_directory())
     if not (child := os.fork()):
         os.chdir(directory)
         resource.setrlimit(resource.RLIMIT_CPU, (CPU_S_MAX, CPU_S_MAX + 10))
@@ -136,7 +137,7 @@ def _memory_directory():
 
 def _tell(story, name, seed, options):
     """Run one story, and print its result. Returns whether it had no finding."""
-    from tests.simulation import checks, removals
+    from tests.simulation import checks, removals, scheduler
 
     digest = hashlib.sha256()
     scheduler.note.listeners += [lambda line: digest.update(line.encode()), *[print] * options.trace]
@@ -166,4 +167,6 @@ def _give_up(number, frame):
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    code = main()
+    sys.stdout.flush()
+    os._exit(code)  # freeing 900 modules takes as long as a short story

@@ -26,8 +26,13 @@ _now = START_S
 _blocked_s = 0.0
 """How long the running callback has been blocked by its disk."""
 _current = None
+_asyncio_loop = None
+"""The loop that asyncio takes to be running. It changes only when it must, since that is a system call."""
 _interrupt = None
 _hashes = {}
+"""By address."""
+_hashed = []
+"""Kept, so that no address is used again."""
 
 
 class Killed(BaseException):
@@ -88,9 +93,21 @@ def interrupt(error):
 
 def run(seconds, until=None):
     """Run all processes for this long, or until `until()` is true. Returns whether it is."""
-    global _now, _blocked_s, _current, _interrupt
     assert _current is None, "a process has blocked on a sleep or a socket"
-    end = _now + seconds
+    try:
+        return _run(_now + seconds, until)
+    finally:
+        _tell_asyncio(None)
+
+
+def _tell_asyncio(loop):
+    global _asyncio_loop
+    _asyncio_loop = loop
+    asyncio._set_running_loop(loop)
+
+
+def _run(end, until):
+    global _now, _blocked_s, _current, _interrupt
     while not (until and until()):
         if _ready:
             handle = _ready.popleft()
@@ -104,6 +121,7 @@ def run(seconds, until=None):
             return False
         loop = handle.loop
         if loop is None:
+            _tell_asyncio(None)
             handle.call(*handle.arguments)
             if _interrupt is not None:
                 error, _interrupt = _interrupt, None
@@ -114,14 +132,14 @@ def run(seconds, until=None):
             loop.held.append(handle)
         else:
             _current = loop
-            asyncio._set_running_loop(loop)
+            if loop is not _asyncio_loop:
+                _tell_asyncio(loop)
             try:
                 handle.context.run(handle.call, *handle.arguments)
             except Killed:
                 pass
             except Exception as error:  # noqa: BLE001
                 loop.call_exception_handler({"message": "A callback failed.", "exception": error})
-            asyncio._set_running_loop(None)
             _current = None
             if _blocked_s:
                 loop.pause()
@@ -132,7 +150,10 @@ def run(seconds, until=None):
 
 def stable_hash(self):
     """In place of a hash by address: the product iterates over sets of objects."""
-    return (_hashes.get(id(self)) or _hashes.setdefault(id(self), (len(_hashes) + 1, self)))[0]
+    if number := _hashes.get(id(self)):
+        return number
+    _hashed.append(self)
+    return _hashes.setdefault(id(self), len(_hashed))
 
 
 class Future(asyncio.Future):
@@ -145,7 +166,7 @@ class Task(asyncio.Task):
 
 def report_lost_exceptions():
     """Report the tasks of running processes that failed unnoticed. asyncio would log them when it frees them."""
-    for _, each in list(_hashes.values()):
+    for each in list(_hashed):
         if isinstance(each, Task) and each._log_traceback:
             each.get_loop().call_exception_handler({"message": "A task failed.", "exception": each.exception()})
 
@@ -183,6 +204,9 @@ class Loop(asyncio.AbstractEventLoop):
     """One start of one process. To kill it is to stop scheduling its callbacks."""
 
     time = staticmethod(now)
+    # asyncio calls these two in nearly every step, so they are not written in Python. No set has loops.
+    get_debug = staticmethod(bool)
+    __hash__ = object.__hash__
 
     def __init__(self, name, clock=None):
         self.name, self.clock = name, clock or Clock()
@@ -190,9 +214,6 @@ class Loop(asyncio.AbstractEventLoop):
         self.on_kill = {}
         """Calls, as keys."""
         self._context = contextvars.Context()
-
-    def get_debug(self):
-        return False
 
     def is_closed(self):
         return False

@@ -11,7 +11,6 @@ from contextlib import suppress
 
 from tests.simulation import network, scheduler, threads
 
-real_monotonic = time.monotonic
 on_failpoint = []
 """Calls that get the name of each failpoint that a node reaches."""
 
@@ -56,6 +55,7 @@ def _replace_threads_and_sockets():
     from shardkv.client.blocking import connection
     from shardkv.metadata import service
     from shardkv.platform import disk_room, system
+    from shardkv.transport import meter
     from tests.simulation import store
 
     loop = scheduler.Loop
@@ -66,6 +66,7 @@ def _replace_threads_and_sockets():
     importlib.import_module("shardkv_node.shard_changes.shard_reporter").thread_time = lambda: 0.0
     service.open_store = store.open_store
     transfer.Transfer.run = _run_in_turn
+    meter.resident_bytes = lambda: 50 << 20  # the real one imports psutil in each story
     disk_room.ROOM_BYTES = 4096
     connection.open_socket = lambda address, tls, deadline: (network.BlockingSocket(address, deadline), None)
     system.has_kernel_timeouts = lambda sock: False
@@ -83,6 +84,6 @@ def _hash_by_creation():
     for name, module in list(sys.modules.items()):
         for kind in list(vars(module).values()) if name.startswith(("shardkv", "tests.simulation")) else ():
             is_own = isinstance(kind, type) and kind.__module__ == name and not issubclass(kind, enum.Enum)
-            if is_own and kind.__hash__ is object.__hash__:
+            if is_own and kind.__hash__ is object.__hash__ and "__hash__" not in vars(kind):
                 with suppress(TypeError):  # a compiled class
                     kind.__hash__ = scheduler.stable_hash
