@@ -7,6 +7,7 @@ node takes for a transaction.
     waiting  one call of `acquire`
     calls    runs logic that is written once, as a generator, in blocking and in asyncio programs
     queues   the order of the waiters, which a node or an engine keeps in memory
+    takers   for how long a lock is extended automatically
     blocks   detects a caller that would wait for its own lock
 
 Invariants: only the holder deletes or extends the key. The order of waiters is advice, and safety never depends on it.

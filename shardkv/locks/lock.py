@@ -9,10 +9,8 @@ Threads or tasks may share a lock object, so it remembers the acquisition of eac
 if that has expired. A caller without one, such as a thread that only extends the lock, acts on the latest. In a forked
 child, the acquisitions of the parent count as not held.
 
-An automatic extension refers to its lock object only weakly: a lock that the program can no longer release expires.
-
 `_Lock` has the logic, as generators of `Calls`. `Lock` and `AsyncLock` make those calls, and hold the mutex.
-waiting.py has the wait for a lock.
+waiting.py has the wait for a lock, and takers.py says when an automatic extension ends.
 """
 
 from __future__ import annotations
@@ -25,11 +23,12 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Generic, Protocol, Self, TypeVar
-from weakref import WeakKeyDictionary, WeakMethod
+from weakref import WeakKeyDictionary, ref
 
 from shardkv.errors import ClientClosed, ConditionFailed, InvalidArgument, LockLost, ShardKVError, StoreClosed
 from shardkv.locks.blocks import LockBlock, is_inside_block
 from shardkv.locks.calls import Calls, await_calls, make_calls
+from shardkv.locks.takers import LockReference
 from shardkv.locks.waiting import Face, LockWaiter, WantedLock, holder_value
 from shardkv.units import DEFAULT_TIMEOUT_S, Ttl, seconds_to_ms, to_seconds, to_timeout_s
 from shardkv.write_batch import Text, pack_text
@@ -117,6 +116,7 @@ class _Lock(Generic[Store]):
         self._blocks: list[object] = []
         """The callers that are in a `with` block, the oldest first."""
         self._block_of: dict[_Acquisition, LockBlock] = {}
+        self._creator = ref(self._caller())
 
     @property
     def fence(self) -> int:
@@ -297,7 +297,7 @@ class Lock(_Lock[_Store[int, object, float | None]]):
 
         stopped = threading.Event()
         held.stop_extending = stopped.set
-        weak_step = WeakMethod(self._extend_if_due)
+        weak_step = LockReference(self._extend_if_due, ref(self._caller()))
         label = self._label
         threading.Thread(target=extend, args=[self._until_extension_s(held)], name="shardkv-lock", daemon=True).start()
 
@@ -362,9 +362,19 @@ class AsyncLock(_Lock[_Store[Awaitable[int], Awaitable[object], Awaitable[float 
                 pause_s = await step(held) if (step := weak_step()) else _abandoned(label, held)
                 del step
 
-        weak_step = WeakMethod(self._extend_if_due)
+        weak_step = LockReference(self._extend_if_due, self._taker())
         label = self._label
         held.stop_extending = asyncio.get_running_loop().create_task(extend(self._until_extension_s(held))).cancel
+
+    def _taker(self) -> ref[object]:
+        """Return the task that takes the lock.
+
+        `wait_for` and `gather` run `acquire` as a task of its own, which ends at once. It acts for the task that has
+        created this object.
+        """
+        task: Any = self._caller()
+        code = getattr(task.get_coro(), "cr_code", None) if hasattr(task, "get_coro") else None
+        return self._creator if code is type(self).acquire.__code__ else ref(task)
 
     async def _extend_if_due(self, held: _Acquisition) -> float | None:
         """Return the time until the next call; None: there is none."""
@@ -447,4 +457,4 @@ class _TaskEvent:
 def _abandoned(label: str, held: _Acquisition) -> Any:
     """Report the end of an automatic extension, and return None as its next pause."""
     if held.is_wanted:
-        log.warning("lock_abandoned name=%s reason=nothing refers to the lock object, so the lock will expire", label)
+        log.warning("lock_abandoned name=%s reason=its object and its thread or task are gone, so it expires", label)

@@ -443,9 +443,9 @@ class AsyncClient(AsyncRunner, Generic[Out, Value, In]):
         One program holds it at a time, for at most `ttl` seconds, so that a crashed holder does not block the others;
         `lock.extend()` restarts the `ttl`. `wait`: raise LockHeld after this many seconds; by default wait until the
         lock is free. The lock is stored in the key `name`: do not use that key for anything else.
-        `auto_extend`: keep extending the lock in the background until it is released, or nothing refers to the lock
-        object; `lock.check()` raises LockLost once that has failed. `timeout`: of each request that takes, extends or
-        releases the lock.
+        `auto_extend`: keep extending the lock in the background until it is released, or both the lock object and the
+        thread or task that took it are gone; `lock.check()` raises LockLost once an extension has failed. `timeout`: of
+        each request that takes, extends or releases the lock.
 
         A program that is paused for longer than `ttl` does not notice that it lost the lock until the block ends, which
         then raises LockLost. Where that matters, pass `lock.fence` to the resource that the lock protects, and have it

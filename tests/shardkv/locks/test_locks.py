@@ -91,10 +91,32 @@ def test_a_dead_waiter_is_passed_over_and_never_makes_a_free_lock_look_held(db):
             assert db.exists("l")
 
 
-def test_a_lock_that_nothing_refers_to_expires(db, caplog):
+def is_extended(row, since):
+    assert row is not None, "The lock has expired."
+    return row[1] > since
+
+
+def test_a_lock_lives_as_long_as_its_thread(db, caplog):
     with ThreadPoolExecutor(1) as pool:
-        pool.submit(lambda: db.lock("l", ttl=0.3, auto_extend=True).acquire()).result()
-        until(lambda: not db.exists("l") and "lock_abandoned" in caplog.text)
+        fence = pool.submit(lambda: db.lock("l", ttl=1, auto_extend=True).acquire()).result()
+        until(lambda: is_extended(db.get("l", with_version=True), fence))
+    until(lambda: not db.exists("l") and "lock_abandoned" in caplog.text)
+
+
+def test_a_lock_lives_as_long_as_its_object(db):
+    lock = db.lock("l", ttl=1, auto_extend=True)
+    with ThreadPoolExecutor(1) as pool:
+        fence = pool.submit(lock.acquire).result()
+    until(lambda: is_extended(db.get("l", with_version=True), fence))
+    lock.release()
+
+
+@pytest.mark.parametrize("run", [lambda call: call, asyncio.ensure_future], ids=["awaited", "as a task"])
+async def test_a_lock_lives_as_long_as_its_task(async_db, run):
+    async with async_db:
+        fence = await run(async_db.lock("l", ttl=1, auto_extend=True).acquire())
+        while not is_extended(await async_db.get("l", with_version=True), fence):
+            await asyncio.sleep(0.05)
 
 
 async def test_the_lock_of_a_failed_task_expires(async_db):
