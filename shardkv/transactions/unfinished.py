@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import inspect
-import sys
 import types
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator
@@ -13,6 +12,7 @@ from functools import cached_property, partial, wraps
 from typing import Any, TypeVar, cast
 
 from shardkv.errors import InvalidArgument
+from shardkv.layers.coroutines import as_coroutine_function
 from shardkv.transactions.attempt import Attempt
 
 OBJECTS_MAX = 10_000
@@ -103,9 +103,7 @@ def awaited(*, writes: bool) -> Callable[[Method], Method]:
             tx._awaits.add(coroutine, writes=writes)
             return coroutine
 
-        if sys.version_info >= (3, 12):  # for mocks with `autospec`
-            inspect.markcoroutinefunction(call)
-        return cast(Method, call)
+        return cast(Method, as_coroutine_function(call))
 
     return decorate
 

@@ -197,6 +197,8 @@ def _plugin():
 
 def _python(path, thing):
     yield path
+    if inspect.iscoroutinefunction(thing):  # a mock of it can be awaited
+        yield f"{path} is async"
     if inspect.isclass(thing):
         ours = [base for base in thing.__mro__ if base.__module__.startswith("shardkv")]
         if issubclass(thing, Exception):

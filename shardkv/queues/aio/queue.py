@@ -10,7 +10,7 @@ from weakref import WeakValueDictionary
 
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
-from shardkv.layers.views import must_be_awaited
+from shardkv.layers.coroutines import must_be_awaited
 from shardkv.queues import job_changes
 from shardkv.queues.aio.background import AsyncWakeup, current_owner
 from shardkv.queues.aio.job import AsyncQueueJob, AsyncQueueWorkers

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any, Generic, cast
 
 from shardkv.errors import InvalidArgument
 from shardkv.layers.aio import AsyncRawClient, AsyncRawReader, AsyncRawStore, AsyncRawTransaction
-from shardkv.layers.views import must_be_awaited, view_of
+from shardkv.layers.coroutines import must_be_awaited
+from shardkv.layers.views import view_of
 from shardkv.tables.aio.definitions import copy_in, current_copy, read_copy
 from shardkv.tables.aio.upkeep import AsyncTableUpkeep
 from shardkv.tables.aio.writes import delete_record, plan_put, put_records

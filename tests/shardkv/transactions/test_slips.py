@@ -6,14 +6,32 @@ import math
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
+from unittest.mock import AsyncMock, create_autospec
 
 import pytest
 
-from shardkv import AsyncClient, ConditionFailed, InvalidArgument
+from shardkv import (
+    AsyncClient,
+    AsyncTransaction,
+    AsyncTransactionQueue,
+    AsyncTransactionTable,
+    ConditionFailed,
+    InvalidArgument,
+)
 
 
 def async_client(cluster):
     return AsyncClient(cluster.address, keyspace=cluster.new_keyspace(shards=1), timeout=60, codec="json")
+
+
+@pytest.mark.parametrize("mock_of", [AsyncMock, partial(create_autospec, instance=True)], ids=["spec", "autospec"])
+@pytest.mark.parametrize(
+    ("kind", "method"), [(AsyncTransaction, "get"), (AsyncTransactionTable, "put"), (AsyncTransactionQueue, "finish")]
+)
+async def test_a_mock_of_a_checked_call_can_be_awaited(mock_of, kind, method):
+    call = getattr(mock_of(spec=kind), method)
+    await call("argument")
+    call.assert_awaited_once_with("argument")
 
 
 async def test_a_missing_await_writes_nothing(shared_cluster):
