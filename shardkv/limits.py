@@ -70,6 +70,11 @@ class Limits:
         """Maximum size of the values in one answer. The rest of the frame is reserved for its other columns."""
         return self.frame_bytes_max - self.frame_bytes_max // 64
 
+    def __setstate__(self, values: list[int]) -> None:
+        """Load a pickle. Those of earlier versions lack the last limits, which get their defaults."""
+        for index, one in enumerate(fields(self)):
+            object.__setattr__(self, one.name, values[index] if index < len(values) else one.default)
+
     def __repr__(self) -> str:
         """Show only the limits that differ from the defaults."""
         changed = [f"{one.name}={value}" for one in fields(self) if (value := getattr(self, one.name)) != one.default]

@@ -18,3 +18,7 @@ To add a method or an option:
 
 The loggers have the names of the first releases, such as `shardkv.client.watch`, because programs configure them.
 """
+
+from shardkv.moved_classes import keep_old_modules
+
+keep_old_modules(__name__, "missing", "partial", "watch")

@@ -1,0 +1,70 @@
+"""What a release has pickled loads in every later one. If a class has moved, see shardkv/moved_classes.py."""
+
+import base64
+import json
+import pickle
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from shardkv import __version__
+from shardkv_node.engine import Engine
+from tests.releases import make_pickles
+
+GOLDEN = Path(__file__).with_name("golden")
+RELEASES = sorted(path.name.removesuffix(".pickles.json") for path in GOLDEN.glob("*.pickles.json"))
+
+
+def pickles_of(release):
+    return json.loads((GOLDEN / f"{release}.pickles.json").read_text())
+
+
+def load(entry):
+    return pickle.loads(base64.b64decode(entry["pickle"]))
+
+
+def without_later_fields(found, expected):
+    if isinstance(found, dict) and isinstance(expected, dict):
+        return {name: without_later_fields(found[name], expected[name]) for name in expected if name in found}
+    if isinstance(found, list) and len(found) == len(expected):
+        return list(map(without_later_fields, found, expected))
+    return found
+
+
+def test_this_release_has_golden_pickles():
+    assert {__version__, "0.3.0"} <= {*RELEASES}, "Run tests/releases/make_pickles.py."
+
+
+@pytest.mark.parametrize("release", [*RELEASES, "today"])
+def test_pickles_load_with_their_contents(release):
+    """`contents` reads all of today's fields, so those that a release lacked must have got their defaults."""
+    pytest.importorskip("pydantic")
+    public = make_pickles.public_classes()
+    entries = make_pickles.pickles() if release == "today" else pickles_of(release)
+    assert {"WriteBatch", "ShardKVError"} <= entries.keys()
+    for name, entry in entries.items():
+        value = load(entry)
+        assert type(value).__name__ == name and type(value) in public
+        assert without_later_fields(make_pickles.contents(value), entry["contents"]) == entry["contents"], name
+
+
+@pytest.mark.parametrize("release", ["0.4.0", "today"])
+def test_an_unpickled_table_works(release, tmp_path):
+    pytest.importorskip("pydantic")
+    table = load((make_pickles.pickles() if release == "today" else pickles_of(release))["Table"])
+    ann = table.record_type(id=1, email="ann@example.org", age=30)
+    with Engine.open(tmp_path, workers=0, durability="os") as db:
+        db.table(table).put(ann)
+        assert db.table(table).index("email").get(ann.email) == ann
+        assert db.exists("people:{a1#}") and db.exists("people:!by_age:b30#a1#")
+
+
+def test_a_program_that_has_imported_nothing_loads_an_old_pickle():
+    program = (
+        "import base64, pickle, sys; print(*(type(pickle.loads(base64.b64decode(x))).__name__ for x in sys.argv[1:]))"
+    )
+    pickles = [pickles_of("0.3.0")[name]["pickle"] for name in ("Event", "Plan", "Status")]
+    done = subprocess.run([sys.executable, "-c", program, *pickles], capture_output=True, text=True)
+    assert done.stdout == "Event Plan Status\n", done.stderr
