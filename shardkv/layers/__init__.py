@@ -1,9 +1,15 @@
-"""What a layer, such as tables or queues, needs from a client, an engine or a transaction.
+"""The contract between the layers (tables, queues, locks) and the clients, engines and transactions that they run on.
 
-    aio, blocking   the protocols that a layer is written against
-    coroutines      detects a missing `await` in a transaction
+    aio, blocking   the methods that a layer may call
+    contexts        what a store or a transaction declares that it can do, and the state that it keeps for layers
     views           access to stored bytes, whatever codec the program uses
+    coroutines      detects a missing `await` in a transaction
 
-A layer is written once, for asyncio; `python -m tests.make_client` generates its blocking twin, which serves both
-`Client` and `Engine`. It imports neither the clients nor the transactions, because they import it.
+A layer uses nothing else of a store, and never guesses its kind from its methods. To give layers a new capability, add
+it to a context, with a default that means "absent", and set it where the clients and the engine create theirs.
+
+Tables and queues are written once, for asyncio; `python -m tests.make_client` generates their blocking twins, which
+serve both `Client` and `Engine`. A layer imports neither the clients nor the transactions, because they import it.
+
+The tests are in tests/shardkv/test_layers.py.
 """

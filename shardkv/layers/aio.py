@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from typing import Any, Literal, Protocol, TypeVar, TypeVarTuple, overload
 
+from shardkv.layers.contexts import AttemptContext, StoreContext
 from shardkv.units import Ttl
 from shardkv.write_batch import Text, WriteBatch
 
@@ -17,9 +18,6 @@ Result = TypeVar("Result")
 
 class AsyncRawReader(Protocol):
     """The reads that clients, engines and transactions share."""
-
-    _layer_state: dict[Any, Any]
-    """What layers keep for as long as this client, engine or attempt lives. A key starts with the layer's name."""
 
     @overload
     async def get(self, key: Text) -> bytes | None: ...
@@ -84,12 +82,7 @@ class AsyncRawReader(Protocol):
 class AsyncRawTransaction(AsyncRawReader, Protocol):
     """One attempt of a transaction."""
 
-    _is_retry: bool
-    """Whether an earlier attempt has met a conflict."""
-    _timeout_s: float
-    """The timeout of its commit."""
-    _late_conditions: dict[bytes, Callable[[], int | None]]
-    """By key: a function that the commit calls. It returns the version that the key must have, or None for any."""
+    _layers: AttemptContext
 
     @property
     def _store(self) -> AsyncRawStore:
@@ -107,8 +100,7 @@ class AsyncRawTransaction(AsyncRawReader, Protocol):
 class AsyncRawStore(AsyncRawReader, Protocol):
     """A client or an engine."""
 
-    _is_embedded: bool
-    """True for an engine: no other process uses its keys."""
+    _layers: StoreContext
 
     async def put(
         self, key: Text, value: Text, *, ttl: Ttl | None = ..., if_version: int | None = ..., if_absent: bool = ...
@@ -124,8 +116,14 @@ class AsyncRawStore(AsyncRawReader, Protocol):
         self, function: Callable[[AsyncRawTransaction, *Arguments], Awaitable[Result]], /, *args: *Arguments
     ) -> Result: ...
 
+    async def _ask_lock_turn(self, key: bytes, waiter: bytes, waited_s: float | None) -> int:
+        """Return a waiter's position in the queue of a lock; 0 if it has none. With `waited_s` None, it leaves."""
+
 
 class AsyncRawClient(AsyncRawStore, Protocol):
     """A client."""
 
     async def watch(self, key: Text | None = ..., **options: Any) -> Any: ...
+
+    def _decoding(self, key: Callable[[bytes], Any], value: Callable[[bytes], Any]) -> AsyncRawClient:
+        """Return this client with other conversions of what it reads, for one call."""

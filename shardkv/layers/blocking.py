@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Literal, Protocol, TypeVar, TypeVarTuple, overload
 
+from shardkv.layers.contexts import AttemptContext, StoreContext
 from shardkv.units import Ttl
 from shardkv.write_batch import Text, WriteBatch
 
@@ -14,9 +15,6 @@ Result = TypeVar("Result")
 
 class RawReader(Protocol):
     """The reads that clients, engines and transactions share."""
-
-    _layer_state: dict[Any, Any]
-    """What layers keep for as long as this client, engine or attempt lives. A key starts with the layer's name."""
 
     @overload
     def get(self, key: Text) -> bytes | None: ...
@@ -81,12 +79,7 @@ class RawReader(Protocol):
 class RawTransaction(RawReader, Protocol):
     """One attempt of a transaction."""
 
-    _is_retry: bool
-    """Whether an earlier attempt has met a conflict."""
-    _timeout_s: float
-    """The timeout of its commit."""
-    _late_conditions: dict[bytes, Callable[[], int | None]]
-    """By key: a function that the commit calls. It returns the version that the key must have, or None for any."""
+    _layers: AttemptContext
 
     @property
     def _store(self) -> RawStore:
@@ -104,8 +97,7 @@ class RawTransaction(RawReader, Protocol):
 class RawStore(RawReader, Protocol):
     """A client or an engine."""
 
-    _is_embedded: bool
-    """True for an engine: no other process uses its keys."""
+    _layers: StoreContext
 
     def put(
         self, key: Text, value: Text, *, ttl: Ttl | None = ..., if_version: int | None = ..., if_absent: bool = ...
@@ -119,8 +111,14 @@ class RawStore(RawReader, Protocol):
 
     def transact(self, function: Callable[[RawTransaction, *Arguments], Result], /, *args: *Arguments) -> Result: ...
 
+    def _ask_lock_turn(self, key: bytes, waiter: bytes, waited_s: float | None) -> int:
+        """Return a waiter's position in the queue of a lock; 0 if it has none. With `waited_s` None, it leaves."""
+
 
 class RawClient(RawStore, Protocol):
     """A client."""
 
     def watch(self, key: Text | None = ..., **options: Any) -> Any: ...
+
+    def _decoding(self, key: Callable[[bytes], Any], value: Callable[[bytes], Any]) -> RawClient:
+        """Return this client with other conversions of what it reads, for one call."""

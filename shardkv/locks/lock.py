@@ -26,6 +26,7 @@ from typing import Any, Generic, Protocol, Self, TypeVar
 from weakref import WeakKeyDictionary, ref
 
 from shardkv.errors import ClientClosed, ConditionFailed, InvalidArgument, LockLost, ShardKVError, StoreClosed
+from shardkv.layers.contexts import context_of
 from shardkv.locks.blocks import LockBlock, is_inside_block
 from shardkv.locks.calls import Calls, await_calls, make_calls
 from shardkv.locks.takers import LockReference
@@ -207,8 +208,8 @@ class _Lock(Generic[Store]):
         with self._as_holder(held) as version:
             yield partial(self._store.delete, self.name, if_version=version, **self._timeout)
         held.version = 0
-        if on_release := getattr(self._store, "_on_lock_release", None):  # an engine wakes its waiters directly
-            on_release(pack_text(self.name, "key"))
+        if wakeups := context_of(self._store).lock_wakeups:
+            wakeups.on_release(pack_text(self.name, "key"))
 
     def _identity(self) -> tuple[object, bytes, object]:
         """Return what a caller's objects of this lock have in common. Another client counts as another program."""
@@ -232,7 +233,7 @@ class _Lock(Generic[Store]):
 
     def _extension_timeout(self, held: _Acquisition) -> dict[str, Any]:
         left_s = max(held.until - time.monotonic(), self.ttl / 3)
-        return {"timeout": min(left_s, EXTEND_TIMEOUT_S)} if hasattr(self._store, "watch") else {}  # not an engine
+        return {"timeout": min(left_s, EXTEND_TIMEOUT_S)} if context_of(self._store).takes_timeouts else {}
 
     @contextmanager
     def _in_background(self, held: _Acquisition) -> Iterator[None]:

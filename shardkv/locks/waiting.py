@@ -27,6 +27,7 @@ from weakref import WeakValueDictionary
 
 from shardkv.backoff import backoff_s
 from shardkv.errors import ConditionFailed, InvalidArgument, LockHeld, ShardKVError
+from shardkv.layers.contexts import context_of
 from shardkv.locks.calls import Calls
 from shardkv.locks.queues import ASK_INTERVAL_S
 from shardkv.value_codec import LockValue
@@ -80,6 +81,7 @@ class LockWaiter:
 
     def __init__(self, store: Any, wanted: WantedLock, face: Face, *, is_nested: bool) -> None:
         self._store = store
+        self._context = context_of(store)
         self._wanted = wanted
         self._face = face
         self._is_nested = is_nested
@@ -152,7 +154,8 @@ class LockWaiter:
         raise AssertionError
 
     def _ask(self) -> Calls[None]:
-        if ask := getattr(self._store, "_ask_lock_turn", None):
+        if self._context.orders_lock_waiters:
+            ask = self._store._ask_lock_turn
             waited_s = time.monotonic() - self._started_at
             was_queued = self._is_queued
             self._is_queued = True  # in case the request is cancelled
@@ -163,7 +166,7 @@ class LockWaiter:
         """Wait until it is worth trying again. `ttl`: of the key; None if it is absent."""
         left_s = self._deadline - time.monotonic()
         with suppress(*_WATCH_ERRORS):
-            if failures == PAUSES_BEFORE_WATCH and left_s > 0 and hasattr(self._store, "watch"):
+            if failures == PAUSES_BEFORE_WATCH and left_s > 0 and self._context.can_watch:
                 watch = partial(self._store.watch, self._key, keys_only=True, keep=WATCH_KEEP_S)
                 self._watch = yield partial(watch, timeout=min(left_s, WATCH_TIMEOUT_S))
                 return
@@ -174,8 +177,8 @@ class LockWaiter:
                 return
         pause_s = backoff_s(failures, initial_s=PAUSE_INITIAL_S, max_s=PAUSE_MAX_S) * (0.5 + random.random() / 2)
         pause_s = max(0.0, min(pause_s, self._deadline - time.monotonic()))
-        if pause := getattr(self._store, "_await_lock_turn", None):
-            yield partial(pause, self._id, pause_s)
+        if wakeups := self._context.lock_wakeups:
+            yield partial(wakeups.pause, self._id, pause_s)
         else:
             yield partial(self._face.sleep, pause_s)
 

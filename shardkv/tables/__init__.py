@@ -5,6 +5,7 @@ Without I/O:
     keys         keys of several parts that sort as their tuples do
     records      the JSON of dataclasses, msgspec structs and pydantic models
     definition   what is stored about a table, and the keys of its records and index entries
+    schema       a checked declaration, and how it compares with the stored definition
     table        `Table`, a program's declaration
     queries      the range of a query, and its page tokens
     reports      what `verify` and long operations report

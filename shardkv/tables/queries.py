@@ -17,7 +17,7 @@ from shardkv.limits import DEFAULT_LIMITS
 from shardkv.tables.definition import join_parts
 from shardkv.tables.keys import END
 from shardkv.tables.records import Record
-from shardkv.tables.table import Table
+from shardkv.tables.schema import TableSchema
 from shardkv.wire.checks import next_prefix
 
 CHECKSUM_BYTES = 4
@@ -76,16 +76,16 @@ class TableQuery(NamedTuple):
 
 
 def plan_query(
-    table: Table[Any], index: str | None, values: Sequence[object], start: object, stop: object, *, reverse: bool
+    table: TableSchema[Any], index: str | None, values: Sequence[object], start: object, stop: object, *, reverse: bool
 ) -> TableQuery:
     """Return the query for `values` in the leading fields of the key or an index, and [start, stop) in the next."""
-    keys = table._keys
+    keys = table.keys
     if index is None:
-        base, names = keys.prefix, table._key_names
-        fields, tag = table._declared.key, table._declared.tag
+        base, names = keys.prefix, table.key_names
+        fields, tag = table.declared.key, table.declared.tag
     else:
-        base, names = keys.index_prefix(index), table._index_names[index]
-        fields, tag = table._index(index).fields, table._index(index).tag
+        base, names = keys.index_prefix(index), table.index_names[index]
+        fields, tag = table.index(index).fields, table.index(index).tag
     has_range = start is not None or stop is not None
     if len(values) + has_range > len(names):
         owner = "key" if index is None else f"index {index}"
@@ -96,7 +96,7 @@ def plan_query(
         )
 
     def key_for(*given: object) -> bytes:
-        return base + join_parts(table._parts(names, [field.kind for field in fields], given), tag=tag)
+        return base + join_parts(table.parts(names, [field.kind for field in fields], given), tag=tag)
 
     prefix = low = key_for(*values)
     high = next_prefix(prefix) or b""

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from math import inf
 from typing import Any, Generic, Literal, Self, cast, overload
 
 from typing_extensions import TypeVar
 
 from shardkv.errors import InvalidArgument
 from shardkv.layers.blocking import RawStore, RawTransaction
-from shardkv.layers.views import view_of
+from shardkv.layers.contexts import AttemptContext
+from shardkv.layers.views import copy_with
 from shardkv.locks.lock import Lock
 from shardkv.queues.blocking.queue import TransactionQueue
 from shardkv.queues.reports import Payload
@@ -68,16 +68,13 @@ class Transaction(Generic[Out, Value, In]):
     def __init__(self, attempt: Attempt, send: Send, conversion: Conversion, owner: Any) -> None:
         self._attempt, self._send, self._conversion = attempt, send, conversion
         self._owner = owner
-        self._layer_state: dict[Any, Any] = {}
-        self._is_retry = False
-        self._timeout_s = inf
-        self._late_conditions: dict[bytes, Callable[[], int | None]] = {}
+        self._layers = AttemptContext()
         self._locks: list[Lock] = []
 
     @property
     def _raw(self) -> RawTransaction:
         """This transaction, with bytes as keys and values."""
-        return cast(RawTransaction, view_of(self, _conversion=Conversion(bytes, bytes, None)))
+        return cast(RawTransaction, copy_with(self, _conversion=Conversion(bytes, bytes, None)))
 
     @property
     def _store(self) -> RawStore:
@@ -279,7 +276,7 @@ class Transaction(Generic[Out, Value, In]):
         """Apply all writes, or none. After OutcomeUnknown it is not known which."""
         for lock in self._locks:  # only now, or each extension of a lock would be a conflict
             lock._confirm((self._row(lock.name)).version)
-        for key, condition in self._late_conditions.items():
+        for key, condition in self._layers.late_conditions.items():
             if (version := condition()) is not None and self._attempt.footprint.expected(key) is None:
                 self._attempt.footprint.add_reads({key: version})
         drive(self._attempt.commit(), self._send)
@@ -342,8 +339,8 @@ class TransactionLoop(Generic[Out, Value, In]):
         self._attempt = drive(self._retries.begin(), self._send)
         self._inner_writes.enter(self._attempt)
         self._tx: Transaction[Out, Value, In] = Transaction(self._attempt, self._send, self._conversion, self._owner)
-        self._tx._is_retry = self._is_retry
-        self._tx._timeout_s = self._retries._timeout_s
+        self._tx._layers.is_retry = self._is_retry
+        self._tx._layers.timeout_s = self._retries._timeout_s
         return self._tx
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:

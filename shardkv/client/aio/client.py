@@ -28,7 +28,8 @@ from shardkv.client.core.transaction_calls import Owners, call_for
 from shardkv.client.core.watch import DEFAULT_KEEP_S, WatchPlan, plan_watch
 from shardkv.errors import ShardKVError
 from shardkv.layers.aio import AsyncRawClient
-from shardkv.layers.views import view_of
+from shardkv.layers.contexts import StoreContext
+from shardkv.layers.views import LayerView, copy_with
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.locks.lock import AsyncLock
 from shardkv.queues.aio.queue import AsyncQueue
@@ -220,15 +221,20 @@ class AsyncClient(AsyncRunner, Generic[Out, Value, In]):
         self._owners = Owners()
         self._turn_calls = TurnCalls()
         self._marks = Marks()
-        self._layer_state: dict[Any, Any] = {}
-        self._is_embedded = False
+        self._layers = StoreContext(
+            can_watch=True, takes_timeouts=True, orders_lock_waiters=True, key_bytes_max=limits.key_bytes_max
+        )
 
     @property
     def _raw(self) -> AsyncRawClient:
         """This client, with bytes as keys and values."""
         is_raw = self._decode_value is as_given
-        raw = self if is_raw else view_of(self, _codec=None, _decode=as_given, _decode_value=as_given)
+        raw = self if is_raw else LayerView(self, _codec=None, _decode=as_given, _decode_value=as_given)
         return cast(AsyncRawClient, raw)
+
+    def _decoding(self, key: Callable[[bytes], Any], value: Callable[[bytes], Any]) -> AsyncRawClient:
+        """Return this client with other conversions of what it reads, for one call."""
+        return cast(AsyncRawClient, copy_with(self, _decode=key, _decode_value=value))
 
     # One key
 

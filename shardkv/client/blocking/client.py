@@ -23,7 +23,8 @@ from shardkv.client.core.transaction_calls import Owners, call_for
 from shardkv.client.core.watch import DEFAULT_KEEP_S, WatchPlan, plan_watch
 from shardkv.errors import ShardKVError
 from shardkv.layers.blocking import RawClient
-from shardkv.layers.views import view_of
+from shardkv.layers.contexts import StoreContext
+from shardkv.layers.views import LayerView, copy_with
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.locks.lock import Lock
 from shardkv.queues.blocking.queue import Queue
@@ -215,15 +216,20 @@ class Client(BlockingRunner, Generic[Out, Value, In]):
         self._owners = Owners()
         self._turn_calls = TurnCalls()
         self._marks = Marks()
-        self._layer_state: dict[Any, Any] = {}
-        self._is_embedded = False
+        self._layers = StoreContext(
+            can_watch=True, takes_timeouts=True, orders_lock_waiters=True, key_bytes_max=limits.key_bytes_max
+        )
 
     @property
     def _raw(self) -> RawClient:
         """This client, with bytes as keys and values."""
         is_raw = self._decode_value is as_given
-        raw = self if is_raw else view_of(self, _codec=None, _decode=as_given, _decode_value=as_given)
+        raw = self if is_raw else LayerView(self, _codec=None, _decode=as_given, _decode_value=as_given)
         return cast(RawClient, raw)
+
+    def _decoding(self, key: Callable[[bytes], Any], value: Callable[[bytes], Any]) -> RawClient:
+        """Return this client with other conversions of what it reads, for one call."""
+        return cast(RawClient, copy_with(self, _decode=key, _decode_value=value))
 
     # One key
 

@@ -35,6 +35,10 @@ OnProgress = Callable[[int], object]
 """Gets the number of jobs so far, after each write."""
 
 
+class _SharedWorkers(WeakValueDictionary[object, AsyncQueueWorkers]):
+    """The workers of a client's queues, by their owner and the name of the queue."""
+
+
 class AsyncQueue(Generic[Payload]):
     """A queue of jobs: see `AsyncClient.queue`. Threads or tasks can share it, and it still works after a fork."""
 
@@ -165,7 +169,7 @@ class AsyncQueue(Generic[Payload]):
         """Return what this object shares with the client's other objects of the same queue."""
         workers, owner = self._known_workers, current_owner()
         if workers is None or workers.owner != owner:
-            shared = self._store.db._layer_state.setdefault("queues", WeakValueDictionary())
+            shared = self._store.db._layers.state(_SharedWorkers)
             workers = shared.get((owner, self.name)) or AsyncQueueWorkers(self._store, owner)
             workers = self._known_workers = shared.setdefault((owner, self.name), workers)
         return workers

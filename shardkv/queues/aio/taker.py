@@ -204,7 +204,7 @@ class AsyncQueueTaker:
     async def _listen(self) -> None:
         try:
             while not self._stop_if_unused():
-                if self._store.db._is_embedded:
+                if self._store.db._layers.is_embedded:
                     await self._poll(ENGINE_POLL_INTERVAL_S)
                 elif not await self._watch():
                     for _ in range(POLLS_BEFORE_WATCH):

@@ -34,6 +34,10 @@ OnProgress = Callable[[int], object]
 """Gets the number of jobs so far, after each write."""
 
 
+class _SharedWorkers(WeakValueDictionary[object, QueueWorkers]):
+    """The workers of a client's queues, by their owner and the name of the queue."""
+
+
 class Queue(Generic[Payload]):
     """A queue of jobs: see `Client.queue`. Threads or tasks can share it, and it still works after a fork."""
 
@@ -162,7 +166,7 @@ class Queue(Generic[Payload]):
         """Return what this object shares with the client's other objects of the same queue."""
         workers, owner = self._known_workers, current_owner()
         if workers is None or workers.owner != owner:
-            shared = self._store.db._layer_state.setdefault("queues", WeakValueDictionary())
+            shared = self._store.db._layers.state(_SharedWorkers)
             workers = shared.get((owner, self.name)) or QueueWorkers(self._store, owner)
             workers = self._known_workers = shared.setdefault((owner, self.name), workers)
         return workers

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Generic, cast
 from shardkv.errors import InvalidArgument
 from shardkv.layers.aio import AsyncRawClient, AsyncRawReader, AsyncRawStore, AsyncRawTransaction
 from shardkv.layers.coroutines import must_be_awaited
-from shardkv.layers.views import view_of
 from shardkv.tables.aio.definitions import copy_in, current_copy, read_copy
 from shardkv.tables.aio.upkeep import AsyncTableUpkeep
 from shardkv.tables.aio.writes import delete_record, plan_put, put_records
@@ -19,7 +18,7 @@ from shardkv.tables.keys import KeyPart
 from shardkv.tables.queries import TablePage, TableQuery, plan_query
 from shardkv.tables.records import Record
 from shardkv.tables.reports import OnProgress, TableReport
-from shardkv.tables.table import Table
+from shardkv.tables.table import Table, schema_of
 from shardkv.units import Ttl
 from shardkv.wire.checks import check_limit
 
@@ -38,11 +37,8 @@ class AsyncTableReader(Generic[Record]):
     def __init__(
         self, table: Table[Record], reader: AsyncRawReader, store: AsyncRawStore, index: str | None = None
     ) -> None:
-        if not isinstance(table, Table):
-            raise InvalidArgument(
-                f"Expected a Table, got {table!r:.60}.", hint="Declare one with Table(name, record_type, key=...)."
-            )
-        self._table = table
+        self._declaration = table
+        self._table = schema_of(table)
         self._reader = reader
         self._store = store
         self._index = index
@@ -111,19 +107,19 @@ class AsyncTableReader(Generic[Record]):
         rows = [row async for row in self._reader.scan(query.start, query.stop, limit=count, reverse=query.reverse)]
         rest = query.after(rows[-1][0]) if len(rows) == count else None
         if self._index is None:
-            return [(key, self._table._codec.decode(data, key)) for key, data in rows], rest
+            return [(key, self._table.codec.decode(data, key)) for key, data in rows], rest
         return await self._named_by(self._index, rows), rest
 
     async def _named_by(self, index: str, entries: list[tuple[bytes, bytes]]) -> list[tuple[bytes, Record]]:
         """Return each entry with its record, unless that has changed or expired since."""
-        table, prefix = self._table, self._table._keys.prefix
+        table, prefix = self._table, self._table.keys.prefix
         stored = await self._reader.get_many([prefix + record_id for _, record_id in entries])
         rows = []
         for entry, record_id in entries:
             key = prefix + record_id
             if (data := stored[key]) is not None:
-                record = table._codec.decode(data, key)
-                if table._entry_of(index, record, record_id) == entry:
+                record = table.codec.decode(data, key)
+                if table.entry_of(index, record, record_id) == entry:
                     rows.append((entry, record))
         return rows
 
@@ -135,9 +131,9 @@ class AsyncTableReader(Generic[Record]):
             return
         copy = await current_copy(self._store, self._table)
         try:
-            self._table._require_ready(self._index, copy.definition)
+            self._table.require_ready(self._index, copy.definition)
         except InvalidArgument:  # another program may just have finished it
-            self._table._require_ready(self._index, (await read_copy(self._store, self._table)).definition)
+            self._table.require_ready(self._index, (await read_copy(self._store, self._table)).definition)
 
 
 class AsyncTableIndex(AsyncTableReader[Record]):
@@ -146,10 +142,10 @@ class AsyncTableIndex(AsyncTableReader[Record]):
     async def get(self, *values: KeyPart) -> Record | None:
         """Return the record that has these values in a unique index, or None."""
         name, table = self._index or "", self._table
-        if not table._index(name).unique or len(values) != len(table._index_names[name]) or None in values:
+        if not table.index(name).unique or len(values) != len(table.index_names[name]) or None in values:
             raise InvalidArgument(
                 f"get needs a unique index, and a value other than None for each field; {name} has the fields "
-                f"({', '.join(table._index_names[name])}).",
+                f"({', '.join(table.index_names[name])}).",
                 hint="Use scan or page for a query that several records can match.",
             )
         entry = plan_query(table, name, values, None, None, reverse=False).prefix
@@ -168,15 +164,15 @@ class AsyncTableRecords(AsyncTableReader[Record]):
     async def get(self, *key: KeyPart) -> Record | None:
         """Return the record with these values in the fields of its key, or None."""
         table = self._table
-        packed = table._keys.prefix + table._id(key)
+        packed = table.keys.prefix + table.id(key)
         await self._require_readable()
         data = await self._reader.get(packed)
-        return None if data is None else table._codec.decode(data, packed)
+        return None if data is None else table.codec.decode(data, packed)
 
     def index(self, name: str) -> AsyncTableIndex[Record]:
         """Return an index that the `Table` declares. Its reads raise InvalidArgument until it has been added."""
-        self._table._index(name)
-        return AsyncTableIndex(self._table, self._reader, self._store, name)
+        self._table.index(name)
+        return AsyncTableIndex(self._declaration, self._reader, self._store, name)
 
 
 class AsyncTransactionTable(AsyncTableRecords[Record]):
@@ -202,7 +198,7 @@ class AsyncTransactionTable(AsyncTableRecords[Record]):
     @must_be_awaited  # asyncio only
     async def delete(self, *key: KeyPart) -> bool:
         """Delete a record and its index entries at the commit; return whether it exists."""
-        return await delete_record(self._tx, self._table, self._table._id(key))
+        return await delete_record(self._tx, self._table, self._table.id(key))
 
 
 class AsyncTableStore(AsyncTableRecords[Record]):
@@ -233,7 +229,7 @@ class AsyncTableStore(AsyncTableRecords[Record]):
 
     async def delete(self, *key: KeyPart) -> bool:
         """Delete a record and its index entries; return whether it existed."""
-        return await self._store.transact(delete_record, self._table, self._table._id(key))
+        return await self._store.transact(delete_record, self._table, self._table.id(key))
 
     async def add_index(self, name: str, *, progress: OnProgress | None = None, wait: Ttl | None = None) -> None:
         """Build an index that the `Table` declares, while other programs write. Returns at once if it is ready.
@@ -275,7 +271,7 @@ class AsyncTableClient(AsyncTableStore[Record]):
         """
         table = self._table
         query = plan_query(table, None, values, None, None, reverse=False)
-        client: AsyncRawClient = view_of(self._store, _decode=table._decode_key, _decode_value=table._codec.decode)
+        client = cast(AsyncRawClient, self._store)._decoding(table.decode_key, table.codec.decode)
         options: dict[str, Any] = {} if keep is None else {"keep": keep}
         watch = client.watch(
             start=query.start, stop=query.stop, initial=initial, cursor=cursor, timeout=timeout, **options

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any, Generic, cast
 
 from shardkv.errors import InvalidArgument
 from shardkv.layers.blocking import RawClient, RawReader, RawStore, RawTransaction
-from shardkv.layers.views import view_of
 from shardkv.tables.blocking.definitions import copy_in, current_copy, read_copy
 from shardkv.tables.blocking.upkeep import TableUpkeep
 from shardkv.tables.blocking.writes import delete_record, plan_put, put_records
@@ -15,7 +14,7 @@ from shardkv.tables.keys import KeyPart
 from shardkv.tables.queries import TablePage, TableQuery, plan_query
 from shardkv.tables.records import Record
 from shardkv.tables.reports import OnProgress, TableReport
-from shardkv.tables.table import Table
+from shardkv.tables.table import Table, schema_of
 from shardkv.units import Ttl
 from shardkv.wire.checks import check_limit
 
@@ -31,11 +30,8 @@ class TableReader(Generic[Record]):
     """The records of a table, in the order of its key or of an index."""
 
     def __init__(self, table: Table[Record], reader: RawReader, store: RawStore, index: str | None = None) -> None:
-        if not isinstance(table, Table):
-            raise InvalidArgument(
-                f"Expected a Table, got {table!r:.60}.", hint="Declare one with Table(name, record_type, key=...)."
-            )
-        self._table = table
+        self._declaration = table
+        self._table = schema_of(table)
         self._reader = reader
         self._store = store
         self._index = index
@@ -104,19 +100,19 @@ class TableReader(Generic[Record]):
         rows = list(self._reader.scan(query.start, query.stop, limit=count, reverse=query.reverse))
         rest = query.after(rows[-1][0]) if len(rows) == count else None
         if self._index is None:
-            return [(key, self._table._codec.decode(data, key)) for key, data in rows], rest
+            return [(key, self._table.codec.decode(data, key)) for key, data in rows], rest
         return self._named_by(self._index, rows), rest
 
     def _named_by(self, index: str, entries: list[tuple[bytes, bytes]]) -> list[tuple[bytes, Record]]:
         """Return each entry with its record, unless that has changed or expired since."""
-        table, prefix = self._table, self._table._keys.prefix
+        table, prefix = self._table, self._table.keys.prefix
         stored = self._reader.get_many([prefix + record_id for _, record_id in entries])
         rows = []
         for entry, record_id in entries:
             key = prefix + record_id
             if (data := stored[key]) is not None:
-                record = table._codec.decode(data, key)
-                if table._entry_of(index, record, record_id) == entry:
+                record = table.codec.decode(data, key)
+                if table.entry_of(index, record, record_id) == entry:
                     rows.append((entry, record))
         return rows
 
@@ -128,9 +124,9 @@ class TableReader(Generic[Record]):
             return
         copy = current_copy(self._store, self._table)
         try:
-            self._table._require_ready(self._index, copy.definition)
+            self._table.require_ready(self._index, copy.definition)
         except InvalidArgument:  # another program may just have finished it
-            self._table._require_ready(self._index, (read_copy(self._store, self._table)).definition)
+            self._table.require_ready(self._index, (read_copy(self._store, self._table)).definition)
 
 
 class TableIndex(TableReader[Record]):
@@ -139,10 +135,10 @@ class TableIndex(TableReader[Record]):
     def get(self, *values: KeyPart) -> Record | None:
         """Return the record that has these values in a unique index, or None."""
         name, table = self._index or "", self._table
-        if not table._index(name).unique or len(values) != len(table._index_names[name]) or None in values:
+        if not table.index(name).unique or len(values) != len(table.index_names[name]) or None in values:
             raise InvalidArgument(
                 f"get needs a unique index, and a value other than None for each field; {name} has the fields "
-                f"({', '.join(table._index_names[name])}).",
+                f"({', '.join(table.index_names[name])}).",
                 hint="Use scan or page for a query that several records can match.",
             )
         entry = plan_query(table, name, values, None, None, reverse=False).prefix
@@ -161,15 +157,15 @@ class TableRecords(TableReader[Record]):
     def get(self, *key: KeyPart) -> Record | None:
         """Return the record with these values in the fields of its key, or None."""
         table = self._table
-        packed = table._keys.prefix + table._id(key)
+        packed = table.keys.prefix + table.id(key)
         self._require_readable()
         data = self._reader.get(packed)
-        return None if data is None else table._codec.decode(data, packed)
+        return None if data is None else table.codec.decode(data, packed)
 
     def index(self, name: str) -> TableIndex[Record]:
         """Return an index that the `Table` declares. Its reads raise InvalidArgument until it has been added."""
-        self._table._index(name)
-        return TableIndex(self._table, self._reader, self._store, name)
+        self._table.index(name)
+        return TableIndex(self._declaration, self._reader, self._store, name)
 
 
 class TransactionTable(TableRecords[Record]):
@@ -191,7 +187,7 @@ class TransactionTable(TableRecords[Record]):
 
     def delete(self, *key: KeyPart) -> bool:
         """Delete a record and its index entries at the commit; return whether it exists."""
-        return delete_record(self._tx, self._table, self._table._id(key))
+        return delete_record(self._tx, self._table, self._table.id(key))
 
 
 class TableStore(TableRecords[Record]):
@@ -220,7 +216,7 @@ class TableStore(TableRecords[Record]):
 
     def delete(self, *key: KeyPart) -> bool:
         """Delete a record and its index entries; return whether it existed."""
-        return self._store.transact(delete_record, self._table, self._table._id(key))
+        return self._store.transact(delete_record, self._table, self._table.id(key))
 
     def add_index(self, name: str, *, progress: OnProgress | None = None, wait: Ttl | None = None) -> None:
         """Build an index that the `Table` declares, while other programs write. Returns at once if it is ready.
@@ -262,7 +258,7 @@ class TableClient(TableStore[Record]):
         """
         table = self._table
         query = plan_query(table, None, values, None, None, reverse=False)
-        client: RawClient = view_of(self._store, _decode=table._decode_key, _decode_value=table._codec.decode)
+        client = cast(RawClient, self._store)._decoding(table.decode_key, table.codec.decode)
         options: dict[str, Any] = {} if keep is None else {"keep": keep}
         watch = client.watch(
             start=query.start, stop=query.stop, initial=initial, cursor=cursor, timeout=timeout, **options

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from shardkv.errors import ConditionFailed
 from shardkv.layers.blocking import RawStore, RawTransaction
 from shardkv.tables.definition import TableDefinition, parse_definition
-from shardkv.tables.table import Table
+from shardkv.tables.schema import TableSchema
 from shardkv.units import DEFAULT_TIMEOUT_S
 
 RECHECK_S = 2.0
@@ -33,48 +33,61 @@ class DefinitionCopy(NamedTuple):
     """0: it is not stored yet."""
     read_at: float
     """Monotonic time before the request that read it."""
-    accepted: WeakSet[Table[Any]]
+    accepted: WeakSet[TableSchema[Any]]
     """The declarations that were compared with it."""
 
 
-def copy_in(store: RawStore, table: Table[Any]) -> DefinitionCopy | None:
+class _Copies(dict[str, DefinitionCopy]):
+    """The copies that a store has, or that an attempt writes by, by the name of their table."""
+
+
+class _Warned(set[tuple[str, str]]):
+    """The tables and indexes of which a store has warned."""
+
+
+def copy_in(store: RawStore, table: TableSchema[Any]) -> DefinitionCopy | None:
     """Return the copy that a client or an engine has, however old."""
-    return store._layer_state.get(("table", table.name))
+    return store._layers.state(_Copies).get(table.name)
 
 
-def keep_copy(store: RawStore, table: Table[Any], copy: DefinitionCopy) -> DefinitionCopy:
+def keep_copy(store: RawStore, table: TableSchema[Any], copy: DefinitionCopy) -> DefinitionCopy:
     """Compare a new copy with the declaration, and keep it. Raises InvalidArgument for another key."""
     if table not in copy.accepted:
-        table._require_key(copy.definition)
+        table.require_key(copy.definition)
         copy.accepted.add(table)
-    store._layer_state["table", table.name] = copy
+    store._layers.state(_Copies)[table.name] = copy
     return copy
 
 
-def current_copy(store: RawStore, table: Table[Any]) -> DefinitionCopy:
+def current_copy(store: RawStore, table: TableSchema[Any]) -> DefinitionCopy:
     """Return a copy that is younger than RECHECK_S."""
     copy = copy_in(store, table)
-    if copy is None or table not in copy.accepted or store._is_embedded or time.monotonic() - copy.read_at >= RECHECK_S:
+    if (
+        copy is None
+        or table not in copy.accepted
+        or store._layers.is_embedded
+        or time.monotonic() - copy.read_at >= RECHECK_S
+    ):
         return read_copy(store, table)
     return copy
 
 
-def read_copy(store: RawStore, table: Table[Any]) -> DefinitionCopy:
+def read_copy(store: RawStore, table: TableSchema[Any]) -> DefinitionCopy:
     """Read the definition. If there is none, return the one that the first write would store."""
-    key, earlier, now = table._keys.definition, copy_in(store, table), time.monotonic()
+    key, earlier, now = table.keys.definition, copy_in(store, table), time.monotonic()
     row = store.get(key, with_version=True)
     if row is None:
-        has_records = bool(list(store.scan(*table._keys.records, limit=1, keys_only=True)))
+        has_records = bool(list(store.scan(*table.keys.records, limit=1, keys_only=True)))
         row = store.get(key, with_version=True) if has_records else None  # the first write may have come between
     if row is None:
-        definition = _without_definition(table, earlier) if has_records else table._declared
+        definition = _without_definition(table, earlier) if has_records else table.declared
         return keep_copy(store, table, DefinitionCopy(definition, 0, now, WeakSet()))
     if earlier is not None and earlier.version == row[1]:
         return keep_copy(store, table, earlier._replace(read_at=now))
     return keep_copy(store, table, DefinitionCopy(parse_definition(row[0], key), row[1], now, WeakSet()))
 
 
-def _without_definition(table: Table[Any], earlier: DefinitionCopy | None) -> TableDefinition:
+def _without_definition(table: TableSchema[Any], earlier: DefinitionCopy | None) -> TableDefinition:
     """Return the definition for records that have lost theirs.
 
     After all keys of a table were deleted, a program writes by its copy for a moment, so that copy still fits. Without
@@ -82,44 +95,44 @@ def _without_definition(table: Table[Any], earlier: DefinitionCopy | None) -> Ta
     """
     if earlier is not None and table in earlier.accepted:
         return earlier.definition
-    indexes = {name: replace(index, state="building") for name, index in table._declared.indexes.items()}
-    return replace(table._declared, indexes=indexes)
+    indexes = {name: replace(index, state="building") for name, index in table.declared.indexes.items()}
+    return replace(table.declared, indexes=indexes)
 
 
-def stored_copy(store: RawStore, table: Table[Any]) -> DefinitionCopy:
+def stored_copy(store: RawStore, table: TableSchema[Any]) -> DefinitionCopy:
     """Read the definition, and store it if there is none."""
     while not (copy := read_copy(store, table)).version:
         with suppress(ConditionFailed):
-            store.put(table._keys.definition, msgspec.json.encode(copy.definition), if_absent=True)
+            store.put(table.keys.definition, msgspec.json.encode(copy.definition), if_absent=True)
     return copy
 
 
-def definition_for_writes(tx: RawTransaction, table: Table[Any]) -> TableDefinition:
+def definition_for_writes(tx: RawTransaction, table: TableSchema[Any]) -> TableDefinition:
     """Return the definition by which an attempt writes. If that is too old at the commit, it must be unchanged."""
     store = tx._store
-    copy: DefinitionCopy | None = tx._layer_state.get(("table", table.name))
+    copy: DefinitionCopy | None = tx._layers.state(_Copies).get(table.name)
     if copy is None:
-        copy = None if tx._is_retry else current_copy(store, table)
+        copy = None if tx._layers.is_retry else current_copy(store, table)
         if copy is None or not copy.version:
             copy = stored_copy(store, table)
-        tx._layer_state["table", table.name] = used = copy
+        tx._layers.state(_Copies)[table.name] = used = copy
 
         def required_version() -> int | None:
-            latest_age_s = time.monotonic() + tx._timeout_s - used.read_at
-            return used.version if store._is_embedded or latest_age_s > TRUSTED_S else None
+            latest_age_s = time.monotonic() + tx._layers.timeout_s - used.read_at
+            return used.version if store._layers.is_embedded or latest_age_s > TRUSTED_S else None
 
-        tx._late_conditions[table._keys.definition] = required_version
+        tx._layers.late_conditions[table.keys.definition] = required_version
     elif table not in copy.accepted:
-        table._require_key(copy.definition)
+        table.require_key(copy.definition)
     _warn_of_unenforced(store, table, copy.definition)
     return copy.definition
 
 
-def _warn_of_unenforced(store: RawStore, table: Table[Any], stored: TableDefinition) -> None:
+def _warn_of_unenforced(store: RawStore, table: TableSchema[Any], stored: TableDefinition) -> None:
     """Log, once for each client, that a program relies on a unique index that writes do not check."""
-    for name, index in table._declared.indexes.items():
+    for name, index in table.declared.indexes.items():
         if index.unique and not (name in stored.indexes and stored.indexes[name].is_like(index)):
-            warned = store._layer_state.setdefault("table warnings", set())
+            warned = store._layers.state(_Warned)
             if (table.name, name) not in warned:
                 warned.add((table.name, name))
                 log.warning("The unique index %s of the table %s is not enforced: see add_index.", name, table.name)

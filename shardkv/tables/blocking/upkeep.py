@@ -17,7 +17,7 @@ from shardkv.tables.blocking.definitions import WAIT_S, read_copy, stored_copy
 from shardkv.tables.blocking.writes import GRACE_S_MAX, entry_ttl, other_holder, unique_violation
 from shardkv.tables.definition import IndexDefinition, IndexState, TableDefinition, parse_definition
 from shardkv.tables.reports import OnProgress, TableProblem, TableProgress, TableReport
-from shardkv.tables.table import Table, check_name
+from shardkv.tables.schema import TableSchema, check_name
 from shardkv.units import Ttl, to_seconds
 from shardkv.wire.checks import next_prefix
 
@@ -30,14 +30,14 @@ TTL_TOLERANCE_S = 10.0
 class TableUpkeep:
     """One call of `add_index`, `drop_index` or `verify`."""
 
-    def __init__(self, store: RawStore, table: Table[Any], progress: OnProgress | None) -> None:
+    def __init__(self, store: RawStore, table: TableSchema[Any], progress: OnProgress | None) -> None:
         self._store = store
         self._table = table
-        self._keys = table._keys
+        self._keys = table.keys
         self._progress = progress
 
     def add_index(self, name: str, wait: Ttl | None) -> None:
-        self._table._index(name)
+        self._table.index(name)
         wait_s = self._to_wait_s(wait)
         stored_copy(self._store, self._table)
         index = self._store.transact(self._start_adding, name)
@@ -87,7 +87,7 @@ class TableUpkeep:
     def _definition(self, tx: RawTransaction) -> TableDefinition:
         data = tx.get(self._keys.definition)
         if data is None:
-            return replace(self._table._declared, indexes={})
+            return replace(self._table.declared, indexes={})
         return parse_definition(data, self._keys.definition)
 
     def _same_index(self, tx: RawTransaction, name: str, index: IndexDefinition) -> IndexDefinition | None:
@@ -104,10 +104,10 @@ class TableUpkeep:
         definition = self._definition(tx)
         index = definition.indexes.get(name)
         if index is None:
-            index = replace(self._table._index(name), state="building", added=definition.revision + 1)
+            index = replace(self._table.index(name), state="building", added=definition.revision + 1)
             self._store_index(tx, name, index)
         self._is_building(tx, name, index)
-        self._table._require_like(name, index)
+        self._table.require_like(name, index)
         return index
 
     def _is_building(self, tx: RawTransaction, name: str, index: IndexDefinition) -> bool:
@@ -184,9 +184,9 @@ class TableUpkeep:
     def _entries_of_valid(self, indexes: dict[str, IndexDefinition], key: bytes, data: bytes) -> dict[str, bytes]:
         """Return the entries for a record. Raises InvalidArgument if it is not valid."""
         record_id = key.removeprefix(self._keys.prefix)
-        record = self._table._codec.decode(data, key)
+        record = self._table.codec.decode(data, key)
         try:
-            if self._table._id_of(record) != record_id:
+            if self._table.id_of(record) != record_id:
                 raise InvalidArgument("Its key fields do not match its key.")
             return self._keys.entries_for(indexes, record_id, data)
         except InvalidArgument as error:
@@ -261,7 +261,7 @@ class TableUpkeep:
 
     def _to_wait_s(self, wait: Ttl | None) -> float:
         if wait is None:
-            return 0 if self._store._is_embedded else WAIT_S
+            return 0 if self._store._layers.is_embedded else WAIT_S
         seconds = to_seconds(wait)
         if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 <= seconds < inf:
             raise InvalidArgument(f"`wait` must be a number of seconds >= 0, got {wait!r}.")

@@ -93,7 +93,7 @@ def test_a_reader_skips_entries_whose_records_do_not_match(engine):
     orders = engine.table(ORDERS)
     orders.put_many(Order("ann", number, invoice=str(number)) for number in range(6))
     engine.delete("orders:ann#a0#")
-    engine.put("orders:ann#a1#", ORDERS._codec.encode(replace(orders.get("ann", 1), state="sent", invoice=None)))
+    engine.put("orders:ann#a1#", ORDERS._schema.codec.encode(replace(orders.get("ann", 1), state="sent", invoice=None)))
     page = orders.index("by_state").page("open", limit=3)
     assert numbers(page.items) == [2, 3, 4]
     assert numbers(orders.index("by_state").page("open", after=page.next).items) == [5]
@@ -121,7 +121,7 @@ def test_a_token_of_another_query_is_refused(engine):
 def test_a_forged_or_damaged_token_stays_within_its_query(engine, reverse):
     orders, rng = engine.table(ORDERS), Random(1)
     orders.put_many(Order(name, number) for name in ("an", "ann", "anna") for number in range(9))
-    query = plan_query(ORDERS, None, ["ann"], 3, 6, reverse=reverse)
+    query = plan_query(ORDERS._schema, None, ["ann"], 3, 6, reverse=reverse)
     for _ in range(200):
         position = rng.choice([b"", b"a0#", b"a4#", b"a8#", b"\xff" * 60_000, rng.randbytes(rng.randrange(5))])
         forged = query.token(query.prefix + position)

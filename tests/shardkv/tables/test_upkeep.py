@@ -145,7 +145,7 @@ def test_verify_finds_and_repairs_what_plain_writes_have_broken(engine):
     orders.put_many(Order("ann", number, invoice=str(number)) for number in range(6))
     assert orders.verify() == type(orders.verify())(records=6)
     engine.delete("orders:ann#a0#")
-    engine.put("orders:ann#a1#", ORDERS._codec.encode(replace(orders.get("ann", 1), state="sent")))
+    engine.put("orders:ann#a1#", ORDERS._schema.codec.encode(replace(orders.get("ann", 1), state="sent")))
     engine.expire("orders:!invoice:2#", 1000)
     engine.put("orders:!gone:x#", "ann#a2#")
     before = list(engine.scan())
@@ -159,9 +159,9 @@ def test_verify_finds_and_repairs_what_plain_writes_have_broken(engine):
 def test_verify_leaves_bad_records_to_the_program(engine):
     orders = engine.table(ORDERS)
     orders.put(Order("ann", 1, invoice="A"))
-    engine.put("orders:ann#a2#", ORDERS._codec.encode(Order("ann", 2, invoice="A")))
+    engine.put("orders:ann#a2#", ORDERS._schema.codec.encode(Order("ann", 2, invoice="A")))
     engine.put("orders:ann#a3#", "not JSON")
-    engine.put("orders:ann#a4#", ORDERS._codec.encode(Order("ann", 5)))
+    engine.put("orders:ann#a4#", ORDERS._schema.codec.encode(Order("ann", 5)))
     report = orders.verify(repair=True)
     left = [(problem.kind, problem.key[-2:]) for problem in report.problems if not problem.is_repaired]
     assert (report.ok, sorted(left)) == (False, [("duplicate", b"2#"), ("invalid", b"3#"), ("invalid", b"4#")])
@@ -184,7 +184,7 @@ def test_another_key_or_index_is_refused(engine):
 
 
 def test_records_without_a_definition_need_their_indexes_added(engine):
-    engine.put("orders:ann#a1#", ORDERS._codec.encode(Order("ann", 1)))
+    engine.put("orders:ann#a1#", ORDERS._schema.codec.encode(Order("ann", 1)))
     orders = engine.table(ORDERS)
     orders.put(Order("ann", 2))
     with pytest.raises(InvalidArgument, match="not complete"):

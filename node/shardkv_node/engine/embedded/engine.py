@@ -23,7 +23,8 @@ from typing import Any, Generic, Self, cast, overload
 
 from shardkv.errors import ConfigError, InvalidArgument, ShardKVError, StoreClosed
 from shardkv.layers.blocking import RawStore
-from shardkv.layers.views import view_of
+from shardkv.layers.contexts import StoreContext
+from shardkv.layers.views import LayerView
 from shardkv.limits import Limits
 from shardkv.locks.lock import Lock
 from shardkv.platform.data_directory import real_directory
@@ -147,11 +148,13 @@ class Engine(EngineReader[Value], Generic[Value, In]):
                 directory = real_directory(directory)
         self._scope = object()
         """Tells its transactions from those of other stores."""
-        self._layer_state: dict[Any, Any] = {}
-        self._is_embedded = True
         self._lock_waiters = LockWaiters()
-        self._await_lock_turn = self._lock_waiters.pause
-        self._on_lock_release = self._lock_waiters.on_release
+        self._layers = StoreContext(
+            is_embedded=True,
+            orders_lock_waiters=True,
+            lock_wakeups=self._lock_waiters,
+            key_bytes_max=options.key_bytes_max,
+        )
         self._gate = StoreGate()
         self._mutex = self._gate.mutex
         self._progress = threading.Condition(self._mutex)
@@ -203,7 +206,11 @@ class Engine(EngineReader[Value], Generic[Value, In]):
     @property
     def _raw(self) -> RawStore:
         """This engine, with bytes as values."""
-        return cast(RawStore, self if self._codec is None else view_of(self, _codec=None))
+        if self._codec is None:
+            return cast(RawStore, self)
+        # A fork may be noticed in the middle of a call, which changes these two in the engine, but not in its copy.
+        view = LayerView(self, _codec=None, _check_usable=self._check_usable, _find=lambda key: self._find(key))
+        return cast(RawStore, view)
 
     def __repr__(self) -> str:
         return f"<Engine in {self.directory!r}{' closed' if self._closed else ''}>"

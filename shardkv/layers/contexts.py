@@ -1,0 +1,67 @@
+"""What a store or a transaction declares to its layers, and keeps for them. Each has its context in `_layers`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from math import inf
+from typing import Any, Protocol, TypeVar, cast
+
+from shardkv.limits import DEFAULT_LIMITS
+
+State = TypeVar("State")
+
+
+class LockWakeups(Protocol):
+    """Wakes the waiters for a lock without a watch, which is possible if all of them are in one process."""
+
+    def pause(self, waiter: bytes, seconds: float) -> None:
+        """Sleep for this long, or until the waiter's turn."""
+
+    def on_release(self, key: bytes) -> None:
+        """Wake the first waiter of a lock."""
+
+
+@dataclass(kw_only=True, eq=False)
+class _StateKeeper:
+    _states: dict[object, Any] = field(default_factory=dict, init=False)
+
+    def state(self, kind: Callable[[], State]) -> State:
+        """Return the one object of a layer's class `kind` that lives as long as this context. Any thread may call."""
+        if kind not in self._states:
+            self._states.setdefault(kind, kind())
+        return cast(State, self._states[kind])
+
+
+@dataclass(kw_only=True, eq=False)
+class StoreContext(_StateKeeper):
+    """The context of a client or an engine. The defaults describe a store that has only the plain methods."""
+
+    is_embedded: bool = False
+    """No other process uses its keys, and a call costs no round trip."""
+    can_watch: bool = False
+    """It has the `watch` of a client."""
+    takes_timeouts: bool = False
+    """Its calls take `timeout`."""
+    orders_lock_waiters: bool = False
+    """It has `_ask_lock_turn`."""
+    lock_wakeups: LockWakeups | None = None
+    key_bytes_max: int = DEFAULT_LIMITS.key_bytes_max
+
+
+@dataclass(kw_only=True, eq=False)
+class AttemptContext(_StateKeeper):
+    """The context of one attempt of a transaction."""
+
+    is_retry: bool = False
+    """Whether an earlier attempt has met a conflict."""
+    timeout_s: float = inf
+    """The timeout of its commit."""
+    late_conditions: dict[bytes, Callable[[], int | None]] = field(default_factory=dict)
+    """By key: a function that the commit calls. It returns the version that the key must have, or None for any."""
+
+
+def context_of(store: object) -> StoreContext:
+    """Return the context of a store that may be a program's own wrapper or mock, which declares nothing."""
+    context = getattr(store, "_layers", None)
+    return context if isinstance(context, StoreContext) else StoreContext()
