@@ -19,6 +19,7 @@ from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.writes.committer import Committer
+from shardkv_node.writes.queued_write import QueuedWrite
 from tests.bench.engine_contenders import FILTER_BITS, L0_STOP, L0_TRIGGER, Budget
 from tests.bench.engine_data import key_chunks, values
 from tests.bench.engine_works import Figures, Spec
@@ -54,7 +55,9 @@ class LoopStore:
 
     async def put(self, key: bytes, value: bytes) -> None:
         future = self._loop.create_future()
-        self.committer.submit(WriteRequest(self.tablet, [key], PUT, [value], done=partial(_acknowledge, future)), None)
+        self.committer.submit(
+            QueuedWrite(WriteRequest(self.tablet, [key], PUT, [value], done=partial(_acknowledge, future)))
+        )
         await future
 
     def close(self) -> None:

@@ -15,6 +15,7 @@ from shardkv_node.engine.options import Options
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
 from shardkv_node.writes.committer import Committer
+from shardkv_node.writes.queued_write import QueuedWrite
 from tests.node.engine.crash_vfs import CrashVfs
 
 ONE, OTHER = route_of(1, 1), route_of(2, 1)
@@ -53,7 +54,7 @@ class World:
 
     def put(self, key: bytes, value: bytes = b"v", *, deadline: float | None = None) -> WriteRequest:
         write = WriteRequest(self.tablet, [key], 1, [value], done=self.ended.append)
-        self.committer.submit(write, deadline)
+        self.committer.submit(QueuedWrite(write, deadline))
         return write
 
     def put_together(self, *keys: bytes, deadlines: Sequence[float | None] | None = None) -> None:
@@ -65,9 +66,9 @@ class World:
         writes = PlainWrites(
             [self.tablet] * len(keys), [*keys], [b"v"] * len(keys), done, lambda _, one: self.ended.append(one)
         )
-        writes.deadlines = deadlines
-        writes.deadline = min(filter(None, deadlines or ()), default=None)
-        self.committer.submit_plain(writes)
+        earliest = min(filter(None, deadlines or ()), default=None)
+        of_rows = [(deadline, False) for deadline in deadlines or ()]
+        self.committer.submit_at_once(QueuedWrite(writes, earliest, patience_of_rows=of_rows))
 
     def fates(self) -> list[tuple[bytes, bool | type[Exception]]]:
         """Each write that ended: its key, and whether it was applied or what it failed with."""

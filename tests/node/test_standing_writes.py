@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,10 +15,12 @@ from shardkv.wire.frames import Refused, Values, Written
 from shardkv.wire.hello import Identity
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.store import Store
+from shardkv_node.engine.writes.write_request import PlainWrites
 from shardkv_node.ownership import Ownership
 from shardkv_node.service import NodeService
 from shardkv_node.writes import write_queue
 from shardkv_node.writes.committer import Committer
+from shardkv_node.writes.queued_write import QueuedWrite
 from tests.node.committer_world import HeldSyncer
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.world import error_of, put, read
@@ -99,10 +100,10 @@ async def test_time_spent_empty_is_no_stall(monkeypatch):
     now = 0.0
     monkeypatch.setattr(write_queue, "monotonic", lambda: now)
     queue = write_queue.WriteQueue(LIMITS, lambda tablet, key: 0)
-    burst = SimpleNamespace(keys=200 * [b"key"], values=200 * [b""], deadline=None, bulk_caller=None)
-    queue.add(burst, 200)
+    burst = QueuedWrite(PlainWrites(200 * [1], 200 * [b"key"], 200 * [b""], print, print))
+    queue.add(burst)
     assert queue.take() == [burst]
     queue._shed()  # the timer that the burst started
     now += 60
-    queue.add(burst, 200)
+    queue.add(burst)
     assert queue.take() == [burst]

@@ -7,6 +7,7 @@ from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.reads.long_calls import LongCalls
 from shardkv_node.writes import write_queue
+from shardkv_node.writes.queued_write import QueuedWrite
 from shardkv_node.writes.write_queue import WriteQueue
 
 LARGE = bytes(MIB)
@@ -17,14 +18,14 @@ def new_queue():
 
 
 def add(queue, name, *, caller=None, value=LARGE, times=1, tablet=1):
-    writes = [WriteRequest(tablet, [name], PUT, [value if caller else b""], bulk_caller=caller) for _ in range(times)]
+    writes = [WriteRequest(tablet, [name], PUT, [value if caller else b""]) for _ in range(times)]
     for write in writes:
-        queue.add(write, 1)
+        queue.add(QueuedWrite(write, bulk_caller=caller))
     return writes
 
 
 def take(queue):
-    return [write.keys[0] for write in queue.take()]
+    return [item.write.keys[0] for item in queue.take()]
 
 
 async def test_a_bulk_caller_alone_gets_full_groups_and_is_not_refused():
@@ -84,8 +85,8 @@ async def test_callers_take_turns_while_their_writes_pass_through_a_lane():
     for _ in range(40):
         lane = new_queue()
         while queue.length:
-            for write in queue.take():
-                lane.add(write, 1)
+            for item in queue.take():
+                lane.add(item)
         for caller in range(1, 9):
             add(lane, b"small", caller=caller, value=bytes(200 * KIB))
         add(lane, b"put")

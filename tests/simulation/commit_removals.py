@@ -67,11 +67,11 @@ COMMIT_REMOVALS = {
         "reads as expired",
         (Home._write, "if locked.lock.alive", "if False"),
     ),
-    "T4/writes": (LOCKED, "overtakes", _returns(ClaimTable.admit, "writes")),
+    "T4/writes": (LOCKED, "overtakes", _returns(ClaimTable.admit, "items")),
     "T4/conditions": (
         "conditional_put_meets_a_lock",
         "condition holds",
-        (ClaimTable.admit, "_claim_of(write)", "Claim(Purpose.WRITE, write.tablet, exclusive={*write.keys})"),
+        (ClaimTable._claims_needed, "write.touched_keys", "write.keys"),
     ),
     "T4/turns": ("put_passes_a_queue_of_reservations", "whole queue", (ClaimQueue.add_write, "rivals, 1,", "(), 1,")),
     "T4/place": (

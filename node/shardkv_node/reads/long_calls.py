@@ -37,6 +37,7 @@ from shardkv_node.reads.read_gate import ReadGate
 from shardkv_node.writes.claims.doubt import PartialWait
 from shardkv_node.writes.claims.table import LockWait
 from shardkv_node.writes.committer import Committer
+from shardkv_node.writes.queued_write import QueuedWrite
 from shardkv_node.writes.write_frames import to_reported_error
 
 log = logging.getLogger(__name__)
@@ -210,7 +211,7 @@ class RangeSteps:
             write.token = request_args.session, request_args.number
             write.is_attempt, write.again = True, request_args.again
         try:
-            self._committer.submit(write, deadline)
+            self._committer.submit(QueuedWrite(write, deadline))
         except ShardKVError as error:
             raise to_reported_error(error) from None
 

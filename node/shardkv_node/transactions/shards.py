@@ -18,6 +18,7 @@ from shardkv_node.ownership import ServingPeriod
 from shardkv_node.runtime.node_context import NodeContext, called_back
 from shardkv_node.transactions.stored import Slots, StoredPart
 from shardkv_node.writes.claims.queue import Claim
+from shardkv_node.writes.queued_write import QueuedWrite
 from shardkv_node.writes.write_frames import to_reported_error
 
 DRAIN_POLL_INTERVAL_S = 0.002
@@ -91,7 +92,9 @@ class Shards:
             raise ShardUnavailable(f"The keyspace of shard {period.shard} lacks a shard.")
         return shard
 
-    def submit(self, period: ServingPeriod, write: WriteRequest, deadline: float | None = None) -> Outcome:
+    def submit(
+        self, period: ServingPeriod, write: WriteRequest, deadline: float | None = None, *, lingers: bool = False
+    ) -> Outcome:
         """Write in this period or never (T8). The result is None if the write was applied, else its error."""
         outcome: Outcome = asyncio.get_running_loop().create_future()
 
@@ -102,10 +105,10 @@ class Shards:
             if not outcome.done():
                 outcome.set_result(error)
 
-        write.is_claimed, write.done = True, on_done
+        write.done = on_done
         try:
             period.require_open()
-            self._context.committer.submit(write, deadline)
+            self._context.committer.submit(QueuedWrite(write, deadline, is_claimed=True, lingers=lingers))
         except ShardKVError as error:
             outcome.set_result(error if isinstance(error, ShardFenced) else to_reported_error(error))
         return outcome

@@ -17,6 +17,7 @@ from shardkv_node.engine.writes.history import History, Upkeep
 from shardkv_node.watch.pace import Pace
 from shardkv_node.watch.reader import NotSorted, scan
 from shardkv_node.writes.committer import Committer
+from shardkv_node.writes.queued_write import QueuedWrite
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +59,7 @@ class Hands:
         done = asyncio.Event()
         upkeep = Upkeep(self.history.tablet.number, [], DELETE, [], hidden={}, uses_reserve=True, **tasks)
         upkeep.done = lambda _: done.set()
-        self.committer.submit(upkeep, None)
+        self.committer.submit(QueuedWrite(upkeep))
         await done.wait()
         if upkeep.error is not None:
             raise upkeep.error

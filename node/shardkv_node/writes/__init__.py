@@ -1,6 +1,7 @@
 """The way of a write through a node: from its frame, past the claims of transactions, into a group commit.
 
     write_frames  converts a WRITE frame to writes of the store, and their outcomes to a reply
+    queued_write  a write, with its deadline and whatever else decides when it gets into a group
     write_queue   the writes that wait for their group
     committer     forms a group, and has it logged, replicated and applied
     claims        makes writes wait for the transactions that hold their keys

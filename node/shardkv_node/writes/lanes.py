@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from shardkv.errors import ShardFenced
-from shardkv_node.engine.writes.write_request import PlainWrites, WriteGroup, WriteRequest
+from shardkv_node.engine.writes.write_request import WriteGroup
+from shardkv_node.writes.queued_write import QueuedWrite
 from shardkv_node.writes.write_queue import WriteQueue
 
-Writes = WriteRequest | PlainWrites
 T = TypeVar("T")
 
 
@@ -48,17 +48,13 @@ class Lanes:
         lane = self.holding.get(tablet)
         return self.lagging.get(tablet) if lane is None else lane.key
 
-    def sort(self, writes: Sequence[Writes]) -> dict[Hashable | None, list[Writes]]:
-        """Group writes by the keys of their lanes."""
-        by_key: dict[Hashable | None, list[Writes]] = {}
-        for batch in writes:
-            if isinstance(batch, WriteRequest):
-                by_key.setdefault(self.key_of(batch.tablet), []).append(batch)
-            elif len(keys := {*map(self.key_of, {*batch.tablets})}) == 1:
-                by_key.setdefault(keys.pop(), []).append(batch)
-            else:
-                for write in batch.apart():
-                    by_key.setdefault(self.key_of(write.tablet), []).append(write)
+    def sort(self, items: Sequence[QueuedWrite]) -> dict[Hashable | None, list[QueuedWrite]]:
+        """Group writes by the keys of their lanes. A batch stays whole if it needs only one."""
+        by_key: dict[Hashable | None, list[QueuedWrite]] = {}
+        for batch in items:
+            keys = {*map(self.key_of, {*batch.write.tablets})}
+            for item in (batch,) if len(keys) == 1 else batch.apart():
+                by_key.setdefault(self.key_of(item.write.tablets[0]), []).append(item)
         return by_key
 
     def start(self, key: Hashable, group: WriteGroup, tablets: set[int]) -> None:
@@ -66,14 +62,10 @@ class Lanes:
         lane = self.open[key] = Lane(key, group, tablets, self._new_queue())
         self.holding.update(dict.fromkeys(tablets, lane))
 
-    def park(self, lane: Lane, write: Writes) -> None:
+    def park(self, lane: Lane, item: QueuedWrite) -> None:
         """Queue a write behind the group of a lane. Raises Overloaded."""
-        if isinstance(write, PlainWrites):
-            lane.queue.add(write, write.count)
-            self.holding.update(dict.fromkeys(write.tablets, lane))
-        else:
-            lane.queue.add(write, 1)
-            self.holding[write.tablet] = lane
+        lane.queue.add(item)
+        self.holding.update(dict.fromkeys(item.write.tablets, lane))
 
     def close(self, group: WriteGroup) -> Lane | None:
         """Close the lane of a group that has ended, and return it. None: that was the main group."""

@@ -28,6 +28,7 @@ from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
 from shardkv_node.ownership import Ownership
 from shardkv_node.writes.committer import Committer
 from shardkv_node.writes.lanes import Lanes, must_go_alone
+from shardkv_node.writes.queued_write import Patience, QueuedWrite
 from shardkv_node.writes.write_queue import OPERATION_BYTES, SHARED_GROUP_BYTES
 
 Submitted = tuple[ServerConnection, WriteFrame, float | None]
@@ -93,7 +94,6 @@ class Writing:
         tablet_numbers = list(map(self._ownership.tablets.__getitem__, routes))
         answers = _PlainAnswers(frames)
         writes = PlainWrites(tablet_numbers, keys, all_rows.values, answers.on_all, answers.on_part, kinds, expiries)
-        writes.bulk_caller = bulk_caller
         sessions, numbers = all_rows.sessions, all_rows.numbers
         if len(keys) > 1 and not all(frame.apart or len(frame.keys) == 1 for _, frame, _ in frames):
             writes.sizes = sizes = []
@@ -106,18 +106,11 @@ class Writing:
             writes.sessions = sessions if isinstance(sessions, list) else [sessions]
             writes.numbers = numbers if isinstance(numbers, list) else [numbers]
         if len(frames) == 1:
-            writes.deadline = frames[0][2]
-            if all_rows.want & WANT_SOON:
-                writes.waits_briefly = [True] * len(keys)
+            item = QueuedWrite(writes, frames[0][2], bulk_caller, waits_briefly=bool(all_rows.want & WANT_SOON))
         else:
-            writes.deadlines = deadlines = []
-            writes.waits_briefly = waits_briefly = []
-            for _, frame, deadline in frames:
-                deadlines += [deadline] * len(frame.keys)
-                waits_briefly += [bool(frame.want & WANT_SOON)] * len(frame.keys)
-            writes.deadline = min(filter(None, deadlines), default=None)
+            item = _queued_together(writes, frames, bulk_caller)
         try:
-            self._committer.submit_plain(writes)
+            self._committer.submit_at_once(item)
         except ShardKVError as error:
             for connection, frame, _ in frames:
                 connection.fail(frame.id, to_reported_error(error))
@@ -139,14 +132,12 @@ class Writing:
         rows = by_route(routes) if refused else {}
         for route, error in refused.items():
             outcome.fail([start + row for row in rows[route]], error)
+        waits_briefly = bool(frame.want & WANT_SOON)
         for write in self._writes_of(frame, routes, outcome, start):
-            write.bulk_caller = bulk_caller
             try:
-                self._committer.submit(write, deadline)
+                self._committer.submit(QueuedWrite(write, deadline, bulk_caller, waits_briefly))
             except ShardKVError as error:
-                write.error = error
-                if write.done is not None:
-                    write.done(write)
+                write.fail(error)
 
     def _writes_of(
         self, frame: WriteFrame, routes: Sequence[int], outcome: _FrameResult, start: int
@@ -183,7 +174,6 @@ class Writing:
             [frame.values[row] for row in rows],
             conditions=conditions,  # type: ignore[arg-type]  # no version is None
             want_existed=bool(frame.want & WANT_EXISTED),
-            waits_briefly=bool(frame.want & WANT_SOON),
             done=done,
         )
         if frame.sessions is not None:
@@ -201,6 +191,17 @@ class Writing:
             else:
                 write.kinds, write.expiries = _to_columns(write.kinds, ttls, len(rows), now_ms)
         return write
+
+
+def _queued_together(writes: PlainWrites, frames: Sequence[Submitted], bulk_caller: Hashable) -> QueuedWrite:
+    """Return one item for the writes of several frames. Each row keeps the deadline of its own frame."""
+    of_rows: list[Patience] = []
+    deadlines = []
+    for _, frame, deadline in frames:
+        of_rows += [(deadline, bool(frame.want & WANT_SOON))] * len(frame.keys)
+        deadlines.append(deadline)
+    earliest = min(filter(None, deadlines), default=None)
+    return QueuedWrite(writes, earliest, bulk_caller, patience_of_rows=of_rows)
 
 
 def _in_turns(frames: Sequence[Submitted]) -> Iterator[list[Submitted]]:

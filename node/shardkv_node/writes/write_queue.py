@@ -19,11 +19,11 @@ from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 from time import monotonic
 
-from shardkv.errors import DeadlineExceeded, Overloaded, ShardFenced, ShardKVError
+from shardkv.errors import DeadlineExceeded, Overloaded, ShardFenced
 from shardkv.limits import Limits
 from shardkv.transport.admission import overloaded
 from shardkv.transport.turns import Turns
-from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
+from shardkv_node.writes.queued_write import QueuedWrite
 
 QUEUED_BYTES_MAX = 64 * 1024 * 1024
 """Maximum size of the ordinary writes. Further ones are refused."""
@@ -46,15 +46,11 @@ SHARED_GROUP_BYTES = 128 * 1024
 may be larger."""
 SHARED_FOR_S = 10.0
 
-_Queued = tuple["WriteRequest | PlainWrites | _Barrier", int, int]
-"""A queued item, its number of writes, and its size in bytes."""
-
 
 class _Barrier:
     """Separates the writes before and after it in the queue, so that they are never in the same group."""
 
     __slots__ = ("reached",)
-    bulk_caller = None
 
     def __init__(self, reached: Callable[[], None]) -> None:
         self.reached = reached
@@ -74,9 +70,9 @@ class WriteQueue:
         self._shed_scheduled = False
         self._value_bytes = value_bytes
         self._loop = asyncio.get_running_loop()
-        self._items: deque[_Queued] = deque()
+        self._items: deque[QueuedWrite | _Barrier] = deque()
         """The ordinary writes and the barriers."""
-        self.bulk = Turns[_Queued]()
+        self.bulk = Turns[QueuedWrite]()
         """The writes of bulk callers. Only this class changes it."""
         self._bulk_bytes = 0
         self._shared_until = 0.0
@@ -88,39 +84,37 @@ class WriteQueue:
         self._groups = 0
         self._withdrawn: set[int] = set()
 
-    def add(self, write: WriteRequest | PlainWrites, count: int) -> None:
-        """Queue `count` writes. Raises Overloaded."""
+    def add(self, item: QueuedWrite) -> None:
+        """Queue a write or a batch. Raises Overloaded."""
         if not self.length:
             self._backlogged_group = -1
-        keys = write.keys
-        size = sum(map(len, keys)) + sum(map(len, write.values)) + OPERATION_BYTES * len(keys) + WRITE_BYTES * count
-        if type(write) is WriteRequest and write.hidden:
-            size += sum(map(len, filter(None, write.hidden.values())))
+        item.size = size = _size_of(item)
+        count = item.write.count
         if self._queued_bytes >= self._stalled_bytes_max or self.length + count > self._stalled_writes_max:
-            self._check_backlog(size, is_bulk=write.bulk_caller is not None)
-        if write.bulk_caller is None:
-            self._items.append((write, count, size))
+            self._check_backlog(size, is_bulk=item.bulk_caller is not None)
+        if item.bulk_caller is None:
+            self._items.append(item)
             if self._bulk_bytes:
                 self._shared_until = self._loop.time() + SHARED_FOR_S
         else:
-            self.bulk.add(write.bulk_caller, size, (write, count, size))
+            self.bulk.add(item.bulk_caller, size, item)
             self._bulk_bytes += size
         self.length += count
         self._queued_bytes += size
 
-    def add_first(self, writes: Sequence[WriteRequest]) -> None:
+    def add_first(self, items: Sequence[QueuedWrite]) -> None:
         """Queue writes again that have waited elsewhere, ahead of all others. They are never refused for their size."""
-        for write in reversed(writes):
-            size = sum(map(len, write.keys)) + sum(map(len, write.values)) + WRITE_BYTES
-            self._items.appendleft((write, 1, size))
-            self.length += 1
-            self._queued_bytes += size
+        for item in reversed(items):
+            item.size = _size_of(item)
+            self._items.appendleft(item)
+            self.length += item.write.count
+            self._queued_bytes += item.size
 
     def take_back(self, other: WriteQueue) -> None:
         """Move all items of another queue ahead of those here. They are never refused for their size."""
         while other._withdrawn:
             other._refuse_withdrawn()
-        if any(isinstance(item[0], _Barrier) for item in self._items):
+        if any(isinstance(item, _Barrier) for item in self._items):
             other._end_turns()  # its bulk writes must stay ahead of the barrier
         elif other.bulk:
             self._merge_turns(other)
@@ -140,19 +134,21 @@ class WriteQueue:
         chosen = next(iter(self._round))
         del self._round[chosen]
         returned = other.bulk.pop_all()
-        first = next(place for place, item in enumerate(returned) if item[0].bulk_caller == chosen)
+        first = next(place for place, item in enumerate(returned) if item.bulk_caller == chosen)
         other._items.append(returned.pop(first))
-        promoted = [item for item in self._items if item[0].bulk_caller is not None]
-        self._items = deque(item for item in self._items if item[0].bulk_caller is None)
+        writes = [item for item in self._items if isinstance(item, QueuedWrite)]
+        assert len(writes) == len(self._items), "bulk writes would pass a barrier"
+        promoted = [item for item in writes if item.bulk_caller is not None]
+        self._items = deque(item for item in writes if item.bulk_caller is None)
         merged = returned + promoted + self.bulk.pop_all()
         for item in merged:
-            self.bulk.add(item[0].bulk_caller, item[2], item)
-        self._bulk_bytes, other._bulk_bytes = sum(size for _, _, size in merged), 0
+            self.bulk.add(item.bulk_caller, item.size, item)
+        self._bulk_bytes, other._bulk_bytes = sum(item.size for item in merged), 0
 
     def add_barrier(self, reached: Callable[[], None]) -> None:
         """Call `reached` when the group after all writes so far is taken."""
         self._end_turns()
-        self._items.append((_Barrier(reached), 1, 0))
+        self._items.append(_Barrier(reached))
         self.length += 1
 
     def _end_turns(self) -> None:
@@ -170,62 +166,69 @@ class WriteQueue:
     def _refuse_withdrawn(self) -> None:
         tablets, self._withdrawn = self._withdrawn, set()
         self._end_turns()
-        kept, refused = deque[_Queued](), []
-        while self._items:
-            write, count, size = item = self._items.popleft()
-            if isinstance(write, PlainWrites) and not tablets.isdisjoint(write.tablets):
-                self._items.extendleft(reversed(self._split(write, count, size)))
-            elif isinstance(write, WriteRequest) and write.tablet in tablets:
-                self.length -= 1
-                self._queued_bytes -= size
-                refused.append(write)
-            else:
+        kept = deque[QueuedWrite | _Barrier]()
+        refused = []
+        for item in self._items:
+            if isinstance(item, _Barrier) or tablets.isdisjoint(item.write.tablets):
                 kept.append(item)
+                continue
+            for single in self._split(item):
+                if tablets.isdisjoint(single.write.tablets):
+                    kept.append(single)
+                else:
+                    refused.append(single)
+                    self._count_out(single)
         self._items = kept
-        for write in refused:
-            complete(write, ShardFenced("The node stopped serving the shard while the write waited."))
+        for item in refused:
+            item.write.fail(ShardFenced("The node stopped serving the shard while the write waited."))
 
-    def take(self) -> list[WriteRequest | PlainWrites]:
+    def take(self) -> list[QueuedWrite]:
         """Take the writes of the next group from the queue. Writes past their deadline fail."""
         while self._withdrawn:
             self._refuse_withdrawn()
         now, remaining_bytes, remaining_writes = self._loop.time(), GROUP_BYTES, self._group_writes_max
         queue = self._items
-        writes: list[WriteRequest | PlainWrites] = []
+        taken: list[QueuedWrite] = []
         unused_bytes = GROUP_BYTES - SHARED_GROUP_BYTES if now < self._shared_until else 0
         has_bulk = False
         while self.length and remaining_bytes > 0 and remaining_writes > 0:
             if not queue:
-                if writes and self.bulk.next_size > remaining_bytes - unused_bytes:
+                if taken and self.bulk.next_size > remaining_bytes - unused_bytes:
                     break
                 self._promote()
-            write, count, size = queue.popleft()
-            if isinstance(write, _Barrier):
-                if writes:
-                    queue.appendleft((write, count, size))
+            item = queue.popleft()
+            if isinstance(item, _Barrier):
+                if taken:
+                    queue.appendleft(item)
                     break
                 self.length -= 1
-                write.reached()
+                item.reached()
                 continue
-            is_late = write.deadline is not None and write.deadline <= now
-            if is_late and isinstance(write, PlainWrites):
-                queue.extendleft(reversed(self._split(write, count, size)))
+            write = item.write
+            is_late = item.deadline is not None and item.deadline <= now
+            if is_late and item.patience_of_rows:  # the other rows may have time left
+                queue.extendleft(reversed(self._split(item)))
                 continue
-            remaining_writes -= count
-            remaining_bytes -= size
-            self.length -= count
-            self._queued_bytes -= size
-            if isinstance(write, WriteRequest) and is_late:
-                complete(write, DeadlineExceeded("The deadline passed while the write waited on its node."))
-            else:
-                writes.append(write)
-                has_bulk = has_bulk or write.bulk_caller is not None
-                if isinstance(write, WriteRequest) and write.logs_value:
-                    remaining_bytes -= self._value_bytes(write.tablet, write.keys[0])
+            remaining_writes -= self._count_out(item)
+            remaining_bytes -= item.size
+            if is_late:
+                write.fail(DeadlineExceeded("The deadline passed while the write waited on its node."))
+                continue
+            taken.append(item)
+            has_bulk = has_bulk or item.bulk_caller is not None
+            if write.logs_value:
+                remaining_bytes -= self._value_bytes(write.tablets[0], write.keys[0])
         if self._bulk_bytes and not has_bulk:
             self._promote()
-        self._groups += bool(writes)
-        return writes
+        self._groups += bool(taken)
+        return taken
+
+    def _count_out(self, item: QueuedWrite) -> int:
+        """Subtract an item that has left the queue. Returns its number of writes."""
+        count = item.write.count
+        self.length -= count
+        self._queued_bytes -= item.size
+        return count
 
     def _promote(self) -> None:
         """Queue the bulk write whose turn it is as an ordinary one, so that no later write passes it."""
@@ -271,18 +274,17 @@ class WriteQueue:
                 self._loop.call_later(self._patience_s - stalled_s, self._shed)
             return
         refusal = self._overloaded(stalled_s)
-        barriers: list[_Queued] = []
+        barriers: list[_Barrier] = []
         self._end_turns()
         while self._is_backlogged and self._items:
-            write, count, size = self._items.pop()
-            if isinstance(write, _Barrier):
-                barriers.append((write, count, size))
-            elif isinstance(write, PlainWrites):
-                self._items += self._split(write, count, size)
+            item = self._items.pop()
+            if isinstance(item, _Barrier):
+                barriers.append(item)
+            elif item.write.count > 1:  # its first writes may fit
+                self._items += self._split(item)
             else:
-                self.length -= 1
-                self._queued_bytes -= size
-                complete(write, refusal)
+                self._count_out(item)
+                item.write.fail(refusal)
         self._items.extend(reversed(barriers))
 
     def _overloaded(self, stalled_s: float) -> Overloaded:
@@ -292,17 +294,17 @@ class WriteQueue:
             retry_after_s=max(STALLED_AFTER_S, stalled_s),
         )
 
-    def _split(self, writes: PlainWrites, count: int, size: int) -> list[_Queued]:
-        """Split plain writes into single queued writes, with the same total size."""
-        single_writes = writes.apart()  # a write to several tablets becomes one for each
-        self.length += len(single_writes) - count
-        share, rest = divmod(size, len(single_writes))
-        return [(write, 1, share + rest * (place == 0)) for place, write in enumerate(single_writes)]
+    def _split(self, item: QueuedWrite) -> list[QueuedWrite]:
+        """Split a queued batch into single queued writes, with the same total size."""
+        singles = item.apart()  # a write to several tablets becomes one for each
+        self.length += len(singles) - item.write.count
+        share, rest = divmod(item.size, len(singles))
+        for single in singles:
+            single.size = share
+        singles[0].size += rest
+        return singles
 
 
-def complete(write: WriteRequest | PlainWrites, error: ShardKVError) -> None:
-    """Report that a write has failed."""
-    for one in write.apart() if isinstance(write, PlainWrites) else (write,):
-        one.error = error
-        if one.done is not None:
-            one.done(one)
+def _size_of(item: QueuedWrite) -> int:
+    write = item.write
+    return write.size + OPERATION_BYTES * len(write.keys) + WRITE_BYTES * write.count

@@ -10,6 +10,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
+from itertools import cycle
 from time import monotonic
 from typing import Protocol
 
@@ -18,10 +19,10 @@ from shardkv.metrics import Span
 from shardkv.transactions.footprint import contains
 from shardkv.transport.loop import tick_of
 from shardkv.wire.transactions import Range
-from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
+from shardkv_node.engine.writes.write_request import WriteRequest, Writes
 from shardkv_node.ownership import ServingPeriod
 from shardkv_node.writes.claims.queue import Claim, ClaimQueue, Purpose
-from shardkv_node.writes.write_queue import complete
+from shardkv_node.writes.queued_write import QueuedWrite
 
 WAIT_S = 1.5
 """How long a commit waits for its turn, and a plain request for a lock in doubt, or without a deadline."""
@@ -33,8 +34,6 @@ TIMER_ERROR_S = 0.002
 """A timer may fire this much too early."""
 WAITS_KEPT = 256
 
-Writes = WriteRequest | PlainWrites
-
 
 class Groups(Protocol):
     """The committer, as the claims see it."""
@@ -43,7 +42,7 @@ class Groups(Protocol):
 
     def after_group(self, call: Callable[[], None], tablet: int) -> None: ...
 
-    def submit_first(self, writes: Sequence[WriteRequest]) -> None: ...
+    def submit_first(self, items: Sequence[QueuedWrite]) -> None: ...
 
     def withdraw_queued(self, tablet: int) -> None: ...
 
@@ -63,7 +62,7 @@ class ClaimTable:
         self.grants = 0
         self._changed: dict[int, None] = {}
         """Tablets whose queue advances at the end of this tick."""
-        self._granted_writes: list[WriteRequest] = []
+        self._granted_writes: list[QueuedWrite] = []
         self._in_flight: tuple[Sequence[Writes], dict[int, Claim]] = ((), {})
         """A group, and what it writes in each tablet."""
         self._waits: deque[tuple[int, Span]] = deque(maxlen=WAITS_KEPT)
@@ -265,9 +264,9 @@ class ClaimTable:
     def _end_write(self, written: Claim) -> None:
         self.release(written)
 
-    def admit(self, writes: Sequence[Writes]) -> list[Writes]:
+    def admit(self, items: Sequence[QueuedWrite]) -> list[QueuedWrite]:
         """Return the writes that may be in the next group. The others wait, and are submitted again."""
-        kept: list[Writes] = []
+        kept: list[QueuedWrite] = []
         obstacles: dict[int, list[Claim]] = {}
 
         def is_blocked(claim: Claim) -> bool:
@@ -278,23 +277,33 @@ class ClaimTable:
                     obstacles[claim.tablet] += (each for each in waiting if not each.is_in_doubt)
             return any(map(claim.clash, obstacles[claim.tablet]))
 
-        for batch in writes:
-            if isinstance(batch, PlainWrites):
-                claimed = self.queues.keys() & batch.tablets
-                keys = set(batch.keys) if claimed else set()
-                if not any(is_blocked(Claim(Purpose.WRITE, tablet, exclusive=keys)) for tablet in claimed):
-                    kept.append(batch)
-                    continue
-            for write in batch.apart() if isinstance(batch, PlainWrites) else (batch,):
-                if not write.is_claimed and write.tablet in self.queues and is_blocked(claim := _claim_of(write)):
-                    self._divert(write, claim)
+        for batch in items:
+            if batch.is_claimed or not any(map(is_blocked, self._claims_needed(batch.write))):
+                kept.append(batch)
+                continue
+            for item in batch.apart():
+                claim = next(filter(is_blocked, self._claims_needed(item.write)), None)
+                if claim is None:
+                    kept.append(item)
                 else:
-                    kept.append(write)
+                    self._divert(item, claim)
         return kept
 
-    def _divert(self, write: WriteRequest, claim: Claim) -> None:
+    def _claims_needed(self, write: Writes) -> list[Claim]:
+        """Return a claim on all keys of a write or batch, for each of its tablets that has other claims.
+
+        The keys of conditions are exclusive too: a write may find one expired that another claim has found alive.
+        """
+        tablets = self.queues.keys() & write.tablets
+        keys = set(write.touched_keys) if tablets else set()
+        return [Claim(Purpose.WRITE, tablet, exclusive=keys) for tablet in tablets]
+
+    def _divert(self, item: QueuedWrite, claim: Claim) -> None:
+        """Let a single write wait for its claim."""
+        write = item.write
+        assert isinstance(write, WriteRequest)
         started, done = monotonic(), write.done
-        end_wait = self._limit_wait(claim, self.wait_s(write.deadline, is_brief=write.waits_briefly))
+        end_wait = self._limit_wait(claim, self.wait_s(item.deadline, is_brief=item.waits_briefly))
 
         def on_done(write: WriteRequest) -> None:
             self.release(claim)
@@ -305,10 +314,11 @@ class ClaimTable:
             end_wait()
             self.note_wait(write.tablet, started)
             if granted:
-                write.is_claimed, write.done = True, on_done
-                self._granted_writes.append(write)
+                item.is_claimed = True
+                write.done = on_done
+                self._granted_writes.append(item)
             else:
-                complete(write, still_locked())
+                write.fail(still_locked())
 
         claim.decided = on_decided
         self.queues[write.tablet].add_write(claim)
@@ -426,24 +436,13 @@ def _end(claim: Claim) -> None:
         call()
 
 
-def _claim_of(write: WriteRequest) -> Claim:
-    """The keys of its conditions are exclusive too: it may find one expired that another claim has found alive."""
-    return Claim(Purpose.WRITE, write.tablet, exclusive={*write.keys, *(key for key, _ in write.conditions)})
-
-
 def _claims_of(writes: Sequence[Writes]) -> dict[int, Claim]:
     """Return one claim for each tablet, on the keys of these writes."""
-    tablets: set[int] = set()
-    for write in writes:
-        tablets.update(write.tablets if isinstance(write, PlainWrites) else (write.tablet,))
+    tablets = {tablet for write in writes for tablet in {*write.tablets}}
     claims = {tablet: Claim(Purpose.WRITE, tablet) for tablet in tablets}
     for write in writes:
-        if isinstance(write, PlainWrites):
-            for tablet, key in zip(write.tablets, write.keys, strict=True):
-                claims[tablet].exclusive.add(key)
-        else:
-            claims[write.tablet].exclusive.update(write.keys)
-            claims[write.tablet].exclusive.update(key for key, _ in write.conditions)
+        for tablet, key in zip(cycle(write.tablets), write.touched_keys):  # one tablet for all keys, or one for each
+            claims[tablet].exclusive.add(key)
     return claims
 
 
