@@ -13,7 +13,7 @@ LAG_REMOVALS = {
     "S8/lanes": (PACE, "A put waits", _returns(LinkWatch.lagging_tablets, {})),
     "S8/left-behind": (FREEZES, "frozen follower", _returns(Committer.leave_behind, None)),
     "S8/silent": (FREEZES, "frozen follower", _returns(Primary._note_lag, None), (LinkWatch.tick, "> RECENT_S", "> 9")),
-    "S8/claims": (WAITS, "update is lost", (Committer.in_flight_for, "if lane is None", "if True")),
+    "S8/claims": (WAITS, "update is lost", (Committer.in_flight_for, "self.lanes.writing(tablet)", "self._main")),
     "S8/barriers": (WAITS, "passes a lane", (Committer._pass_lanes, "if tablet in self.lanes.holding]", "if False]")),
     "S9/frames": (PACE, "A put waits", _returns(Lanes.slower_rows, [])),
     "S9/replies": (PACE, "A get waits", _returns(Lanes.by_followers, "[[*items]]")),

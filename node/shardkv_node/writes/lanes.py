@@ -1,15 +1,15 @@
 """`Lanes`: keeps the writes that need a lagging follower apart from all others (S8 and S9 of REPLICATION.md).
 
-A node commits one group at a time, which makes its groups large. But a group is only as fast as its slowest follower.
-So the shards that need the same lagging followers get a lane: a group of their own, and a queue behind it. When that
-group ends, the lane closes, and its queue returns to the head of the main one.
+A lane has one group in flight at a time, and a queue behind it. A node usually has only its main lane, which makes its
+groups large. But a group is only as fast as its slowest follower. So the shards that need the same lagging followers
+get a side lane. When its group ends, that lane closes, and its queue returns to the head of the main one.
 
 Invariants: a tablet is in at most one group in flight; its writes keep their order.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence, Set
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -19,32 +19,39 @@ from shardkv_node.writes.queued_write import QueuedWrite
 from shardkv_node.writes.write_queue import WriteQueue
 
 T = TypeVar("T")
+NO_TABLETS = frozenset[int]()
 
 
 @dataclass(slots=True, eq=False)
 class Lane:
-    """A group that waits for lagging followers, and the writes behind it."""
+    """A group between log and apply, and the writes behind it."""
 
     key: Hashable
-    group: WriteGroup
-    in_flight: set[int]
-    """The tablets of the group."""
+    """None for the main lane."""
     queue: WriteQueue
+    group: WriteGroup | None = None
+    """Only the main lane can be without one."""
+    local: WriteGroup | None = None
+    """The part of the group that the store logs itself. That is all of it, unless it has replicated tablets."""
+    replicated: Set[int] = NO_TABLETS
+    """The tablets of the group that wait for followers. In a side lane, these are all of its tablets."""
 
 
 class Lanes:
-    """The lanes of one node. Nothing here is used while `lagging` and `open` are empty."""
+    """The lanes of one node."""
 
     def __init__(self, new_queue: Callable[[], WriteQueue]) -> None:
         self._new_queue = new_queue
+        self.main = Lane(None, new_queue())
         self.lagging: dict[int, frozenset[str]] = {}
         """By served tablet: those of its required followers that lag, if there are any."""
         self.open: dict[Hashable, Lane] = {}
+        """The side lanes, by key."""
         self.holding: dict[int, Lane] = {}
-        """By tablet: the lane that has writes to it, in its group or in its queue."""
+        """By tablet: the side lane that has writes to it, in its group or in its queue."""
 
     def key_of(self, tablet: int) -> Hashable | None:
-        """Return the lane for the next write to a tablet. None: it goes into the main group."""
+        """Return the key of the lane for the next write to a tablet."""
         lane = self.holding.get(tablet)
         return self.lagging.get(tablet) if lane is None else lane.key
 
@@ -57,28 +64,34 @@ class Lanes:
                 by_key.setdefault(self.key_of(item.write.tablets[0]), []).append(item)
         return by_key
 
-    def start(self, key: Hashable, group: WriteGroup, tablets: set[int]) -> None:
-        """Open a lane for a group that was just proposed."""
-        lane = self.open[key] = Lane(key, group, tablets, self._new_queue())
+    def start(self, key: Hashable, tablets: Set[int]) -> Lane:
+        """Open a side lane for a group that writes these tablets."""
+        lane = self.open[key] = Lane(key, self._new_queue())
         self.holding.update(dict.fromkeys(tablets, lane))
+        return lane
 
     def park(self, lane: Lane, item: QueuedWrite) -> None:
         """Queue a write behind the group of a lane. Raises Overloaded."""
         lane.queue.add(item)
         self.holding.update(dict.fromkeys(item.write.tablets, lane))
 
-    def close(self, group: WriteGroup) -> Lane | None:
-        """Close the lane of a group that has ended, and return it. None: that was the main group."""
-        lane = next((each for each in self.open.values() if each.group is group), None)
-        if lane is not None:
-            del self.open[lane.key]
-            self.holding = {tablet: each for tablet, each in self.holding.items() if each is not lane}
-        return lane
+    def close(self, lane: Lane) -> None:
+        """Close a side lane whose group has ended."""
+        del self.open[lane.key]
+        self.holding = {tablet: each for tablet, each in self.holding.items() if each is not lane}
+        self.main.queue.take_back(lane.queue)
 
-    def flying(self, tablet: int) -> Lane | None:
-        """Return the lane whose group writes a tablet, if there is one."""
+    def with_group(self, group: WriteGroup) -> Lane:
+        """Return the lane of a group in flight."""
+        for lane in self.open.values():
+            if lane.group is group:
+                return lane
+        return self.main
+
+    def writing(self, tablet: int) -> Lane:
+        """Return the only lane whose group may write a tablet."""
         lane = self.holding.get(tablet)
-        return lane if lane is not None and tablet in lane.in_flight else None
+        return lane if lane is not None and tablet in lane.replicated else self.main
 
     def by_followers(self, items: Iterable[T], tablets_of: Callable[[T], Iterable[int]]) -> list[list[T]]:
         """Group replies by the lagging followers that must confirm them."""
