@@ -6,6 +6,7 @@
                      more payloads, by subject
     hello, features  the handshake, and the features that all processes must know
     checks           validates keys, values and ranges
+    held_up          the refusals that ask for a retry in a frame of its own
     rows, spans      split and join frames; arithmetic of ranges
 
 Invariants: a decoder returns only the declared types, with bounded lengths. Numbers are never reused. New fields go to

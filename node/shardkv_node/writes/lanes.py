@@ -13,7 +13,6 @@ from collections.abc import Callable, Hashable, Iterable, Sequence, Set
 from dataclasses import dataclass
 from typing import TypeVar
 
-from shardkv.errors import ShardFenced
 from shardkv_node.engine.writes.write_request import WriteGroup
 from shardkv_node.writes.queued_write import QueuedWrite
 from shardkv_node.writes.write_queue import WriteQueue
@@ -105,12 +104,3 @@ class Lanes:
         """Return the places of the rows for lagging followers, unless all rows of their frame need the same ones."""
         followers = [*map(self.lagging.get, tablets)]  # type: ignore[arg-type]  # None finds nothing
         return [place for place, each in enumerate(followers) if each] if len({*followers}) > 1 else []
-
-
-def must_go_alone() -> ShardFenced:
-    """Return the refusal of rows that would hold up the other callers of their frame (S9).
-
-    It has the detail of a lock, since that makes all releases of routers send such rows again at once, and alone.
-    """
-    message = "A replica of the shard answers slowly, so its rows must be sent apart from those of other shards."
-    return ShardFenced(message, detail={"transaction": True}, hint="Retry.")

@@ -20,6 +20,7 @@ from shardkv.errors import OutcomeUnknown, ShardFenced, ShardKVError, ShardUnava
 from shardkv.transport.server_connection import DEADLINE_MS_MAX, ServerConnection
 from shardkv.wire.frames import KEEP_TTL, WANT_EXISTED, WANT_SOON, WANT_TURN, WANT_VERSIONS, Rows, Written, problem
 from shardkv.wire.frames import Write as WriteFrame
+from shardkv.wire.held_up import behind_slow_replica
 from shardkv.wire.messages import Kind
 from shardkv.wire.rows import Gathered, join
 from shardkv_node.engine.rows.columns import DELETE, NO_EXPIRY, PUT, PUT_EXPIRING, expand_kinds, pack_u64
@@ -27,7 +28,6 @@ from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
 from shardkv_node.ownership import Ownership
 from shardkv_node.writes.committer import Committer
-from shardkv_node.writes.lanes import Lanes, must_go_alone
 from shardkv_node.writes.queued_write import Patience, QueuedWrite
 from shardkv_node.writes.write_queue import OPERATION_BYTES, SHARED_GROUP_BYTES
 
@@ -40,8 +40,6 @@ RETRY_MARGIN_MS = 2000
 """How long after its deadline a pop keeps its value. Senders round deadlines, and a move can shift an expiry."""
 
 _INCR, _CHECK, _EXPIRE, _POP = int(Kind.INCR), int(Kind.CHECK), int(Kind.EXPIRE), int(Kind.POP)
-_SLOWER = -2
-"""In place of the route of a row for a lagging follower."""
 _PLAIN = bytes((PUT, DELETE))
 _Done = Callable[[WriteRequest], None]
 
@@ -61,24 +59,31 @@ class Writing:
         for submitted in writes:
             connection, frame, deadline = submitted
             routes, kinds = frame.routes or (), frame.kinds
+            slower: Sequence[int] = ()
             if frame.apart and is_shared(connection, frame):
                 frame.want |= WANT_SOON
                 if self._committer.lanes.lagging:  # S9
-                    frame.routes = routes = without_slower_rows(routes, self._ownership, self._committer.lanes)
+                    slower = self._committer.lanes.slower_rows([*map(tablets.get, routes)])
             bulk_caller: Hashable = None
             if frame.want & WANT_TURN:
                 bulk_caller = connection, frame.ctx
             elif connection.is_bulk or connection in self._committer.bulk_callers:
                 bulk_caller = connection
             if (
-                frame.expected is None
+                not slower
+                and frame.expected is None
                 and not frame.want & WANT_EXISTED
                 and (kinds in (PUT, DELETE) or (isinstance(kinds, bytes) and not kinds.strip(_PLAIN)))
                 and tablets.keys() >= set(routes)
             ):
                 plain.setdefault((bulk_caller, frame.sessions is None), []).append(submitted)
             else:
-                self._submit_rows(frame, deadline, _FrameResult(connection, frame), 0, bulk_caller)
+                outcome = _FrameResult(connection, frame)
+                rows: Sequence[int] = range(len(routes))
+                if slower:
+                    outcome.fail(slower, behind_slow_replica())
+                    rows = sorted({*rows}.difference(slower))
+                self._submit_rows(frame, deadline, outcome, rows, bulk_caller)
         for (bulk_caller, _), frames in plain.items():
             for joined in (frames,) if bulk_caller is None else _in_turns(frames):
                 self._submit_plain(joined, bulk_caller)
@@ -116,41 +121,46 @@ class Writing:
                 connection.fail(frame.id, to_reported_error(error))
 
     def _submit_rows(
-        self, frame: WriteFrame, deadline: float | None, outcome: _FrameResult, start: int, bulk_caller: Hashable
+        self,
+        frame: WriteFrame,
+        deadline: float | None,
+        outcome: _FrameResult,
+        rows: Sequence[int],
+        bulk_caller: Hashable,
     ) -> None:
-        """Submit the rows from `start` on. If there are many rows `apart`, the rest follows in later ticks.
+        """Submit the rows at these places. If there are many rows `apart`, the rest follows in later ticks.
 
         Rows of shards that are not served at that time are refused.
         """
-        stop = len(frame.keys)
-        if frame.apart and stop - start > SINGLE_WRITES_PER_TICK:
-            stop = start + SINGLE_WRITES_PER_TICK
-            asyncio.get_running_loop().call_soon(self._submit_rows, frame, deadline, outcome, stop, bulk_caller)
-        routes = (frame.routes or [])[start:stop]
-        refused = refusals_of(routes, self._ownership)
+        if frame.apart and len(rows) > SINGLE_WRITES_PER_TICK:
+            later = rows[SINGLE_WRITES_PER_TICK:]
+            rows = rows[:SINGLE_WRITES_PER_TICK]
+            asyncio.get_running_loop().call_soon(self._submit_rows, frame, deadline, outcome, later, bulk_caller)
+        routes = [*map((frame.routes or []).__getitem__, rows)]
+        refused = self._ownership.refusals(routes)
         self._ownership.count([route for route in routes if route not in refused] if refused else routes)
-        rows = by_route(routes) if refused else {}
+        refused_rows = by_route(routes, rows) if refused else {}
         for route, error in refused.items():
-            outcome.fail([start + row for row in rows[route]], error)
+            outcome.fail(refused_rows[route], error)
         waits_briefly = bool(frame.want & WANT_SOON)
-        for write in self._writes_of(frame, routes, outcome, start):
+        for write in self._writes_of(frame, routes, rows, outcome):
             try:
                 self._committer.submit(QueuedWrite(write, deadline, bulk_caller, waits_briefly))
             except ShardKVError as error:
                 write.fail(error)
 
     def _writes_of(
-        self, frame: WriteFrame, routes: Sequence[int], outcome: _FrameResult, start: int
+        self, frame: WriteFrame, routes: Sequence[int], places: Sequence[int], outcome: _FrameResult
     ) -> list[WriteRequest]:
         """Return a write for each shard of the frame, or for each row `apart`. Rows without a tablet are skipped.
 
-        `routes`: the routes of the rows from `start` on.
+        `routes`: the routes of the rows at these places.
         """
         tablets = self._ownership.tablets
         if frame.apart:
-            groups = [(route, [row]) for row, route in enumerate(routes, start) if route in tablets]
+            groups = [(route, [row]) for route, row in zip(routes, places, strict=True) if route in tablets]
         else:
-            groups = [(route, rows) for route, rows in by_route(routes).items() if route in tablets]
+            groups = [(route, rows) for route, rows in by_route(routes, places).items() if route in tablets]
             kinds = frame.kinds
             if isinstance(kinds, bytes) and _CHECK in kinds:  # checks last, because the store returns nothing for them
                 groups = [(route, sorted(rows, key=lambda row: kinds[row] == _CHECK)) for route, rows in groups]
@@ -227,20 +237,6 @@ def is_shared(connection: ServerConnection, frame: Rows) -> bool:
     return bool(frame.want & WANT_SOON) or (is_of_client and frame.apart and len(frame.keys) > 1)
 
 
-def without_slower_rows(routes: Sequence[int], ownership: Ownership, lanes: Lanes) -> list[int]:
-    """Return the routes of a shared frame, with a route that `refusals_of` refuses for each row that would delay it."""
-    routes = [*routes]
-    for place in lanes.slower_rows([*map(ownership.tablets.get, routes)]):
-        routes[place] = _SLOWER
-    return routes
-
-
-def refusals_of(routes: Sequence[int], ownership: Ownership) -> dict[int, ShardKVError]:
-    """Return why each route that is not served is refused."""
-    refused = ownership.refusals(routes)
-    return refused | {_SLOWER: must_go_alone()} if _SLOWER in refused else refused
-
-
 def _set_derived(write: WriteRequest, ttl_ms: int, now_ms: int) -> None:
     """Set the fields of a write for an INCR, EXPIRE or POP, which depends on the current value of its key."""
     kind, write.kinds, write.want_existed = write.kinds, PUT, True
@@ -267,10 +263,10 @@ def _to_columns(
     return kinds, pack_u64([now_ms + ttl if ttl else NO_EXPIRY for ttl in ttls])
 
 
-def by_route(routes: Sequence[int]) -> dict[int, list[int]]:
-    """Group rows by route. They keep their order."""
+def by_route(routes: Sequence[int], places: Sequence[int]) -> dict[int, list[int]]:
+    """Group the places of rows by their routes. They keep their order."""
     result: dict[int, list[int]] = {}
-    for row, route in enumerate(routes):
+    for route, row in zip(routes, places, strict=True):
         result.setdefault(route, []).append(row)
     return result
 

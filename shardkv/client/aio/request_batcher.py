@@ -22,7 +22,6 @@ from shardkv.errors import (
     AuthError,
     BatchTooLarge,
     KeyTooLarge,
-    ShardFenced,
     ShardKVError,
     UnavailableError,
     ValueTooLarge,
@@ -30,6 +29,7 @@ from shardkv.errors import (
 from shardkv.topology.scatter import NodeRows
 from shardkv.transport.channel import Channel
 from shardkv.wire.frames import Problem, Read, Refused, Reply, Request, Rows, Values, Write, Written, encode
+from shardkv.wire.held_up import must_retry_alone
 from shardkv.wire.rows import answer_to, answers_to, join, join_key, mask_of, split
 
 if TYPE_CHECKING:
@@ -160,7 +160,7 @@ class SentFrame(msgspec.Struct, eq=False):
 
 
 def _is_retried_alone(problem: Problem) -> bool:
-    return problem.code in RETRIED_APART or (problem.code == ShardFenced.code and "transaction" in problem.detail)
+    return problem.code in RETRIED_APART or must_retry_alone(problem.error())
 
 
 class Deadlines(msgspec.Struct, eq=False):

@@ -14,9 +14,10 @@ from itertools import compress, groupby
 from time import monotonic
 
 from shardkv.errors import ShardUnavailable
+from shardkv.wire.held_up import still_locked
 from shardkv.wire.messages import ShardProblem
 from shardkv_node.engine.rows.source import ScanPage
-from shardkv_node.writes.claims.table import ClaimTable, still_locked
+from shardkv_node.writes.claims.table import ClaimTable
 
 IN_DOUBT_AFTER_S = 1.0
 """A commit on a healthy cluster holds its locks for a few syncs."""

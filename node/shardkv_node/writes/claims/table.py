@@ -14,10 +14,11 @@ from itertools import cycle
 from time import monotonic
 from typing import Protocol
 
-from shardkv.errors import ShardFenced, TransactionConflict
+from shardkv.errors import TransactionConflict
 from shardkv.metrics import Span
 from shardkv.transactions.footprint import contains
 from shardkv.transport.loop import tick_of
+from shardkv.wire.held_up import still_locked
 from shardkv.wire.transactions import Range
 from shardkv_node.engine.writes.write_request import WriteRequest, Writes
 from shardkv_node.ownership import ServingPeriod
@@ -444,12 +445,6 @@ def _claims_of(writes: Sequence[Writes]) -> dict[int, Claim]:
         for tablet, key in zip(cycle(write.tablets), write.touched_keys):  # one tablet for all keys, or one for each
             claims[tablet].exclusive.add(key)
     return claims
-
-
-def still_locked() -> ShardFenced:
-    """Return the error for a plain request that has waited too long. All releases retry it."""
-    message = "A transaction holds a lock on one of the keys."
-    return ShardFenced(message, detail={"transaction": True}, hint="Retry; it ends when all its shards are available.")
 
 
 def conflict_of(claim: Claim) -> TransactionConflict:

@@ -1,0 +1,46 @@
+"""Refusals of rows that would hold up the other callers of their frame. Pure.
+
+Their shard is served, so the sender needs no new topology. It sends each row again in a frame of its own, which waits.
+
+    detail = {"transaction": true, "reason": "lock" or "slow_replica"}
+
+`transaction` marks such a refusal whatever its reason, because that is the field which all releases look for. Nodes up
+to version 0.4.0 send no `reason`.
+"""
+
+from __future__ import annotations
+
+from shardkv.errors import ShardFenced, ShardKVError
+
+_MARK = "transaction"
+
+
+def still_locked() -> ShardFenced:
+    """Return the error for a plain request that has waited too long for a lock."""
+    return ShardFenced(
+        "A transaction holds a lock on one of the keys.",
+        detail={_MARK: True, "reason": "lock"},
+        hint="Retry; it ends when all its shards are available.",
+    )
+
+
+def behind_slow_replica() -> ShardFenced:
+    """Return the error for the rows of a shared frame that need a lagging follower."""
+    return ShardFenced(
+        "A replica of the shard answers slowly, so its rows must be sent apart from those of other shards.",
+        detail={_MARK: True, "reason": "slow_replica"},
+        hint="Retry.",
+    )
+
+
+def is_held_up(error: ShardKVError) -> bool:
+    """Return whether a shard that is served has refused a request, because it waits for something else.
+
+    That includes the home of a transaction, if another of its shards is unavailable.
+    """
+    return bool(error.detail.get(_MARK))
+
+
+def must_retry_alone(error: ShardKVError) -> bool:
+    """Return whether the refused rows should be sent again at once, in frames that they share with no other caller."""
+    return isinstance(error, ShardFenced) and is_held_up(error)
