@@ -19,6 +19,7 @@ Left out: TLS, Lua, full socket buffers, worker processes, failed reads, and rac
     operator                                    follows the advice of the cluster until it is ready
     history, copies, checks                     what must hold
     progress, node_checks                       no call fails on a calm cluster; a write is synced, and applied once
+    invariants                                  calls the checkers of a node after each of its steps
     story                                       all of these together
     transactions                                a story with transactions, and the check for a serial order
     schedule                                    one random story for each seed; `tiny_limits` shrinks its limits

@@ -10,6 +10,7 @@ import itertools
 import random
 import traceback
 from collections import deque
+from contextlib import contextmanager
 
 START_S = 1000.0
 WALL_START_S = 1_800_000_000
@@ -59,6 +60,17 @@ def block(seconds):
     """Let the running callback take this long. Its process does nothing else in that time."""
     global _blocked_s
     _blocked_s += seconds
+
+
+@contextmanager
+def stopped_clock():
+    """Let a check read clocks and disks without changing the story."""
+    global _now, _blocked_s
+    before = _now, _blocked_s
+    try:
+        yield
+    finally:
+        _now, _blocked_s = before
 
 
 def current():
@@ -140,6 +152,8 @@ def _run(end, until):
                 pass
             except Exception as error:  # noqa: BLE001
                 loop.call_exception_handler({"message": "A callback failed.", "exception": error})
+            if loop.after_step is not None and not loop.dead:
+                loop.after_step()
             _current = None
             if _blocked_s:
                 loop.pause()
@@ -213,6 +227,8 @@ class Loop(asyncio.AbstractEventLoop):
         self.dead, self.pauses, self.held = False, 0, []
         self.on_kill = {}
         """Calls, as keys."""
+        self.after_step = None
+        """Called after each of its callbacks."""
         self._context = contextvars.Context()
 
     def is_closed(self):

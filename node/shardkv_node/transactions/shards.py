@@ -130,6 +130,20 @@ class Shards:
             if not await asyncio.shield(confirmed):
                 raise ShardFenced("The other replicas of the shard did not confirm that this node is its primary.")
 
+    def check_invariants(self, period: ServingPeriod) -> None:
+        """Assert that each part which a served shard has stored is locked (T7). For tests. Raises StorageError."""
+        state = self.states.get(period)
+        queue = self._context.committer.claims.queues.get(period.tablet, ())
+        for slot, stored in Slots(self._context.store.tablets.find(period.tablet)).parts.items():
+            part = None if state is None else state.parts.get(stored.ticket)
+            assert part is not None and part.slot == slot, f"shard {period.shard} has forgotten a stored part"
+            lock = part.lock
+            assert lock.is_granted and lock in queue, f"shard {period.shard} has a stored part without a lock"
+            has_writes = lock.exclusive.issuperset(part.stored.changes.keys)
+            has_reads = (lock.shared | lock.exclusive).issuperset(stored.shared) and [*lock.ranges] == stored.ranges
+            assert has_writes and has_reads, f"a lock in shard {period.shard} lacks keys of its part"
+            assert lock.alive.keys() >= {*stored.expiring}, f"a row of a part in shard {period.shard} can expire (T3)"
+
     # Splits and merges (T14)
 
     def require_undrained(self, period: ServingPeriod) -> None:

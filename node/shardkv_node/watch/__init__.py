@@ -9,6 +9,7 @@ WATCH.md has the design and the rules, and says how to change one. The engine re
     expiries, thinning        turn timers into events; take unneeded changes out of old change rows
     hands, pace               how the upkeep scans and writes, and how much time it may take
     copies, listing           the sizes of the histories, for their limit and for `cluster history`
+    invariants                checks a history against its rows, for the simulation
     span_set                  a union of key ranges
 
 Invariant: a cursor moves only past changes that were delivered or do not concern it. If that is impossible, it expires.

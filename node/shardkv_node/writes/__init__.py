@@ -8,7 +8,8 @@
     lanes         the groups in flight: one, and more only for writes that need a slow follower
 
 Invariants: a tablet is in at most one group in flight. A write is acknowledged only after it was applied, and
-with replicas or durability `always`, synced.
+with replicas or durability `always`, synced. `Committer.check_invariants` asserts the finer ones, and the simulation
+calls it after each step. When you add state to these files, add its invariant there.
 
 What a write means, such as a condition or an increment, is decided in ../engine/writes/. See test_committer.py and
 test_power_loss.py in tests/node/.

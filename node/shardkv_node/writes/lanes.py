@@ -92,6 +92,22 @@ class Lanes:
         lane = self.holding.get(tablet)
         return lane if lane is not None and tablet in lane.replicated else self.main
 
+    def check_invariants(self) -> None:
+        """Assert that each tablet belongs to one lane, which has its group and all writes that must follow it."""
+        self.main.queue.check_invariants()
+        if not (self.open or self.holding):
+            return
+        for lane in self.open.values():
+            lane.queue.check_invariants()
+            assert lane.group is not None, "a side lane outlives its group"
+            queued = {tablet for item in lane.queue.writes() for tablet in item.write.tablets}
+            for tablet in queued.union(lane.replicated):
+                assert self.holding.get(tablet) is lane, f"a write to tablet {tablet} can pass its lane"
+        for tablet, lane in self.holding.items():
+            assert self.open.get(lane.key) is lane, f"tablet {tablet} waits in a lane that has closed"
+        if self.main.group is not None:
+            assert self.holding.keys().isdisjoint(self.main.group.tablets()), "a tablet is in two lanes"
+
     def by_followers(self, items: Iterable[T], tablets_of: Callable[[T], Iterable[int]]) -> list[list[T]]:
         """Group replies by the lagging followers that must confirm them."""
         groups: dict[frozenset[str], list[T]] = {}

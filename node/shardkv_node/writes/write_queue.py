@@ -294,6 +294,20 @@ class WriteQueue:
             retry_after_s=max(STALLED_AFTER_S, stalled_s),
         )
 
+    def writes(self) -> list[QueuedWrite]:
+        """Return the waiting writes, in no particular order."""
+        return [item for item in (*self._items, *self.bulk) if isinstance(item, QueuedWrite)]
+
+    def check_invariants(self) -> None:
+        """Assert that the counters agree with the items. If they drift, writes are refused or never taken."""
+        if not (self.length or self._queued_bytes or self._bulk_bytes or self._items or self.bulk.callers):
+            return
+        writes = self.writes()
+        barriers = len(self._items) + len(self.bulk) - len(writes)
+        assert self.length == barriers + sum(item.write.count for item in writes), "a queue has a wrong length"
+        assert self._queued_bytes == sum(item.size for item in writes), "a queue has a wrong size"
+        assert self._bulk_bytes == sum(item.size for item in self.bulk), "bulk writes have a wrong size"
+
     def _split(self, item: QueuedWrite) -> list[QueuedWrite]:
         """Split a queued batch into single queued writes, with the same total size."""
         singles = item.apart()  # a write to several tablets becomes one for each

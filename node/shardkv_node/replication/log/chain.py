@@ -106,6 +106,17 @@ class Chain:
         if len(self.epoch_ends) > EPOCHS_KEPT:
             del self.epoch_ends[min(self.epoch_ends)]
 
+    def check_invariants(self) -> None:
+        """Assert that the pending batches lead from the applied position to the end, without a gap (P5)."""
+        position = self.applied
+        for batch in self.pending:
+            assert batch.link.previous == position, f"the log of shard {self.shard} has a gap"
+            assert batch.position.version > position.version, f"the versions of shard {self.shard} go back"
+            assert batch.position.epoch >= position.epoch, f"the epochs of shard {self.shard} go back"
+            position = batch.position
+        assert position == self.end, f"the log of shard {self.shard} has a wrong end"
+        assert 0 <= self.committed <= len(self.pending), f"shard {self.shard} has committed more than it has"
+
 
 def by_group(batches: Iterable[Batch]) -> list[tuple[LoggedGroup, list[Link]]]:
     """Return the groups of these batches in the order of the log, each with the links of its batches."""

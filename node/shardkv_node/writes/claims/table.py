@@ -352,6 +352,12 @@ class ClaimTable:
                 spans.append((start, stop))
         return spans
 
+    def check_invariants(self) -> None:
+        """Assert the invariants of each queue, and that there is none without a claim. For tests."""
+        for tablet, queue in self.queues.items():
+            assert queue, f"tablet {tablet} has an empty queue of claims"
+            queue.check_invariants(is_advanced=tablet not in self._changed)
+
 
 class LockWait:
     """The wait of one read, scan or count for exclusive locks (T5) and for rows beyond their time (T26).
