@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.simulation.removals import NOT_NOTICED, REMOVALS
+from tests.simulation.scenarios import SCENARIOS
 
 ROOT = Path(__file__).parents[2]
 
@@ -28,11 +29,9 @@ def test_every_rule_has_a_removal_that_fits_the_code_or_a_reason():
     assert all(removal.compile() for removal in REMOVALS.values())
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("scenario", sorted({each.scenario for each in REMOVALS.values()}))
-def test_the_scenario_holds_with_all_rules(scenario):
-    result = simulate(scenario)
-    assert result.returncode == 0, result.stdout + result.stderr
+def test_the_scenario_of_each_removal_also_runs_with_all_rules():
+    """`test_scenarios` runs those of SCENARIOS, with the same seeds as a removal."""
+    assert {each.scenario for each in REMOVALS.values()} <= SCENARIOS.keys()
 
 
 @pytest.mark.long

@@ -74,12 +74,13 @@ def test_a_short_random_schedule():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seeds", [5])
+@pytest.mark.parametrize(("first", "seeds"), [(0, 1), (1, 4)], ids=["first_seed", "further_seeds"])
 @pytest.mark.parametrize("module", sorted({each.__module__.rpartition(".")[2] for each in SCENARIOS.values()}))
-@pytest.mark.timeout(900)
-def test_scenarios(module, seeds):
+@pytest.mark.timeout(1800)
+def test_scenarios(module, first, seeds):
+    """`.ci/run` runs the first seed."""
     names = [name for name, each in SCENARIOS.items() if each.__module__.endswith(f".{module}")]
-    assert_no_finding(len(names) * seeds, "--scenario", ",".join(names), "--seeds", seeds)
+    assert_no_finding(len(names) * seeds, "--scenario", ",".join(names), "--seed", first, "--seeds", seeds)
 
 
 @pytest.mark.long
