@@ -30,7 +30,7 @@ OWN_CLIENTS = {"stale_routes", "late_router_requests"}
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory):
-    with model_run(tmp_path_factory.mktemp("model"), Setup(brief=True)) as found:
+    with model_run(tmp_path_factory.mktemp("model"), Setup(brief=True, final_checks=[restored_exactly])) as found:
         yield found
 
 
