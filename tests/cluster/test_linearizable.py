@@ -41,13 +41,15 @@ def one_history(world: WiredCluster, seed: int, *, rounds: int, clients: int) ->
         for victims in (world.nodes, world.routers, ["meta"])
     ]
     load.start()
-    for lane in lanes:
-        lane.start()
-    for lane in lanes:
-        lane.join()
-        assert not lane.surprises, lane.surprises
-    world.wait_serving()
-    load.stop()
+    try:
+        for lane in lanes:
+            lane.start()
+        for lane in lanes:
+            lane.join()
+        assert not any(lane.surprises for lane in lanes), [lane.surprises for lane in lanes]
+        world.wait_serving()
+    finally:
+        load.stop()  # or its threads would slow down all later tests of this process
     assert not load.surprises, load.surprises
     check_versions(load.versions)
     check(load.operations, Register())
