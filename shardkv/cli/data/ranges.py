@@ -187,7 +187,8 @@ def delete_range(
     check_bounded(os.fsdecode(low), stop_text, prefix_text, open_wanted=delete_all, **FLAGS)
     with target.client() as db:
         what = "keys" if yes else counted(min(db.count(low, stop, prefix=prefix), limit or sys.maxsize), "key")
-        confirm(f"Deleting {what}{_bounds(low, stop, prefix)} in {target}.", yes=yes)
+        verb = "Deleting" if yes else "This would delete"
+        confirm(f"{verb} {what}{_bounds(low, stop, prefix)} in {target}.", yes=yes)
         deleted = _delete(db, low, stop, prefix, limit, delete_all=delete_all)
     show({"deleted": deleted}, f"Deleted {counted(deleted, 'key')}.")
 

@@ -90,7 +90,7 @@ def test_delete_range_deletes_no_more_than_was_meant(run, router):
         assert run("shell", stdin=f"delete-range {shlex.join(arguments)} --yes".encode()).err == done.err
     done = run("delete-range", "--prefix", "b")
     assert (done.code, done.out) == (2, b"")
-    assert f"Deleting 2 keys that begin with b in keyspace default at {router.address}." in done.err
+    assert f"This would delete 2 keys that begin with b in keyspace default at {router.address}." in done.err
     assert "Cannot ask for confirmation without a terminal; pass --yes." in done.err
     assert len(router.store) == 4
     done = run("delete-range", "b", "b2", "--yes")

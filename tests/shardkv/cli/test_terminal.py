@@ -87,7 +87,7 @@ def test_delete_range_asks_and_takes_no_for_an_answer(tmp_path, router):
     router.store = {b"a": b"1", b"b": b"2"}
     for answer, code, left in (("n", 1, 2), ("", 1, 2), ("y", 0, 0)):
         with terminal("delete-range", "--all", home=tmp_path) as shown:
-            shown.wait_for(rf"Deleting 2 keys \(all of them\) in keyspace default at {router.address}\.")
+            shown.wait_for(rf"This would delete 2 keys \(all of them\) in keyspace default at {router.address}\.")
             shown.wait_for(r"Continue\? \[y/N\]")
             shown.type(f"{answer}\r")
             shown.wait_for("Deleted 2 keys" if code == 0 else "Nothing was changed")
