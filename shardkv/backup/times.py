@@ -38,6 +38,9 @@ _CLOCK = re.compile(r"(?<![\d:+-])(\d\d?)(?::(\d\d)(:\d\d(?:[.,]\d+)?)?(?: ?([AP
 _NUMERIC_DATE = re.compile(r"(\d{4})([-/])(\d\d?)\2(\d\d?)T?", re.ASCII)
 """Only with the year first: 01/02/2027 is in January or in February."""
 _OFFSET = re.compile(r"[+-]\d\d(?::?\d\d)?", re.ASCII)
+_CLOCK_AND_DASH = re.compile(r"(T?\d\d?:\d\d(?::[\d.,]+)? ?)-(\d\d?)(:?)(\d\d)?", re.ASCII)
+_WESTERN_OFFSETS = {*((hours, 0) for hours in range(13)), (2, 30), (3, 30), (9, 30)}
+"""The hours and minutes by which a time zone can be behind UTC."""
 _MONTHS = (
     *("JANUARY", "FEBRUARY", "MARCH", "APRIL", "MAY", "JUNE"),
     *("JULY", "AUGUST", "SEPTEMBER", "OCTOBER", "NOVEMBER", "DECEMBER"),
@@ -112,9 +115,26 @@ def _parse(text: str, now_ms: int) -> datetime | timedelta:
         raise ValueError("a number has no unit")
     if unix_time := _UNIX_TIME.fullmatch(text):
         return _EPOCH + int(Decimal(unix_time[1]) * 1000) * _MILLISECOND
+    if _looks_like_range(text.upper()):
+        raise InvalidArgument(
+            f"{text!r} looks like a range of times.",
+            hint="Pass one time, such as 14:00. If you mean an offset from UTC, put a space before it: 03:00 -05:00.",
+        )
     with suppress(ValueError):
         return _parse_iso(text.upper(), now_ms)
     return _parse_words(text.upper(), now_ms)
+
+
+def _looks_like_range(text: str) -> bool:
+    """Python reads 9:00-10:00 as a time in Hawaii. Programs print offsets after seconds, a T or a space."""
+    if (found := _CLOCK_AND_DASH.search(text)) is None:
+        return False
+    start, end = found[1], (int(found[2]), int(found[4] or 0))
+    if end not in _WESTERN_OFFSETS:
+        return True
+    if not found[3] or not re.fullmatch(r"\d+:\d+", start):
+        return False
+    return end == (0, 0) or end > tuple(map(int, start.split(":")))
 
 
 def _parse_iso(text: str, now_ms: int) -> datetime:

@@ -70,6 +70,25 @@ def test_what_python_would_read_as_another_time_is_refused(text):
         read_time(text, NOW_MS)
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("14:00-14:30", "9:00-10:00", "23:30-00:30", "14:00-15", "14:00:00-14:30:00", "14:00 -14:30"),
+        *("yesterday 09:00-09:30", "2027-01-31 09:00-10:00", "2027-01-31T14:00-14:30", "Jan 31 2:00-3:00 PM"),
+    ],
+)
+def test_a_range_is_not_read_as_a_time_with_an_offset(text):
+    with pytest.raises(InvalidArgument, match=r"range of times.*one time"):
+        read_time(text, NOW_MS)
+
+
+@pytest.mark.parametrize(
+    "text", ["3:00 -05:00", "03:00-0500", "03:00:00-05:00", "2027-01-31T03:00-05:00", "04:30-03:30", "22:00+14:00"]
+)
+def test_an_offset_that_does_not_look_like_a_range_is_read(text):
+    assert format_time(read_time(text, NOW_MS)[0]) == "2027-01-31T08:00:00.000Z"
+
+
 @pytest.mark.parametrize("text", ["2026-10-25 02:30", "2026-03-29 02:30", "2026-11-01 1:30 America/New_York"])
 def test_a_local_time_that_occurs_twice_or_never_needs_its_offset(text):
     with pytest.raises(InvalidArgument, match=r"ambiguous.*Add its offset"):
