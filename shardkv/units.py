@@ -123,6 +123,17 @@ def size_text(size: int | float | None) -> str:
     return f"{size:.0f} B"
 
 
+def time_text(seconds: float | None) -> str:
+    """Format a duration."""
+    if seconds is None:
+        return "-"
+    if seconds < 1:
+        return "less than 1 s"
+    if seconds < 120:
+        return f"{seconds:.0f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"
+
+
 def counted(number: int, what: str) -> str:
     """Return a number with its noun: "1 row", "20,000 rows"."""
     return f"{number:,} {what}" if number == 1 else f"{number:,} {what}s"

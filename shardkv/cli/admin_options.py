@@ -18,6 +18,7 @@ from shardkv.cli.progress import ProgressBar, cancel_slow_message, message_when_
 from shardkv.server.server_command import combined
 from shardkv.units import counted, parse_size, table
 from shardkv.units import size_text as size_text
+from shardkv.units import time_text as time_text
 
 if TYPE_CHECKING:
     from shardkv.admin import Admin, Job, Plan
@@ -114,17 +115,6 @@ def token_text(token: int | bytes | None) -> str | None:
     if token is None:
         return None
     return f"{token:016x}" if isinstance(token, int) else printable(token)
-
-
-def time_text(seconds: float | None) -> str:
-    """Format a duration."""
-    if seconds is None:
-        return "-"
-    if seconds < 1:
-        return "less than 1 s"
-    if seconds < 120:
-        return f"{seconds:.0f} s"
-    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"
 
 
 def about(seconds: float) -> str:

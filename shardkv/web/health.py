@@ -10,6 +10,7 @@ import msgspec
 
 from shardkv.control.status.certificate_expiry import expiry_warnings, reload_warnings
 from shardkv.control.status.slow_nodes import slow_nodes
+from shardkv.control.status.stalled_follow import STALL_ADVICE, describe_stall
 from shardkv.units import counted
 from shardkv.web.collector import ClusterSample, ProcessState
 
@@ -79,6 +80,7 @@ def health_of(snapshot: ClusterSample) -> Health:
     findings += [Finding("warn", "A certificate must be renewed.", text) for text in expiring]
     refused = reload_warnings(snapshot.status.certificate_problems)
     findings += [Finding("warn", "A new certificate was not loaded.", text) for text in refused]
+    findings += _follow_findings(snapshot)
     if findings:
         findings.sort(key=lambda finding: finding.level != "bad")
         return Health(findings[0].level, _verdict(snapshot, states), findings)
@@ -108,6 +110,15 @@ def _process_findings(process: ProcessState) -> Iterator[Finding]:
         yield Finding("bad", f"{process.name} has {counted(damaged, 'damaged table')}.", "See its log.")
     if disk and disk["free"] < DISK_FREE_SHARE_MIN * disk["total"]:
         yield Finding("warn", f"The disk of {process.name} is nearly full.", f"{disk['free'] / 1e9:.1f} GB are free.")
+
+
+def _follow_findings(snapshot: ClusterSample) -> Iterator[Finding]:
+    followed = snapshot.status.followed if snapshot.status is not None else None
+    if followed is None or snapshot.problem:  # an old status lacks the later reports
+        return
+    age_s = (snapshot.at_ms - followed.taken_ms) / 1000
+    if stall := describe_stall(age_s, followed.every_ms / 1000, followed.behind):
+        yield Finding("warn", "Backup follow is stalled or stopped.", f"{stall} {STALL_ADVICE}")
 
 
 def _cluster_findings(snapshot: ClusterSample, states: Counter[str], metadata_problem: str) -> Iterator[Finding]:

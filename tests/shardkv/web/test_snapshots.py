@@ -1,5 +1,6 @@
 """Metrics and verdicts for states that take long to bring about in a real cluster."""
 
+import dataclasses
 import json
 
 import pytest
@@ -7,6 +8,7 @@ from msgspec.structs import replace
 
 from shardkv.control.status.status import ChangeStatus, Keyspace, ReplicaStatus, Shard, Status
 from shardkv.metrics import SlowRequest
+from shardkv.topology.documents import FollowedDocument
 from shardkv.transport.meter import Meter
 from shardkv.web.collector import ClusterSample, ProcessState
 from shardkv.web.exposition import exposition
@@ -51,6 +53,28 @@ def snapshot(details, *, in_sync=True, down="", change=None, min_isr=1):
 def test_the_state_of_a_shard_follows_its_replicas(options, state, level, title):
     seen = snapshot({}, **options)
     assert (shard_states(seen), health_of(seen).level, health_of(seen).title) == ({1: state}, level, title)
+
+
+@pytest.mark.parametrize(
+    ("age_s", "every_s", "behind", "detail"),
+    [(70, 10, [], ""), (600, 3600, [], ""), (600, 10, [], "10 min ago"), (20, 10, ["cache"], "failed for: cache")],
+)
+def test_a_stalled_follow_is_a_finding(age_s, every_s, behind, detail):
+    followed = FollowedDocument(-1000 * age_s, 1000 * every_s, behind=behind)
+    seen = snapshot({})
+    seen = dataclasses.replace(seen, status=replace(seen.status, followed=followed))
+    health = json.loads(overview(seen))["health"]
+    assert health["level"] == ("warn" if detail else "ok")
+    for finding in health["findings"]:
+        assert "follow is stalled" in finding["title"]
+        assert detail in finding["detail"] and "backup unfollow" in finding["detail"]
+
+
+def test_an_old_status_does_not_make_follow_look_stalled():
+    seen = snapshot({})
+    status = replace(seen.status, followed=FollowedDocument(-600_000, 10_000))
+    [finding] = health_of(dataclasses.replace(seen, status=status, problem="No metadata process answers.")).findings
+    assert finding.title == "The metadata cannot be reached."
 
 
 def test_a_shard_that_its_running_primary_does_not_serve_is_an_outage():
