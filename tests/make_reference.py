@@ -28,6 +28,8 @@ COMMON_FROM = 10
 """An option that this many commands share is described once."""
 ARGUMENT_TYPES = {
     "FilePath": "A path, as a string or a `pathlib.Path`.",
+    "KeyFile": "The path of the key file of an [encrypted location](backup.md#encryption). By default, that in "
+    "`SHARDKV_BACKUP_KEY_FILE`, if it is set. A missing or wrong key raises `InvalidArgument`.",
     "Location": 'A backup location: the path of a directory, or `"s3://BUCKET/PREFIX"`.',
     "OnProgress": "A function that is called with each [`Progress`](#progress).",
     "Partition": '`"hash"` or `"range"`.',

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from shardkv.backup.cluster import Cluster
     from shardkv.backup.following.follow import Stop
     from shardkv.backup.location.format import SavedKeyspace
+    from shardkv.backup.location.key_file import KeyFile
     from shardkv.backup.location.repository import Location
     from shardkv.backup.results import Backup, OnProgress, Restored, RestorePlan
     from shardkv.backup.times import When
@@ -47,15 +48,20 @@ class BackupCalls:
         full: bool = False,
         rate_bytes_s: int = 0,
         on_progress: OnProgress | None = None,
+        key_file: KeyFile | None = None,
     ) -> Backup:
         """Save all keyspaces as of one moment, with users and settings, while the cluster serves.
 
         `keyspaces`: save only these; the others may then be unavailable. `full`: also copy the files that the location
-        already has. `rate_bytes_s`: for all nodes together; 0: no limit.
+        already has. `rate_bytes_s`: for all nodes together; 0: no limit. `key_file`: encrypt a new location with
+        this key, which every later call then needs.
+
         Raises StorageError if the location cannot be written, StoreLocked if another backup or prune is using it.
         """
         from shardkv.backup.create import checked_keyspaces, create
+        from shardkv.backup.location.key_file import with_key
 
+        location = with_key(location, key_file)
         return create(
             self._for_backup(rate_bytes_s, on_progress), location, full=full, keyspaces=checked_keyspaces(keyspaces)
         )
@@ -70,6 +76,7 @@ class BackupCalls:
         stop: Stop | None = None,
         rate_bytes_s: int = 0,
         on_progress: OnProgress | None = None,
+        key_file: KeyFile | None = None,
     ) -> None:
         """Store all changes continuously, so that `restore_backup(at=...)` can go back to any moment.
 
@@ -81,7 +88,9 @@ class BackupCalls:
         available. Raises StoreLocked if another one is using the location.
         """
         from shardkv.backup.following.follow import Following, follow
+        from shardkv.backup.location.key_file import with_key
 
+        location = with_key(location, key_file)
         how = Following.checked(every, keep, keyspaces)
         follow(self._for_backup(rate_bytes_s, on_progress), location, how, self._backup_client, stop)
 
@@ -116,6 +125,7 @@ class BackupCalls:
         prefix: Text | None = None,
         dry_run: bool = False,
         lost: bool = False,
+        key_file: KeyFile | None = None,
     ) -> Restored:
         """Restore backup `id`, by default the newest: all keyspaces, or one `keyspace`, optionally `as_name`.
 
@@ -135,8 +145,10 @@ class BackupCalls:
         Raises InvalidArgument without `id` if the newest backup is probably not the one that is meant, and StorageError
         if the backup is damaged. After any error, the same call continues the restore.
         """
+        from shardkv.backup.location.key_file import with_key
         from shardkv.backup.restoring.restore import Keyspaces, RestoreRequest, restore
 
+        location = with_key(location, key_file)
         packed = None if prefix is None else pack_text(prefix, "prefix")
         request = RestoreRequest(
             id, keyspace, as_name, replace, replicas, users, settings, on_plan, at, packed, dry_run, lost

@@ -1,7 +1,7 @@
 """Backups. `Admin` creates, follows and restores them in a cluster; the functions here need only a location.
 
 A location is a directory or `s3://bucket/prefix`. All data passes through the process that runs the command. The nodes
-only pin and install shards, in `shardkv_node.backup`.
+only pin and install shards, in `shardkv_node.backup`. So only that process encrypts, or sees a key.
 
     results, times        what the functions return, and the times that users pass
     location              the stored formats, and access to them

@@ -21,6 +21,7 @@ from shardkv.backup.cluster import PAUSE_MAX_S, RETRIED, Cluster, NodeLink
 from shardkv.backup.cut import Cut, CutBudget, PinnedNode, cut_patiently, existing_keyspaces, prepare
 from shardkv.backup.location import format, records
 from shardkv.backup.location.format import Manifest, SavedFile, SavedKeyspace, SavedShard
+from shardkv.backup.location.key_file import KeyedLocation
 from shardkv.backup.location.new_location import concerns_about
 from shardkv.backup.location.objects import Outage, UploadInterrupted
 from shardkv.backup.location.repository import Location, Repository, describe, open_objects, unless_outage
@@ -82,7 +83,8 @@ def create(
     with objects.locked() as check_lock:
         repository = Repository(objects)
         if not repository.sizes and not repository.ids:
-            report(Progress("preparing", notice=f"Starting a new backup location in {objects.location}."))
+            kind = "encrypted backup location" if isinstance(location, KeyedLocation) else "backup location"
+            report(Progress("preparing", notice=f"Starting a new {kind} in {objects.location}."))
             for concern in concerns:
                 report(Progress("preparing", warning=concern))
         manifest = _BackupRun(cluster, repository, check_lock, full=full).run(keyspaces, by_follow=by_follow)

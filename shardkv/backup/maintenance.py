@@ -11,9 +11,18 @@ from msgspec.structs import replace
 
 from shardkv.backup.location.changes_format import Stored
 from shardkv.backup.location.ends import SeriesEnd, lost_ends, read_format_1_ends
-from shardkv.backup.location.format import BackupDamage, MissingObject, SavedFile
+from shardkv.backup.location.format import ENCRYPTED, BackupDamage, MissingObject, SavedFile
+from shardkv.backup.location.key_file import KeyFile, with_key
 from shardkv.backup.location.objects import Objects, Outage
-from shardkv.backup.location.repository import Location, Repository, describe, open_objects, unless_outage
+from shardkv.backup.location.repository import (
+    Location,
+    Repository,
+    describe,
+    is_encrypted,
+    open_objects,
+    open_storage,
+    unless_outage,
+)
 from shardkv.backup.location.series import StoredChanges
 from shardkv.backup.results import Backup, OnProgress, Period, Progress, Verified
 from shardkv.backup.transfer import Transfer, ignore
@@ -24,19 +33,23 @@ CHANGE_READERS = 16
 """Objects of changes are many and small."""
 
 
-def list_backups(location: Location, *, on_progress: OnProgress | None = None) -> list[Backup]:
+def list_backups(
+    location: Location, *, on_progress: OnProgress | None = None, key_file: KeyFile | None = None
+) -> list[Backup]:
     """Return the backups, oldest first.
 
     A `complete` one has a valid manifest, and files of the right sizes in which no command has found damage.
     """
-    repository = Repository(open_objects(location, on_progress or ignore))
+    repository = Repository(open_objects(with_key(location, key_file), on_progress or ignore))
     return [found for id in repository.ids if (found := _check(repository, id, repository.known_error))]
 
 
-def list_periods(location: Location, *, on_progress: OnProgress | None = None) -> list[Period]:
+def list_periods(
+    location: Location, *, on_progress: OnProgress | None = None, key_file: KeyFile | None = None
+) -> list[Period]:
     """Return the times that `restore_backup(at=...)` can restore, oldest first. Damaged changes cause a warning."""
     on_progress = on_progress or ignore
-    objects, problems = open_objects(location, on_progress), list[str]()
+    objects, problems = open_objects(with_key(location, key_file), on_progress), list[str]()
     changes = StoredChanges(objects)
     stretches = changes.stretches(Repository(objects), problems) if changes.series else []
     for problem in problems:
@@ -65,14 +78,19 @@ def _check(repository: Repository, id: str, error_of: Callable[[SavedFile], Stor
 
 
 def verify_backups(
-    location: Location, id: str | None = None, *, quick: bool = False, on_progress: OnProgress | None = None
+    location: Location,
+    id: str | None = None,
+    *,
+    quick: bool = False,
+    on_progress: OnProgress | None = None,
+    key_file: KeyFile | None = None,
 ) -> Verified:
     """Read every file of all backups and changes, or of backup `id`, and compare its SHA-256. `quick`: only sizes.
 
     The next backup copies the files again that are damaged or unreadable.
     """
     on_progress = on_progress or ignore
-    repository = Repository(open_objects(location, on_progress))
+    repository = Repository(open_objects(with_key(location, key_file), on_progress))
     ids = repository.ids if id is None else [repository.find(id)]
     errors = None if quick else _read_all(repository, ids, Transfer("verifying", on_progress))
     repository.warn_of_unmarked(on_progress)
@@ -164,4 +182,7 @@ def _read_all(repository: Repository, ids: list[str], transfer: Transfer) -> dic
 
 def unlock_backups(location: Location, *, on_progress: OnProgress | None = None) -> bool:
     """Remove the lock of a backup, prune or follow that was killed on another machine. Return whether there was one."""
-    return open_objects(location, on_progress or ignore).unlock()
+    storage = open_storage(location, on_progress or ignore)
+    if is_encrypted(storage):  # its locks need no key
+        storage = open_storage(location, on_progress or ignore, ENCRYPTED)
+    return storage.unlock()

@@ -21,6 +21,7 @@ from shardkv.backup.location.format import (
     name_in,
     record_of,
 )
+from shardkv.backup.location.key_file import KeyFile, with_key
 from shardkv.backup.location.objects import Outage
 from shardkv.backup.location.records import doubts
 from shardkv.backup.location.repository import Location, Repository, open_objects
@@ -40,6 +41,7 @@ def prune_backups(
     dry_run: bool = False,
     force: bool = False,
     on_progress: OnProgress | None = None,
+    key_file: KeyFile | None = None,
 ) -> Pruned:
     """Delete incomplete backups, those in `ids`, and all but the newest `keep` of each cluster.
 
@@ -56,7 +58,7 @@ def prune_backups(
     """
     if keep is not None and keep < 1:
         raise InvalidArgument(f"Cannot keep {keep} backups.", hint="Keep at least one, or name those to delete.")
-    objects = open_objects(location, on_progress or ignore)
+    objects = open_objects(with_key(location, key_file), on_progress or ignore)
     if not (repository := Repository(objects)).sizes and not repository.ids:
         raise InvalidArgument(f"There are no backups in {objects.location}.")
     with nullcontext(lambda: None) if dry_run else objects.locked() as check_lock:

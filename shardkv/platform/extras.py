@@ -18,6 +18,7 @@ from shardkv.errors import InvalidArgument, LaunchError
 EXTRAS = {
     "web": ("prometheus_client", "starlette", "uvicorn"),
     "tls": ("cryptography",),
+    "encryption": ("cryptography",),
     "etcd": ("aiohttp",),
     "s3": ("obstore",),
     "lua": ("lupa",),

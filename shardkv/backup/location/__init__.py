@@ -6,6 +6,8 @@
     objects                       the interface of a location, and its form for a directory
     s3, s3_requests, s3_settings, s3_lease
                                   its form for S3
+    encryption_format, encrypted, key_file
+                                  the format of encrypted locations; their form of the interface; the key
     new_location                  warns of a location that was probably mistyped
 
 Invariant: what a release has stored stays readable. Readers ignore unknown fields; any other change needs a new format

@@ -16,7 +16,7 @@ and these, of which a restore needs none. Version 0.2.0 neither writes nor reads
     <table or dump>.unread              empty; the file could not be read
     readers/<id>.<token>                only on S3: the lease of a `restore` or `verify` (s3_lease.py)
 
-changes_format.py has the objects of `backup follow`.
+changes_format.py has the objects of `backup follow`, and encryption_format.py wraps both in an encrypted location.
 
     id       = number "-" time          000012-20270131T020000Z. The number orders backups, whatever clocks do
     manifest = "shardkv-backup " format " " sha256 "\\n" body
@@ -51,6 +51,10 @@ OPEN, COMPLETE, DELETING, STRAYS = "open", "complete", "deleting", "strays"
 DAMAGED, UNREAD = ".damaged", ".unread"
 PART = ".part"
 """Suffix of a file that is being written to a directory."""
+MARKER, MARKER_BYTES_MAX = "shardkv-encryption", 4096
+"""The object that shows a location to be encrypted."""
+ENCRYPTED = ".enc"
+"""Suffix of the objects and locks of an encrypted location."""
 
 _TABLE = r"tables/[0-9a-f]+/[0-9]+-[0-9a-f]+\.sst"
 ID = r"(?P<id>[0-9]{6,18}-[0-9]{8}T[0-9]{6}Z)"

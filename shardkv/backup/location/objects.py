@@ -12,6 +12,7 @@ from typing import Protocol
 
 from shardkv.backup.location.format import (
     BACKUPS,
+    ENCRYPTED,
     LOCK,
     MANIFEST,
     PART,
@@ -80,6 +81,19 @@ class Objects(Protocol):
     def being_read(self, ids: list[str]) -> set[str]: ...
 
 
+class ObjectStorage(Objects, Protocol):
+    """A directory or bucket, which stores objects as it gets them.
+
+    Its `suffix` is ENCRYPTED below `EncryptedObjects`. It applies to the names that it finds by itself: those of the
+    locks in `unlock`, and of the manifests that readers hold.
+    """
+
+    def bar(self, name: str) -> None:
+        """Replace a lock, which the caller holds, with one that no release can ever take."""
+
+    def is_barred(self, name: str) -> bool: ...
+
+
 class Directory:
     """Objects as private files. Locks are the operating system's, so they end with their holder.
 
@@ -88,8 +102,9 @@ class Directory:
 
     may_stall = False
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, suffix: str = "") -> None:
         self.location = os.path.abspath(path)
+        self._suffix = suffix
         self._root = Path(self.location)
 
     def sizes(self, prefix: str) -> dict[str, int]:
@@ -212,7 +227,7 @@ class Directory:
         try:
             with _reported("lock", path):
                 if not try_lock(descriptor):
-                    holder = "backup or prune" if name == LOCK else "`backup follow`"
+                    holder = "backup or prune" if name.startswith(LOCK) else "`backup follow`"
                     raise StoreLocked(
                         f"Another {holder} is running in {self.location}.",
                         hint="Wait for it, or stop it; its lock ends with its process.",
@@ -225,20 +240,32 @@ class Directory:
     def _ignore_in_git(self) -> None:
         """Only a new location: an existing one may be under version control on purpose."""
         with suppress(OSError, StorageError):
-            if holds_only(self._root, (LOCK, f"*.{LOCK}", f"{IGNORE_FILE}{PART}")):
+            if holds_only(self._root, (LOCK, f"*.{LOCK}", f"*{LOCK}{ENCRYPTED}", f"{IGNORE_FILE}{PART}")):
                 self.write(IGNORE_FILE, [IGNORE_TEXT])
 
     def unlock(self) -> bool:
-        if os.path.exists(self._root / LOCK):
-            with self.locked():
+        if os.path.exists(self._root / (LOCK + self._suffix)):
+            with self.locked(LOCK + self._suffix):
                 pass
         return False
+
+    def bar(self, name: str) -> None:
+        """A directory cannot be opened for writing."""
+        path = self._root / name
+        with _reported("write", path):
+            path.unlink()
+            self._make_parents(f"{name}/any")
+        if not self.is_barred(name):
+            raise StoreLocked(f"Another command has just taken {path}.", hint="Stop it, and run this one again.")
+
+    def is_barred(self, name: str) -> bool:
+        return os.path.isdir(self._root / name)
 
     @contextmanager
     def reading(self, id: str) -> Iterator[None]:
         with ExitStack() as stack:
             with suppress(OSError):  # where this fails, the read or `prune` fails too
-                manifest = stack.enter_context(open(self._root / name_in(id, MANIFEST), "rb"))
+                manifest = stack.enter_context(open(self._root / name_in(id, MANIFEST + self._suffix), "rb"))
                 end = time.monotonic() + PROBE_WAIT_S
                 while not try_lock(manifest.fileno(), shared=True) and time.monotonic() < end:
                     time.sleep(0.01)
@@ -247,7 +274,7 @@ class Directory:
     def being_read(self, ids: list[str]) -> set[str]:
         found = set()
         for id in ids:
-            path = self._root / name_in(id, MANIFEST)
+            path = self._root / name_in(id, MANIFEST + self._suffix)
             mode = "r+b" if os.access(path, os.W_OK) else "rb"  # NFS grants an exclusive lock only to a writer
             with _reported("lock", path), suppress(FileNotFoundError, PermissionError), open(path, mode) as manifest:
                 if not try_lock(manifest.fileno()):
@@ -264,6 +291,9 @@ def _reported(action: str, path: Path) -> Iterator[None]:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise DiskFull(message, hint="Free some space, for example with `shardkv backup prune`.") from error
         if error.errno == errno.EACCES:
-            hint = "Run this as the owner of the location. If root has left files in it, `chown -R` them to that owner."
+            hint = (
+                "Run this as the owner of the location. Or give the location, and any files that root has left in it, "
+                f"to this user: as root, run `chown -R {user_id()} LOCATION`."
+            )
             raise StorageError(message, hint=hint) from error
         raise StorageError(message) from error

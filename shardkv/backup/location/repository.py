@@ -11,16 +11,41 @@ from contextlib import contextmanager, suppress
 
 from shardkv.backup.location import format
 from shardkv.backup.location.format import BackupDamage, Manifest, MissingObject, SavedFile
-from shardkv.backup.location.objects import Directory, Objects, Outage
+from shardkv.backup.location.key_file import KEY_VARIABLE, KeyedLocation
+from shardkv.backup.location.objects import Directory, Objects, ObjectStorage, Outage
 from shardkv.backup.results import Backup, OnProgress, Progress
 from shardkv.backup.transfer import ignore
 from shardkv.errors import InvalidArgument, StorageError
-from shardkv.platform.extras import install_command
+from shardkv.platform.extras import install_command, require_extras
 
 Location = str | os.PathLike[str]
 
 
 def open_objects(location: Location, on_progress: OnProgress = ignore) -> Objects:
+    """Raises InvalidArgument if the location is invalid, or lacks its key (see `with_key`); StorageError."""
+    if isinstance(location, KeyedLocation):
+        require_extras(["encryption"])
+        from shardkv.backup.location.encrypted import EncryptedObjects
+
+        return EncryptedObjects(open_storage(location, on_progress, format.ENCRYPTED), location, on_progress)
+    storage = open_storage(location, on_progress)
+    if is_encrypted(storage):
+        raise InvalidArgument(
+            f"{storage.location} is encrypted, but no key was given.",
+            hint=f"Pass its key with --key-file, or in Python with key_file, or set {KEY_VARIABLE}.",
+        )
+    return storage
+
+
+def is_encrypted(storage: ObjectStorage) -> bool:
+    """Return False too if the marker is unreadable: the barred locks then prevent a plain backup."""
+    with unless_outage():
+        storage.read_whole(format.MARKER, format.MARKER_BYTES_MAX)
+        return True
+    return False
+
+
+def open_storage(location: Location, on_progress: OnProgress, suffix: str = "") -> ObjectStorage:
     """Raises InvalidArgument if the location is neither a path nor an S3 address."""
     text = os.fspath(location)
     if address := re.fullmatch(r"s3://([\w.-]+)(?:/(.*))?", text, re.ASCII):
@@ -28,10 +53,10 @@ def open_objects(location: Location, on_progress: OnProgress = ignore) -> Object
             from shardkv.backup.location.s3 import Bucket
         except ImportError as error:
             raise InvalidArgument("S3 needs the package obstore.", hint=f"Run `{install_command('s3')}`.") from error
-        return Bucket(address[1], (address[2] or "").strip("/"), on_progress)
+        return Bucket(address[1], (address[2] or "").strip("/"), on_progress, suffix)
     if not text or "\0" in text or re.match(r"\w\w+:/", text):
         raise InvalidArgument(f"{text!r} is not a location for backups.", hint="Use a directory or s3://BUCKET/PREFIX.")
-    return Directory(os.path.expanduser(text))
+    return Directory(os.path.expanduser(text), suffix)
 
 
 class Repository:

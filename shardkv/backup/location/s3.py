@@ -10,13 +10,14 @@ from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 
+import msgspec
 import obstore
 from obstore.store import S3Store
 
 from shardkv.backup.location.changes_format import FOLLOW_LOCK
 from shardkv.backup.location.format import LOCK, READER_NAME, READERS, BackupDamage
 from shardkv.backup.location.objects import CHUNK_BYTES, Outage, UploadInterrupted
-from shardkv.backup.location.s3_lease import Lease, read_lease, server_time
+from shardkv.backup.location.s3_lease import BAR, Lease, read_lease, server_time
 from shardkv.backup.location.s3_requests import Requests, Transient
 from shardkv.backup.results import OnProgress, Progress
 from shardkv.errors import StorageError
@@ -34,11 +35,12 @@ UPLOAD_TIMEOUT_GROWTH, UPLOAD_TIMEOUT_MAX_S = 4, 7680.0
 
 
 class Bucket:
-    """See `Objects`."""
+    """See `ObjectStorage`."""
 
     may_stall = True
 
-    def __init__(self, bucket: str, prefix: str, on_progress: OnProgress) -> None:
+    def __init__(self, bucket: str, prefix: str, on_progress: OnProgress, suffix: str = "") -> None:
+        self._suffix = suffix
         self._requests = Requests(bucket, prefix, on_progress)
         self._store = self._requests.store
         self._upload_timeout_s = UPLOAD_TIMEOUT_S
@@ -121,13 +123,18 @@ class Bucket:
             yield lease.check
 
     def unlock(self) -> bool:
-        if read_lease(self._requests, LOCK) is not None:
-            self.delete([LOCK])
-            return True
-        if read_lease(self._requests, FOLLOW_LOCK) is not None:  # only then: `follow` may be running beside the other
-            self.delete([FOLLOW_LOCK])
-            return True
+        for name in (LOCK + self._suffix, FOLLOW_LOCK + self._suffix):  # only one: `follow` may be running
+            if read_lease(self._requests, name) is not None:
+                self.delete([name])
+                return True
         return False
+
+    def bar(self, name: str) -> None:
+        self.write(name, [msgspec.json.encode(BAR)])
+
+    def is_barred(self, name: str) -> bool:
+        lease = read_lease(self._requests, name)
+        return lease is not None and lease.holder.token == BAR.token
 
     @contextmanager
     def reading(self, id: str) -> Iterator[None]:

@@ -57,6 +57,16 @@ class Holder(msgspec.Struct, frozen=True):
         return True
 
 
+BAR = Holder(
+    host="behalf of encryption. The location is encrypted: upgrade shardkv, and never unlock it with this version",
+    pid=1,
+    pid_space="",
+    token="encrypted",
+    lease_s=1e12,
+)
+"""A lease that never expires. Releases without encryption report it as "taken by process <pid> on <host>"."""
+
+
 @dataclass(frozen=True)
 class StoredLease:
     holder: Holder

@@ -29,6 +29,12 @@ PROBLEMS_SHOWN = 20
 NAMES_SHOWN = 3
 
 location_argument = click.argument("location", type=click.Path(readable=False))
+key_option = click.option(
+    "--key-file",
+    type=click.Path(readable=False),
+    metavar="FILE",
+    help="The key of an encrypted LOCATION. It encrypts a new one. Default: SHARDKV_BACKUP_KEY_FILE, if set.",
+)
 rate_option = click.option(
     "--rate",
     "rate_bytes_s",
@@ -128,7 +134,7 @@ def backup() -> None:
     """Create, follow, verify and restore backups. LOCATION is a directory or s3://BUCKET/PREFIX.
 
     S3 needs the extra s3, and reads AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT_URL and
-    AWS_CA_BUNDLE.
+    AWS_CA_BUNDLE. Encryption needs the extra encryption, and a key from `new-key`.
 
     \b
     Example:
@@ -139,6 +145,7 @@ def backup() -> None:
 
 @backup.command(short_help="Save all keyspaces as of one moment.")
 @location_argument
+@key_option
 @click.option("--keyspace", "keyspaces", metavar="NAME", multiple=True, help="Only this keyspace. Can be repeated.")
 @click.option("--full", is_flag=True, help="Also copy the files that LOCATION already has.")
 @rate_option
@@ -171,6 +178,7 @@ def seconds(text: str | float) -> float:
 
 @backup.command(short_help="Store all changes, to restore any moment.")
 @location_argument
+@key_option
 @click.option("--every", type=seconds, default="10s", metavar="TIME", help="The time between two stored moments.")
 @click.option("--keep", type=seconds, default="1d", metavar="TIME", help="How long it may be down and still continue.")
 @click.option("--keyspace", "keyspaces", metavar="NAME", multiple=True, help="Only this keyspace. Can be repeated.")
@@ -217,8 +225,9 @@ def unfollow(admin: Admin, /, yes: bool) -> None:
 
 @backup.command("list")
 @location_argument
+@key_option
 @json_option()
-def list_command(location: str) -> int:
+def list_command(location: str, key_file: str | None) -> int:
     """List the backups, oldest first, and the times that `restore --at` can go back to.
 
     \b
@@ -226,16 +235,19 @@ def list_command(location: str) -> int:
       shardkv backup list /mnt/backups
     """
     from shardkv.backup import list_backups, list_periods
+    from shardkv.backup.location.key_file import with_key
 
+    keyed = with_key(location, key_file)
     with _running(when_slow="Reading the manifests ...") as progress:
-        backups = list_backups(location, on_progress=progress)
-        periods = list_periods(location, on_progress=progress)
+        backups = list_backups(keyed, on_progress=progress)
+        periods = list_periods(keyed, on_progress=progress)
     show({"backups": plain(backups), "periods": plain(periods)}, _listing(backups, location) + _periods(periods))
     return UNAVAILABLE if any(each.state == "unreadable" for each in backups) else 0
 
 
 @backup.command(short_help="Check that backups are intact.")
 @location_argument
+@key_option
 @click.option("--id", help="Check only the backup with this id or number.")
 @click.option("--quick", is_flag=True, help="Compare only the sizes of the files.")
 @quiet_option
@@ -256,9 +268,10 @@ def verify(location: str, quiet: bool, **options: Any) -> int:
     lines = [_listing(result.backups, location)]
     damaged = [each for each in result.backups if each.state == "damaged"]
     if ids := " ".join(f"--id {each.id}" for each in damaged if not each.taken_ms):  # their manifests are unusable
+        key = f" --key-file {shlex.quote(options['key_file'])}" if options["key_file"] else ""
         lines.append(
             "Put the manifests back. If they are lost, delete the rest of those backups with "
-            f"`shardkv backup prune {ids} {shlex.quote(location)}`."
+            f"`shardkv backup prune {ids}{key} {shlex.quote(location)}`."
         )
     if any(each.taken_ms for each in damaged):
         command = "create --full" if progress.has_warned else "create"  # it warns of damage that it cannot mark
@@ -278,6 +291,7 @@ def verify(location: str, quiet: bool, **options: Any) -> int:
 
 @backup.command(short_help="Delete old backups and unused files.")
 @location_argument
+@key_option
 @click.option(
     "--keep",
     type=int,
@@ -326,6 +340,7 @@ def prune(location: str, quiet: bool, **options: Any) -> None:
 
 @backup.command(short_help="Restore a backup into a running cluster.")
 @location_argument
+@key_option
 @click.option("--id", help="The id or number of the backup. Default: the newest.")
 @click.option(
     "--at",
@@ -385,6 +400,25 @@ def unlock(location: str) -> None:
     with _running(when_slow="Reading the lock ...") as progress:
         removed = unlock_backups(location, on_progress=progress)
     show({"unlocked": removed}, "Removed the lock." if removed else "There is no lock.")
+
+
+@backup.command("new-key", short_help="Create a key file for encrypted backups.")
+@click.argument("file", type=click.Path(readable=False))
+@json_option()
+def new_key(file: str) -> None:
+    """Write a random key for --key-file to FILE, which must not exist. Without the key, the backups are lost, so keep a
+    copy away from both the cluster and the backups.
+
+    \b
+    Example:
+      shardkv backup new-key backup.key
+    """
+    from shardkv.backup.location.key_file import create_key_file
+
+    create_key_file(file)
+    show(
+        {"key_file": file}, f"Created {file}. Keep a copy in a safe place: without it, the backups cannot be restored."
+    )
 
 
 def _listing(backups: list[Backup], location: str) -> str:

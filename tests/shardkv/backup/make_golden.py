@@ -1,9 +1,10 @@
 """`python -m tests.shardkv.backup.make_golden DIRECTORY` writes the golden backups of a new format.
 
-For a directory named `changes-N`, it writes the golden changes.
+For a directory named `changes-N`, it writes the golden changes. For `encrypted-N`, it encrypts them.
 """
 
 import json
+import os
 import sys
 import tempfile
 import time
@@ -11,8 +12,9 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from shardkv.backup.location.key_file import KEY_VARIABLE
 from shardkv.backup.times import format_time
-from tests.shardkv.backup.world import Interrupted, cluster, contents, fill
+from tests.shardkv.backup.world import Interrupted, cluster, contents, fill, write_key
 
 YEAR_2100 = 4_102_444_800
 
@@ -43,7 +45,7 @@ def main(location):
     location.with_suffix(".json").write_text(json.dumps(expected) + "\n")
 
 
-def with_changes(location):
+def with_changes(location, is_encrypted=False):
     """Two backups, and a split between them. Each run of `follow` ends with a moment in which nothing has changed."""
     expected = {}
 
@@ -67,6 +69,8 @@ def with_changes(location):
         with world.client(keyspace="hashed") as hashed, world.client(keyspace="ranged") as ranged:
             hashed.put_many({"kept": "1", "deleted": "2", "counter": "3"})
             ranged.put_many({"a": "1", "z": "2"})
+            if is_encrypted:  # so that there is every kind of object
+                admin.compact()
             store_moment()
             hashed.delete("deleted"), hashed.incr("counter"), hashed.put(b"\xff\0", b"")
             hashed.put("until-2100", "x", ttl=YEAR_2100 - time.time())
@@ -79,11 +83,17 @@ def with_changes(location):
             store_moment()
             hashed.put("expired", "x", ttl=0.01), hashed.incr("counter"), time.sleep(0.1)
             store_moment()
-    for name in ("lock", "follow.lock", ".gitignore"):
-        (location / name).unlink()
+    for path in [*location.glob("*lock*"), location / ".gitignore"]:
+        path.rmdir() if path.is_dir() else path.unlink()
     location.with_suffix(".json").write_text(json.dumps(expected) + "\n")
+
+
+def encrypted(location):
+    with tempfile.TemporaryDirectory() as directory:
+        os.environ[KEY_VARIABLE] = str(write_key(Path(directory, "key")))
+        with_changes(location, is_encrypted=True)
 
 
 if __name__ == "__main__":
     target = Path(sys.argv[1])
-    (with_changes if target.name.startswith("changes") else main)(target)
+    {"changes": with_changes, "encrypted": encrypted}.get(target.name.partition("-")[0], main)(target)

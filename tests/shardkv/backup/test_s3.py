@@ -6,9 +6,10 @@ from unittest import mock
 import pytest
 
 from shardkv.backup import list_backups, prune_backups, unlock_backups, verify_backups
+from shardkv.backup.location.key_file import KEY_VARIABLE, with_key
 from shardkv.backup.location.repository import open_objects
 from shardkv.errors import StorageError, StoreLocked
-from tests.shardkv.backup.world import Interrupted, contents, fill, killed_at, states
+from tests.shardkv.backup.world import Interrupted, contents, fill, killed_at, states, write_key
 from tests.worlds.following import following, restored
 from tests.worlds.s3 import BUCKET, s3_server
 
@@ -38,8 +39,11 @@ def test_all_commands_work_after_a_killed_one(world):
     assert states(location) == ["damaged"]
 
 
-def test_moments_are_stored_restored_and_pruned(world):
-    location = f"s3://{BUCKET}/Zürich/followed 1/"
+@pytest.mark.parametrize("kind", ["plain", "encrypted"])
+def test_moments_are_stored_restored_and_pruned(world, tmp_path, monkeypatch, kind):
+    location = f"s3://{BUCKET}/Zürich/followed {kind}/"
+    if kind == "encrypted":
+        monkeypatch.setenv(KEY_VARIABLE, str(write_key(tmp_path / "key")))
     with world.client(timeout=60) as db:
         with following(world, location) as moment:
             db.put_many({f"large-{number}": os.urandom(6_000_000) for number in range(4)} | {"user:1": "Ada"})
@@ -57,7 +61,7 @@ def test_moments_are_stored_restored_and_pruned(world):
     assert prune_backups(location, keep=1).changes_bytes
     assert restored(world, location, late)[b"user:1"][0] == b"Oops"
     assert verify_backups(location).ok
-    objects = open_objects(location)
+    objects = open_objects(with_key(location, None))
     objects.delete([max(objects.sizes("changes"))])
     assert verify_backups(location, quick=True).damaged_changes
 

@@ -18,6 +18,8 @@ from tests.worlds.wired_cluster import wired_cluster
 
 GOLDEN = Path(__file__).parent / "golden" / "format-1"
 GOLDEN_CHANGES = GOLDEN.with_name("changes-1")
+GOLDEN_KEY = bytes(range(100, 132)).hex()
+"""Of the encrypted golden locations."""
 MANIFEST = "backups/000002-*/manifest"
 KINDS = [MANIFEST, "backups/000002-*/*.dump", "tables/*/*.sst"]
 
@@ -111,3 +113,9 @@ def flip(path):
 
 def files(location):
     return {path for path in location.rglob("*") if path.is_file() and path.name not in ("lock", ".gitignore")}
+
+
+def write_key(path, key=GOLDEN_KEY):
+    path.touch(0o600)
+    path.write_text(f"{key}\n")
+    return path
