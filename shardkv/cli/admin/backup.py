@@ -5,12 +5,14 @@ from __future__ import annotations
 import shlex
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from shardkv.backoff import backoff_s
 from shardkv.cli.admin.restore import run_restore
 from shardkv.cli.admin_options import parse_rate, plain, size_text, with_admin
 from shardkv.cli.ending_signals import unwinding_on_signals
@@ -18,7 +20,8 @@ from shardkv.cli.main import NOT_FOUND, UNAVAILABLE
 from shardkv.cli.options import BYTES, confirm, in_shell, json_option, show, yes_option
 from shardkv.cli.progress import ProgressBar, cancel_slow_message, message_when_slow
 from shardkv.cli.terminal import escaped
-from shardkv.units import counted, table
+from shardkv.errors import StoreLocked
+from shardkv.units import counted, table, time_text
 
 if TYPE_CHECKING:
     from shardkv.admin import Admin
@@ -27,6 +30,19 @@ if TYPE_CHECKING:
 FIRST_LINE_S, LINE_INTERVAL_S = 2.0, 10.0
 PROBLEMS_SHOWN = 20
 NAMES_SHOWN = 3
+LOCK_PAUSE_MIN_S, LOCK_PAUSE_MAX_S = 0.2, 30.0
+
+T = TypeVar("T")
+
+
+def seconds(text: str | float) -> float:
+    """Convert an option in seconds, or with units: 90, 10m, 1h30m."""
+    from shardkv.backup.times import read_seconds
+
+    with suppress(ValueError):
+        return float(text) if (found := read_seconds(str(text))) is None else found
+    raise click.BadParameter("Write a number of seconds, or a duration such as 10m or 2d.")
+
 
 location_argument = click.argument("location", type=click.Path(readable=False))
 key_option = click.option(
@@ -43,6 +59,15 @@ rate_option = click.option(
     show_default=False,
     metavar="MB/s",
     help="Maximum rate for all nodes together, such as 50 or 500K. Default: no limit.",
+)
+wait_option = click.option(
+    "--wait",
+    "wait_s",
+    type=seconds,
+    default="0s",
+    show_default=False,
+    metavar="TIME",
+    help="Wait this long, such as 10m, while another backup or prune holds the lock. Default: fail at once.",
 )
 quiet_option = click.option(
     "--quiet", "-q", is_flag=True, help="Print only warnings and errors, and what --json asks for."
@@ -129,6 +154,25 @@ def _running(*, quiet: bool = False, when_slow: str = "") -> Iterator[BackupProg
         yield progress
 
 
+def _when_unlocked(call: Callable[[], T], wait_s: float, progress: BackupProgress) -> T:
+    """Repeat a call for up to `wait_s`, while another command holds the lock of its location."""
+    from shardkv.backup import Progress
+
+    if not wait_s >= 0:
+        raise click.BadParameter("It must be zero or more.", param_hint="--wait")
+    end, failures = time.monotonic() + wait_s, 0
+    while True:
+        try:
+            return call()
+        except StoreLocked as error:
+            if (left_s := end - time.monotonic()) <= 0:
+                raise
+            if not failures:
+                progress(Progress("preparing", notice=f"{error.message} Waiting for up to {time_text(left_s)}."))
+        time.sleep(min(left_s, backoff_s(failures, initial_s=LOCK_PAUSE_MIN_S, max_s=LOCK_PAUSE_MAX_S)))
+        failures += 1
+
+
 @click.group()
 def backup() -> None:
     """Create, follow, verify and restore backups. LOCATION is a directory or s3://BUCKET/PREFIX.
@@ -149,10 +193,13 @@ def backup() -> None:
 @click.option("--keyspace", "keyspaces", metavar="NAME", multiple=True, help="Only this keyspace. Can be repeated.")
 @click.option("--full", is_flag=True, help="Also copy the files that LOCATION already has.")
 @rate_option
+@wait_option
 @quiet_option
 @json_option()
 @with_admin
-def create(admin: Admin, /, location: str, keyspaces: tuple[str, ...], quiet: bool, **options: Any) -> None:
+def create(
+    admin: Admin, /, location: str, keyspaces: tuple[str, ...], wait_s: float, quiet: bool, **options: Any
+) -> None:
     """Save all keyspaces as of one moment, while the cluster serves. Only new files are copied.
 
     \b
@@ -160,20 +207,12 @@ def create(admin: Admin, /, location: str, keyspaces: tuple[str, ...], quiet: bo
       shardkv backup create /mnt/backups --rate 50
     """
     with _running(quiet=quiet) as progress:
-        made = admin.create_backup(location, keyspaces=keyspaces or None, on_progress=progress, **options)
+        call = partial(admin.create_backup, location, keyspaces=keyspaces or None, on_progress=progress, **options)
+        made = _when_unlocked(call, wait_s, progress)
     sizes = f"{size_text(made.bytes)}, {size_text(made.copied_bytes)} of it new"
     saved = _keyspaces_of(made, counted(len(made.keyspaces) + len(made.omitted), "keyspace"))
     text = f"Created backup {made.id}: {saved}, {sizes}."
     show(plain(made), None if quiet else text)
-
-
-def seconds(text: str | float) -> float:
-    """Convert an option in seconds, or with units: 90, 10m, 1h30m."""
-    from shardkv.backup.times import read_seconds
-
-    with suppress(ValueError):
-        return read_seconds(str(text)) or float(text)
-    raise click.BadParameter("Write a number of seconds, or a duration such as 10m or 2d.")
 
 
 @backup.command(short_help="Store all changes, to restore any moment.")
@@ -305,9 +344,10 @@ def verify(location: str, quiet: bool, **options: Any) -> int:
     is_flag=True,
     help="Prune although files are unaccounted for. Backups whose manifest is missing are lost.",
 )
+@wait_option
 @quiet_option
 @json_option()
-def prune(location: str, quiet: bool, **options: Any) -> None:
+def prune(location: str, wait_s: float, quiet: bool, **options: Any) -> None:
     """Delete old and incomplete backups, the files that no remaining one uses, and the changes before them.
 
     Deletes nothing if LOCATION does not look as it was left. Spares backups that are being restored or verified.
@@ -319,7 +359,7 @@ def prune(location: str, quiet: bool, **options: Any) -> None:
     from shardkv.backup import prune_backups
 
     with _running(quiet=quiet, when_slow="Pruning ...") as progress:
-        result = prune_backups(location, on_progress=progress, **options)
+        result = _when_unlocked(partial(prune_backups, location, on_progress=progress, **options), wait_s, progress)
     verb = "Would delete" if options["dry_run"] else "Deleted"
     summary = f"{verb} {size_text(result.freed_bytes)}, leaving {counted(len(result.kept), 'backup')}."
     lines = [f"{verb} backup {id}." for id in result.removed]

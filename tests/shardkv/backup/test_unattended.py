@@ -4,6 +4,7 @@ import json
 import os
 import shutil
 import sys
+from contextlib import ExitStack
 
 import msgspec
 import pytest
@@ -14,6 +15,7 @@ from shardkv.backup.location.new_location import concerns_about
 from shardkv.backup.location.objects import Directory
 from shardkv.backup.location.repository import Repository
 from shardkv.backup.transfer import Transfer
+from shardkv.cli.admin.backup import BackupProgress
 from shardkv.cli.main import main
 from shardkv.errors import DiskFull, InvalidArgument, StorageError
 from tests.shardkv.backup.world import GOLDEN, Interrupted, cluster, contents, files, fill, flip, states
@@ -184,6 +186,19 @@ def test_what_root_writes_belongs_to_the_owner_of_the_location(world, tmp_path):
     with pytest.raises(StorageError, match="link of another user"):
         world.admin.create_backup(location)
     assert not [*private.iterdir()]
+
+
+@pytest.mark.parametrize("command", ["create", "prune"])
+def test_a_command_can_wait_for_the_lock(world, golden, capsys, monkeypatch, command):
+    def run(*options):
+        return main(["--router", world.addresses[0], "backup", command, str(golden), *options])
+
+    with ExitStack() as lock:
+        lock.enter_context(Directory(str(golden)).locked())
+        assert (run(), run("--wait", "0.1"), run("--wait", "-1")) == (3, 3, 2)
+        assert capsys.readouterr().err.count("Waiting for up to") <= 1
+        monkeypatch.setattr(BackupProgress, "print", lambda _, text: "Waiting for up to" in text and lock.close())
+        assert run("--wait", "1m") == 0
 
 
 def test_a_new_location_is_announced_and_quiet_prints_only_warnings(world, tmp_path, capsys, monkeypatch):
