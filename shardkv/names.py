@@ -18,6 +18,8 @@ FILE_NAME_BYTES_MAX = 245
 """The name of a process must leave room for the suffix of its log files."""
 NAME_BYTES_MAX = 48
 """Longer names are shortened in the path of a socket."""
+SERVICE_USER = "shardkv"
+"""The account under which the systemd units run."""
 HOST_BYTES_MAX = 253
 """Maximum length of a DNS name."""
 

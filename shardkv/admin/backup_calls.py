@@ -29,6 +29,7 @@ class BackupCalls:
 
     _connection: AdminConnection
     _timeout_s: float
+    _secret_file: str
     create_keyspace: Callable[..., object]
     drop_keyspace: Callable[..., object]
     status: Callable[..., Status]
@@ -160,7 +161,7 @@ class BackupCalls:
         from shardkv.backup.cluster import Cluster
         from shardkv.backup.transfer import ignore
 
-        return Cluster(self._connection, self._timeout_s, rate_bytes_s, on_progress or ignore)
+        return Cluster(self._connection, self._timeout_s, rate_bytes_s, on_progress or ignore, self._secret_file)
 
     def _create_like(self, name: str, saved: SavedKeyspace) -> None:
         self.create_keyspace(

@@ -105,6 +105,8 @@ class Cluster:
     """For one call, and for waiting until the cluster has overcome a failure."""
     rate_bytes_s: int
     on_progress: OnProgress
+    secret_file: str = ""
+    """The path of the secret that the connection has, if any."""
 
     def __post_init__(self) -> None:
         if self.rate_bytes_s < 0:

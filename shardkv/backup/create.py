@@ -22,7 +22,7 @@ from shardkv.backup.cut import Cut, CutBudget, PinnedNode, cut_patiently, existi
 from shardkv.backup.location import format, records
 from shardkv.backup.location.format import Manifest, SavedFile, SavedKeyspace, SavedShard
 from shardkv.backup.location.key_file import KeyedLocation
-from shardkv.backup.location.new_location import concerns_about
+from shardkv.backup.location.new_location import concerns_about, give_to_services
 from shardkv.backup.location.objects import Outage, UploadInterrupted
 from shardkv.backup.location.repository import Location, Repository, describe, open_objects, unless_outage
 from shardkv.backup.results import Backup, Progress
@@ -80,6 +80,7 @@ def create(
     for name in keyspaces or ():
         topology.keyspace(name)
     concerns = concerns_about(location)  # before the lock creates the directory
+    concerns += give_to_services(location, cluster.secret_file)
     with objects.locked() as check_lock:
         repository = Repository(objects)
         if not repository.sizes and not repository.ids:

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 import msgspec
 
 from shardkv.errors import InvalidArgument
-from shardkv.names import HOST_BYTES_MAX
+from shardkv.names import HOST_BYTES_MAX, SERVICE_USER
 from shardkv.transport.address import format_address
 
 ROUTER_PORT, META_PORT, NODE_PORT = 7400, 7401, 7402
@@ -17,7 +17,7 @@ ETCD_PORT, ETCD_PEER_PORT = 7379, 7380
 """Not the default ports of etcd, on which Debian starts an instance of its own."""
 PORTS = {"etcd": (ETCD_PORT, ETCD_PEER_PORT), "meta": (META_PORT,), "node": (NODE_PORT,), "router": (ROUTER_PORT,)}
 
-USER = "shardkv"
+USER = SERVICE_USER
 ETC = "/etc/shardkv"
 CONFIG_FILE = f"{ETC}/shardkv.toml"
 HOST_FILE = f"{ETC}/host.json"

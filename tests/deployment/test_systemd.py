@@ -40,22 +40,34 @@ def test_systemctl_start_reports_how_a_process_fares(tmp_path):
         assert "Waiting" not in run("systemctl show -p StatusText shardkv-meta@meta-1 shardkv-node@node-1")
 
 
-FOLLOW = """
-mkdir -p /opt/shardkv/bin && ln -s "$(command -v shardkv)" /opt/shardkv/bin &&
-install -d -o shardkv /var/backups/kv && echo LOCATION=/var/backups/kv >/etc/shardkv/follow.env &&
-cp {project}/configs/systemd/shardkv-follow.service /etc/systemd/system && systemctl enable --now shardkv-follow
-"""
+GUIDE = (PROJECT / "docs" / "backup.md").read_text()
+SET_UP_BACKUPS = re.search(r"### With systemd.*?```sh\n(.*?)```", GUIDE, re.S)[1]
+KEY = "--key-file /etc/shardkv/backup.key"
 
 
-@pytest.mark.timeout(600)
-def test_the_unit_of_follow_works_on_a_cluster_of_host_up(tmp_path):
+@pytest.mark.timeout(900)
+def test_the_units_for_backups_work_on_a_cluster_of_host_up(tmp_path):
     hosts = ["box-1", "box-2", "box-3"]
     with machines_world(tmp_path, hosts) as world:
+
+        def run(script):
+            return world.run("box-1", script).stdout
+
+        def check_followed(location):
+            owner(world, "box-1", f"put key '{location}'")
+            compare = f". /etc/shardkv/admin.env && shardkv backup restore {location} --at latest --dry-run"
+            until(lambda: re.search(r"default +0 +0 +0 +1", run(compare)), timeout_s=120)
+            assert "NRestarts=0" in run("systemctl show -p NRestarts shardkv-follow")
+
         found(world, *(world.net.addresses[host] for host in hosts)).close()
         owner(world, "box-1", "put key before")
-        world.run("box-1", FOLLOW.format(project=PROJECT))
-        until(lambda: "can be restored" in owner(world, "box-1", "backup list /var/backups/kv"), timeout_s=120)
-        owner(world, "box-1", "put key after")
-        compare = "backup restore /var/backups/kv --at latest --dry-run"
-        until(lambda: re.search(r"default +0 +0 +0 +1", owner(world, "box-1", compare)), timeout_s=120)
-        assert "NRestarts=0" in world.run("box-1", "systemctl show -p NRestarts shardkv-follow").stdout
+        run('mkdir -p /opt/shardkv/bin && ln -s "$(command -v shardkv)" /opt/shardkv/bin')
+        run(f"set -e; cd {PROJECT}\n{SET_UP_BACKUPS}")
+        assert "shardkv-backup.service" in run("systemctl list-timers")
+        check_followed(f"/mnt/backups {KEY}")
+        run("echo KEEP=1 >>/etc/shardkv/follow.env && systemctl start shardkv-backup")
+        assert owner(world, "box-1", f"backup list /mnt/backups {KEY}").count(" complete ") == 1
+
+        owner(world, "box-1", "backup create /var/backups/kv")  # as root, and in a directory that does not exist
+        run("echo LOCATION=/var/backups/kv >/etc/shardkv/follow.env && systemctl restart shardkv-follow")
+        check_followed("/var/backups/kv")

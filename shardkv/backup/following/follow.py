@@ -39,7 +39,7 @@ from shardkv.backup.following.series_upkeep import (
 from shardkv.backup.following.series_writer import LATE_S, SeriesEnded, SeriesWriter, WriterContext
 from shardkv.backup.location.changes_format import FOLLOW_LOCK
 from shardkv.backup.location.ends import SeriesEnd, write_ends
-from shardkv.backup.location.new_location import concerns_about
+from shardkv.backup.location.new_location import concerns_about, give_to_services
 from shardkv.backup.location.repository import Location, open_objects
 from shardkv.backup.results import Progress
 from shardkv.errors import (
@@ -110,7 +110,8 @@ def follow(
     topology = cluster.topology()  # leave no trace if there is no cluster, or no permission
     for name in how.keyspaces or ():
         topology.keyspace(name)
-    for concern in concerns_about(location):  # before the lock creates the directory
+    concerns = concerns_about(location)  # before the lock creates the directory
+    for concern in concerns + give_to_services(location, cluster.secret_file):
         cluster.on_progress(Progress("preparing", warning=concern))
     with objects.locked(FOLLOW_LOCK) as check_lock:
         context = WriterContext(objects, client, check_lock, how.every_s, how.keep_s, cluster.timeout_s)

@@ -8,7 +8,7 @@
                                   its form for S3
     encryption_format, encrypted, key_file
                                   the format of encrypted locations; their form of the interface; the key
-    new_location                  warns of a location that was probably mistyped
+    new_location                  warns of a location that was probably mistyped, and chooses its owner
 
 Invariant: what a release has stored stays readable. Readers ignore unknown fields; any other change needs a new format
 number, and a golden copy in tests/shardkv/backup/golden/.

@@ -1,12 +1,18 @@
-"""Signs that a new location is not where the operator meant it to be."""
+"""A new location: signs that it is not where the operator meant it to be, and who owns it."""
 
 from __future__ import annotations
 
 import os
 import re
+import shlex
+import stat
+from contextlib import suppress
 from pathlib import Path
 
 from shardkv.backup.location.repository import Location
+from shardkv.names import SERVICE_USER
+from shardkv.platform.data_directory import make_directory
+from shardkv.platform.system import IS_UNIX, user_id
 
 _REMOTE = re.compile(r"[\w.@\[\]:-]+:|//|\\\\")
 """user@host:path of scp and borg, remote:path of rclone and restic, and the shares of Windows."""
@@ -33,3 +39,42 @@ def concerns_about(location: Location) -> list[str]:
             f"{path} is inside the data directory {inside[-1]}, and would be lost with it. Use another disk."
         )
     return concerns
+
+
+def give_to_services(location: Location, secret_file: str) -> list[str]:
+    """If root starts a location, create it for the user of the systemd units, so that they can write it.
+
+    That user must have the cluster's secret, and so all of its data. A directory that exists keeps its owner. Returns a
+    warning if the user does not get the location.
+    """
+    text = os.fspath(location)
+    if text.startswith("s3://") or (owner := _service_owner(secret_file)) is None:
+        return []
+    path = Path(os.path.abspath(os.path.expanduser(text)))
+    missing = [each for each in (path, *path.parents) if not os.path.lexists(each)]
+    with suppress(OSError):  # as on NFS; the warning or the lock reports it
+        if missing:
+            make_directory(path)
+            for parent in missing[1:]:
+                parent.chmod(0o711)
+            os.chown(path, *owner, follow_symlinks=False)
+    with suppress(OSError):
+        if path.stat().st_uid == 0 and not {*os.listdir(path)} - {"lost+found"}:
+            return [
+                f"{path} belongs to root, so the systemd units cannot write it. If they should, run "
+                f"`chown -R {SERVICE_USER} {shlex.quote(str(path))}`."
+            ]
+    return []
+
+
+def _service_owner(secret_file: str) -> tuple[int, int] | None:
+    """Return the ids of the units' user, if this is root, and the secret belongs to that user or to its group."""
+    if not IS_UNIX or user_id() != 0 or not secret_file:
+        return None
+    import pwd
+
+    with suppress(KeyError, OSError):
+        user, secret = pwd.getpwnam(SERVICE_USER), os.stat(secret_file)
+        if secret.st_uid == user.pw_uid or (secret.st_gid == user.pw_gid and secret.st_mode & stat.S_IRGRP):
+            return user.pw_uid, user.pw_gid
+    return None
