@@ -14,6 +14,7 @@ from tests.worlds.waiting import until
 CHART = str(Path(__file__).parents[2] / "configs" / "helm" / "shardkv")
 STAND_IN = """#!/bin/sh
 trap 'echo freed >>log; exit 1' TERM
+echo "$*" >>arguments
 echo "$2" >>log
 while [ "$2" = "$HANGS" ]; do sleep 0.05; done
 [ "$2" != "$FAILS" ]
@@ -70,3 +71,15 @@ def test_follow_runs_only_if_it_is_asked_for():
     assert 'command: [shardkv, backup, follow, "s3://bucket"]' in rendered(",backup.follow=true", "follow.yaml")
     with pytest.raises(subprocess.CalledProcessError):
         rendered("", "follow.yaml")
+
+
+def test_the_job_and_follow_get_the_key(tmp_path):
+    values, option = ",backup.follow=true,backup.keySecretName=mine", "--key-file=/etc/shardkv/backup-key/key"
+    assert started(tmp_path, values).wait(30) == 0
+    assert [line.split()[-1] for line in (tmp_path / "arguments").read_text().splitlines()] == [option] * 3
+    job, follow = rendered(values), rendered(values, "follow.yaml")
+    assert f'"s3://bucket", {option}]' in follow
+    for text in (job, follow):
+        assert '{name: backup-key, secret: {secretName: "mine", defaultMode: 0440}}' in text
+        assert "{name: backup-key, mountPath: /etc/shardkv/backup-key, readOnly: true}" in text
+    assert "backup-key" not in rendered() + rendered(values, "nodes.yaml")

@@ -60,6 +60,8 @@ backup:
   verify: true
   # A job is stopped after this long. The next one continues with the files that have arrived.
   deadlineSeconds: 82800
+  # A Secret whose entry `key` is a file from `shardkv backup new-key`. It encrypts the location, which must be new.
+  keySecretName: ""
   # A service account with a role for the bucket, in place of keys.
   serviceAccountName: ""
   # A Secret with variables such as AWS_ACCESS_KEY_ID.

@@ -93,6 +93,11 @@ readinessProbe:
 - {name: SHARDKV_SECRET_FILE, value: /etc/shardkv/credentials/secret}
 {{- end }}
 
+{{/* Not a variable, which an image without encryption would ignore. */}}
+{{- define "shardkv.backupKeyOption" -}}
+{{- if .Values.backup.keySecretName }}--key-file=/etc/shardkv/backup-key/key{{ end }}
+{{- end }}
+
 {{/* The Service, disruption budget and start of a StatefulSet, up to its number of replicas. */}}
 {{- define "shardkv.statefulSet" -}}
 {{- $root := first . }}

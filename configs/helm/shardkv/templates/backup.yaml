@@ -18,6 +18,9 @@ spec:
           serviceAccountName: {{ quote . }}
           {{- end }}
           {{- include "shardkv.pod" . | nindent 10 }}
+            {{- with .Values.backup.keySecretName }}
+            - {name: backup-key, secret: {secretName: {{ quote . }}, defaultMode: 0440}}
+            {{- end }}
             {{- with .Values.backup.claimName }}
             - {name: backups, persistentVolumeClaim: {claimName: {{ quote . }}}}
             {{- end }}
@@ -29,7 +32,7 @@ spec:
                 - |
                   # As process 1, the shell must pass signals on, so that the command can free its lock.
                   trap 'kill $!; wait; exit 143' TERM INT
-                  run() { shardkv backup "$@" & wait $!; }
+                  run() { shardkv backup "$@"{{ with include "shardkv.backupKeyOption" . }} {{ . }}{{ end }} & wait $!; }
                   run create "$LOCATION" || exit
                   {{- /* With --reuse-values, a release from before this setting lacks it. */}}
                   {{- if include "shardkv.isOn" (list "backup.verify" (dig "verify" true .Values.backup)) }}
@@ -45,6 +48,9 @@ spec:
                 - secretRef: {name: {{ quote . }}}
               {{- end }}
               {{- include "shardkv.container" . | nindent 14 }}
+                {{- if .Values.backup.keySecretName }}
+                - {name: backup-key, mountPath: /etc/shardkv/backup-key, readOnly: true}
+                {{- end }}
                 {{- if .Values.backup.claimName }}
                 - {name: backups, mountPath: /backups}
                 {{- end }}

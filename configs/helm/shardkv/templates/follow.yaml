@@ -15,12 +15,15 @@ spec:
       serviceAccountName: {{ quote . }}
       {{- end }}
       {{- include "shardkv.pod" . | nindent 6 }}
+        {{- with .Values.backup.keySecretName }}
+        - {name: backup-key, secret: {secretName: {{ quote . }}, defaultMode: 0440}}
+        {{- end }}
         {{- with .Values.backup.claimName }}
         - {name: backups, persistentVolumeClaim: {claimName: {{ quote . }}}}
         {{- end }}
       containers:
         - name: follow
-          command: [shardkv, backup, follow, {{ required "`backup.follow` needs `backup.location`." .Values.backup.location | quote }}]
+          command: [shardkv, backup, follow, {{ required "`backup.follow` needs `backup.location`." .Values.backup.location | quote }}{{ with include "shardkv.backupKeyOption" . }}, {{ . }}{{ end }}]
           env:
             {{- include "shardkv.ownerVariables" . | nindent 12 }}
           {{- with .Values.backup.envSecretName }}
@@ -30,6 +33,9 @@ spec:
           resources:
             requests: {cpu: 50m, memory: 128Mi}
           {{- include "shardkv.container" . | nindent 10 }}
+            {{- if .Values.backup.keySecretName }}
+            - {name: backup-key, mountPath: /etc/shardkv/backup-key, readOnly: true}
+            {{- end }}
             {{- if .Values.backup.claimName }}
             - {name: backups, mountPath: /backups}
             {{- end }}
