@@ -26,6 +26,7 @@ from shardkv.units import counted, table, time_text
 if TYPE_CHECKING:
     from shardkv.admin import Admin
     from shardkv.backup import Backup, Period, Progress
+    from shardkv.backup.location.repository import Location
 
 FIRST_LINE_S, LINE_INTERVAL_S = 2.0, 10.0
 PROBLEMS_SHOWN = 20
@@ -154,6 +155,13 @@ def _running(*, quiet: bool = False, when_slow: str = "") -> Iterator[BackupProg
         yield progress
 
 
+def _keyed(location: str, key_file: str | None) -> Location:
+    """Read the key once for several calls: its file may be a pipe."""
+    from shardkv.backup.location.key_file import with_key
+
+    return with_key(location, key_file)
+
+
 def _when_unlocked(call: Callable[[], T], wait_s: float, progress: BackupProgress) -> T:
     """Repeat a call for up to `wait_s`, while another command holds the lock of its location."""
     from shardkv.backup import Progress
@@ -206,8 +214,9 @@ def create(
     Example:
       shardkv backup create /mnt/backups --rate 50
     """
+    keyed = _keyed(location, options.pop("key_file"))
     with _running(quiet=quiet) as progress:
-        call = partial(admin.create_backup, location, keyspaces=keyspaces or None, on_progress=progress, **options)
+        call = partial(admin.create_backup, keyed, keyspaces=keyspaces or None, on_progress=progress, **options)
         made = _when_unlocked(call, wait_s, progress)
     sizes = f"{size_text(made.bytes)}, {size_text(made.copied_bytes)} of it new"
     saved = _keyspaces_of(made, counted(len(made.keyspaces) + len(made.omitted), "keyspace"))
@@ -274,9 +283,8 @@ def list_command(location: str, key_file: str | None) -> int:
       shardkv backup list /mnt/backups
     """
     from shardkv.backup import list_backups, list_periods
-    from shardkv.backup.location.key_file import with_key
 
-    keyed = with_key(location, key_file)
+    keyed = _keyed(location, key_file)
     with _running(when_slow="Reading the manifests ...") as progress:
         backups = list_backups(keyed, on_progress=progress)
         periods = list_periods(keyed, on_progress=progress)
@@ -358,8 +366,9 @@ def prune(location: str, wait_s: float, quiet: bool, **options: Any) -> None:
     """
     from shardkv.backup import prune_backups
 
+    keyed = _keyed(location, options.pop("key_file"))
     with _running(quiet=quiet, when_slow="Pruning ...") as progress:
-        result = _when_unlocked(partial(prune_backups, location, on_progress=progress, **options), wait_s, progress)
+        result = _when_unlocked(partial(prune_backups, keyed, on_progress=progress, **options), wait_s, progress)
     verb = "Would delete" if options["dry_run"] else "Deleted"
     summary = f"{verb} {size_text(result.freed_bytes)}, leaving {counted(len(result.kept), 'backup')}."
     lines = [f"{verb} backup {id}." for id in result.removed]

@@ -14,7 +14,7 @@ from shardkv.backup.location.key_file import KEY_VARIABLE, with_key
 from shardkv.backup.location.repository import Repository, open_objects, open_storage
 from shardkv.backup.transfer import ignore
 from shardkv.cli.main import main
-from shardkv.errors import InvalidArgument, StorageError, StoreLocked
+from shardkv.errors import InvalidArgument, ShardKVError, StorageError, StoreLocked
 from shardkv.platform import extras
 from tests.shardkv.backup.make_golden import as_json
 from tests.shardkv.backup.world import GOLDEN, GOLDEN_KEY, contents, files, fill, flip, killed_at, states, write_key
@@ -120,6 +120,18 @@ def test_verify_names_an_object_that_was_tampered_with(encrypted, key, kind, har
     )
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["tables/*/*", "backups/*/*.dump.enc", "changes/*/000000005-*"])
+def test_a_restore_from_swapped_objects_replaces_nothing(world, encrypted, key, kind):
+    paths = sorted(encrypted.glob(kind))
+    for path, data in zip(paths, [path.read_bytes() for path in [*paths[1:], paths[0]]], strict=True):
+        path.write_bytes(data)
+    at = max(json.loads(GOLDEN_ENCRYPTED.with_suffix(".json").read_text()))
+    with pytest.raises(ShardKVError, match=r"is damaged|bytes instead of"):
+        world.admin.restore_backup(encrypted, at=at if "changes" in kind else None, key_file=key)
+    assert not {"hashed", "ranged"} & {each.name for each in world.admin.keyspaces()}
+
+
 def test_a_backup_of_another_location_with_the_same_key_is_refused(world, encrypted, key, tmp_path):
     other = tmp_path / "other"
     id = world.admin.create_backup(other, key_file=key).id
@@ -145,13 +157,14 @@ def test_a_key_that_does_not_fit_is_explained_and_changes_nothing(world, encrypt
         assert snapshot(location) == before
 
 
-def test_list_reads_a_key_from_a_pipe(encrypted, capsys):
+@pytest.mark.parametrize(("command", "code"), [("list", 0), ("prune --wait 0.3", 3), ("create --wait 0.3", 3)])
+def test_a_key_from_a_pipe_lasts_for_the_whole_command(world, encrypted, key, command, code):
     reading, writing = os.pipe()
-    with open(reading), open(writing, "w") as pipe:
-        pipe.write(GOLDEN_KEY)
-        pipe.close()
-        assert main(["backup", "list", str(encrypted), "--key-file", f"/dev/fd/{reading}"]) == 0
-    assert "can be restored" in capsys.readouterr().out
+    os.write(writing, GOLDEN_KEY.encode())
+    os.close(writing)
+    words = ["--router", world.addresses[0], "backup", *command.split(), str(encrypted)]
+    with open(reading), open_objects(with_key(encrypted, key)).locked():
+        assert main([*words, "--key-file", f"/dev/fd/{reading}"]) == code
 
 
 def test_the_missing_extra_is_named(key, tmp_path, monkeypatch):
