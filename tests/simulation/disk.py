@@ -37,7 +37,7 @@ class Disk:
         self.on_operation = None
         """Called before each change."""
         self.fails = None
-        """Called before each write and sync. Returns whether it ends in an I/O error."""
+        """Called with the operation and the path before each write and sync. Returns whether that fails."""
         self.was_slow_until = 0.0
         self.blocks_until = 0.0
         """All syncs of a callback, such as a start, are as slow as the first. So they can outlast the fault."""
@@ -65,7 +65,7 @@ class Disk:
         return any(data in each for each in reversed(self.synced))
 
     def maybe_fail(self, operation, path):
-        if self.fails is not None and self.fails():
+        if self.fails is not None and self.fails(operation, path):
             scheduler.note(f"I/O ERROR: {operation} {path}")
             error = OSError(errno.EIO, os.strerror(errno.EIO))
             raise storage_error(operation, path, error) from error

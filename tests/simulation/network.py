@@ -32,6 +32,11 @@ def is_cut(source, target):
     return bool(_cuts) and ((source, target) in _cuts or (source, None) in _cuts or (None, target) in _cuts)
 
 
+def opened_by(caller, server):
+    """Return the cut that stops the connections which one machine opens to another, as a firewall does."""
+    return caller, server, "opened"
+
+
 def cut(pairs):
     _cuts.update(pairs)
 
@@ -44,6 +49,11 @@ def mend(pairs):
     _stalled.clear()
     for pipe in stalled:
         pipe.peer.loop.call_soon(pipe.deliver)
+
+
+def peers_of(name):
+    """Return the machines and programs that have a connection with a machine."""
+    return {pipe.peer.loop.name for pipe in _pipes if pipe.loop.name == name}
 
 
 def reset(name):
@@ -67,6 +77,8 @@ async def create_server(loop, factory, hosts, port, **options):
 async def create_connection(loop, factory, host, port, **options):
     await reach(loop.name, host)
     await reach(host, loop.name)
+    while opened_by(loop.name, host) in _cuts:
+        await asyncio.sleep(0.25)
     protocol = factory()
     return _connect(loop, host, port, protocol), protocol
 
@@ -89,6 +101,7 @@ def _connect(loop, host, port, protocol):
         raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
     mine, theirs = _Pipe(loop, (loop.name, next(scheduler.serial))), _Pipe(listener.loop, (host, port))
     mine.peer, theirs.peer, theirs.is_accepted = theirs, mine, True
+    mine.firewall = theirs.firewall = opened_by(loop.name, host)
     listener.loop.call_soon(lambda factory=listener.factory: theirs.open(factory()))
     mine.open(protocol)
     return mine
@@ -101,6 +114,8 @@ class _Pipe(asyncio.Transport):
         self.loop, self.address, self.protocol, self.peer = loop, address, None, None
         self.closing, self.reading, self.is_accepted = False, True, False
         self.in_flight, self._last_at = deque(), 0
+        self.firewall = None
+        """The cut that stops both directions of this connection."""
         _pipes[self] = loop.on_kill[self.close] = None
 
     def open(self, protocol):
@@ -151,7 +166,7 @@ class _Pipe(asyncio.Transport):
     def deliver(self):
         """Runs in the receiver."""
         peer, in_flight = self.peer, self.in_flight
-        if is_cut(self.loop.name, peer.loop.name):
+        if _cuts and (is_cut(self.loop.name, peer.loop.name) or self.firewall in _cuts):
             _stalled[self] = None
             return
         while in_flight and in_flight[0][0] <= scheduler.peek() and peer.reading and not peer.closing:
