@@ -547,6 +547,28 @@ def keys_expire_unless_they_are_deleted_or_extended():
     return story
 
 
+def keys_expire_after_a_move_to_a_clock_that_is_behind():
+    """A timer travels in one of three ways: in a table, in the dump of a memtable, or in the log."""
+    story, db = _story(nodes=2, replicas=1, shards=1)
+    [owner] = story.replicas_of_first_shard()
+    [target] = {*story.cluster.nodes} - {owner}
+    story.cluster.machines[owner].clock.offset_s = 40
+    watched = Watched(story)
+    db.put("table", "v", ttl=5)
+    story.admin.compact([owner])
+    db.put("memtable", "v", ttl=4)
+    staged = []
+    story.faults.ambush(["target.staged"], lambda name: (staged.append(name), story.faults.pause(name, 0.3)))
+    job = story.admin.move_shard(1, target)
+    story.wait(lambda: staged)
+    db.put("log", "v", ttl=4)
+    story.admin.wait_job(job.id, timeout=20)
+    run(5)
+    expired = {key for kind, key in watched.read() if kind == "expire"}
+    expect(expired == {b"table", b"memtable", b"log"}, f"An expiry is late: only {expired} have expired.")
+    return story
+
+
 def expired_key_is_written_in_the_group_of_its_review():
     story, db = _story(shards=1)
     watched = Watched(story)

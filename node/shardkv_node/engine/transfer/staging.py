@@ -34,6 +34,7 @@ from shardkv_node.engine.tables.output import TableOutput
 from shardkv_node.engine.tables.reader import SSTable, verify_file
 from shardkv_node.engine.transfer.memtable_dump import DumpSlice
 from shardkv_node.engine.transfer.outgoing import PinManifest
+from shardkv_node.engine.writes.history_rows import shifted_row
 
 
 class StagingImport:
@@ -90,8 +91,15 @@ class StagingImport:
             raise InvalidArgument(f"Got slice {found.index} of a dump, expected slice {self._next_slice}.")
         if found.index == self._next_slice:
             self._next_slice += 1
-            rows, expiries = found.rows, shifted(found.rows.expiries, self.shift_ms)
-            self._unwritten[found.records].apply(rows.keys, rows.kinds, rows.versions, rows.values, expiries)
+            rows = self._shifted(found.rows, is_hidden=found.records) if self.shift_ms else found.rows
+            self._unwritten[found.records].apply(rows.keys, rows.kinds, rows.versions, rows.values, rows.expiries)
+
+    def _shifted(self, rows: Columns, *, is_hidden: bool) -> Columns:
+        """Return rows with their expiries, and the timers of watches among them, by the clock of this store."""
+        values = rows.values
+        if is_hidden:
+            values = [shifted_row(key, value, self.shift_ms) for key, value in zip(rows.keys, values, strict=True)]
+        return msgspec.structs.replace(rows, expiries=shifted(rows.expiries, self.shift_ms), values=values)
 
     @property
     def dump_bytes(self) -> int:
@@ -140,8 +148,10 @@ class StagingImport:
         """Bring one file into this store, under this name unless it must be rewritten. Returns its metadata here."""
         source = os.path.join(self._directory, meta.file_name)
         check_table(self._vfs, source, meta)
-        if self.shift_ms and meta.expiring:
-            return self._copy_shifted(source, meta)
+        if self.shift_ms:
+            is_hidden = any(each.file_name == meta.file_name for _, each in self.manifest.records)
+            if meta.expiring or is_hidden:
+                return self._copy_shifted(source, meta, is_hidden=is_hidden)
         target = os.path.join(self._table_directory, name)
         self._placed.append(target)
         if not self._vfs.link(source, target):
@@ -149,14 +159,12 @@ class StagingImport:
             check_table(self._vfs, target, meta)
         return msgspec.structs.replace(meta, file_name=name)
 
-    def _copy_shifted(self, path: str, meta: TableMeta) -> TableMeta:
+    def _copy_shifted(self, path: str, meta: TableMeta, *, is_hidden: bool) -> TableMeta:
         """Write a copy of a table with shifted expiries."""
         options = msgspec.structs.replace(self._options, table_bytes_max=1 << 62)  # one output per input
         with OpenFiles(self._vfs, 1) as files:
             chunks = SSTable.open(self._vfs, path, meta, None, files).chunks(b"", None)
-            shifted_rows = (
-                msgspec.structs.replace(rows, expiries=shifted(rows.expiries, self.shift_ms)) for rows in chunks
-            )
+            shifted_rows = (self._shifted(rows, is_hidden=is_hidden) for rows in chunks)
             (found,) = self._write_tables(meta.tablet, shifted_rows, options)
         return found
 

@@ -36,6 +36,7 @@ import msgspec
 
 from shardkv_node.engine.log.entries import RowsEntry, select_rows
 from shardkv_node.engine.rows.columns import shifted
+from shardkv_node.engine.writes.history_rows import shifted_row
 
 MAGIC = b"shkvrp1\n"
 NO_ROWS = b"\x90"
@@ -79,9 +80,19 @@ class Group(msgspec.Struct, array_like=True, tag=1, gc=False):
         if len(links) == len(self.links) and not shift_ms:
             return self
         rows = select_rows(decode_rows(self.rows), {number: number for number in tablets_of(links)})
-        for entry in rows:
-            entry.expiries = shifted(entry.expiries, shift_ms)
+        for entry in rows if shift_ms else ():
+            _shift(entry, shift_ms, hidden_tablets={link.hidden_tablet for link in links})
         return Group(self.time_ms, self.version, links, encode(rows))
+
+
+def _shift(rows: RowsEntry, by_ms: int, hidden_tablets: set[int]) -> None:
+    """Add to the expiries of rows, and to the timers of watches among them."""
+    tablets = [rows.tablets] * len(rows.keys) if isinstance(rows.tablets, int) else rows.tablets
+    rows.expiries = shifted(rows.expiries, by_ms)
+    rows.values = [
+        shifted_row(key, value, by_ms) if tablet in hidden_tablets else value
+        for tablet, key, value in zip(tablets, rows.keys, rows.values, strict=True)
+    ]
 
 
 class TabletPosition(msgspec.Struct, array_like=True):
