@@ -13,6 +13,8 @@ Left out: TLS, Lua, full socket buffers, worker processes, failed reads, and rac
     crowds                                      many callers on the same keys or locks; `load` runs them and the ledgers
     tables                                      programs on one table, and the check of its indexes
     queues                                      a producer and workers; no job is lost, finished twice or held twice
+    repeater                                    old writes, sent again; each must get its first result
+    stale_readers                               reads with old routes after a failover; none may miss a new key
     watchers                                    programs that watch keys, and the check of their events
     balance                                     zones, unequal disks, automatic moves, and the check of the placement
     following, safekeeping                      the operator's backups, and the checks of what they restore
@@ -20,9 +22,11 @@ Left out: TLS, Lua, full socket buffers, worker processes, failed reads, and rac
     history, copies, checks                     what must hold
     progress, node_checks                       no call fails on a calm cluster; a write is synced, and applied once
     invariants                                  calls the checkers of a node after each of its steps
+    lock_checks                                 a part that a new period loads has all its locks
     story                                       all of these together
     transactions                                a story with transactions, and the check for a serial order
     schedule                                    one random story for each seed; `tiny_limits` shrinks its limits
+    churn, delays                               its densest kind, and the late steps that make rare states last
     stage                                       a quiet story for scenarios; its `db` sends raw frames, without retries
     scenarios                                   directed stories: every finding is kept as one
     interruptions                               each fault at each step of each change of a shard

@@ -21,10 +21,10 @@ class Load:
     """`ledgers`: the kind of each: "async", "blocking" or "redis". `crowds`: the names to draw from.
 
     `pause_s`: the mean pause of a ledger. `has_ttls`: whether the clocks are right, so that expiry can be checked.
-    `has_queue`: whether programs use a queue for certain.
+    `has_queue`: whether programs use a queue for certain. `has_layers`: whether they may use a table or a queue.
     """
 
-    def __init__(self, story, *, ledgers, crowds, pause_s, has_ttls, has_queue=False):
+    def __init__(self, story, *, ledgers, crowds, pause_s, has_ttls, has_queue=False, has_layers=True):
         self._story, self._readers, self._is_over = story, [], False
         self._loop = scheduler.Loop("load")
         for letter, kind in zip([b"e", b"q", b"v"], ledgers, strict=False):
@@ -32,13 +32,18 @@ class Load:
         if crowds:
             self._loop.create_task(self._gather_crowds(crowds, 6 * pause_s))
         self._table_users = None
-        if rng.random() < TABLE_CHANCE:
+        if has_layers and rng.random() < TABLE_CHANCE:
             self._loop.create_task(self._use_a_table(3 * pause_s, has_ttls=has_ttls))
-        if has_queue or rng.random() < QUEUE_CHANCE:
+        if has_queue or (has_layers and rng.random() < QUEUE_CHANCE):
             users = QueueUsers(
                 story, lambda: self._is_over, timeout_s=TIMEOUT_S, pause_s=4 * pause_s, has_ttls=has_ttls
             )
             self._readers.append(users.check)
+
+    def add(self, caller):
+        """Run one more caller, which has the methods `run` and `read_everything`."""
+        self._loop.create_task(caller.run(lambda: self._is_over))
+        self._readers.append(caller.read_everything)
 
     def stop(self):
         self._is_over = True

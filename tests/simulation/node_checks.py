@@ -66,12 +66,17 @@ class NodeChecks:
             is_current = shard.node == name and not cluster.was_outdated and not cluster.metadata_lost
             nodes = shard.isr if is_current else [name]
             values = [*write.values[-1:], *filter(None, (write.hidden or {}).values())]
-            must_sync = cluster.shape.durability == "always" or write.sync or len(nodes) > 1
+            must_sync = cluster.shape.durability == "always" or _is_step_of_a_commit(write) or len(nodes) > 1
             for value in (each[:200] for each in values if must_sync and len(each) >= UNIQUE_BYTES):
                 if lacking := [node for node in nodes if not cluster.machines[node].disk.has_synced(value)]:
                     scheduler.found(f"{name} acknowledges {write.keys[-1:]} before {lacking} has synced it.")
         if group.made and (call := cluster.machines[name].on_acknowledged):
             call()
+
+
+def _is_step_of_a_commit(write):
+    """Whether it stores a part or a commit record, or applies a part (T6)."""
+    return write.sync or bool(write.hidden and (write.keys or any(write.hidden.values())))
 
 
 def _single_writes(group):
