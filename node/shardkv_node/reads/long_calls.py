@@ -254,6 +254,7 @@ def _answer_delete(connection: ServerConnection, request_id: int, frontier: byte
 
 
 POLL_INTERVAL_S = 0.05
+DAMAGE_POLL_INTERVAL_S = 1.0
 RUNS_KEPT = 100
 """Finished runs whose result a client can still request."""
 
@@ -296,14 +297,16 @@ class CompactService:
     async def _compact(self, run: _CompactRun) -> None:
         compactor = self._store.compactor
         async with self._turn:
-            while compactor.full:
+            while compactor.is_merging:
                 await asyncio.sleep(POLL_INTERVAL_S)
             await self._freeze()
             self._store.request_compaction()
-            while compactor.full:
+            while compactor.is_merging:
                 run.total = max(run.total, compactor.full_bytes)  # grows with the tables of the flush
                 await asyncio.sleep(POLL_INTERVAL_S)
-            run.bytes_after = self._store.file_bytes
+        while compactor.full:  # damaged tablets: this run is not done, but later runs must not wait for it
+            await asyncio.sleep(DAMAGE_POLL_INTERVAL_S)
+        run.bytes_after = self._store.file_bytes
         finished = [name for name, each in self._runs.items() if each.bytes_after is not None]
         for name in finished[:-RUNS_KEPT]:
             del self._runs[name]

@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 from msgspec.structs import replace as changed
 
+from shardkv.errors import Corruption
 from shardkv_node.engine import reclaimer
 from shardkv_node.engine.compaction.picker import pick_expired
 from shardkv_node.engine.files import filenames
@@ -187,3 +188,26 @@ def test_damage_in_a_sample_is_reported_and_the_other_tablets_are_still_visited(
     world.work(25)
     assert world.store.damaged_tablets() == {world.tablet}
     assert not world.table_bytes(world.other)
+
+
+def test_a_damaged_tablet_holds_up_no_other_merge_and_is_rarely_tried_again() -> None:
+    world = BusyWorld()
+    world.put(KEYS, ttl_s=HOUR_S)
+    world.store.freezer.flush()
+    damaged, world.tablet = world.tablet, world.store.tablets.create(b"healthy")
+    [[meta]] = world.store.catalog.levels_of(damaged)
+    file = world.vfs.files[filenames.table_path(STORE, meta.file_name)]
+    file.data[100_000] ^= 1
+    world.store.request_compaction([damaged])
+    world.put(KEYS[::10])
+    world.put(set(KEYS).difference(KEYS[::10]), ttl_s=20)
+    world.store.freezer.flush()
+    world.work(120)
+    assert world.table_bytes() < 40_000
+    assert world.store.damaged_tablets() == {damaged}
+    assert isinstance(world.store.health.background, Corruption)
+    assert world.store.health.job_failures < 8
+
+    file.data[100_000] ^= 1
+    world.work(10 * 60, step_s=10)
+    assert not world.store.compactor.full and world.store.health.background is None
