@@ -79,7 +79,7 @@ class AdminConnection:
     ) -> msgspec.Raw:
         """Send a request and return the reply.
 
-        Raises the error in the reply, UnavailableError, DeadlineExceeded, OutcomeUnknown.
+        Raises the error in the reply, UnavailableError and DeadlineExceeded; with a token, also OutcomeUnknown.
         """
         notice_fork()
         request = {"verb": command, **arguments} | ({"token": token} if token is not None else {})
@@ -108,6 +108,8 @@ class AdminConnection:
             left_s = deadline - time.monotonic()
             pause = pause_s(attempt, random.random(), left_s=left_s, needed_s=REPLY_TIME_MIN_S)
             if pause is None:
+                if token is None and isinstance(problem, OutcomeUnknown):  # a query has no outcome to be unsure of
+                    raise DeadlineExceeded(f"No answer to {command} within {timeout_s:g} s. {problem.message}")
                 if token is None or not maybe_applied:
                     raise problem
                 raise OutcomeUnknown(

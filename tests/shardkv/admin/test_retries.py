@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import time
+from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
 from shardkv import Admin
 from shardkv.client.blocking.connection import BlockingConnection
-from shardkv.errors import MetadataUnavailable
+from shardkv.errors import DeadlineExceeded, MetadataUnavailable
 from shardkv.wire.frames import Call
 from tests.shardkv.client.dict_router import DictRouter
 
@@ -39,3 +41,32 @@ def test_a_last_attempt_without_time_to_connect_does_not_blame_the_router(monkey
         monkeypatch.setattr(BlockingConnection, "open", open_late)
         with pytest.raises(MetadataUnavailable, match="no majority"):
             admin.jobs()
+
+
+def test_a_query_without_an_answer_has_no_unknown_outcome() -> None:
+    with SlowCluster() as router, Admin(router.address, timeout=30) as admin:
+        admin.jobs()
+        router.delay_s = lambda asked: 5.0
+        with pytest.raises(DeadlineExceeded, match="No answer to jobs"):
+            admin._connection.query("jobs", list, timeout_s=0.2)
+        router.delay_s = lambda asked: 0.0
+
+
+@pytest.mark.parametrize("error", [DeadlineExceeded("Late."), MetadataUnavailable("Down.")])
+@pytest.mark.parametrize("wait", ["job", "joined"])
+def test_a_wait_outlasts_an_outage_until_its_own_timeout(wait, error, monkeypatch) -> None:
+    done = SimpleNamespace(name="node-4", state="serving", ended=True)
+    failures = [error, error]
+
+    def query(*arguments, **options):
+        if failures:
+            raise failures.pop()
+        return [done]
+
+    with SlowCluster() as router, Admin(router.address) as admin:
+        monkeypatch.setattr(admin._connection, "query", query)
+        call = partial(admin.wait_job, 1) if wait == "job" else partial(admin.wait_joined, "node-4")
+        assert call(timeout=60) is done
+        failures += [error] * 1000
+        with pytest.raises(type(error)):
+            call(timeout=0.05)
