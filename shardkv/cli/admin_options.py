@@ -6,6 +6,7 @@ Invariant: with --json, stdout contains one JSON object (for `watch`, one per li
 from __future__ import annotations
 
 import functools
+import sys
 from collections.abc import Callable
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
@@ -13,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 import click
 
 from shardkv.cli.main import NOT_FOUND, UNAVAILABLE
-from shardkv.cli.options import json_option, printable, router_address, router_options, show, wants_json
+from shardkv.cli.options import confirm, json_option, printable, router_address, router_options, show, wants_json
 from shardkv.cli.progress import ProgressBar, cancel_slow_message, message_when_slow
 from shardkv.server.server_command import combined
 from shardkv.units import counted, parse_size, table
@@ -136,6 +137,18 @@ def show_plan(plan: Plan) -> None:
         click.echo(
             f"No other running node can take {listed(plan.unplaced)}: each has a copy already, or no room. "
             "The removal waits until you start or add a node, or free disk space."
+        )
+
+
+def confirm_zones(plan: Plan, *, yes: bool) -> None:
+    """Warn if a plan gives up the protection of zones, and ask in a terminal. Scripts continue, as they always have."""
+    if plan.exposed:
+        from shardkv.control.state.replica_status import listed
+
+        confirm(
+            f"Afterward, the loss of one zone would make {listed(plan.exposed)} unavailable, because that zone would "
+            "have most of the copies. To avoid this, keep the copies of each shard on nodes in three zones.",
+            yes=yes or not sys.stdin.isatty(),
         )
 
 

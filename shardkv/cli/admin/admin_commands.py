@@ -10,6 +10,7 @@ import click
 from shardkv.cli.admin.replica_commands import set_keyspace
 from shardkv.cli.admin_options import (
     about,
+    confirm_zones,
     exit_code_of,
     follow_job,
     job_line,
@@ -177,8 +178,11 @@ def _shard_row(shard: Shard) -> tuple[str, ...]:
 @click.argument("node", shell_complete=nodes)
 @click.option("--from", "source", metavar="NODE", shell_complete=nodes, help="Move the replica on this node.")
 @job_options
+@yes_option
 @with_admin
-def move(admin: Admin, shard_id: int, node: str, *, source: str | None, rate_bytes_s: int, no_wait: bool) -> int:
+def move(
+    admin: Admin, shard_id: int, node: str, *, source: str | None, rate_bytes_s: int, no_wait: bool, yes: bool
+) -> int:
     """Move a shard to another node. It stays available except for brief pauses.
 
     With replicas and without --from, NODE becomes the primary. If it is a follower, no data is copied.
@@ -189,6 +193,7 @@ def move(admin: Admin, shard_id: int, node: str, *, source: str | None, rate_byt
     """
     plan = admin.plan_move(shard_id, node, source=source, rate_bytes_s=rate_bytes_s)
     show_plan(plan)
+    confirm_zones(plan, yes=yes)
     job = admin.move_shard(shard_id, node, source=source, rate_bytes_s=rate_bytes_s)
     return follow_job(admin, job, no_wait=no_wait, plan=plan)
 
@@ -229,8 +234,9 @@ def _parse_boundary(admin: Admin, shard_id: int, at: str) -> int | bytes:
 @click.argument("left", metavar="ID", type=int)
 @click.argument("right", metavar="ID", type=int)
 @job_options
+@yes_option
 @with_admin
-def merge(admin: Admin, left: int, right: int, *, rate_bytes_s: int, no_wait: bool) -> int:
+def merge(admin: Admin, left: int, right: int, *, rate_bytes_s: int, no_wait: bool, yes: bool) -> int:
     """Merge two adjacent shards. If they are on different nodes, the smaller one is moved first.
 
     \b
@@ -239,6 +245,7 @@ def merge(admin: Admin, left: int, right: int, *, rate_bytes_s: int, no_wait: bo
     """
     plan = admin.plan_merge(left, right, rate_bytes_s=rate_bytes_s)
     show_plan(plan)
+    confirm_zones(plan, yes=yes)
     job = admin.merge_shards(left, right, rate_bytes_s=rate_bytes_s)
     return follow_job(admin, job, no_wait=no_wait, plan=plan)
 

@@ -12,6 +12,7 @@ import click
 
 from shardkv.cli.admin.replica_commands import RESTORE_HINT
 from shardkv.cli.admin_options import (
+    confirm_zones,
     exit_code_of,
     follow_job,
     job_options,
@@ -169,6 +170,7 @@ def remove_node(
     """
     plan = admin.plan_remove(name, rate_bytes_s=rate_bytes_s)
     show_plan(plan)
+    confirm_zones(plan, yes=yes)
     if accept_data_loss is not None:
         confirm(
             f"Data that exists only on {accept_data_loss}, in the cluster at {selected_address()}, will be permanently "

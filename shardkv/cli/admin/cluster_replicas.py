@@ -7,7 +7,16 @@ from typing import TYPE_CHECKING
 import click
 
 from shardkv.cli.admin.replica_commands import confirm_clocks
-from shardkv.cli.admin_options import exit_code_of, job_line, plain, selected_address, size_text, watch, with_admin
+from shardkv.cli.admin_options import (
+    confirm_zones,
+    exit_code_of,
+    job_line,
+    plain,
+    selected_address,
+    size_text,
+    watch,
+    with_admin,
+)
 from shardkv.cli.options import confirm, json_option, show, wants_json, yes_option
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.units import counted, table
@@ -41,6 +50,8 @@ def set_replicas(admin: Admin, replicas: str, *, dry_run: bool, no_wait: bool, y
     if not wants_json():
         rows = [(each.name, size_text(each.bytes), str(each.replicas), replicas) for each in keyspaces]
         click.echo(table(("keyspace", "size", "replicas now", "after"), rows))
+    for plan in plans:
+        confirm_zones(plan, yes=True)  # fewer replicas are confirmed next
     if lowered := [each.name for each in keyspaces if each.replicas > count]:
         confirm(
             f"These keyspaces at {selected_address()} will lose replicas: {', '.join(lowered)}.", yes=yes or dry_run

@@ -7,7 +7,15 @@ from typing import TYPE_CHECKING
 
 import click
 
-from shardkv.cli.admin_options import MOVES_SHOWN, follow_job, plain, selected_address, show_plan, with_admin
+from shardkv.cli.admin_options import (
+    MOVES_SHOWN,
+    confirm_zones,
+    follow_job,
+    plain,
+    selected_address,
+    show_plan,
+    with_admin,
+)
 from shardkv.cli.options import confirm, json_option, keyspaces, nodes, router_address, router_options, show, yes_option
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.errors import ShardKVError
@@ -34,7 +42,7 @@ def set_keyspace(admin: Admin, name: str, *, replicas: int, dry_run: bool, no_wa
     `shardkv cluster set-replicas`.
 
     The setting refill_bytes_s limits the rate of the copies. The command asks for confirmation only if the clocks of
-    the nodes differ by more than a second.
+    the nodes differ by more than a second, or if the keyspace would no longer survive the loss of a zone.
 
     \b
     Example:
@@ -43,6 +51,7 @@ def set_keyspace(admin: Admin, name: str, *, replicas: int, dry_run: bool, no_wa
     """
     plan = admin.plan_replicas(name, replicas)
     show_plan(plan)
+    confirm_zones(plan, yes=yes or dry_run)
     confirm_clocks(plan.ttl_cut_ms, yes=yes or dry_run)
     if dry_run:
         show(plain({"plan": plan, "job": None}))

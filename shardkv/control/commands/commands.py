@@ -17,7 +17,7 @@ from shardkv.control.commands import losses, restore, users
 from shardkv.control.commands.cluster_replicas import set_default_replicas
 from shardkv.control.jobs import replica_count
 from shardkv.control.jobs.colocation import plan_colocation
-from shardkv.control.planning.planner import Plan, after_moves, plan_drain, plan_rebalance, preview
+from shardkv.control.planning.planner import Plan, after_moves, exposed_shards, plan_drain, plan_rebalance, preview
 from shardkv.control.planning.sites import NodeSite
 from shardkv.control.recovery import recovery
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
@@ -158,15 +158,18 @@ def change_settings(cluster: ClusterState, *, changed: dict[str, Any]) -> Comman
 def plan(cluster: ClusterState, arguments: dict[str, Any]) -> Plan:
     """Preview the moves of a job."""
     args = parse_arguments(Preview, arguments)
-    if args.kind == "replicas":
-        moves, rate = _planned_moves(cluster, args), cluster.settings.refill_bytes_s
-        cut_ms = replica_count.ttl_cut_ms(cluster, args.keyspace, args.replicas)
-        return msgspec.structs.replace(
-            preview(cluster.loads(), cluster.available_nodes(), moves, rate), ttl_cut_ms=cut_ms
-        )
-    rate = args.rate_bytes_s or cluster.settings.rate_bytes_s
     loads, moves = cluster.loads(), _planned_moves(cluster, args)
+    if args.kind == "replicas":
+        rate = cluster.settings.refill_bytes_s
+    else:
+        rate = args.rate_bytes_s or cluster.settings.rate_bytes_s
+    zones = {name: node.zone for name, node in cluster.topology.nodes.items()}
     result = preview(loads, cluster.available_nodes(), moves, rate)
+    result = msgspec.structs.replace(result, exposed=exposed_shards(loads, moves, zones))
+    if args.kind == "replicas":
+        return msgspec.structs.replace(
+            result, ttl_cut_ms=replica_count.ttl_cut_ms(cluster, args.keyspace, args.replicas)
+        )
     if args.kind not in ("remove", "resize"):
         return result
     # A removal plans a shard that is in a change only afterward.

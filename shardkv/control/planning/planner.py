@@ -8,6 +8,7 @@ on fewer hosts. No move goes to a node without room.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
@@ -50,6 +51,8 @@ class Plan(msgspec.Struct, frozen=True, omit_defaults=True):
     """By how much new replicas can shorten running TTLs, because the clocks of the nodes differ."""
     unplaced: list[int] = []
     """Shards of a removed node that no other running node can take now. The removal would wait for them."""
+    exposed: list[int] = []
+    """Shards that survive the loss of any one zone now, and would not after the moves."""
 
 
 def preview(
@@ -69,6 +72,29 @@ def preview(
     after.pop("", None)
     eta_s = max(traffic.values(), default=0) / (rate_bytes_s or ASSUMED_BYTES_S)
     return Plan(list(moves), sum(move.bytes for move in moves if move.target), eta_s, before, after)
+
+
+def exposed_shards(loads: list[ShardLoad], moves: list[PlannedMove], zones: Mapping[str, str]) -> list[int]:
+    """Return the shards that stop surviving the loss of a zone. `zones`: by node; empty if it is unknown."""
+
+    def survives(shard: ShardLoad) -> bool:
+        copies = Counter(zones.get(node, "") for node in shard.holders)
+        return "" not in copies and 2 * max(copies.values()) < len(shard.holders)
+
+    moved = {move.shard for move in moves}
+    safe = [shard for shard in loads if shard.shard in moved and survives(shard)]
+    by_id = {shard.shard: shard for shard in safe}
+    for move in moves:
+        if (shard := by_id.get(move.shard)) is not None:
+            by_id[move.shard] = _after_move(shard, move)
+    return sorted(shard.shard for shard in by_id.values() if not survives(shard))
+
+
+def _after_move(shard: ShardLoad, move: PlannedMove) -> ShardLoad:
+    """A move without a source adds a copy, and one without a target removes one."""
+    if move.source and move.target:
+        return shard.moved(move.source, move.target)
+    return shard.placed(filter(None, [*(name for name in shard.holders if name != move.source), move.target]))
 
 
 def after_moves(loads: list[ShardLoad], moves: list[PlannedMove]) -> list[ShardLoad]:

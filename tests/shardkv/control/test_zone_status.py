@@ -8,7 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from shardkv.cli.admin.cluster_status import cluster_text
-from shardkv.cli.admin_options import plain
+from shardkv.cli.admin_options import confirm_zones, plain
+from shardkv.control.commands import commands
+from shardkv.control.planning.planner import Plan
 from shardkv.control.status.describe import describe_job, describe_status
 from shardkv.control.status.status import Process
 from shardkv.topology.documents import FEATURES, MetaDocument, RouterDocument
@@ -159,3 +161,32 @@ def test_a_verdict_holds_wherever_the_nodes_without_a_zone_are():
             assert loss != "unknown" or "?" in zones
             seen.add(loss)
     assert len(seen) == 3
+
+
+@pytest.mark.parametrize(
+    ("zones", "request_", "is_exposed"),
+    [
+        ("abca", {"kind": "remove", "node": "n3"}, True),
+        ("abca", {"kind": "remove", "node": "n1"}, False),
+        ("????", {"kind": "remove", "node": "n3"}, False),
+        ("abca", {"kind": "replicas", "keyspace": "default", "replicas": 1}, True),
+        ("abca", {"kind": "move", "shards": [1], "node": "n4", "source": "n2"}, True),
+        ("abca", {"kind": "move", "shards": [1], "node": "n4", "source": "n1"}, False),
+    ],
+)
+def test_a_plan_names_the_shards_that_lose_their_third_zone(zones, request_, is_exposed):
+    world = zoned_world(zones, shards=1)
+    assert sorted(world.book.topology.shards[1].holders) == ["n1", "n2", "n3"]
+    plan = commands.plan(world.state(), request_)
+    assert plan.moves
+    assert plan.exposed == [1] * is_exposed
+
+
+@pytest.mark.parametrize("is_terminal", [True, False])
+def test_giving_up_a_zone_is_said_and_asked_about_only_in_a_terminal(is_terminal, monkeypatch, capsys):
+    questions = []
+    monkeypatch.setattr("sys.stdin.isatty", lambda: is_terminal)
+    monkeypatch.setattr("click.confirm", lambda question, err: questions.append(question) or True)
+    confirm_zones(Plan([], 0, 0, exposed=[7]), yes=False)
+    assert "the loss of one zone would make shard 7 unavailable" in capsys.readouterr().err
+    assert len(questions) == is_terminal
