@@ -10,11 +10,9 @@ from __future__ import annotations
 
 import itertools
 import logging
-import queue
 import random
 import time
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -96,8 +94,7 @@ class _Search:
         self._dialer = dialer
         self._deadline = deadline
         self._started = time.monotonic()
-        self._ended: queue.Queue[_Ended] = queue.Queue()
-        """No SimpleQueue: in CPython 3.11, its `get` waits forever if the timeout passes just as it begins."""
+        self._ended: threads.Inbox[_Ended] = threads.Inbox()
         self._overlaps = False
         self._is_over = False
         self._logins: list[Address] = []
@@ -127,10 +124,9 @@ class _Search:
     def end(self) -> None:
         """Close the connections that came too late."""
         self._is_over = True
-        with suppress(queue.Empty):
-            while True:
-                if isinstance(late := self._ended.get(timeout=0).result, BlockingConnection):
-                    late.close()
+        while late := self._ended.get(0):
+            if isinstance(late.result, BlockingConnection):
+                late.result.close()
 
     def _start(self, address: Address) -> None:
         if self._dialer.closed:
@@ -178,9 +174,8 @@ class _Search:
         """Return the first connection that an attempt opens. None: it is time for the next attempt."""
         until = time.monotonic() + seconds
         while True:
-            try:
-                ended = self._ended.get(timeout=max(0.0, min(until, self._deadline) - time.monotonic()))
-            except queue.Empty:
+            ended = self._ended.get(min(until, self._deadline) - time.monotonic())
+            if ended is None:
                 if not self._logins or time.monotonic() >= self._deadline:
                     return None
                 until = time.monotonic() + overlap_after_s(0)

@@ -10,7 +10,6 @@ collected. A forked child starts its own.
 
 from __future__ import annotations
 
-import queue
 import threading
 import time
 import weakref
@@ -58,11 +57,10 @@ class SharedConnection:
     def exchange(self, calls: Sequence[ClientCall], timeout_s: float, deadline: float) -> None:
         """Send the calls and complete them. Raises the errors of `Dialer.connect`: then none was sent."""
         background = self._background or self._start()
-        results: queue.Queue[_Result] = queue.Queue()
+        results: threads.Inbox[_Result] = threads.Inbox()
         background.submit([call.request() for call in calls], timeout_s, deadline, results)
-        try:
-            result = results.get(timeout=max(0.0, deadline - time.monotonic()) + LATE_S)
-        except queue.Empty:
+        result = results.get(max(0.0, deadline - time.monotonic()) + LATE_S)
+        if result is None:
             where = ", ".join(format_address(*address) for address in self._dialer.addresses)
             result = [ConnectionLost(f"{where} did not answer in time.", sent=True, timed_out=True)] * len(calls)
         if isinstance(result, ShardKVError):
@@ -108,7 +106,9 @@ class _Background:
         self._is_stopping = False
         self._loop = threads.start_loop()
 
-    def submit(self, requests: list[Request], timeout_s: float, deadline: float, results: queue.Queue[_Result]) -> None:
+    def submit(
+        self, requests: list[Request], timeout_s: float, deadline: float, results: threads.Inbox[_Result]
+    ) -> None:
         """Send requests, and put their outcomes into `results`, or the reason why none was sent."""
 
         async def send() -> None:

@@ -6,11 +6,42 @@ They avoid `threading`, which takes locks: a signal handler may call the client 
 from __future__ import annotations
 
 import _thread
+from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 if TYPE_CHECKING:
     import asyncio
+
+T = TypeVar("T")
+
+
+class Inbox(Generic[T]):
+    """Passes results from any thread to one that waits for them.
+
+    A `queue.Queue` stays locked if a signal handler raises at the wrong step. In CPython 3.11, `SimpleQueue.get` waits
+    forever if its timeout passes just as it begins.
+    """
+
+    def __init__(self) -> None:
+        self._items: deque[T] = deque()
+        self._arrival = _thread.allocate_lock()
+        """Released by `put`, to wake the waiting thread. It guards nothing."""
+        self._arrival.acquire()
+
+    def put(self, item: T) -> None:
+        self._items.append(item)
+        with suppress(RuntimeError):  # it is released already
+            self._arrival.release()
+
+    def get(self, timeout_s: float) -> T | None:
+        """Remove and return the oldest item. None: none arrived in time."""
+        while True:
+            with suppress(IndexError):
+                return self._items.popleft()
+            if not self._arrival.acquire(timeout=max(0.0, timeout_s)):
+                return None
 
 
 def start_thread(run: Callable[[], object]) -> None:

@@ -6,6 +6,7 @@ what was begun is kept.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -68,6 +69,13 @@ def test_a_call_that_is_interrupted_anywhere_disturbs_no_other(
     assert db.get_many(router.store) == router.store
     until(lambda: router.connections == 1, what="the end of all connections but one")
     assert len(db._transport._routers._existing) < 5
+
+
+@pytest.mark.timeout(30)
+def test_connecting_that_is_interrupted_anywhere_does_not_hang(db: Client[bytes]) -> None:
+    """The steps of a whole call vary from one run to the next, so that the test above may miss one."""
+    dialer = db._transport._routers._dialer
+    assert max(everywhere(lambda: dialer.connect(5, time.monotonic() + 5).close())) > 30
 
 
 def test_a_handler_may_use_the_client_in_the_middle_of_a_call(router: DictRouter) -> None:
