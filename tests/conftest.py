@@ -7,7 +7,9 @@ import functools
 import gc
 import importlib
 import inspect
+import os
 import signal
+import sys
 from collections.abc import Generator, Iterator
 from contextlib import suppress
 
@@ -21,6 +23,10 @@ from tests.worlds.forked import FORKS
 
 # A shell starts what runs in the background with SIGINT ignored, and every program we start would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# tests/servers.sh installs there what Debian does not have.
+os.environ["PATH"] += f":{sys.prefix}/servers/conda/bin"
+os.environ.setdefault("NODE_PATH", f"{sys.prefix}/servers/npm/node_modules")
 
 # By default an example that takes over 200 ms is a failure, and on a busy machine any may.
 settings.register_profile("any machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -70,7 +76,7 @@ def _import_share(config: pytest.Config) -> None:
     In a fresh clone, all would otherwise rewrite the assertions of the same file at the same time.
     """
     worker = getattr(config, "workerinput", None)
-    if worker is None or config.args != config.getini("testpaths"):
+    if worker is None or config.args != config.getini("testpaths") or config.getoption("part", None):
         return
     files = sorted(config.rootpath.glob("tests/**/test_*.py"))
     for file in files[int(worker["workerid"].removeprefix("gw")) :: worker["workercount"]]:
