@@ -298,7 +298,7 @@ class Lock(_Lock[_Store[int, object, float | None]]):
 
         stopped = threading.Event()
         held.stop_extending = stopped.set
-        weak_step = LockReference(self._extend_if_due, ref(self._caller()))
+        weak_step = LockReference(self._extend_if_due)
         label = self._label
         threading.Thread(target=extend, args=[self._until_extension_s(held)], name="shardkv-lock", daemon=True).start()
 
@@ -367,15 +367,18 @@ class AsyncLock(_Lock[_Store[Awaitable[int], Awaitable[object], Awaitable[float 
         label = self._label
         held.stop_extending = asyncio.get_running_loop().create_task(extend(self._until_extension_s(held))).cancel
 
-    def _taker(self) -> ref[object]:
-        """Return the task that takes the lock.
+    def _taker(self) -> ref[object] | None:
+        """Return the task that takes the lock. None: there is none, so the thread counts.
 
         `wait_for` and `gather` run `acquire` as a task of its own, which ends at once. It acts for the task that has
         created this object.
         """
         task: Any = self._caller()
         code = getattr(task.get_coro(), "cr_code", None) if hasattr(task, "get_coro") else None
-        return self._creator if code is type(self).acquire.__code__ else ref(task)
+        if code is not type(self).acquire.__code__:
+            return ref(task) if hasattr(task, "get_coro") else None
+        creator = self._creator()
+        return self._creator if creator is None or hasattr(creator, "get_coro") else None
 
     async def _extend_if_due(self, held: _Acquisition) -> float | None:
         """Return the time until the next call; None: there is none."""

@@ -8,27 +8,32 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 from weakref import WeakMethod, ref
 
 
 class LockReference:
-    """Refers to a method of a lock object: strongly while the `taker` lives, and weakly after that."""
+    """Refers to a method of a lock object: strongly while its taker lives, and weakly after that.
 
-    def __init__(self, method: Callable[..., Any], taker: ref[Any]) -> None:
-        self._strong: object = method
+    `task`: the taker, weakly, because a failed task refers to the lock object through its traceback. Default: the
+    calling thread.
+    """
+
+    def __init__(self, method: Callable[..., Any], task: ref[Any] | None = None) -> None:
         self._weak = WeakMethod(method)
-        self._taker = taker
-        """Weak, because a failed task refers to the lock object through its traceback."""
+        self._task = task
+        # The end of a thread frees its local values. That also holds for the green threads of gevent and eventlet, and
+        # for threads that C code has started, whose `Thread` objects cannot tell whether they have ended.
+        self._strong: Any = threading.local() if task is None else SimpleNamespace()
+        self._strong.method = method
 
     def __call__(self) -> Callable[..., Any] | None:
         """Return the method, or None if the lock is abandoned."""
-        if not _is_alive(self._taker()):
-            self._strong = None
+        if self._task is not None:
+            task = self._task()
+            if task is None or task.done():
+                self._strong = None
+        else:
+            vars(self._strong)  # eventlet keeps the values of the thread that last used a `local`
         return self._weak()
-
-
-def _is_alive(taker: Any) -> bool:
-    if isinstance(taker, threading.Thread):
-        return taker in threading.enumerate()  # `is_alive` stays true for a greenlet that has finished
-    return taker is not None and not taker.done()

@@ -179,5 +179,3 @@ def install():
                 setattr(module, name, stand_ins[name])
             elif type(value) is threading.local:
                 setattr(module, name, Local())
-    # It asks whether the result of `current_thread` is a `Thread`, and still runs.
-    sys.modules["shardkv.locks.takers"].threading = SimpleNamespace(Thread=greenlet.greenlet, enumerate=threads.alive)

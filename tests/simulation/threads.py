@@ -41,11 +41,6 @@ def current():
     return running if isinstance(running, Thread) else None
 
 
-def alive():
-    """In place of `threading.enumerate`."""
-    return [_story, *(thread for thread in _all if not thread.dead)]
-
-
 class Waiters:
     """The threads that wait for something. The story may wait too, which runs the scheduler."""
 

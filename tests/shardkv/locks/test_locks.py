@@ -1,8 +1,11 @@
 """Turns, abandoned and nested locks, and writes that require a lock: alike on the clients and an engine."""
 
+import _thread
 import asyncio
 import contextvars
 import gc
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager, contextmanager
@@ -101,6 +104,36 @@ def test_a_lock_lives_as_long_as_its_thread(db, caplog):
         fence = pool.submit(lambda: db.lock("l", ttl=1, auto_extend=True).acquire()).result()
         until(lambda: is_extended(db.get("l", with_version=True), fence))
     until(lambda: not db.exists("l") and "lock_abandoned" in caplog.text)
+
+
+def test_the_lock_of_a_thread_that_c_code_has_started_expires_with_it(db, caplog):
+    _thread.start_new_thread(lambda: db.lock("l", ttl=0.3, auto_extend=True).acquire(), ())
+    until(lambda: "lock_abandoned" in caplog.text and not db.exists("l"))
+
+
+UNDER_GEVENT = """
+from gevent import monkey; monkey.patch_all()
+import sys, time, gevent
+from shardkv import Client
+
+def hold(db):
+    fence = db.lock("l", ttl=1, auto_extend=True).acquire()
+    while db.get("l", with_version=True)[1] == fence:  # fails if the lock has expired
+        time.sleep(0.05)
+
+with Client(sys.argv[1], keyspace=sys.argv[2], timeout=60) as db:
+    gevent.spawn(hold, db).get()
+    while db.exists("l"):
+        time.sleep(0.05)
+"""
+
+
+@pytest.mark.long
+def test_a_lock_lives_as_long_as_its_green_thread(shared_cluster):
+    command = [sys.executable, "-c", UNDER_GEVENT, shared_cluster.address, shared_cluster.new_keyspace(shards=1)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 0, done.stderr
+    assert "lock_abandoned" in done.stderr
 
 
 def test_a_lock_lives_as_long_as_its_object(db):
