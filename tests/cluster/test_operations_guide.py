@@ -20,6 +20,7 @@ import pytest
 from shardkv.cli.main import cli
 from tests.worlds.cluster import cluster_world
 from tests.worlds.documents import ROOT, matches
+from tests.worlds.unit_scripts import run_unit
 
 GUIDE = (ROOT / "docs" / "operations.md").read_text(encoding="utf-8")
 UNITS = sorted((ROOT / "configs" / "systemd").rglob("*.service"))
@@ -63,18 +64,22 @@ def test_the_sessions_of_the_guide_are_true(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("unit", UNITS, ids=lambda path: path.name)
-def test_the_units_call_programs_with_options_they_have(unit: Path) -> None:
+def test_the_units_call_programs_with_options_they_have(unit: Path, tmp_path: Path) -> None:
     parser = ConfigParser(interpolation=None, strict=False)
     parser.read(unit)
     line = parser["Service"]["ExecStart"].replace("%i", "node-1").replace("${PORT}", "7402")
     if line.startswith("/bin/sh -c '"):
-        line = line.rpartition("exec ")[2].removesuffix("'")
-    program, *arguments = shlex.split(line)
-    assert program == "/opt/shardkv/bin/shardkv"
-    command: click.Command = cli
-    context = click.Context(cli)
-    while isinstance(command, click.Group):
-        found = command.get_command(context, arguments.pop(0))
-        assert found is not None
-        command = found
-    command.make_context("run", arguments)
+        _, calls = run_unit(unit, tmp_path, SHARDKV_BACKUP_KEY_FILE=__file__, VERIFY_OPTIONS="--quick")
+    else:
+        program, *arguments = shlex.split(line)
+        assert program == "/opt/shardkv/bin/shardkv"
+        calls = [arguments]
+    assert calls
+    for arguments in calls:
+        command: click.Command = cli
+        context = click.Context(cli)
+        while isinstance(command, click.Group):
+            found = command.get_command(context, arguments.pop(0))
+            assert found is not None
+            command = found
+        command.make_context("run", arguments)

@@ -23,6 +23,9 @@ PRETENDED = ("apt", "git", "python3", "pip", "useradd", "systemctl")
 def test_a_unit_is_started_again_however_often_it_failed(unit: Path) -> None:
     settings = ConfigParser(interpolation=None, strict=False)
     settings.read(unit)
+    if settings["Service"].get("Type") == "oneshot":
+        assert unit.with_suffix(".timer").exists()
+        return
     assert settings["Service"]["Restart"] == "always"
     assert settings["Unit"]["StartLimitIntervalSec"] == "0"
 
