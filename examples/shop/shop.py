@@ -20,6 +20,7 @@ from shardkv import (
     KeyTooLarge,
     ShardKVError,
     Table,
+    TableMismatch,
     TablePage,
     TryAgain,
     UniqueViolation,
@@ -113,6 +114,8 @@ app = FastAPI(lifespan=lifespan)
 @app.exception_handler(ShardKVError)
 async def on_error(request: Request, error: ShardKVError) -> JSONResponse:
     statuses = {InvalidArgument: 400, KeyTooLarge: 400, ValueTooLarge: 400, UniqueViolation: 409, TryAgain: 503}
+    if isinstance(error, TableMismatch):  # an InvalidArgument, but our own fault: the server logs it, and answers 500
+        raise error
     for kind, status in statuses.items():
         if isinstance(error, kind):
             return JSONResponse({"detail": error.message}, status)

@@ -6,6 +6,8 @@ import pytest
 from fastapi.testclient import TestClient
 from shop import app
 
+from shardkv import InvalidRecord
+
 TEA = {"sku": "tea", "name": "Green tea", "price": "4.50", "stock": 5}
 
 
@@ -51,3 +53,9 @@ def test_two_products_cannot_have_one_name(web):
 
 def test_a_sku_that_is_too_long_for_a_key_is_bad_input(web):
     assert web.put("/products", json=TEA | {"sku": "x" * 100_000, "name": "long"}).status_code == 400
+
+
+def test_a_stored_product_that_does_not_fit_is_the_fault_of_the_server(web, shardkv_cluster):
+    shardkv_cluster.client().put("products:tea#", '{"sku": "tea"}')
+    with pytest.raises(InvalidRecord):  # the test client raises what a server logs and answers with 500
+        buy(web, "ann")

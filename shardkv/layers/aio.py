@@ -125,5 +125,7 @@ class AsyncRawClient(AsyncRawStore, Protocol):
 
     async def watch(self, key: Text | None = ..., **options: Any) -> Any: ...
 
-    def _decoding(self, key: Callable[[bytes], Any], value: Callable[[bytes], Any]) -> AsyncRawClient:
-        """Return this client with other conversions of what it reads, for one call."""
+    def _watching(
+        self, is_wanted: Callable[[bytes], object], key: Callable[[bytes], Any], value: Callable[[bytes], Any]
+    ) -> AsyncRawClient:
+        """Return this client for one `watch`, which reports only wanted keys, with these conversions."""

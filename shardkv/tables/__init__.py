@@ -2,18 +2,27 @@
 
 Without I/O:
 
-    keys         keys of several parts that sort as their tuples do
-    records      the JSON of dataclasses, msgspec structs and pydantic models
-    definition   what is stored about a table, and the keys of its records and index entries
-    schema       a checked declaration, and how it compares with the stored definition
-    table        `Table`, a program's declaration
-    queries      the range of a query, and its page tokens
-    reports      what `verify` and long operations report
+    keys          keys of several parts that sort as their tuples do
+    records       the JSON of dataclasses, msgspec structs and pydantic models
+    shapes        the fields of a record type, at all depths
+    readings      what can make a type read a field as something other than its JSON
+    history       the record types that have written to a table
+    later_fields  keeps the fields that only a later type has
+    definition    what is stored about a table, and the keys of its records and index entries
+    schema        a checked declaration, and how it compares with the stored definition
+    table         `Table`, a program's declaration
+    checks        compares a record with the indexes
+    queries       the range of a query, and its page tokens
+    reports       what `verify` and long operations report
 
 With I/O, in `aio`; `python -m tests.make_client` generates their twins in `blocking`:
 
-    definitions  a client's copy of the stored definition
-    writes       a put or delete, with its index entries
-    upkeep       adding, dropping and verifying indexes
-    client       the objects that `db.table` and `tx.table` return
+    definitions   a client's copy of the stored definition
+    agreement     makes sure that an index has the records as this program reads them
+    writes        a put, update or delete, with its index entries
+    scans         the iterator of a query
+    steps         goes through a live table
+    upkeep        adding, dropping and verifying indexes, and dropping a table
+    bulk          `load` and `migrate`
+    client        the objects that `db.table` and `tx.table` return
 """

@@ -6,6 +6,7 @@ newer code has added, even on fields that its own record type lacks.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import date, datetime
@@ -16,7 +17,8 @@ from uuid import UUID
 import msgspec
 
 from shardkv.errors import InvalidArgument, UnsupportedFormat
-from shardkv.tables.keys import END, NONE, encode_part
+from shardkv.tables.history import TypeHistory
+from shardkv.tables.keys import END, NONE, PATTERN_OF_KIND, encode_part
 
 FORMAT = 1
 
@@ -25,6 +27,8 @@ IndexState = Literal["building", "ready", "hidden", "dropping"]
 
 _TYPE_IN_STRING: dict[str, type] = {"number": Decimal, "datetime": datetime, "date": date, "uuid": UUID}
 """By kind: the type that a JSON string stands for."""
+
+_PROGRESS = re.compile(rb"!(progress\.|migration\.~?)[\w./-]{1,100}")
 
 
 class KeyField(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -63,6 +67,8 @@ class IndexDefinition(msgspec.Struct, frozen=True):
 
     def is_like(self, other: IndexDefinition) -> bool:
         """Return whether both index the same fields in the same way."""
+        if self.fields == other.fields:  # faster, and every put asks
+            return (self.unique, self.tag) == (other.unique, other.tag)
         return self.describe() == other.describe()
 
 
@@ -72,6 +78,7 @@ class TableDefinition(msgspec.Struct, frozen=True):
     tag: bool
     indexes: dict[str, IndexDefinition]
     revision: int = 0
+    history: TypeHistory = TypeHistory()
 
     def with_index(self, name: str, index: IndexDefinition | None) -> TableDefinition:
         """Return the next revision, in which the index `name` is `index`; None removes it."""
@@ -83,6 +90,33 @@ class TableDefinition(msgspec.Struct, frozen=True):
     def maintained(self) -> dict[str, IndexDefinition]:
         """Return the indexes that writers keep in step."""
         return {name: index for name, index in self.indexes.items() if index.state != "dropping"}
+
+
+class MigrationProgress(msgspec.Struct, frozen=True, omit_defaults=True):
+    """How far a migration has come. The keys in [next, stop) are left."""
+
+    next: bytes
+    stop: bytes
+    finished: bool = False
+
+
+def parse_migration(data: bytes, key: bytes) -> MigrationProgress:
+    """Raises UnsupportedFormat."""
+    try:
+        return msgspec.json.decode(data, type=MigrationProgress)
+    except (ValueError, msgspec.DecodeError) as error:
+        raise UnsupportedFormat(
+            f"The key {key.decode()} does not hold the progress of a migration: {error}.",
+            hint="Restore that key. Or delete it, and the migration starts again at the first record.",
+        ) from None
+
+
+def parse_document(data: bytes) -> dict[str, Any]:
+    """Return the JSON object of a record. Raises InvalidArgument."""
+    try:
+        return msgspec.json.decode(data, type=dict[str, Any])
+    except (ValueError, RecursionError, msgspec.DecodeError) as error:
+        raise InvalidArgument(f"The record is not a JSON object: {error}.") from None
 
 
 class _Format(msgspec.Struct):
@@ -129,10 +163,18 @@ class TableKeys:
         """Return the key that records how far an index has been filled."""
         return self.prefix + f"!progress.{index}".encode()
 
+    def migration(self, name: str) -> bytes:
+        """Return the key that records how far a migration has come."""
+        return self.prefix + f"!migration.{name}".encode()
+
+    def is_progress(self, key: bytes) -> bool:
+        """Return whether a key in the range `entries` is one of `progress` or `migration`."""
+        return _PROGRESS.fullmatch(key, len(self.prefix)) is not None
+
     def index_of(self, entry: bytes) -> str | None:
         """Return the name of the index that a key in the range `entries` belongs to; None if it is no entry."""
         name, colon, _ = entry[len(self.entries[0]) :].partition(b":")
-        return name.decode(errors="replace") if colon else None
+        return name.decode(errors="replace") if colon and entry.endswith((b"#", b"#}")) else None
 
     def entry(self, name: str, index: IndexDefinition, parts: Sequence[str], record_id: bytes) -> bytes:
         """Return the key of a record's entry. In a unique index, equal values have the same key, unless one is None."""
@@ -143,10 +185,7 @@ class TableKeys:
         """Return the key of the entry in each index for a record's JSON. Raises InvalidArgument."""
         if not indexes:
             return {}
-        try:
-            document = msgspec.json.decode(data, type=dict[str, Any])
-        except (ValueError, RecursionError, msgspec.DecodeError) as error:
-            raise InvalidArgument(f"The record is not a JSON object: {error}.") from None
+        document = parse_document(data)
         return {
             name: self.entry(name, index, [field.part_in(document) for field in index.fields], record_id)
             for name, index in indexes.items()
@@ -166,6 +205,12 @@ def join_parts(parts: Sequence[str], *, tag: bool) -> bytes:
     if tag and parts:
         return ("{" + parts[0] + END + "}" + END.join([*parts[1:], ""])).encode()
     return END.join([*parts, ""]).encode()
+
+
+def id_pattern(definition: TableDefinition) -> re.Pattern[bytes]:
+    """Return what the ids of a table's records match. Other keys with its prefix belong to other programs."""
+    first, *others = (PATTERN_OF_KIND[field.kind] + END for field in definition.key)
+    return re.compile("".join([rf"\{{{first}\}}" if definition.tag else first, *others]).encode())
 
 
 def untagged(record_id: bytes) -> bytes:

@@ -39,6 +39,16 @@ KIND_OF_TYPE: dict[type, str] = {
 }
 """A subclass comes before its base."""
 
+PATTERN_OF_KIND = {
+    "text": r"[^\x00-${}]*",
+    "bool": "(?:true|false)",
+    "number": r"[A-Za-z]\d+(?:\.\d+)?",
+    "datetime": r"[\d-]{10}T[\d:.]{15}Z?",
+    "date": r"[\d-]{10}",
+    "uuid": r"[\da-f-]{36}",
+}
+"""Regular expressions that match every part of a kind, other than None."""
+
 _NINES = str.maketrans("0123456789", "9876543210")
 _ESCAPES = {code: f"%{code:02X}" for code in range(ord("%") + 1)} | {code: f"|{code:02X}" for code in b"{|}"}
 """Each escape sorts where the character that it replaces does."""

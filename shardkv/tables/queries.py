@@ -20,6 +20,7 @@ from shardkv.tables.records import Record
 from shardkv.tables.schema import TableSchema
 from shardkv.wire.checks import next_prefix
 
+BATCH_ROWS_MAX = 1000
 CHECKSUM_BYTES = 4
 TOKEN_LENGTH_MAX = DEFAULT_LIMITS.key_bytes_max * 4 // 3
 
@@ -41,6 +42,8 @@ class TableQuery(NamedTuple):
     start: bytes
     stop: bytes
     reverse: bool
+    can_repeat: bool = False
+    """Whether a write can move a record within the range."""
 
     @property
     def is_empty(self) -> bool:
@@ -73,6 +76,18 @@ class TableQuery(NamedTuple):
             "This page token is damaged, or belongs to another query.",
             hint="Pass the `next` of a page with the same values and direction, or start without a token.",
         )
+
+
+class FoundRecord(NamedTuple):
+    position: bytes
+    """The key of the record, or of its entry in the index that is read."""
+    record_id: bytes
+    outcome: Any
+    """The record, or the InvalidRecord to raise when its turn comes."""
+
+
+QueryBatch = tuple[list[FoundRecord], TableQuery | None]
+"""The records of some keys, and the rest of their query, if any."""
 
 
 def plan_query(
@@ -113,4 +128,4 @@ def plan_query(
         )
     if index is None:
         low = max(low, keys.records[0])
-    return TableQuery(prefix, low, high, bool(reverse))
+    return TableQuery(prefix, low, high, bool(reverse), can_repeat=index is not None and len(values) < len(names))

@@ -6,20 +6,23 @@ Invariant: a record is only stored if it comes back equal.
 from __future__ import annotations
 
 import dataclasses
+import re
 import types
 import typing
 from collections.abc import Callable
+from copy import copy as shallow_copy
 from datetime import datetime
 from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar, Union
 
 import msgspec
 
-from shardkv.errors import InvalidArgument
+from shardkv.errors import InvalidArgument, InvalidRecord
 
 Record = TypeVar("Record")
 
 _PYDANTIC_MARKERS = {"AwareDatetime": datetime, "NaiveDatetime": datetime, "EmailStr": str}
 """Annotations of pydantic that are not the types of their values."""
+_MSGSPEC_PLACE = re.compile(r"^Object missing required field `(?P<missing>[^`]+)`$| - at `\$\.(?P<at>[^.\[`]+)[^`]*`$")
 
 
 class RecordField(NamedTuple):
@@ -59,7 +62,7 @@ class RecordCodec(Generic[Record]):
         if type(record) is not self._type:
             raise InvalidArgument(f"Expected a record of the type {name}, got {type(record).__name__}.")
         try:
-            data = self._encode(record)
+            data = self._encode(self._with_defaults(record))
         except (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError) as error:
             where = "".join(f"The field {field}: " for field in self.fields if not _has_json(getattr(record, field)))
             raise InvalidArgument(f"This {name} cannot be stored as JSON. {where}{error!s:.300}.") from None
@@ -76,17 +79,48 @@ class RecordCodec(Generic[Record]):
                 )
         return data
 
-    def decode(self, data: bytes, key: bytes | None = None) -> Record:
-        """Return the record that is stored under `key`. Raises InvalidArgument."""
+    def _with_defaults(self, record: Record) -> Record:
+        """Set all fields of a dataclass. msgspec leaves defaults to the class, and then does not encode them."""
+        attributes = getattr(record, "__dict__", None)
+        if attributes is None or self.fields.keys() <= attributes.keys() or not dataclasses.is_dataclass(record):
+            return record
+        complete = shallow_copy(record)
+        for name in self.fields:
+            object.__setattr__(complete, name, getattr(record, name))
+        return typing.cast(Record, complete)
+
+    def decode(self, data: bytes) -> Record:
+        """Return the record for stored JSON. Raises InvalidRecord, whose message continues a sentence about it."""
         try:
             return self._decode(data)
-        except (ValueError, RecursionError, msgspec.DecodeError) as error:
-            what = f"The value {data[:60]!r}" if key is None else f"The value of {key.decode(errors='replace')!r:.100}"
-            raise InvalidArgument(
-                f"{what} is not a valid {self._type.__name__}: {error!s:.500}.",
-                detail={"key": key, "value": data},
-                hint="Give new fields a default, or replace or delete the record.",
-            ) from None
+        except Exception as error:  # noqa: BLE001 - a validator may raise anything
+            raise InvalidRecord(f"is not a valid {self._type.__name__}: {self._reason(error)}") from None
+
+    def _reason(self, error: Exception) -> str:
+        """Describe an error of decoding. Its own message may quote stored values, so only take the names of fields."""
+        if hasattr(error, "errors") and hasattr(error, "title"):  # of pydantic
+            found = [(next(iter(each["loc"]), None), each["type"]) for each in error.errors()]
+        elif place := _MSGSPEC_PLACE.search(str(error)):
+            found = [(place["at"], "wrong value") if place["at"] else (place["missing"], "missing")]
+        else:
+            found = []
+        names = {*self.fields, *(field.json_name for field in self.fields.values())}
+        reasons = dict.fromkeys(f"the field {name} ({kind})" for name, kind in found if name in names)
+        return ", ".join(reasons) or f"reading it raises {type(error).__name__}"
+
+    def changed(self, record: Record, changes: dict[str, Any]) -> Record:
+        """Return a copy of a record with other values in some fields. Raises InvalidArgument."""
+        original: Any = record
+        try:
+            if hasattr(original, "model_copy"):
+                changed: Record = original.model_copy(update=changes)
+            elif isinstance(original, msgspec.Struct):
+                changed = msgspec.structs.replace(original, **changes)  # type: ignore[assignment]
+            else:
+                changed = dataclasses.replace(original, **changes)
+        except (TypeError, ValueError) as error:
+            raise InvalidArgument(f"This {self._type.__name__} has a wrong value: {error!s:.500}.") from None
+        return changed
 
 
 def _dump_model(model: Any) -> bytes:

@@ -6,29 +6,35 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, TypeAlias
 
+from shardkv.errors import InvalidRecord
+
 PROBLEMS_LISTED_MAX = 1000
+
+ProblemKind: TypeAlias = Literal["missing", "stale", "ttl", "duplicate", "invalid", "misread"]
 
 
 class TableProgress(NamedTuple):
-    """How far `add_index`, `drop_index` or `verify` has come."""
+    """How far a long operation on a table, such as `add_index` or `migrate`, has come."""
 
     phase: Literal["waiting", "records", "entries"]
     """Whether it waits for other programs, or goes through the records or the entries of the indexes."""
     done: int
     """Seconds while waiting for other programs, else keys."""
     total: int
-    """As counted at the start of the phase. `done` can pass it while others write."""
+    """As counted at the start of the phase. `done` can pass it while others write. 0 for a `load` of an iterator."""
 
 
 OnProgress: TypeAlias = Callable[[TableProgress], object]
+OnInvalid: TypeAlias = Callable[[InvalidRecord], object]
 
 
 class TableProblem(NamedTuple):
     """A difference between the records and the indexes of a table."""
 
-    kind: Literal["missing", "stale", "ttl", "duplicate", "invalid"]
+    kind: ProblemKind
     """An entry is missing, names no matching record, or does not expire with its record. Or a record has the unique
-    values of another, or is not a valid record for its key. Only a put or delete of the record repairs those two."""
+    values of another, or is not a valid record for its key. Only a put or delete of the record repairs those two.
+    misread: the program reads other indexed values than are stored, which `migrate` repairs."""
     key: bytes
     """The stored key of the record or entry."""
     message: str

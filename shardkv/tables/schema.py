@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property
 from typing import Any, Generic
 
 from msgspec.structs import replace
 
-from shardkv.errors import InvalidArgument
+from shardkv.errors import InvalidArgument, InvalidRecord, TableMismatch
 from shardkv.tables.definition import (
     FORMAT,
     IndexDefinition,
@@ -16,11 +18,16 @@ from shardkv.tables.definition import (
     TableDefinition,
     TableKeys,
     describe,
+    id_pattern,
     join_parts,
+    parse_document,
     untagged,
 )
+from shardkv.tables.history import mark_of, type_mark
 from shardkv.tables.keys import NONE, decode_key, encode_part, kind_of
+from shardkv.tables.readings import reading_of
 from shardkv.tables.records import Record, RecordCodec
+from shardkv.tables.shapes import DeclaredField, JsonShape, fields_by_path, shape_of
 
 NAME = re.compile(r"[\w./-]{1,100}", re.ASCII)
 
@@ -68,6 +75,42 @@ class TableSchema(Generic[Record]):
         self.keys = TableKeys(name)
         for index in tagged:
             self.index(index)
+        self._id_pattern = id_pattern(self.declared)
+
+    # These are computed on first use, because a type may name classes that are defined after its table.
+
+    @cached_property
+    def shape(self) -> JsonShape:
+        return shape_of(self.record_type)
+
+    @cached_property
+    def paths(self) -> dict[str, DeclaredField]:
+        return fields_by_path(self.shape)
+
+    @cached_property
+    def type_mark(self) -> str:
+        return type_mark(self.paths)
+
+    @cached_property
+    def names(self) -> set[str]:
+        """The names that the type reads in the JSON object of a record."""
+        return {name for each in self.shape.objects for name in each.names}
+
+    @cached_property
+    def _readings(self) -> dict[str, list[str]]:
+        """By index."""
+        fields = {field.name: field for each in self.shape.objects for field in each.fields.values()}
+        return {
+            index: [fact for name in names for fact in reading_of(self.record_type, fields[name])]
+            for index, names in self.index_names.items()
+        }
+
+    def reading_mark(self, name: str, stored: IndexDefinition) -> str | None:
+        """Return what identifies how the type reads the fields of a declared index; None: just as the index does."""
+        fields = self.declared.indexes[name].fields
+        if not self._readings[name] and fields == stored.fields:
+            return None
+        return mark_of([name, stored.added, fields, self._readings[name]])
 
     def _to_names(self, given: FieldNames, owner: str) -> tuple[str, ...]:
         names = (given,) if isinstance(given, str) else tuple(given) if isinstance(given, Sequence) else ()
@@ -119,6 +162,64 @@ class TableSchema(Generic[Record]):
     def id_of(self, record: Record) -> bytes:
         return self.id([getattr(record, name) for name in self.key_names])
 
+    def check_changes(self, changes: dict[str, Any]) -> dict[str, Any]:
+        """Check the names of the fields that `update` sets. Raises InvalidArgument."""
+        for name in changes:
+            if name in self.key_names:
+                raise InvalidArgument(
+                    f"The field {name} is part of the key of the table {self.name}, so update cannot change it.",
+                    hint="Pass the key without names. To change it, put a new record and delete the old one.",
+                )
+            self._to_names(name, "An update")
+        return changes
+
+    def has_id(self, record: Record, record_id: bytes) -> bool:
+        try:
+            return self.id_of(record) == record_id
+        except InvalidArgument:
+            return False
+
+    def id_in(self, key: bytes) -> bytes | None:
+        """Return the id in a key with the table's prefix; None if no record can have that key."""
+        record_id = key[len(self.keys.prefix) :]
+        return record_id if self._id_pattern.fullmatch(record_id) else None
+
+    def records_among(self, keys: Iterable[bytes]) -> list[bytes]:
+        return [key for key in keys if self.id_in(key) is not None]
+
+    def is_own(self, key: bytes, data: bytes) -> bool:
+        """Return whether a value proves to be a record of this table, by having the values of its key."""
+        record_id = key[len(self.keys.prefix) :]
+        with suppress(InvalidArgument):
+            document = parse_document(data)
+            parts = [field.part_in(document) for field in self.declared.key]
+            if join_parts(parts, tag=self.declared.tag) == record_id:
+                return True
+            return self.has_id(self.codec.decode(data), record_id)  # a struct may omit a key field's default
+        return False
+
+    def decode(self, data: bytes, record_id: bytes | None = None) -> Record:
+        """Return a stored record. Raises InvalidRecord."""
+        try:
+            return self.codec.decode(data)
+        except InvalidRecord as error:
+            hint = "Give new fields a default, fix the records with migrate(repair=...), or replace or delete this one."
+            raise self.invalid(record_id, data, error.message, hint) from None
+
+    def invalid(self, record_id: bytes | None, data: bytes, problem: str, hint: str) -> InvalidRecord:
+        """Return the error for a stored record. `problem`: the rest of a sentence about it."""
+        key = None if record_id is None else self.keys.prefix + record_id
+        values = None
+        with suppress(InvalidArgument):
+            values = None if key is None else self.decode_key(key)
+        subject = f"A record of the table {self.name}" if record_id is None else self.label(record_id)
+        detail = {"table": self.name, "key": key, "key_values": values, "value": data}
+        return InvalidRecord(f"{subject} {problem}.", detail=detail, hint=hint)
+
+    def label(self, record_id: bytes) -> str:
+        """Return the start of a sentence about a record."""
+        return f"The record {(self.keys.prefix + record_id).decode(errors='replace')!r:.200}"
+
     def decode_key(self, key: bytes) -> tuple[Any, ...]:
         """Return the values of the key fields in the key of a record."""
         types = [self.codec.fields[name].type or object for name in self.key_names]
@@ -133,40 +234,48 @@ class TableSchema(Generic[Record]):
             )
         return self.declared.indexes[name]
 
-    def entry_of(self, name: str, record: Record, record_id: bytes) -> bytes:
-        """Return the key of the entry that a record, as this program sees it, has in a declared index."""
+    def declares(self, name: str, stored: IndexDefinition) -> bool:
+        """Return whether this program declares a stored index, with the same fields."""
+        declared = self.declared.indexes.get(name)
+        return declared is not None and stored.is_like(declared)
+
+    def entry_of(self, name: str, record: Record, record_id: bytes) -> bytes | None:
+        """Return a record's entry in a declared index, as this program sees it. None: it can have none."""
         index = self.declared.indexes[name]
-        parts = [encode_part(getattr(record, field)) for field in self.index_names[name]]
+        try:
+            parts = [encode_part(getattr(record, field)) for field in self.index_names[name]]
+        except InvalidArgument:
+            return None
         return self.keys.entry(name, index, parts, record_id)
 
     def require_key(self, stored: TableDefinition) -> None:
-        """Raise InvalidArgument if the table is stored with another key."""
+        """Raise TableMismatch if the table is stored with another key."""
         found, wanted = (describe(each.key, tag=each.tag) for each in (stored, self.declared))
         if found != wanted:
-            raise InvalidArgument(
+            raise TableMismatch(
                 f"The table {self.name} is stored with the key {found}, but this program declares {wanted}.",
                 hint="To change the key, copy the records to a table with another name.",
             )
 
     def require_like(self, name: str, stored: IndexDefinition) -> None:
-        """Raise InvalidArgument if an index is stored with other fields."""
+        """Raise TableMismatch if an index is stored with other fields."""
         declared = self.index(name)
         if not stored.is_like(declared):
             found, wanted = stored.describe(), declared.describe()
-            raise InvalidArgument(
+            raise TableMismatch(
                 f"The index {name} of the table {self.name} is stored as {found}, but this program declares {wanted}.",
                 hint="Give the new index another name, and call add_index.",
             )
 
     def require_ready(self, name: str, stored: TableDefinition) -> None:
-        """Raise InvalidArgument unless a declared index can be read."""
+        """Raise TableMismatch unless a declared index can be read."""
         index = stored.indexes.get(name)
         if index is not None:
             self.require_like(name, index)
         if index is not None and index.state in ("hidden", "dropping"):
-            raise InvalidArgument(f"The index {name} of the table {self.name} is being dropped.")
+            raise TableMismatch(f"The index {name} of the table {self.name} is being dropped.")
         if index is None or index.state == "building":
-            raise InvalidArgument(
+            raise TableMismatch(
                 f"The index {name} of the table {self.name} is {'not complete' if index else 'not stored'}.",
                 hint=f"Call add_index({name!r}) on the table, and wait until it returns.",
             )

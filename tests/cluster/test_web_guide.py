@@ -25,7 +25,7 @@ def test_the_applications_pass_their_tests_and_leave_the_development_cluster_alo
     monkeypatch.setenv("SHARDKV_ROUTER", development)
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
 
-    pytester.runpytest_subprocess("-p", "no:xdist").assert_outcomes(passed=5)
+    pytester.runpytest_subprocess("-p", "no:xdist").assert_outcomes(passed=6)
 
     with Client(development) as db:
         assert db.count() == 0

@@ -1,9 +1,11 @@
 """One grant on the prefix of a table covers its records, its indexes and its definition."""
 
+from dataclasses import dataclass
+
 import pytest
 
-from shardkv import AuthError, Client
-from tests.shardkv.tables.shop import ORDERS, Order
+from shardkv import AuthError, Client, Table
+from tests.shardkv.tables.shop import INDEXES, KEY, ORDERS, Order
 
 
 def test_a_grant_on_the_prefix_covers_a_table(world):
@@ -17,3 +19,21 @@ def test_a_grant_on_the_prefix_covers_a_table(world):
         with pytest.raises(AuthError):
             reader.table(ORDERS).delete("ann", 1)
         writer.delete_range(prefix="orders:")
+
+
+def test_a_program_that_cannot_change_the_definition_uses_a_new_type(world):
+    @dataclass
+    class Trimmed(Order):
+        note: str = ""
+
+        def __post_init__(self):
+            self.state = self.state.strip()
+
+    logins = world.new_user("read", "write", prefix="trimmed:"), world.new_user("read", prefix="trimmed:")
+    with Client(world.addresses, **logins[0]) as writer, Client(world.addresses, **logins[1]) as reader:
+        writer.table(Table("trimmed", Order, key=KEY, indexes=INDEXES)).put(Order("ann", 1))
+        table = reader.table(Table("trimmed", Trimmed, key=KEY, indexes=INDEXES))
+        assert table.index("by_state").page().items == [Trimmed("ann", 1)]
+        with pytest.raises(AuthError):
+            table.put(Trimmed("ann", 2))
+        writer.delete_range(prefix="trimmed:")

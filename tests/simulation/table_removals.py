@@ -1,10 +1,11 @@
 """The rules of TABLES.md, each as the arguments of a `Removal`."""
 
-from shardkv.tables.aio import definitions, writes
+from shardkv.tables.aio import agreement, bulk, definitions, writes
 from shardkv.tables.aio.upkeep import AsyncTableUpkeep as Upkeep
 
 ADDED, DROPPED = "index_is_added_while_older_code_writes", "index_is_dropped_while_older_code_writes"
 SLOW = "transaction_outlasts_the_adding_of_an_index"
+MIGRATED, VALIDATED = "records_are_migrated_while_older_code_writes", "index_is_read_with_a_new_validator"
 _NO_CONDITION = definitions.definition_for_writes, "latest_age_s > TRUSTED_S", "False"
 
 TABLE_REMOVALS = {
@@ -16,4 +17,7 @@ TABLE_REMOVALS = {
     "table/wait": (ADDED, "by_rank", (Upkeep.add_index, "await self._wait(wait_s)", "pass")),
     "table/sweep": (ADDED, "by_rank has stale", (Upkeep.add_index, "repair=True", "repair=False")),
     "table/drop": (DROPPED, "dropped index", (Upkeep.drop_index, "await self._wait(wait_s)", "pass")),
+    "table/later-fields": (MIGRATED, "wrong records", (writes._put_records, "if latest is None and", "if False and")),
+    "table/migrate": (MIGRATED, "wrong records", (bulk.AsyncTableMigration._step, "if stored != state:", "if False:")),
+    "table/reading": (VALIDATED, "hides a record", (agreement.is_checked, "if mark is None or", "if True or")),
 }

@@ -38,6 +38,7 @@ class TableUsers:
 
     def __init__(self, story, *, timeout_s, has_ttls, size=5, is_blocking=False):
         shared = {"key": ("owner", "number"), "unique": {"code": "code"}, "tag": rng.random() < 0.5}
+        self.declared = shared
         self.older = Table("items", Item, indexes={"by_state": "state"}, **shared)
         self.newer = Table("items", RankedItem, indexes={"by_state": "state", "by_rank": "rank"}, **shared)
         self.programs = [Program(is_blocking=each, timeout=timeout_s) for each in (is_blocking, False, False)]
@@ -52,11 +53,11 @@ class TableUsers:
                 with suppress(errors.UniqueViolation):
                     await call(*arguments)
             except errors.InvalidArgument as error:  # after a loss of data, the definition may be gone
-                self._expect(False, f"{call.__name__} is refused: {error}")
+                self.expect(False, f"{call.__name__} is refused: {error}")
 
         await self._story.clients.attempt(checked(), what=f"{call.__name__} of a table")
 
-    def _expect(self, condition, finding):
+    def expect(self, condition, finding):
         self._history.checked_calls += 1
         if not condition:
             self._history.suspect(finding, since=self._started_at)
@@ -65,7 +66,8 @@ class TableUsers:
         """Run one program with older code, and one with newer code."""
 
         async def run(db, table):
-            calls = [self.put] * 5 + [self.delete, self.swap_codes, self.read_pages]
+            calls = [self.put] * 5 + [self.delete, self.swap_codes, self.read_pages, self.update, self.load]
+            calls.append(self.count_and_get_many)
             while not self.is_over:
                 await self.attempt(rng.choice(calls), db, table)
                 await asyncio.sleep(rng.expovariate(1 / pause_s))
@@ -74,7 +76,7 @@ class TableUsers:
         await asyncio.gather(*(program.start(run(program.db, table)) for program, table in pairs))
 
     async def migrate(self, wait_s):
-        """Add and drop an index again and again, and check the table after each change."""
+        """Add and drop an index and rewrite the records again and again, and check the table after each change."""
         db = self.programs[2].db
 
         async def add_index():
@@ -85,6 +87,7 @@ class TableUsers:
         while not self.is_over:
             await asyncio.sleep(rng.uniform(0.2, 1))
             await self.attempt(add_index)
+            await self.attempt(self.rewrite, db, rng.choice([self.older, self.newer]))
             await self.attempt(self.check)
 
     # Calls
@@ -103,6 +106,27 @@ class TableUsers:
     async def delete(self, db, table):
         await db.table(table).delete(*self._key())
 
+    async def update(self, db, table):
+        key, state = self._key(), rng.choice(STATES)
+        item = await db.table(table).update(*key, state=state)
+        self.expect(item is None or (item.owner, item.number, item.state) == (*key, state), f"An update gave {item}.")
+
+    async def load(self, db, table):
+        await db.table(table).load([table.record_type(*self._key(), rng.choice(STATES), None) for _ in range(3)])
+
+    async def rewrite(self, db, table):
+        await db.table(table).migrate(lambda item: replace(item, state=rng.choice(STATES)))
+
+    async def count_and_get_many(self, db, table):
+        owner = self._key()[0]
+
+        async def read(tx):
+            items = await tx.table(table).get_many([(owner, number) for number in range(self._size)])
+            return await tx.table(table).count(owner), [item for item in items.values() if item]
+
+        count, items = await db.transact(read)
+        self.expect(count == len(items), f"A count of {count} differs from {items}.")
+
     async def swap_codes(self, db, table):
         async def swap(tx, keys):
             items = tx.table(table)
@@ -118,9 +142,9 @@ class TableUsers:
         state, token, keys = rng.choice(STATES), "", []
         while token is not None:
             page = await db.table(table).index("by_state").page(state, limit=max(2, self._size // 2), after=token)
-            self._expect(all(item.state == state for item in page.items), f"A page of {state} has {page.items}.")
+            self.expect(all(item.state == state for item in page.items), f"A page of {state} has {page.items}.")
             keys, token = keys + [(item.owner, item.number) for item in page.items], page.next
-        self._expect(keys == sorted({*keys}), f"Pages repeat records, or are out of order: {keys}.")
+        self.expect(keys == sorted({*keys}), f"Pages repeat records, or are out of order: {keys}.")
 
     # The check
 
@@ -138,11 +162,11 @@ class TableUsers:
         records = {key: json.loads(value) for key, value in values.items() if not key.startswith("!")}
         note(f"TABLE of {len(records)} records, with {[(name, each['state']) for name, each in indexes.items()]}")
         codes = [record["code"] for key, record in records.items() if record["code"] and key in lasting]
-        self._expect(len(codes) == len({*codes}), f"A unique index has duplicates: {sorted(codes)}.")
+        self.expect(len(codes) == len({*codes}), f"A unique index has duplicates: {sorted(codes)}.")
         for name, field in FIELDS.items():
             found = {key: value for key, value in values.items() if key.startswith(f"!{name}:")}
             if name not in indexes:
-                self._expect(not found, f"The dropped index {name} has entries: {found}.")
+                self.expect(not found, f"The dropped index {name} has entries: {found}.")
             elif indexes[name]["state"] == "ready":
                 wanted = {_entry(name, record.get(field, DEFAULT_RANK), key): key for key, record in records.items()}
                 missing = sorted(entry for entry, key in wanted.items() - found.items() if key in lasting)
@@ -150,9 +174,9 @@ class TableUsers:
                 unequal = [
                     entry for entry in found.keys() & wanted if (entry in expiring) != (wanted[entry] in expiring)
                 ]
-                self._expect(not missing, f"The index {name} lacks entries: {missing}.")
-                self._expect(not stale, f"The index {name} has stale entries: {stale}.")
-                self._expect(not unequal, f"The index {name} has entries with wrong TTLs: {sorted(unequal)}.")
+                self.expect(not missing, f"The index {name} lacks entries: {missing}.")
+                self.expect(not stale, f"The index {name} has stale entries: {stale}.")
+                self.expect(not unequal, f"The index {name} has entries with wrong TTLs: {sorted(unequal)}.")
 
 
 def _entry(index, value, record_id):

@@ -32,6 +32,10 @@ def blocking(db: Client[str, Any, Any], plain: Client[bytes], engine: Engine) ->
     assert_type(page.items, list[Order])
     assert_type(page.next, str | None)
     assert_type(orders.verify(progress=lambda step: step.done), TableReport)
+    assert_type(orders.update("ann", 7, state="sent"), Order | None)
+    assert_type(orders.get_many([("ann", 7)]), dict[tuple[str, int], Order | None])
+    assert_type(orders.migrate(lambda order: order, name="once"), int)
+    assert_type(orders.load([Order("ann", 7)]) + orders.count("ann") + orders.drop(), int)
     with orders.watch("ann") as watch:
         assert_type(next(watch).value, Order | Any)
     assert_type(plain.transact(ship, 7), Order | None)

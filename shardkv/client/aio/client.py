@@ -218,6 +218,7 @@ class AsyncClient(AsyncRunner, Generic[Out, Value, In]):
         self._limits = limits
         self._decode: Decode[Out] = cast(Decode[Out], as_text if decode_responses else as_given)
         self._decode_value: Callable[[bytes], Any] = self._decode if self._codec is None else self._codec.decode
+        self._is_watched: Callable[[bytes], object] | None = None
         self._owners = Owners()
         self._turn_calls = TurnCalls()
         self._marks = Marks()
@@ -232,9 +233,11 @@ class AsyncClient(AsyncRunner, Generic[Out, Value, In]):
         raw = self if is_raw else LayerView(self, _codec=None, _decode=as_given, _decode_value=as_given)
         return cast(AsyncRawClient, raw)
 
-    def _decoding(self, key: Callable[[bytes], Any], value: Callable[[bytes], Any]) -> AsyncRawClient:
-        """Return this client with other conversions of what it reads, for one call."""
-        return cast(AsyncRawClient, copy_with(self, _decode=key, _decode_value=value))
+    def _watching(
+        self, is_wanted: Callable[[bytes], object], key: Callable[[bytes], Any], value: Callable[[bytes], Any]
+    ) -> AsyncRawClient:
+        """Return this client for one `watch`, which reports only wanted keys, with these conversions."""
+        return cast(AsyncRawClient, copy_with(self, _is_watched=is_wanted, _decode=key, _decode_value=value))
 
     # One key
 
@@ -425,7 +428,9 @@ class AsyncClient(AsyncRunner, Generic[Out, Value, In]):
             keyspace=self.keyspace,
             limits=self._limits,
         )
-        plan = WatchPlan(first, keys_only=keys_only, decode=self._decode, decode_value=self._decode_value)
+        plan = WatchPlan(
+            first, keys_only=keys_only, decode=self._decode, decode_value=self._decode_value, is_wanted=self._is_watched
+        )
         watch = AsyncWatch[Out, Value](plan, self._transport)
         await watch.start(timeout_s)
         return watch

@@ -104,8 +104,11 @@ class WatchPlan:
         keys_only: bool,
         decode: Callable[[bytes], Any],
         decode_value: Callable[[bytes], Any],
+        is_wanted: Callable[[bytes], object] | None = None,
     ) -> None:
         self._cursor = cursor
+        self._is_wanted = is_wanted
+        """Tells the keys whose events the program gets. None: all."""
         self._decode, self._decode_value = decode, None if keys_only else decode_value
         self._groups = [WatchGroup(cursor.parts)]
         self._arrived: deque[_Arrived] = deque()
@@ -269,6 +272,7 @@ class WatchPlan:
         for page in answer.pages:
             if page.changes or page.listed:
                 self._arrived.append(_Arrived(page, page.changes + page.listed, clock_s))
+        self._skip_unwanted()
         self._take_problems(group, answer, now)
         if not group.round and _is_busy(answer.pages):
             group.due_at = max(group.due_at, now + BUSY_INTERVAL_S)
@@ -383,6 +387,17 @@ class WatchPlan:
             raise
 
     def _drop_event(self) -> None:
+        self._advance()
+        self._skip_unwanted()
+
+    def _skip_unwanted(self) -> None:
+        """Take the events before the first wanted one. They stay in their pages, by which the cursor counts."""
+        while self._is_wanted is not None and self._arrived and self._arrived[0].page is not None:
+            if self._is_wanted(self._arrived[0].rows[self._taken][1]):
+                return
+            self._advance()
+
+    def _advance(self) -> None:
         self._taken += 1
         if self._taken >= len(self._arrived[0].rows):
             self._drop_page()

@@ -1,4 +1,4 @@
-"""Adding, dropping and verifying the indexes of a live table (TABLES.md: wait, sweep, drop).
+"""Adding, dropping and verifying the indexes of a live table, and dropping it (TABLES.md: wait, sweep, drop).
 
 Each step is one transaction that also reads the definition. So any number of programs may run these at once, and an
 operation that was interrupted is resumed by calling it again.
@@ -15,10 +15,13 @@ from typing import Any, Literal
 import msgspec
 from msgspec.structs import replace
 
-from shardkv.errors import InvalidArgument, UniqueViolation
+from shardkv.errors import InvalidArgument, TableMismatch, UniqueViolation
 from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
+from shardkv.tables.aio.agreement import compare_records, require_agreement
 from shardkv.tables.aio.definitions import WAIT_S, read_copy, stored_copy
+from shardkv.tables.aio.steps import steps_through
 from shardkv.tables.aio.writes import GRACE_S_MAX, entry_ttl, other_holder, unique_violation
+from shardkv.tables.checks import FIX_AND_RESUME, check_record
 from shardkv.tables.definition import IndexDefinition, IndexState, TableDefinition, parse_definition
 from shardkv.tables.reports import OnProgress, TableProblem, TableProgress, TableReport
 from shardkv.tables.schema import TableSchema, check_name
@@ -32,7 +35,7 @@ TTL_TOLERANCE_S = 10.0
 
 
 class AsyncTableUpkeep:
-    """One call of `add_index`, `drop_index` or `verify`."""
+    """One call of `add_index`, `drop_index`, `verify` or `drop`."""
 
     def __init__(self, store: AsyncRawStore, table: TableSchema[Any], progress: OnProgress | None) -> None:
         self._store = store
@@ -43,7 +46,9 @@ class AsyncTableUpkeep:
     async def add_index(self, name: str, wait: Ttl | None) -> None:
         self._table.index(name)
         wait_s = self._to_wait_s(wait)
-        await stored_copy(self._store, self._table)
+        if name not in (await stored_copy(self._store, self._table)).definition.indexes:
+            # Before the index is stored, because from then on it refuses the puts that it would miss.
+            await compare_records(self._store, self._table, name, self._table.index(name))
         index = await self._store.transact(self._start_adding, name)
         if index.state == "building":
             position = await self._store.get(self._keys.progress(name))
@@ -55,7 +60,9 @@ class AsyncTableUpkeep:
             async for keys in self._steps("entries", *self._entries_of(name)):  # written during the wait, then outdated
                 await self._store.transact(partial(self._check_entries, repair=True), keys)
             await self._store.transact(self._finish_adding, name, index)
-        await read_copy(self._store, self._table)
+        copy = await read_copy(self._store, self._table)
+        if name in copy.definition.indexes:
+            await require_agreement(self._store, self._table, name, copy)
 
     async def drop_index(self, name: str, wait: Ttl | None) -> bool:
         check_name(name, "an index")
@@ -85,6 +92,41 @@ class AsyncTableUpkeep:
         async for keys in self._steps("entries", *self._keys.entries):
             report._add(await self._store.transact(partial(self._check_entries, repair=repair), keys))
         return report
+
+    async def drop(self) -> int:
+        """Delete the records before their entries, so that the indexes stay right if this is interrupted."""
+        await stored_copy(self._store, self._table)
+        deleted = 0
+        async for keys in self._steps("records", *self._keys.records):
+            deleted += await self._store.transact(self._delete_records, keys)
+        bookkeeping = [self._keys.definition]
+        async for keys in self._steps("entries", *self._keys.entries):
+            await self._store.transact(self._delete_unused_entries, keys)
+            bookkeeping += filter(self._keys.is_progress, keys)
+        if not await self._has_records():  # those that were written in the meantime keep their definition
+            await self._store.transact(self._delete_keys, bookkeeping)
+        await read_copy(self._store, self._table)
+        return deleted
+
+    # Dropping the table
+
+    async def _delete_records(self, tx: AsyncRawTransaction, keys: list[bytes]) -> int:
+        own = [key for key, data in (await tx.get_many(keys)).items() if data and self._table.is_own(key, data)]
+        tx.delete(*own)
+        return len(own)
+
+    async def _delete_unused_entries(self, tx: AsyncRawTransaction, keys: list[bytes]) -> None:
+        tx.delete(*await self._unused_entries(tx, await self._definition(tx), keys))
+
+    async def _delete_keys(self, tx: AsyncRawTransaction, keys: list[bytes]) -> None:
+        tx.delete(*keys)
+
+    async def _has_records(self) -> bool:
+        async for keys in steps_through(self._store, self._keys.records, STEP_KEYS, "records", None):
+            rows = await self._store.get_many(self._table.records_among(keys))
+            if any(data and self._table.is_own(key, data) for key, data in rows.items()):
+                return True
+        return False
 
     # Changes of the definition
 
@@ -118,7 +160,7 @@ class AsyncTableUpkeep:
         """Return False if another call has finished the index. Raises InvalidArgument if one drops it."""
         stored = await self._same_index(tx, name, index)
         if stored is None or stored.state not in ("building", "ready"):
-            raise InvalidArgument(
+            raise TableMismatch(
                 f"The index {name} of the table {self._table.name} is being dropped.",
                 hint=f"Call drop_index({name!r}) to finish that, and then add it again.",
             )
@@ -128,13 +170,9 @@ class AsyncTableUpkeep:
         if not await self._is_building(tx, name, index):
             return
         for problem in await self._check_records(tx, keys, repair=True, only=name):
-            if not problem.is_repaired:
-                error = UniqueViolation if problem.kind == "duplicate" else InvalidArgument
-                raise error(
-                    problem.message,
-                    detail={"table": self._table.name, "index": name, "key": problem.key},
-                    hint="Change or delete that record and call add_index again, or call drop_index.",
-                )
+            if problem.kind == "duplicate":
+                detail = {"table": self._table.name, "index": name, "key": problem.key}
+                raise UniqueViolation(problem.message, detail=detail, hint=FIX_AND_RESUME)
         tx.put(self._keys.progress(name), keys[-1].removeprefix(self._keys.prefix))
 
     async def _finish_adding(self, tx: AsyncRawTransaction, name: str, index: IndexDefinition) -> None:
@@ -156,7 +194,7 @@ class AsyncTableUpkeep:
     ) -> bool:
         is_stored = await self._same_index(tx, name, index) is not None
         if is_stored:
-            tx.delete(*keys)
+            tx.delete(*[key for key in keys if self._keys.index_of(key) == name])
         return is_stored
 
     async def _finish_dropping(self, tx: AsyncRawTransaction, name: str, index: IndexDefinition) -> None:
@@ -168,7 +206,10 @@ class AsyncTableUpkeep:
     async def _check_records(
         self, tx: AsyncRawTransaction, keys: list[bytes], *, repair: bool, only: str | None = None
     ) -> list[TableProblem]:
-        """Check that these records have their entries in the index `only`; by default in all that are ready."""
+        """Check that these records have their entries in the index `only`; by default in all that are ready.
+
+        With `only`, it raises the error for a record that the index cannot have as the program reads it.
+        """
         indexes = {
             name: index
             for name, index in (await self._definition(tx)).indexes.items()
@@ -176,11 +217,15 @@ class AsyncTableUpkeep:
         }
         problems, wanted = list[TableProblem](), dict[bytes, dict[str, bytes]]()
         for key, data in (await tx.get_many(keys)).items():
-            try:
-                if data is not None:
-                    wanted[key] = self._entries_of_valid(indexes, key, data)
-            except InvalidArgument as error:
-                problems.append(TableProblem("invalid", key, error.message))
+            if data is None:
+                continue
+            record_id = key.removeprefix(self._keys.prefix)
+            wanted[key], faults = check_record(self._table, indexes, record_id, data, self._store._layers.key_bytes_max)
+            for fault in faults:
+                if only is not None and fault.spoils_index:
+                    fault.error.detail["index"] = only
+                    raise fault.error
+            problems += [TableProblem(fault.kind, key, str(fault.error)) for fault in faults[:1]]
         holders = await tx.get_many([entry for entries in wanted.values() for entry in entries.values()])
         await tx.get_many([self._keys.prefix + holder for holder in holders.values() if holder is not None])
         for key, entries in wanted.items():
@@ -188,17 +233,6 @@ class AsyncTableUpkeep:
                 if problem := await self._check_entry_of(tx, key, name, indexes[name], entry, repair=repair):
                     problems.append(problem)
         return problems
-
-    def _entries_of_valid(self, indexes: dict[str, IndexDefinition], key: bytes, data: bytes) -> dict[str, bytes]:
-        """Return the entries for a record. Raises InvalidArgument if it is not valid."""
-        record_id = key.removeprefix(self._keys.prefix)
-        record = self._table.codec.decode(data, key)
-        try:
-            if self._table.id_of(record) != record_id:
-                raise InvalidArgument("Its key fields do not match its key.")
-            return self._keys.entries_for(indexes, record_id, data)
-        except InvalidArgument as error:
-            raise InvalidArgument(f"The record {key!r:.200} is not valid. {error.message}") from None
 
     async def _check_entry_of(
         self, tx: AsyncRawTransaction, key: bytes, name: str, index: IndexDefinition, entry: bytes, *, repair: bool
@@ -222,15 +256,11 @@ class AsyncTableUpkeep:
         definition = await self._definition(tx)
         if not await tx.get(self._keys.definition):
             return []  # nothing says which entries are right
-        indexes = definition.maintained()
-        ignored = {None, *(definition.indexes.keys() - indexes.keys())}
-        found = await tx.get_many([key for key in keys if self._keys.index_of(key) not in ignored])
-        holders = {entry: holder for entry, holder in found.items() if holder is not None}
-        records = await tx.get_many([self._keys.prefix + holder for holder in holders.values()])
+        dropping = definition.indexes.keys() - definition.maintained().keys()
         problems = []
-        for entry, holder in holders.items():
-            name, data = self._keys.index_of(entry) or "", records[self._keys.prefix + holder]
-            if name in indexes and entry in self._keys.entries_if_any({name: indexes[name]}, holder, data):
+        for entry in await self._unused_entries(tx, definition, keys):
+            name = self._keys.index_of(entry)
+            if name in dropping:
                 continue
             if (await tx.ttl(entry) or inf) <= GRACE_S_MAX + TTL_TOLERANCE_S:
                 continue  # its record may have expired
@@ -238,6 +268,25 @@ class AsyncTableUpkeep:
             if repair:
                 tx.delete(entry)
         return problems
+
+    async def _unused_entries(
+        self, tx: AsyncRawTransaction, definition: TableDefinition, keys: list[bytes]
+    ) -> list[bytes]:
+        """Return the entries among these keys that name no matching record."""
+        found = await tx.get_many([key for key in keys if self._keys.index_of(key) is not None])
+        holders = {entry: self._keys.prefix + holder for entry, holder in found.items() if holder is not None}
+        records = await tx.get_many(self._table.records_among(holders.values()))
+        unused = []
+        for entry, key in holders.items():
+            name = self._keys.index_of(entry) or ""
+            if name in definition.indexes:
+                record_id = key.removeprefix(self._keys.prefix)
+                wanted = self._keys.entries_if_any({name: definition.indexes[name]}, record_id, records.get(key))
+                if entry not in wanted:
+                    unused.append(entry)
+            elif key in records:  # its value is an id, so it is left from an index, and no key of another program
+                unused.append(entry)
+        return unused
 
     # Steps and progress
 
@@ -248,24 +297,10 @@ class AsyncTableUpkeep:
     async def _steps(
         self, phase: Literal["records", "entries"], start: bytes, stop: bytes, *, resume_at: bytes = b""
     ) -> AsyncIterator[list[bytes]]:
-        """Yield the keys of a range, in steps. They are read outside the transactions, so inserts do not conflict.
-
-        It ends at the key that is the last one now. Otherwise, it would follow a writer of ascending keys forever.
-        """
-        last = [key async for key in self._store.scan(start, stop, limit=1, reverse=True, keys_only=True)]
-        stop = last[0] + b"\0" if last else start
-        position = min(max(start, resume_at), stop)
-        done = total = 0
-        if self._progress is not None:
-            done = await self._store.count(start, position)
-            total = done + await self._store.count(position, stop)
-            self._progress(TableProgress(phase, done, total))
-        while keys := [key async for key in self._store.scan(position, stop, limit=STEP_KEYS, keys_only=True)]:
-            yield keys
-            position = keys[-1] + b"\0"
-            done += len(keys)
-            if self._progress is not None:
-                self._progress(TableProgress(phase, done, total))
+        """Yield the keys of a range in steps, without those that cannot be records if it goes through records."""
+        async for keys in steps_through(self._store, (start, stop), STEP_KEYS, phase, self._progress, resume_at):
+            if own := self._table.records_among(keys) if phase == "records" else keys:
+                yield own
 
     def _to_wait_s(self, wait: Ttl | None) -> float:
         if wait is None:

@@ -1,4 +1,4 @@
-"""A put or delete of a record together with its index entries, in a transaction (TABLES.md has the rules).
+"""A put, update or delete of a record together with its index entries, in a transaction (TABLES.md has the rules).
 
 Invariant: every check comes before the first write, so a program that catches an error can still commit.
 """
@@ -11,10 +11,13 @@ from contextlib import suppress
 from math import inf
 from typing import Any, NamedTuple
 
-from shardkv.errors import ConditionFailed, InvalidArgument, UniqueViolation
+from shardkv.errors import ConditionFailed, InvalidArgument, InvalidRecord, TableMismatch, UniqueViolation
 from shardkv.layers.aio import AsyncRawTransaction
-from shardkv.tables.aio.definitions import definition_for_writes
-from shardkv.tables.definition import IndexDefinition
+from shardkv.tables.aio.agreement import is_checked, require_agreement
+from shardkv.tables.aio.definitions import DefinitionCopy, definition_for_writes, read_copy
+from shardkv.tables.checks import is_misread, require_indexed_fields, too_long
+from shardkv.tables.definition import IndexDefinition, TableDefinition
+from shardkv.tables.later_fields import USE_LATER_TYPE, LaterFields, unknown_paths
 from shardkv.tables.records import Record
 from shardkv.tables.schema import TableSchema
 from shardkv.units import TTL_MS_MAX, Ttl, ms_to_seconds, to_ttl_ms
@@ -35,6 +38,22 @@ class RecordPut(NamedTuple):
     """`math.inf`: it never expires."""
     keep_ttl: bool
     if_absent: bool
+    declared_entries: dict[str, bytes | None]
+    """By index: where the program expects the record."""
+    is_migration: bool = False
+    drops_unknown: bool = False
+
+
+class _Change(NamedTuple):
+    """A put, and what it does to the stored record."""
+
+    put: RecordPut
+    old_data: bytes | None
+    data: bytes
+    """With the fields that it keeps."""
+    old_entries: set[bytes]
+    entries: dict[str, bytes]
+    """By index."""
 
 
 def plan_put(
@@ -44,7 +63,9 @@ def plan_put(
     if keep_ttl and ttl is not None:
         raise InvalidArgument("A put takes ttl or keep_ttl, not both.")
     data = table.codec.encode(record)
-    return RecordPut(table.id_of(record), data, ms_to_seconds(to_ttl_ms(ttl)), keep_ttl, if_absent)
+    record_id = table.id_of(record)
+    entries = {name: table.entry_of(name, record, record_id) for name in table.index_names}
+    return RecordPut(record_id, data, ms_to_seconds(to_ttl_ms(ttl)), keep_ttl, if_absent, entries)
 
 
 def entry_ttl(record_ttl_s: float) -> float | None:
@@ -61,26 +82,135 @@ class _WriteMutex:
 
 
 async def put_records(tx: AsyncRawTransaction, table: TableSchema[Any], puts: Sequence[RecordPut]) -> None:
-    """Write records, in order. Raises UniqueViolation, ConditionFailed, InvalidArgument."""
+    """Write records, in order. Raises UniqueViolation, ConditionFailed, InvalidArgument, KeyTooLarge."""
     async with tx._layers.state(_WriteMutex).lock:
-        keys, indexes = table.keys, (await definition_for_writes(tx, table)).maintained()
-        entries = [keys.entries_for(indexes, put.record_id, put.data) for put in puts]
-        needed = [keys.prefix + put.record_id for put in puts if indexes or put.if_absent]
-        needed += [entry for each in entries for name, entry in each.items() if indexes[name].unique]
-        await tx.get_many(needed)  # in one request; the transaction keeps the rows
-        for put, new in zip(puts, entries, strict=True):
-            await _put_record(tx, table, indexes, put, new)
+        await _put_records(tx, table, puts)
+
+
+async def update_record(
+    tx: AsyncRawTransaction, table: TableSchema[Record], record_id: bytes, changes: dict[str, Any]
+) -> Record | None:
+    """Change some fields of a record, and return the new record; None if there is none."""
+    async with tx._layers.state(_WriteMutex).lock:
+        await definition_for_writes(tx, table)  # a wrong key must not look like a missing record
+        data = await tx.get(table.keys.prefix + record_id)
+        if data is None:
+            return None
+        record = table.codec.changed(table.decode(data, record_id), changes)
+        put = plan_put(table, record, None, keep_ttl=True)
+        if put.record_id != record_id:
+            hint = "Put the record with its new key, and delete this one."
+            raise table.invalid(record_id, data, "has key fields that do not match its key", hint)
+        await _put_records(tx, table, [put])
+        return record
+
+
+async def _put_records(tx: AsyncRawTransaction, table: TableSchema[Any], puts: Sequence[RecordPut]) -> None:
+    copy = await definition_for_writes(tx, table)
+    keys = table.keys
+    indexes = copy.definition.maintained()
+    unique = {name: index for name, index in indexes.items() if index.unique}
+    claimed = [entry for put in puts for name, entry in put.declared_entries.items() if name in unique and entry]
+    needed = [keys.prefix + put.record_id for put in puts] + list(_storable(tx, set(claimed)))
+    rows = await tx.get_many(needed)  # in one request; the transaction keeps the rows
+    changes = []
+    latest = None
+    for put in puts:
+        key = keys.prefix + put.record_id
+        old_data = rows[key]
+        data = put.data
+        if old_data is not None and not put.drops_unknown and (unknown := unknown_paths(table.shape, old_data)):
+            # A type is in the history before it writes. So a definition that is read after the record has its fields.
+            if latest is None and not unknown <= _kept_paths(table, copy.definition):
+                latest = (await read_copy(tx._store, table)).definition
+            data = _with_later_fields(table, latest or copy.definition, unknown, put, old_data)
+        rows[key] = data
+        changes.append(_plan_change(tx, table, copy.definition, put, old_data, data))
+    await _require_agreement(tx, table, copy, changes)
+    if unique and len(changes) > 1:
+        touched = {entry for change in changes for entry in (*change.old_entries, *change.entries.values())}
+        await tx.get_many(sorted(entry for entry in touched if keys.index_of(entry) in unique))
+    for change in changes:
+        await _put_record(tx, table, indexes, change)
+
+
+def _kept_paths(table: TableSchema[Any], stored: TableDefinition) -> set[str]:
+    """Return the fields that a put keeps. An index shows that its field is in use, whichever type wrote first."""
+    indexed = {field.name for index in stored.maintained().values() for field in index.fields}
+    return stored.history.later_paths(table.type_mark) | indexed
+
+
+def _with_later_fields(
+    table: TableSchema[Any], stored: TableDefinition, unknown: set[str], put: RecordPut, old_data: bytes
+) -> bytes:
+    kept = {path: stored.history.known(path) for path in unknown & _kept_paths(table, stored)}
+    if not kept or put.if_absent:
+        return put.data
+    label = table.label(put.record_id)
+    data = LaterFields(kept, label).merged(table.shape, old_data, put.data)
+    try:
+        table.decode(data)
+    except InvalidRecord:
+        message = f"{label} has fields of a later type, which {table.record_type.__name__} does not allow."
+        raise TableMismatch(message, hint=USE_LATER_TYPE) from None
+    return data
+
+
+def _plan_change(
+    tx: AsyncRawTransaction,
+    table: TableSchema[Any],
+    stored: TableDefinition,
+    put: RecordPut,
+    old_data: bytes | None,
+    data: bytes,
+) -> _Change:
+    """Compute the entries of a put, and check them."""
+    indexes = stored.maintained()
+    limit = tx._store._layers.key_bytes_max
+    require_indexed_fields(table, stored, put.record_id, data)
+    old_entries = table.keys.entries_if_any(indexes, put.record_id, old_data)
+    entries = {}
+    for name, entry in table.keys.entries_for(indexes, put.record_id, data).items():
+        if put.declared_entries.get(name) != entry and table.declares(name, indexes[name]):
+            raise TableMismatch(
+                f"{table.label(put.record_id)} would be stored with other values for the index {name} than it has.",
+                detail={"table": table.name, "index": name, "key": table.keys.prefix + put.record_id},
+                hint="Store the indexed fields as they are: without a serializer, and without omitting a new default.",
+            )
+        if len(entry) <= limit:
+            entries[name] = entry
+        elif entry not in old_entries:  # a value that was too long before does not block other changes
+            raise too_long(table, name, put.record_id, len(entry), limit)
+    return _Change(put, old_data, data, _storable(tx, old_entries), entries)
+
+
+def _storable(tx: AsyncRawTransaction, entries: set[bytes]) -> set[bytes]:
+    """Leave out the entries that are too long to exist. A record may have got such a value before the index."""
+    limit = tx._store._layers.key_bytes_max
+    return {entry for entry in entries if len(entry) <= limit}
+
+
+async def _require_agreement(
+    tx: AsyncRawTransaction, table: TableSchema[Any], copy: DefinitionCopy, changes: list[_Change]
+) -> None:
+    """Raise InvalidRecord if a put takes a unique value that, as this program reads them, another record may have."""
+    for name, index in copy.definition.indexes.items():
+        if not (index.unique and index.state == "ready" and table.declares(name, index)):
+            continue
+        if is_checked(tx._store, table, name, copy):
+            continue
+        for put, old_data, _, old_entries, entries in changes:
+            is_remedy = put.is_migration or (old_data and is_misread(table, name, index, put.record_id, old_data))
+            if entries.get(name) not in old_entries and not is_remedy:
+                await require_agreement(tx._store, table, name, copy)
+                break
 
 
 async def _put_record(
-    tx: AsyncRawTransaction,
-    table: TableSchema[Any],
-    indexes: dict[str, IndexDefinition],
-    put: RecordPut,
-    new: dict[str, bytes],
+    tx: AsyncRawTransaction, table: TableSchema[Any], indexes: dict[str, IndexDefinition], change: _Change
 ) -> None:
+    put, old_data, data, old, new = change
     key = table.keys.prefix + put.record_id
-    old_data = await tx.get(key) if indexes or put.if_absent else None
     if put.if_absent and old_data is not None:
         raise ConditionFailed(
             f"The table {table.name} already has the record {shown_key(table, put.record_id)}.", detail={"key": key}
@@ -88,7 +218,6 @@ async def _put_record(
     for name, entry in new.items():
         if indexes[name].unique and (holder := await other_holder(tx, table, indexes, entry, put.record_id)):
             raise unique_violation(table, name, put.record_id, holder)
-    old = table.keys.entries_if_any(indexes, put.record_id, old_data)
     outdated = await _own_entries(tx, table, indexes, old - set(new.values()), put.record_id)
     old_ttl_s = inf if old_data is None else await tx.ttl(key) or inf
     ttl_s = old_ttl_s if put.keep_ttl else put.ttl_s
@@ -97,7 +226,7 @@ async def _put_record(
     for entry in new.values():
         if entry not in old:
             tx.put(entry, put.record_id, ttl=entry_ttl(ttl_s))
-    tx.put(key, put.data, ttl=None if put.keep_ttl else ttl_s, keep_ttl=put.keep_ttl)
+    tx.put(key, data, ttl=None if put.keep_ttl else ttl_s, keep_ttl=put.keep_ttl)
     has_same_expiry = put.keep_ttl or ttl_s == old_ttl_s == inf
     for name, entry in new.items():
         if entry in old and not (has_same_expiry and indexes[name].state == "ready"):
@@ -109,10 +238,10 @@ async def delete_record(tx: AsyncRawTransaction, table: TableSchema[Any], record
     """Delete a record, and return whether it existed."""
     async with tx._layers.state(_WriteMutex).lock:
         key = table.keys.prefix + record_id
-        indexes = (await definition_for_writes(tx, table)).maintained()
+        indexes = (await definition_for_writes(tx, table)).definition.maintained()
         data = await tx.get(key)
         if data is not None:
-            entries = table.keys.entries_if_any(indexes, record_id, data)
+            entries = _storable(tx, table.keys.entries_if_any(indexes, record_id, data))
             tx.delete(key, *await _own_entries(tx, table, indexes, entries, record_id))
         return data is not None
 

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Any, Generic, cast
+from collections.abc import Callable, Iterable, Iterator
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
-from shardkv.errors import InvalidArgument
+from shardkv.errors import BatchTooLarge, InvalidArgument, InvalidRecord, TableMismatch
 from shardkv.layers.blocking import RawClient, RawReader, RawStore, RawTransaction
+from shardkv.tables.blocking.agreement import require_agreement
+from shardkv.tables.blocking.bulk import Repair, TableMigration, load_records
 from shardkv.tables.blocking.definitions import copy_in, current_copy, read_copy
+from shardkv.tables.blocking.scans import TableScan
 from shardkv.tables.blocking.upkeep import TableUpkeep
-from shardkv.tables.blocking.writes import delete_record, plan_put, put_records
+from shardkv.tables.blocking.writes import delete_record, plan_put, put_records, update_record
+from shardkv.tables.checks import misread
+from shardkv.tables.definition import IndexDefinition
 from shardkv.tables.keys import KeyPart
-from shardkv.tables.queries import TablePage, TableQuery, plan_query
+from shardkv.tables.queries import BATCH_ROWS_MAX, FoundRecord, QueryBatch, TablePage, TableQuery, plan_query
 from shardkv.tables.records import Record
-from shardkv.tables.reports import OnProgress, TableReport
+from shardkv.tables.reports import OnInvalid, OnProgress, TableReport
 from shardkv.tables.table import Table, schema_of
 from shardkv.units import Ttl
 from shardkv.wire.checks import check_limit
@@ -23,7 +28,8 @@ if TYPE_CHECKING:
 
 FIRST_BATCH_ROWS = 100
 """Of a scan without a limit. The program may stop early, and in a transaction every fetched row counts as read."""
-BATCH_ROWS_MAX = 1000
+
+RecordKey = TypeVar("RecordKey", bound=KeyPart | tuple[KeyPart, ...])
 
 
 class TableReader(Generic[Record]):
@@ -46,14 +52,20 @@ class TableReader(Generic[Record]):
         stop: KeyPart = None,
         reverse: bool = False,
         limit: int | None = None,
+        on_invalid: OnInvalid | None = None,
     ) -> Iterator[Record]:
         """Iterate over the records that have `values` in the leading fields, in the order of the remaining fields.
 
         `start`, `stop`: only records whose next field is in [start, stop), and is not None. `reverse`: start with the
-        last record. `limit`: at most this many records.
+        last record. `limit`: at most this many records. It yields no record twice, whatever is written meanwhile.
+
+        A record that does not fit the type raises InvalidRecord in its place, and the scan can continue after that.
+        `on_invalid`: call this function with the error instead, and skip the record.
         """
         query = plan_query(self._table, self._index, values, start, stop, reverse=reverse)
-        return self._records(query, check_limit(limit))
+        limit = check_limit(limit)
+        first_rows = limit or FIRST_BATCH_ROWS
+        return TableScan(self._batch, query, first_rows=first_rows, limit=limit, on_invalid=on_invalid)
 
     def page(
         self,
@@ -63,70 +75,108 @@ class TableReader(Generic[Record]):
         reverse: bool = False,
         limit: int = 20,
         after: str | None = None,
+        on_invalid: OnInvalid | None = None,
     ) -> TablePage[Record]:
         """Return the first `limit` records of `scan` that follow the token `after`, and the token for the next page.
 
         `after` may come from a browser: it never leads outside the query that the other arguments give. Raises
-        InvalidArgument if it is damaged, or belongs to other `values`, another direction, index or table.
+        InvalidArgument if it is damaged, or belongs to other `values`, another direction, index or table. Raises
+        InvalidRecord for a record of this page that does not fit the type, unless you pass `on_invalid`.
         """
         if isinstance(limit, bool) or not isinstance(limit, int) or limit < 1:
             raise InvalidArgument(f"The limit of a page must be an integer >= 1, got {limit!r:.40}.")
         query = plan_query(self._table, self._index, values, start, stop, reverse=reverse)
-        rest: TableQuery | None = query.after_token(after)
-        rows: list[tuple[bytes, Record]] = []
-        count = limit + 1  # one more shows whether there is a next page
-        while rest is not None and len(rows) <= limit:
-            batch, rest = self._batch(rest, count)
-            rows += batch
-            count = max(limit + 1 - len(rows), min(4 * count, BATCH_ROWS_MAX))  # many records may have expired
-        token = query.token(rows[limit - 1][0]) if len(rows) > limit else None
-        return TablePage([record for _, record in rows[:limit]], token)
+        rest = query.after_token(after)
+        first_rows = limit + 1  # one more shows whether there is a next page
+        scan = TableScan[Record](self._batch, rest, first_rows=first_rows, limit=limit, on_invalid=on_invalid)
+        items = list(scan)
+        return TablePage(items, query.token(scan._position) if scan._has_more() else None)
 
-    def _records(self, query: TableQuery | None, limit: int | None) -> Iterator[Record]:
-        count = limit or FIRST_BATCH_ROWS
-        while query is not None and limit != 0:
-            rows, query = self._batch(query, count)
-            for _, record in rows[:limit]:
-                yield record
-            limit = None if limit is None else max(0, limit - len(rows))
-            count = min(4 * count, BATCH_ROWS_MAX)
+    def count(self, *values: KeyPart, start: KeyPart = None, stop: KeyPart = None) -> int:
+        """Return the number of records that match the arguments of `scan`, also those that do not fit the type.
 
-    def _batch(self, query: TableQuery, count: int) -> tuple[list[tuple[bytes, Record]], TableQuery | None]:
-        """Read up to `count` keys. Returns those that have a matching record, and the rest of the query, if any."""
-        self._require_readable()
+        It reads the key of each record, or for an index each record, so its time grows with the result.
+        """
+        table = self._table
+        query = plan_query(table, self._index, values, start, stop, reverse=False)
+        total = 0
+        while True:
+            index = self._require_readable()
+            if query.is_empty:
+                return total
+            if index is None:
+                scan = self._reader.scan(query.start, query.stop, limit=BATCH_ROWS_MAX, keys_only=True)
+                keys = list(scan)
+                total += len(table.records_among(keys))
+            else:
+                entries = list(self._reader.scan(query.start, query.stop, limit=BATCH_ROWS_MAX))
+                keys = [entry for entry, _ in entries]
+                total += sum(self._is_entry_of(index, *row) for row in self._with_records(entries))
+            if len(keys) < BATCH_ROWS_MAX:
+                return total
+            query = query.after(keys[-1])
+
+    def _batch(self, query: TableQuery, count: int) -> QueryBatch:
+        """Read up to `count` keys of a query."""
+        index = self._require_readable()
         if query.is_empty:
             return [], None
-        count = min(count, BATCH_ROWS_MAX)
         rows = list(self._reader.scan(query.start, query.stop, limit=count, reverse=query.reverse))
         rest = query.after(rows[-1][0]) if len(rows) == count else None
-        if self._index is None:
-            return [(key, self._table.codec.decode(data, key)) for key, data in rows], rest
-        return self._named_by(self._index, rows), rest
+        if index is not None:
+            return self._named_by(index, rows), rest
+        found = []
+        for key, data in rows:
+            if (record_id := self._table.id_in(key)) is not None:
+                found.append(FoundRecord(key, record_id, self._outcome(record_id, data)))
+        return found, rest
 
-    def _named_by(self, index: str, entries: list[tuple[bytes, bytes]]) -> list[tuple[bytes, Record]]:
-        """Return each entry with its record, unless that has changed or expired since."""
-        table, prefix = self._table, self._table.keys.prefix
-        stored = self._reader.get_many([prefix + record_id for _, record_id in entries])
-        rows = []
-        for entry, record_id in entries:
-            key = prefix + record_id
-            if (data := stored[key]) is not None:
-                record = table.codec.decode(data, key)
-                if table.entry_of(index, record, record_id) == entry:
-                    rows.append((entry, record))
-        return rows
+    def _outcome(self, record_id: bytes, data: bytes) -> Record | InvalidRecord:
+        try:
+            return self._table.decode(data, record_id)
+        except InvalidRecord as error:
+            return error
 
-    def _require_readable(self) -> None:
+    def _named_by(self, index: IndexDefinition, entries: list[tuple[bytes, bytes]]) -> list[FoundRecord]:
+        """Return the record of each entry, unless that has changed or expired since."""
+        table = self._table
+        name = self._index or ""
+        found = []
+        for entry, record_id, data in self._with_records(entries):
+            outcome = self._outcome(record_id, data)
+            if isinstance(outcome, InvalidRecord):
+                if self._is_entry_of(index, entry, record_id, data):
+                    found.append(FoundRecord(entry, record_id, outcome))
+            elif table.entry_of(name, outcome, record_id) == entry:
+                found.append(FoundRecord(entry, record_id, outcome))
+            elif self._is_entry_of(index, entry, record_id, data):
+                found.append(FoundRecord(entry, record_id, misread(table, name, record_id, data)))
+        return found
+
+    def _with_records(self, entries: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes, bytes]]:
+        """Return each entry with the id and the JSON of its record, if that exists."""
+        prefix = self._table.keys.prefix
+        stored = self._reader.get_many([prefix + holder for _, holder in entries])
+        return [(entry, holder, data) for entry, holder in entries if (data := stored[prefix + holder]) is not None]
+
+    def _is_entry_of(self, index: IndexDefinition, entry: bytes, record_id: bytes, data: bytes) -> bool:
+        return entry in self._table.keys.entries_if_any({self._index or "": index}, record_id, data)
+
+    def _require_readable(self) -> IndexDefinition | None:
+        """Return the stored definition of the index that this object reads, if any."""
         if self._index is None:  # the key of a table never changes, so any copy will do
             copy = copy_in(self._store, self._table)
             if copy is None or self._table not in copy.accepted or not copy.version:
                 current_copy(self._store, self._table)
-            return
+            return None
         copy = current_copy(self._store, self._table)
         try:
             self._table.require_ready(self._index, copy.definition)
-        except InvalidArgument:  # another program may just have finished it
-            self._table.require_ready(self._index, (read_copy(self._store, self._table)).definition)
+        except TableMismatch:  # another program may just have finished it
+            copy = read_copy(self._store, self._table)
+            self._table.require_ready(self._index, copy.definition)
+        require_agreement(self._store, self._table, self._index, copy)
+        return copy.definition.indexes[self._index]
 
 
 class TableIndex(TableReader[Record]):
@@ -142,11 +192,13 @@ class TableIndex(TableReader[Record]):
                 hint="Use scan or page for a query that several records can match.",
             )
         entry = plan_query(table, name, values, None, None, reverse=False).prefix
-        self._require_readable()
+        index = cast(IndexDefinition, self._require_readable())
         tried = None
         while (record_id := self._reader.get(entry)) not in (None, tried):  # the values may move between records
-            for _, record in self._named_by(name, [(entry, record_id or b"")]):
-                return record
+            for found in self._named_by(index, [(entry, record_id or b"")]):
+                if isinstance(found.outcome, InvalidRecord):
+                    raise found.outcome
+                return cast(Record, found.outcome)
             tried = record_id
         return None
 
@@ -155,12 +207,28 @@ class TableRecords(TableReader[Record]):
     """The reads of a table."""
 
     def get(self, *key: KeyPart) -> Record | None:
-        """Return the record with these values in the fields of its key, or None."""
+        """Return the record with these values in the fields of its key, or None. Raises InvalidRecord."""
         table = self._table
-        packed = table.keys.prefix + table.id(key)
+        record_id = table.id(key)
         self._require_readable()
-        data = self._reader.get(packed)
-        return None if data is None else table.codec.decode(data, packed)
+        data = self._reader.get(table.keys.prefix + record_id)
+        return None if data is None else table.decode(data, record_id)
+
+    def get_many(self, keys: Iterable[RecordKey]) -> dict[RecordKey, Record | None]:
+        """Return the records with these keys as a dict, in the order of `keys`; None for one that does not exist.
+
+        A key is the tuple of its fields. For a key of one field, it may also be the value. Raises InvalidRecord.
+        """
+        table = self._table
+        if isinstance(keys, str | bytes) or not isinstance(keys, Iterable):
+            raise InvalidArgument(f"Expected a list of keys, got one {type(keys).__name__}.")
+        ids = [(key, table.id(key if isinstance(key, tuple) else (key,))) for key in keys]
+        self._require_readable()
+        stored = self._reader.get_many([table.keys.prefix + record_id for _, record_id in ids])
+        return {
+            key: None if (data := stored[table.keys.prefix + record_id]) is None else table.decode(data, record_id)
+            for key, record_id in ids
+        }
 
     def index(self, name: str) -> TableIndex[Record]:
         """Return an index that the `Table` declares. Its reads raise InvalidArgument until it has been added."""
@@ -171,7 +239,7 @@ class TableRecords(TableReader[Record]):
 class TransactionTable(TableRecords[Record]):
     """A table in a transaction. Its reads see the transaction's writes.
 
-    A put or delete reads first, so with asyncio it must be awaited, unlike `tx.put`.
+    A put, update or delete reads first, so with asyncio it must be awaited, unlike `tx.put`.
     """
 
     _accessor = "table"
@@ -184,6 +252,10 @@ class TransactionTable(TableRecords[Record]):
         """Store a record and its index entries at the commit. Takes and raises what `put` of a client's table does."""
         put = plan_put(self._table, record, ttl, keep_ttl=keep_ttl, if_absent=if_absent)
         put_records(self._tx, self._table, [put])
+
+    def update(self, /, *key: KeyPart, **fields: Any) -> Record | None:
+        """Change some fields of a record at the commit. Takes and returns what `update` of a client's table does."""
+        return update_record(self._tx, self._table, self._table.id(key), self._table.check_changes(fields))
 
     def delete(self, *key: KeyPart) -> bool:
         """Delete a record and its index entries at the commit; return whether it exists."""
@@ -209,10 +281,34 @@ class TableStore(TableRecords[Record]):
 
     def put_many(self, records: Iterable[Record], *, ttl: Ttl | None = None) -> None:
         """Store all records or none. They and their index entries must fit into one transaction of 10,000 keys."""
+        self._require_many(records)
+        puts = [plan_put(self._table, record, ttl) for record in records]
+        try:
+            self._store.transact(put_records, self._table, puts)
+        except BatchTooLarge as error:
+            error.hint = "Call load(records) instead, which stores any number of records in several transactions."
+            raise
+
+    def load(self, records: Iterable[Record], *, ttl: Ttl | None = None, progress: OnProgress | None = None) -> int:
+        """Store any number of records, in order and in many transactions, and return their number.
+
+        `progress`: called with a `TableProgress` after each transaction. After an error, the first `detail["loaded"]`
+        records are stored. After OutcomeUnknown, some more may be.
+        """
+        self._require_many(records)
+        return load_records(self._store, self._table, records, ttl, progress)
+
+    def _require_many(self, records: object) -> None:
         if isinstance(records, self._table.record_type) or not isinstance(records, Iterable):
             raise InvalidArgument(f"Expected a list of records, got one {type(records).__name__}.")
-        puts = [plan_put(self._table, record, ttl) for record in records]
-        self._store.transact(put_records, self._table, puts)
+
+    def update(self, /, *key: KeyPart, **fields: Any) -> Record | None:
+        """Set some fields of the record with this key, and return the new record. Returns None if there is none.
+
+        The other fields and the expiry stay as they are. Raises what `put` does, and InvalidRecord.
+        """
+        record_id = self._table.id(key)
+        return self._store.transact(update_record, self._table, record_id, self._table.check_changes(fields))
 
     def delete(self, *key: KeyPart) -> bool:
         """Delete a record and its index entries; return whether it existed."""
@@ -224,7 +320,7 @@ class TableStore(TableRecords[Record]):
         `progress`: called with a `TableProgress` after each step. `wait`: the seconds in which all programs learn of
         the index; by default 10, and 0 on an engine. After an interruption, call it again to resume.
 
-        Raises UniqueViolation or InvalidArgument for a record that does not fit into the index.
+        Raises UniqueViolation, InvalidRecord or KeyTooLarge for a record that does not fit into the index.
         """
         TableUpkeep(self._store, self._table, progress).add_index(name, wait)
 
@@ -238,6 +334,38 @@ class TableStore(TableRecords[Record]):
         `repair`: write missing entries and delete wrong ones. Records are never changed.
         """
         return TableUpkeep(self._store, self._table, progress).verify(repair=repair)
+
+    def migrate(
+        self,
+        function: Callable[[Record], Record] | None = None,
+        *,
+        name: str | None = None,
+        repair: Repair | None = None,
+        drop_unknown: bool = False,
+        progress: OnProgress | None = None,
+    ) -> int:
+        """Replace every record by `function(record)`, while other programs write. Returns how many this call changed.
+
+        Without a function, it stores each record as the type reads it. Records keep their keys and their expiry. Each
+        result is stored once, but after a conflict the function is called again, so it should have no other effects.
+        After an interruption or an error, call it again to resume.
+
+        `name`: run this migration only once, however many programs call it, now or later. `repair`: gets the JSON
+        object of each record that does not fit the type, as a dict, and returns one that does; by default, such a
+        record raises InvalidRecord. `drop_unknown`: also remove the fields that only later record types have.
+        `progress`: called with a `TableProgress` after each step.
+        """
+        migration = TableMigration(
+            self._store, self._table, function, name=name, repair=repair, drop_unknown=drop_unknown
+        )
+        return migration.run(progress)
+
+    def drop(self, *, progress: OnProgress | None = None) -> int:
+        """Delete all records, indexes and the definition of the table, and return the number of records.
+
+        Other keys with the table's prefix stay. Stop the table's writers first. After an interruption, call it again.
+        """
+        return TableUpkeep(self._store, self._table, progress).drop()
 
 
 class TableClient(TableStore[Record]):
@@ -258,7 +386,7 @@ class TableClient(TableStore[Record]):
         """
         table = self._table
         query = plan_query(table, None, values, None, None, reverse=False)
-        client = cast(RawClient, self._store)._decoding(table.decode_key, table.codec.decode)
+        client = cast(RawClient, self._store)._watching(table.id_in, table.decode_key, table.decode)
         options: dict[str, Any] = {} if keep is None else {"keep": keep}
         watch = client.watch(
             start=query.start, stop=query.stop, initial=initial, cursor=cursor, timeout=timeout, **options

@@ -11,7 +11,7 @@ from weakref import WeakSet
 import msgspec
 from msgspec.structs import replace
 
-from shardkv.errors import ConditionFailed
+from shardkv.errors import AuthError, ConditionFailed
 from shardkv.layers.blocking import RawStore, RawTransaction
 from shardkv.tables.definition import TableDefinition, parse_definition
 from shardkv.tables.schema import TableSchema
@@ -23,6 +23,8 @@ TRUSTED_S = RECHECK_S + DEFAULT_TIMEOUT_S
 """A commit that may be applied later than this after the copy was read requires that the definition is unchanged."""
 WAIT_S = 10.0
 """Default wait after a change of the definition. It exceeds TRUSTED_S by the time that a request may be in transit."""
+FOREIGN_KEYS_MAX = 1000
+"""After so many keys of other programs, a table without a definition is no longer searched for records."""
 
 log = logging.getLogger("shardkv.tables")
 
@@ -43,6 +45,10 @@ class _Copies(dict[str, DefinitionCopy]):
 
 class _Warned(set[tuple[str, str]]):
     """The tables and indexes of which a store has warned."""
+
+
+class _Unlisted(set[tuple[str, str]]):
+    """The tables and record types that a client has no right to add to the history."""
 
 
 def copy_in(store: RawStore, table: TableSchema[Any]) -> DefinitionCopy | None:
@@ -77,7 +83,7 @@ def read_copy(store: RawStore, table: TableSchema[Any]) -> DefinitionCopy:
     key, earlier, now = table.keys.definition, copy_in(store, table), time.monotonic()
     row = store.get(key, with_version=True)
     if row is None:
-        has_records = bool(list(store.scan(*table.keys.records, limit=1, keys_only=True)))
+        has_records = _may_have_records(store, table)
         row = store.get(key, with_version=True) if has_records else None  # the first write may have come between
     if row is None:
         definition = _without_definition(table, earlier) if has_records else table.declared
@@ -85,6 +91,13 @@ def read_copy(store: RawStore, table: TableSchema[Any]) -> DefinitionCopy:
     if earlier is not None and earlier.version == row[1]:
         return keep_copy(store, table, earlier._replace(read_at=now))
     return keep_copy(store, table, DefinitionCopy(parse_definition(row[0], key), row[1], now, WeakSet()))
+
+
+def _may_have_records(store: RawStore, table: TableSchema[Any]) -> bool:
+    keys = list(store.scan(*table.keys.records, limit=1, keys_only=True))
+    if keys and not table.records_among(keys):
+        keys = list(store.scan(*table.keys.records, limit=FOREIGN_KEYS_MAX, keys_only=True))
+    return len(keys) == FOREIGN_KEYS_MAX or bool(table.records_among(keys))
 
 
 def _without_definition(table: TableSchema[Any], earlier: DefinitionCopy | None) -> TableDefinition:
@@ -100,20 +113,42 @@ def _without_definition(table: TableSchema[Any], earlier: DefinitionCopy | None)
 
 
 def stored_copy(store: RawStore, table: TableSchema[Any]) -> DefinitionCopy:
-    """Read the definition, and store it if there is none."""
-    while not (copy := read_copy(store, table)).version:
-        with suppress(ConditionFailed):
-            store.put(table.keys.definition, msgspec.json.encode(copy.definition), if_absent=True)
+    """Read the definition for a writer. Store it if there is none, and add the program's record type to its history."""
+    while not ((copy := read_copy(store, table)).version and _is_listed(store, table, copy)):
+        history = copy.definition.history.with_type(table.type_mark, table.paths)
+        if copy.definition is table.declared:  # the table has no record that the type could misread
+            marks = [table.reading_mark(name, index) for name, index in table.declared.indexes.items()]
+            history = history.with_checked(filter(None, marks))
+        try:
+            replace_definition(store, table, copy, replace(copy.definition, history=history))
+        except AuthError:
+            if not copy.version:
+                raise
+            store._layers.state(_Unlisted).add((table.name, table.type_mark))
     return copy
 
 
-def definition_for_writes(tx: RawTransaction, table: TableSchema[Any]) -> TableDefinition:
+def _is_listed(store: RawStore, table: TableSchema[Any], copy: DefinitionCopy) -> bool:
+    if table.type_mark in copy.definition.history.types:
+        return True
+    return (table.name, table.type_mark) in store._layers.state(_Unlisted)
+
+
+def replace_definition(
+    store: RawStore, table: TableSchema[Any], copy: DefinitionCopy, definition: TableDefinition
+) -> None:
+    """Store a definition, unless the stored one has changed since `copy` was read."""
+    with suppress(ConditionFailed):
+        store.put(table.keys.definition, msgspec.json.encode(definition), if_version=copy.version)
+
+
+def definition_for_writes(tx: RawTransaction, table: TableSchema[Any]) -> DefinitionCopy:
     """Return the definition by which an attempt writes. If that is too old at the commit, it must be unchanged."""
     store = tx._store
     copy: DefinitionCopy | None = tx._layers.state(_Copies).get(table.name)
     if copy is None:
         copy = None if tx._layers.is_retry else current_copy(store, table)
-        if copy is None or not copy.version:
+        if copy is None or not copy.version or not _is_listed(store, table, copy):
             copy = stored_copy(store, table)
         tx._layers.state(_Copies)[table.name] = used = copy
 
@@ -124,8 +159,10 @@ def definition_for_writes(tx: RawTransaction, table: TableSchema[Any]) -> TableD
         tx._layers.late_conditions[table.keys.definition] = required_version
     elif table not in copy.accepted:
         table.require_key(copy.definition)
+        if not _is_listed(store, table, copy):  # a second type in one transaction
+            stored_copy(store, table)
     _warn_of_unenforced(store, table, copy.definition)
-    return copy.definition
+    return copy
 
 
 def _warn_of_unenforced(store: RawStore, table: TableSchema[Any], stored: TableDefinition) -> None:

@@ -11,10 +11,13 @@ from typing import Any, Literal
 import msgspec
 from msgspec.structs import replace
 
-from shardkv.errors import InvalidArgument, UniqueViolation
+from shardkv.errors import InvalidArgument, TableMismatch, UniqueViolation
 from shardkv.layers.blocking import RawStore, RawTransaction
+from shardkv.tables.blocking.agreement import compare_records, require_agreement
 from shardkv.tables.blocking.definitions import WAIT_S, read_copy, stored_copy
+from shardkv.tables.blocking.steps import steps_through
 from shardkv.tables.blocking.writes import GRACE_S_MAX, entry_ttl, other_holder, unique_violation
+from shardkv.tables.checks import FIX_AND_RESUME, check_record
 from shardkv.tables.definition import IndexDefinition, IndexState, TableDefinition, parse_definition
 from shardkv.tables.reports import OnProgress, TableProblem, TableProgress, TableReport
 from shardkv.tables.schema import TableSchema, check_name
@@ -28,7 +31,7 @@ TTL_TOLERANCE_S = 10.0
 
 
 class TableUpkeep:
-    """One call of `add_index`, `drop_index` or `verify`."""
+    """One call of `add_index`, `drop_index`, `verify` or `drop`."""
 
     def __init__(self, store: RawStore, table: TableSchema[Any], progress: OnProgress | None) -> None:
         self._store = store
@@ -39,7 +42,9 @@ class TableUpkeep:
     def add_index(self, name: str, wait: Ttl | None) -> None:
         self._table.index(name)
         wait_s = self._to_wait_s(wait)
-        stored_copy(self._store, self._table)
+        if name not in (stored_copy(self._store, self._table)).definition.indexes:
+            # Before the index is stored, because from then on it refuses the puts that it would miss.
+            compare_records(self._store, self._table, name, self._table.index(name))
         index = self._store.transact(self._start_adding, name)
         if index.state == "building":
             position = self._store.get(self._keys.progress(name))
@@ -51,7 +56,9 @@ class TableUpkeep:
             for keys in self._steps("entries", *self._entries_of(name)):  # written during the wait, then outdated
                 self._store.transact(partial(self._check_entries, repair=True), keys)
             self._store.transact(self._finish_adding, name, index)
-        read_copy(self._store, self._table)
+        copy = read_copy(self._store, self._table)
+        if name in copy.definition.indexes:
+            require_agreement(self._store, self._table, name, copy)
 
     def drop_index(self, name: str, wait: Ttl | None) -> bool:
         check_name(name, "an index")
@@ -81,6 +88,41 @@ class TableUpkeep:
         for keys in self._steps("entries", *self._keys.entries):
             report._add(self._store.transact(partial(self._check_entries, repair=repair), keys))
         return report
+
+    def drop(self) -> int:
+        """Delete the records before their entries, so that the indexes stay right if this is interrupted."""
+        stored_copy(self._store, self._table)
+        deleted = 0
+        for keys in self._steps("records", *self._keys.records):
+            deleted += self._store.transact(self._delete_records, keys)
+        bookkeeping = [self._keys.definition]
+        for keys in self._steps("entries", *self._keys.entries):
+            self._store.transact(self._delete_unused_entries, keys)
+            bookkeeping += filter(self._keys.is_progress, keys)
+        if not self._has_records():  # those that were written in the meantime keep their definition
+            self._store.transact(self._delete_keys, bookkeeping)
+        read_copy(self._store, self._table)
+        return deleted
+
+    # Dropping the table
+
+    def _delete_records(self, tx: RawTransaction, keys: list[bytes]) -> int:
+        own = [key for key, data in (tx.get_many(keys)).items() if data and self._table.is_own(key, data)]
+        tx.delete(*own)
+        return len(own)
+
+    def _delete_unused_entries(self, tx: RawTransaction, keys: list[bytes]) -> None:
+        tx.delete(*self._unused_entries(tx, self._definition(tx), keys))
+
+    def _delete_keys(self, tx: RawTransaction, keys: list[bytes]) -> None:
+        tx.delete(*keys)
+
+    def _has_records(self) -> bool:
+        for keys in steps_through(self._store, self._keys.records, STEP_KEYS, "records", None):
+            rows = self._store.get_many(self._table.records_among(keys))
+            if any(data and self._table.is_own(key, data) for key, data in rows.items()):
+                return True
+        return False
 
     # Changes of the definition
 
@@ -114,7 +156,7 @@ class TableUpkeep:
         """Return False if another call has finished the index. Raises InvalidArgument if one drops it."""
         stored = self._same_index(tx, name, index)
         if stored is None or stored.state not in ("building", "ready"):
-            raise InvalidArgument(
+            raise TableMismatch(
                 f"The index {name} of the table {self._table.name} is being dropped.",
                 hint=f"Call drop_index({name!r}) to finish that, and then add it again.",
             )
@@ -124,13 +166,9 @@ class TableUpkeep:
         if not self._is_building(tx, name, index):
             return
         for problem in self._check_records(tx, keys, repair=True, only=name):
-            if not problem.is_repaired:
-                error = UniqueViolation if problem.kind == "duplicate" else InvalidArgument
-                raise error(
-                    problem.message,
-                    detail={"table": self._table.name, "index": name, "key": problem.key},
-                    hint="Change or delete that record and call add_index again, or call drop_index.",
-                )
+            if problem.kind == "duplicate":
+                detail = {"table": self._table.name, "index": name, "key": problem.key}
+                raise UniqueViolation(problem.message, detail=detail, hint=FIX_AND_RESUME)
         tx.put(self._keys.progress(name), keys[-1].removeprefix(self._keys.prefix))
 
     def _finish_adding(self, tx: RawTransaction, name: str, index: IndexDefinition) -> None:
@@ -148,7 +186,7 @@ class TableUpkeep:
     def _delete_entries(self, tx: RawTransaction, name: str, index: IndexDefinition, keys: list[bytes]) -> bool:
         is_stored = self._same_index(tx, name, index) is not None
         if is_stored:
-            tx.delete(*keys)
+            tx.delete(*[key for key in keys if self._keys.index_of(key) == name])
         return is_stored
 
     def _finish_dropping(self, tx: RawTransaction, name: str, index: IndexDefinition) -> None:
@@ -160,7 +198,10 @@ class TableUpkeep:
     def _check_records(
         self, tx: RawTransaction, keys: list[bytes], *, repair: bool, only: str | None = None
     ) -> list[TableProblem]:
-        """Check that these records have their entries in the index `only`; by default in all that are ready."""
+        """Check that these records have their entries in the index `only`; by default in all that are ready.
+
+        With `only`, it raises the error for a record that the index cannot have as the program reads it.
+        """
         indexes = {
             name: index
             for name, index in (self._definition(tx)).indexes.items()
@@ -168,11 +209,15 @@ class TableUpkeep:
         }
         problems, wanted = list[TableProblem](), dict[bytes, dict[str, bytes]]()
         for key, data in (tx.get_many(keys)).items():
-            try:
-                if data is not None:
-                    wanted[key] = self._entries_of_valid(indexes, key, data)
-            except InvalidArgument as error:
-                problems.append(TableProblem("invalid", key, error.message))
+            if data is None:
+                continue
+            record_id = key.removeprefix(self._keys.prefix)
+            wanted[key], faults = check_record(self._table, indexes, record_id, data, self._store._layers.key_bytes_max)
+            for fault in faults:
+                if only is not None and fault.spoils_index:
+                    fault.error.detail["index"] = only
+                    raise fault.error
+            problems += [TableProblem(fault.kind, key, str(fault.error)) for fault in faults[:1]]
         holders = tx.get_many([entry for entries in wanted.values() for entry in entries.values()])
         tx.get_many([self._keys.prefix + holder for holder in holders.values() if holder is not None])
         for key, entries in wanted.items():
@@ -180,17 +225,6 @@ class TableUpkeep:
                 if problem := self._check_entry_of(tx, key, name, indexes[name], entry, repair=repair):
                     problems.append(problem)
         return problems
-
-    def _entries_of_valid(self, indexes: dict[str, IndexDefinition], key: bytes, data: bytes) -> dict[str, bytes]:
-        """Return the entries for a record. Raises InvalidArgument if it is not valid."""
-        record_id = key.removeprefix(self._keys.prefix)
-        record = self._table.codec.decode(data, key)
-        try:
-            if self._table.id_of(record) != record_id:
-                raise InvalidArgument("Its key fields do not match its key.")
-            return self._keys.entries_for(indexes, record_id, data)
-        except InvalidArgument as error:
-            raise InvalidArgument(f"The record {key!r:.200} is not valid. {error.message}") from None
 
     def _check_entry_of(
         self, tx: RawTransaction, key: bytes, name: str, index: IndexDefinition, entry: bytes, *, repair: bool
@@ -214,15 +248,11 @@ class TableUpkeep:
         definition = self._definition(tx)
         if not tx.get(self._keys.definition):
             return []  # nothing says which entries are right
-        indexes = definition.maintained()
-        ignored = {None, *(definition.indexes.keys() - indexes.keys())}
-        found = tx.get_many([key for key in keys if self._keys.index_of(key) not in ignored])
-        holders = {entry: holder for entry, holder in found.items() if holder is not None}
-        records = tx.get_many([self._keys.prefix + holder for holder in holders.values()])
+        dropping = definition.indexes.keys() - definition.maintained().keys()
         problems = []
-        for entry, holder in holders.items():
-            name, data = self._keys.index_of(entry) or "", records[self._keys.prefix + holder]
-            if name in indexes and entry in self._keys.entries_if_any({name: indexes[name]}, holder, data):
+        for entry in self._unused_entries(tx, definition, keys):
+            name = self._keys.index_of(entry)
+            if name in dropping:
                 continue
             if (tx.ttl(entry) or inf) <= GRACE_S_MAX + TTL_TOLERANCE_S:
                 continue  # its record may have expired
@@ -230,6 +260,23 @@ class TableUpkeep:
             if repair:
                 tx.delete(entry)
         return problems
+
+    def _unused_entries(self, tx: RawTransaction, definition: TableDefinition, keys: list[bytes]) -> list[bytes]:
+        """Return the entries among these keys that name no matching record."""
+        found = tx.get_many([key for key in keys if self._keys.index_of(key) is not None])
+        holders = {entry: self._keys.prefix + holder for entry, holder in found.items() if holder is not None}
+        records = tx.get_many(self._table.records_among(holders.values()))
+        unused = []
+        for entry, key in holders.items():
+            name = self._keys.index_of(entry) or ""
+            if name in definition.indexes:
+                record_id = key.removeprefix(self._keys.prefix)
+                wanted = self._keys.entries_if_any({name: definition.indexes[name]}, record_id, records.get(key))
+                if entry not in wanted:
+                    unused.append(entry)
+            elif key in records:  # its value is an id, so it is left from an index, and no key of another program
+                unused.append(entry)
+        return unused
 
     # Steps and progress
 
@@ -240,24 +287,10 @@ class TableUpkeep:
     def _steps(
         self, phase: Literal["records", "entries"], start: bytes, stop: bytes, *, resume_at: bytes = b""
     ) -> Iterator[list[bytes]]:
-        """Yield the keys of a range, in steps. They are read outside the transactions, so inserts do not conflict.
-
-        It ends at the key that is the last one now. Otherwise, it would follow a writer of ascending keys forever.
-        """
-        last = list(self._store.scan(start, stop, limit=1, reverse=True, keys_only=True))
-        stop = last[0] + b"\0" if last else start
-        position = min(max(start, resume_at), stop)
-        done = total = 0
-        if self._progress is not None:
-            done = self._store.count(start, position)
-            total = done + self._store.count(position, stop)
-            self._progress(TableProgress(phase, done, total))
-        while keys := list(self._store.scan(position, stop, limit=STEP_KEYS, keys_only=True)):
-            yield keys
-            position = keys[-1] + b"\0"
-            done += len(keys)
-            if self._progress is not None:
-                self._progress(TableProgress(phase, done, total))
+        """Yield the keys of a range in steps, without those that cannot be records if it goes through records."""
+        for keys in steps_through(self._store, (start, stop), STEP_KEYS, phase, self._progress, resume_at):
+            if own := self._table.records_among(keys) if phase == "records" else keys:
+                yield own
 
     def _to_wait_s(self, wait: Ttl | None) -> float:
         if wait is None:

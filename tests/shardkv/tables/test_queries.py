@@ -1,8 +1,9 @@
 """Scans and pages return what a sorted list would, and tokens stay within their query."""
 
 import re
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
+from datetime import timedelta
 from random import Random
 
 import pytest
@@ -56,6 +57,7 @@ def test_queries_agree_with_a_sorted_list(engine, tag):
             reverse=query["reverse"],
         )
         assert list(reader.scan(*values, **query)) == wanted
+        assert reader.count(*values, start=query.get("start"), stop=query.get("stop")) == len(wanted)
         assert list(reader.scan(*values, **query, limit=2)) == wanted[:2]
         pages = [reader.page(*values, **query, limit=3)]
         while pages[-1].next:
@@ -68,6 +70,7 @@ def test_long_scans_and_pages_continue_over_batches(engine):
     orders = engine.table(ORDERS)
     orders.put_many(Order("ann", number) for number in range(1100))
     assert numbers(orders.scan()) == numbers(orders.index("by_state").page(limit=5000).items) == list(range(1100))
+    assert orders.count() == orders.index("by_state").count() == 1100
     assert list(orders.scan(limit=0)) == []
     with pytest.raises(InvalidRange):
         orders.scan("ann", start=5, stop=4)
@@ -98,6 +101,7 @@ def test_a_reader_skips_entries_whose_records_do_not_match(engine):
     assert numbers(page.items) == [2, 3, 4]
     assert numbers(orders.index("by_state").page("open", after=page.next).items) == [5]
     assert orders.index("invoice").get("1") is None
+    assert orders.index("by_state").count("open") == 4
 
 
 def test_a_token_of_another_query_is_refused(engine):
@@ -143,3 +147,33 @@ def test_a_small_page_skips_the_entries_of_expired_records_in_large_steps(engine
     assert numbers(page.items) == [400]
     assert 0 < len(scans) <= 5
     assert numbers(orders.index("by_state").page("open", limit=1, after=page.next).items) == [401]
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_a_scan_yields_a_record_once_although_its_loop_moves_it_ahead(engine, monkeypatch, in_transaction):
+    monkeypatch.setattr("shardkv.tables.blocking.client.FIRST_BATCH_ROWS", 2)
+
+    def postpone(db):
+        orders = db.table(ORDERS)
+        for order in orders.index("by_state").scan("open", stop=day(50)):
+            orders.put(replace(order, placed=order.placed + timedelta(days=10)))
+
+    engine.table(ORDERS).put_many(Order("ann", number, placed=day(number)) for number in range(5))
+    engine.transact(postpone) if in_transaction else postpone(engine)
+    assert [order.placed for order in engine.table(ORDERS).scan()] == [day(10 + number) for number in range(5)]
+
+
+def test_a_scan_can_be_closed_like_a_generator(engine):
+    engine.table(ORDERS).put_many(Order("ann", number) for number in range(2))
+    with closing(engine.table(ORDERS).scan()) as scan:
+        assert next(scan).number == 0
+    assert list(scan) == []
+
+
+def test_get_many_returns_a_record_or_none_for_each_key(engine):
+    engine.table(ORDERS).put(Order("ann", 1))
+    found = engine.transact(lambda tx: tx.table(ORDERS).get_many([("bob", 1), ("ann", 1)]))
+    assert list(found.items()) == [(("bob", 1), None), (("ann", 1), Order("ann", 1))]
+    numbered = engine.table(Table("numbered", Order, key="number"))
+    numbered.put(Order("ann", 1))
+    assert numbered.get_many(range(2)) == {0: None, 1: Order("ann", 1)}

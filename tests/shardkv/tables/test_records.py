@@ -65,6 +65,16 @@ def test_every_type_of_field_comes_back_and_can_be_indexed(engine, record_type):
     for name, value in VALUES.items():
         assert list(table.index(name).scan(value)) == [record], name
     assert table.verify().ok
+    assert (
+        table.update(record.id, size="s") == table.get(record.id) == record_type(**VALUES | {"size": "s"}, tags=["x"])
+    )
+
+
+@pytest.mark.parametrize("name", [name for name in VALUES if name != "seen"])
+def test_every_type_of_field_can_be_the_key(engine, name):
+    table = engine.table(Table("things", Plain, key=name))
+    table.put(Plain(**VALUES, tags=[]))
+    assert len(list(table.scan())) == table.drop() == 1
 
 
 @pytest.mark.parametrize("record_type", [Plain, Struct, Model])
@@ -146,6 +156,11 @@ def test_a_wrong_declaration_is_refused(changes, message):
         (lambda orders: orders.page(limit=0), "limit of a page"),
         (lambda orders: orders.put(Order("ann", 1), ttl=5, keep_ttl=True), "not both"),
         (lambda orders: orders.put_many(Order("ann", 1)), "list of records"),
+        (lambda orders: orders.load(Order("ann", 1)), "list of records"),
+        (lambda orders: orders.get_many("ann"), "list of keys"),
+        (lambda orders: orders.update("ann", 1, status="sent"), "'status', not a field of Order"),
+        (lambda orders: orders.update("ann", 1, number=2), "part of the key"),
+        (lambda orders: orders.scan(on_invalid="skip"), "must be a function"),
         (lambda orders: orders.add_index("by_state", wait=-1), "`wait`"),
     ],
 )

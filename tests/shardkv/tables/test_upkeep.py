@@ -54,7 +54,8 @@ def test_older_code_maintains_an_index_on_a_field_that_it_lacks(engine):
         new.index("by_priority").page()
     new.add_index("by_priority", progress=write_meanwhile)
     old.put(Order("cid", 30))
-    assert numbers(new.index("by_priority").scan(3)) == [20, 0, *range(2, 10), 30]
+    assert numbers(new.index("by_priority").scan(3)) == [20, *range(2, 10), 30]
+    assert numbers(new.index("by_priority").scan(1)) == [0]
     assert steps[:4] == [("records", done, 10) for done in (0, 4, 8, 10)]
     assert old.verify().ok
     new.add_index("by_priority", progress=pytest.fail, wait=600)

@@ -85,6 +85,20 @@ def test_entries_expire_with_their_record(engine):
     orders.put(Order("bob", 1, invoice="A"))
 
 
+def test_update_changes_only_the_given_fields_and_keeps_the_expiry(engine):
+    orders = engine.table(ORDERS)
+    orders.put(Order("ann", 1, invoice="A"), ttl=1000)
+    orders.put(Order("ann", 2))
+    assert engine.transact(lambda tx: tx.table(ORDERS).update("ann", 1, state="sent")) == orders.get("ann", 1)
+    assert list(orders.index("by_state").scan("sent")) == [Order("ann", 1, "sent", invoice="A")]
+    assert engine.ttl("orders:ann#a1#") <= 1000
+    with pytest.raises(UniqueViolation):
+        orders.update("ann", 2, invoice="A")
+    with pytest.raises(InvalidArgument, match="state"):
+        orders.update("ann", 2, state=5)
+    assert (orders.update("ann", 3, state="sent"), orders.count(), orders.get("ann", 2)) == (None, 2, Order("ann", 2))
+
+
 def test_the_tag_keeps_the_keys_of_one_customer_in_one_shard(engine):
     tagged = Table("orders", Order, key=KEY, indexes={"own": ("customer", "state")}, tag=True)
     engine.table(tagged).put_many([Order("}", 1), Order("}", 2)])

@@ -1,0 +1,207 @@
+"""Generated from tables/aio/bulk.py by `python -m tests.make_client`: change that file."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sized
+from itertools import islice
+from typing import Any, Generic
+
+import msgspec
+
+from shardkv.errors import BatchTooLarge, InvalidArgument, InvalidRecord, ShardKVError, TransactionConflict
+from shardkv.layers.blocking import RawStore, RawTransaction
+from shardkv.tables.blocking.definitions import stored_copy
+from shardkv.tables.blocking.steps import end_of
+from shardkv.tables.blocking.writes import RecordPut, plan_put, put_records
+from shardkv.tables.definition import MigrationProgress, parse_document, parse_migration
+from shardkv.tables.history import mark_of
+from shardkv.tables.readings import describe_function
+from shardkv.tables.records import Record
+from shardkv.tables.reports import OnProgress, TableProgress
+from shardkv.tables.schema import TableSchema, check_name
+from shardkv.units import Ttl, to_ttl_ms
+
+LOAD_RECORDS = 500
+MIGRATE_RECORDS = 100
+"""Records in one transaction. After a conflict, the writers of these records wait for it."""
+
+_TRY_FEWER = BatchTooLarge, TransactionConflict
+"""After these, nothing was written, and a transaction with half as many records may succeed."""
+
+Repair = Callable[[dict[str, Any]], dict[str, Any]]
+
+
+def load_records(
+    store: RawStore,
+    table: TableSchema[Record],
+    records: Iterable[Record],
+    ttl: Ttl | None,
+    progress: OnProgress | None,
+) -> int:
+    """Put records in order, and return their number. An error gets the number that are stored as `loaded`."""
+    to_ttl_ms(ttl)
+    total = len(records) if isinstance(records, Sized) else 0
+    remaining = iter(records)
+    puts: list[RecordPut] = []
+    size = LOAD_RECORDS
+    done = 0
+    try:
+        while puts := puts + [plan_put(table, record, ttl) for record in islice(remaining, max(0, size - len(puts)))]:
+            step = puts[:size]
+            try:
+                store.transact(put_records, table, step)
+            except _TRY_FEWER:
+                if len(step) == 1:
+                    raise
+                size = len(step) // 2
+                continue
+            puts = puts[len(step) :]
+            done += len(step)
+            size = _grown(size, LOAD_RECORDS)
+            if progress is not None:
+                progress(TableProgress("records", done, total))
+    except ShardKVError as error:
+        error.detail["loaded"] = done
+        raise
+    return done
+
+
+def _grown(size: int, size_max: int) -> int:
+    """Return the size of the step after one that has succeeded. It grows slowly, so that few steps fail."""
+    return min(size + size // 16 + 1, size_max)
+
+
+class TableMigration(Generic[Record]):
+    """One call of `migrate`. It takes the arguments of that method."""
+
+    def __init__(
+        self,
+        store: RawStore,
+        table: TableSchema[Record],
+        function: Callable[[Record], Record] | None,
+        *,
+        name: str | None,
+        repair: Repair | None,
+        drop_unknown: bool,
+    ) -> None:
+        for argument, given in (("function", function), ("repair", repair)):
+            if given is not None and not callable(given):
+                raise InvalidArgument(f"`{argument}` must be a function, got {given!r:.40}.")
+        self._store = store
+        self._table = table
+        self._function = function
+        self._repair = repair
+        self._drop_unknown = drop_unknown
+        self._is_named = name is not None
+        self._key = table.keys.migration(self._own_name() if name is None else check_name(name, "a migration"))
+
+    def _own_name(self) -> str:
+        """Return a name that differs for other work, which must not resume this migration. No program can choose it."""
+        work = self._table.type_mark if self._function is None else _identity(self._function)
+        return "~" + mark_of([work, self._drop_unknown])
+
+    def run(self, progress: OnProgress | None) -> int:
+        stored_copy(self._store, self._table)
+        start, stop = self._table.keys.records
+        state: MigrationProgress | None = self._store.transact(self._start, end_of(self._store, start, stop))
+        size = MIGRATE_RECORDS
+        changed = done = total = 0
+        if progress is not None and state is not None:
+            done = self._store.count(start, state.next)
+            total = done + self._store.count(state.next, state.stop)
+            progress(TableProgress("records", done, total))
+        while state is not None:
+            keys = list(self._store.scan(state.next, state.stop, limit=size, keys_only=True))
+            try:
+                state, count = self._store.transact(self._step, state, keys)
+            except _TRY_FEWER:
+                if len(keys) <= 1:
+                    raise
+                size = len(keys) // 2
+                continue
+            changed += count
+            done += len(keys)
+            size = _grown(size, MIGRATE_RECORDS)
+            if progress is not None and keys:
+                progress(TableProgress("records", done, total))
+        return changed
+
+    def _stored(self, tx: RawTransaction) -> MigrationProgress | None:
+        data = tx.get(self._key)
+        return None if data is None else parse_migration(data, self._key)
+
+    def _start(self, tx: RawTransaction, stop: bytes) -> MigrationProgress | None:
+        """Return how far the migration has come; None if it is finished."""
+        state = self._stored(tx)
+        if state is None:
+            state = MigrationProgress(next=self._table.keys.records[0], stop=stop)
+            tx.put(self._key, msgspec.json.encode(state))
+        return None if state.finished else state
+
+    def _step(
+        self, tx: RawTransaction, state: MigrationProgress, keys: list[bytes]
+    ) -> tuple[MigrationProgress | None, int]:
+        """Rewrite the records that follow `state`. Returns the next state as `_start` does, and how many changed."""
+        stored = self._stored(tx)
+        if stored != state:  # another call has made this step
+            return None if stored is None or stored.finished else stored, 0
+        if not keys:
+            if self._is_named:
+                tx.put(self._key, msgspec.json.encode(msgspec.structs.replace(state, finished=True)))
+            else:
+                tx.delete(self._key)
+            return None, 0
+        found = tx.get_many(self._table.records_among(keys))
+        old = {key: data for key, data in found.items() if data is not None}
+        puts = [put for key, data in old.items() if (put := self._put_for(key, data)).data != data]
+        put_records(tx, self._table, puts)
+        new = tx.get_many(list(old))
+        state = msgspec.structs.replace(state, next=keys[-1] + b"\0")
+        tx.put(self._key, msgspec.json.encode(state))
+        return state, sum(new[key] != data for key, data in old.items())
+
+    def _put_for(self, key: bytes, data: bytes) -> RecordPut:
+        table = self._table
+        record_id = key.removeprefix(table.keys.prefix)
+        record = self._read(record_id, data)
+        if self._function is not None:
+            record = self._function(record)
+        try:
+            put = plan_put(table, record, None, keep_ttl=True)
+        except InvalidArgument as error:
+            raise InvalidArgument(
+                f"{table.label(record_id)} cannot be migrated. {error.message}",
+                detail={"table": table.name, "key": key},
+                hint=error.hint or "Make the function return the new record.",
+            ) from None
+        if put.record_id != record_id:
+            raise InvalidArgument(
+                f"{table.label(record_id)} would get another key, which a migration cannot change.",
+                detail={"table": table.name, "key": key},
+                hint="Put the record with its new key, and delete this one.",
+            )
+        return put._replace(is_migration=True, drops_unknown=self._drop_unknown)
+
+    def _read(self, record_id: bytes, data: bytes) -> Record:
+        try:
+            return self._table.decode(data, record_id)
+        except InvalidRecord as error:
+            if self._repair is None:
+                raise
+            try:
+                document = parse_document(data)
+            except InvalidArgument:
+                raise error from None
+        repaired = self._repair(document)
+        if not isinstance(repaired, dict):
+            raise InvalidArgument(f"`repair` must return the new JSON object as a dict, got {type(repaired).__name__}.")
+        return self._table.decode(msgspec.json.encode(repaired), record_id)
+
+
+def _identity(function: Any) -> str:
+    """Return the name of a function, so that it resumes after a correction. A lambda has only its code."""
+    function = getattr(function, "func", function)  # of a `partial`
+    name = getattr(function, "__qualname__", type(function).__qualname__)
+    if name.endswith("<lambda>"):
+        return describe_function(function)
+    return f"{getattr(function, '__module__', '')}.{name}"

@@ -1,0 +1,72 @@
+"""Finds what can make a type read a field as something other than its JSON: aliases, validators, computed defaults.
+
+Index entries come from the JSON. A type with such a *reading* of an indexed field must be compared with all records
+once, and again when the reading changes (TABLES.md: reading). A false alarm only costs that comparison. Pure.
+"""
+
+from __future__ import annotations
+
+import typing
+from collections.abc import Iterator
+from types import CodeType
+from typing import Any
+
+from shardkv.tables.shapes import DeclaredField
+
+_TEXT_OPTIONS = ("to_lower", "to_upper", "strip_whitespace")
+"""Of pydantic's `StringConstraints`, and with "str_" of a model's configuration."""
+_HOOKS = ("__post_init__", "model_post_init")
+
+
+def reading_of(record_type: Any, field: DeclaredField) -> list[str]:
+    """Return a description of all that may change the value of a field when it is read; empty if there is nothing."""
+    found = [f"alias {alias}" for alias in field.aliases]
+    if field.is_computed:
+        found.append("computed default")
+    for name in _HOOKS:
+        hook = getattr(record_type, name, None)
+        if hook is not None and not hook.__module__.startswith("pydantic"):
+            found.append(describe_function(hook))
+    if hasattr(record_type, "model_fields"):
+        found += _validators_of(record_type, field.name)
+        found += [name for name in _TEXT_OPTIONS if record_type.model_config.get(f"str_{name}")]
+        for part in (field.annotation, *record_type.model_fields[field.name].metadata):
+            found += _conversions_in(part)
+    return found
+
+
+def _validators_of(model: Any, name: str) -> Iterator[str]:
+    decorators = model.__pydantic_decorators__
+    for group in ("validators", "field_validators", "root_validators", "model_validators"):
+        for decorator in getattr(decorators, group).values():
+            if {name, "*"} & {*getattr(decorator.info, "fields", "*")}:
+                yield describe_function(decorator.func)
+
+
+def _conversions_in(part: Any) -> Iterator[str]:
+    """Yield the conversions of pydantic in an annotation or its metadata."""
+    if arguments := typing.get_args(part):
+        for argument in arguments:
+            yield from _conversions_in(argument)
+    elif hasattr(part, "func"):
+        yield describe_function(part.func)
+    elif hasattr(part, "__get_pydantic_core_schema__"):  # such as EmailStr
+        yield getattr(part, "__name__", type(part).__name__)
+    else:
+        yield from (name for name in _TEXT_OPTIONS if getattr(part, name, None))
+
+
+def describe_function(function: Any) -> str:
+    """Return a text that is the same in every process, and changes with the function's own code."""
+    code = getattr(function, "__code__", None)
+    return getattr(function, "__qualname__", type(function).__name__) if code is None else _describe_code(code)
+
+
+def _describe_code(code: CodeType) -> str:
+    constants = [
+        _describe_code(each)
+        if isinstance(each, CodeType)
+        else repr(sorted(map(repr, each)) if isinstance(each, frozenset) else each)  # the order of a set varies
+        for each in code.co_consts
+    ]
+    return f"{code.co_code.hex()} {code.co_names} {constants}"

@@ -1,0 +1,177 @@
+"""Where the JSON of a record type has objects with fixed fields, however deeply they are nested. Pure.
+
+A field is identified by its *path*: its name, after the name of the field that contains it and a dot. So `qty` in the
+items of `lines` is `lines.qty`. Longer paths would be endless for a type that contains itself.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import types
+import typing
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Annotated, Any, Literal, NamedTuple, Union
+
+import msgspec
+
+
+class DeclaredField(NamedTuple):
+    """A field of a dataclass, a struct, a pydantic model or a TypedDict."""
+
+    name: str
+    json_name: str
+    annotation: Any
+    is_computed: bool = False
+    """Whether a function computes its default."""
+    aliases: tuple[str, ...] = ()
+    """Other names under which the type reads it."""
+
+
+@dataclass(eq=False)
+class ObjectShape:
+    """The JSON object of one class."""
+
+    fields: dict[str, DeclaredField] = field(default_factory=dict)
+    """By their names in the JSON."""
+    inner: dict[str, JsonShape] = field(default_factory=dict)
+    """The shapes of the fields that can contain objects."""
+    names: set[str] = field(default_factory=set)
+    """All names that the class reads."""
+    tags: dict[str, list[object]] = field(default_factory=dict)
+    """The allowed values of the fields that can tell the classes of a union apart."""
+
+    def allows(self, document: dict[str, Any]) -> bool:
+        return all(document[name] in values for name, values in self.tags.items() if name in document)
+
+
+@dataclass(eq=False)
+class JsonShape:
+    """What a JSON value of one annotation may be."""
+
+    objects: list[ObjectShape] = field(default_factory=list)
+    items: JsonShape | None = None
+    """Of the items, if it may be a list."""
+    values: JsonShape | None = None
+    """Of the values, if it may be a mapping."""
+
+    def object_for(self, document: dict[str, Any]) -> ObjectShape | None:
+        """Return the class that a JSON object most likely has: by its tags, and then by its fields."""
+        if len(self.objects) == 1:
+            return self.objects[0]
+
+        def likeness(each: ObjectShape) -> tuple[bool, int, int]:
+            return each.allows(document), len(document.keys() & each.names), -len(each.names)
+
+        return max(self.objects, key=likeness, default=None)
+
+
+def shape_of(record_type: type) -> JsonShape:
+    return _shape_of([record_type], {}, ()) or JsonShape()
+
+
+def fields_by_path(shape: JsonShape) -> dict[str, DeclaredField]:
+    """Return the fields of a shape at all depths."""
+    found: dict[str, DeclaredField] = {}
+    seen = set()
+    pending = [("", shape)]
+    while pending:
+        prefix, shape = pending.pop()
+        pending += [(prefix, inner) for inner in (shape.items, shape.values) if inner is not None]
+        for each in shape.objects:
+            if (prefix, each) not in seen:
+                seen.add((prefix, each))
+                found |= {prefix + name: declared for name, declared in each.fields.items()}
+                pending += [(f"{name}.", inner) for name, inner in each.inner.items()]
+    return found
+
+
+def _shape_of(annotations: list[Any], known: dict[type, ObjectShape], outer: tuple[Any, ...]) -> JsonShape | None:
+    """Return the shape of a value that has one of these annotations; None if it cannot contain an object."""
+    shape = JsonShape()
+    items: list[Any] = []
+    values: list[Any] = []
+    annotations = [each for each in annotations if each not in outer]  # a `type` statement may contain itself
+    for option in (option for annotation in annotations for option in _options(annotation)):
+        kind = typing.get_origin(option) or option
+        if not isinstance(kind, type):
+            continue
+        if kind in known:
+            shape.objects.append(known[kind])
+        elif (fields := declared_fields(kind)) is not None:
+            shape.objects.append(_object_shape(kind, fields, known))
+        elif issubclass(kind, Mapping):
+            values += typing.get_args(option)[1:]
+        elif issubclass(kind, Collection):
+            items += typing.get_args(option)
+    shape.items = _shape_of(items, known, (*outer, *annotations)) if items else None
+    shape.values = _shape_of(values, known, (*outer, *annotations)) if values else None
+    return shape if shape.objects or shape.items or shape.values else None
+
+
+def _object_shape(kind: type, fields: list[DeclaredField], known: dict[type, ObjectShape]) -> ObjectShape:
+    shape = known[kind] = ObjectShape()  # before its fields, which may have this class again
+    if issubclass(kind, msgspec.Struct) and (tag := kind.__struct_config__.tag_field):
+        shape.tags[tag] = [kind.__struct_config__.tag]
+        shape.names.add(tag)
+    for each in fields:
+        shape.fields[each.json_name] = each
+        shape.names.update((each.json_name, *each.aliases))
+        if typing.get_origin(each.annotation) is Literal:
+            shape.tags[each.json_name] = [getattr(one, "value", one) for one in typing.get_args(each.annotation)]
+        if inner := _shape_of([each.annotation], known, ()):
+            shape.inner[each.json_name] = inner
+    return shape
+
+
+def _options(annotation: Any) -> Iterator[Any]:
+    """Yield the members of a union, without what only wraps a type."""
+    origin = typing.get_origin(annotation)
+    if origin in (Union, types.UnionType):
+        for member in typing.get_args(annotation):
+            yield from _options(member)
+    elif origin is Annotated:
+        yield from _options(typing.get_args(annotation)[0])
+    elif origin is None and (inner := getattr(annotation, "__supertype__", getattr(annotation, "__value__", None))):
+        yield from _options(inner)  # of a NewType, or of a `type` statement
+    elif getattr(annotation, "__pydantic_root_model__", False):
+        yield from _options(annotation.model_fields["root"].annotation)
+    else:
+        yield annotation
+
+
+def declared_fields(kind: Any) -> list[DeclaredField] | None:
+    """Return the fields of a class that is stored as a JSON object; None for any other class."""
+    if not getattr(kind, "__pydantic_complete__", True) and hasattr(kind, "model_rebuild"):
+        kind.model_rebuild(raise_errors=False)  # it names a class that was defined after it
+    try:
+        if pydantic_fields := getattr(kind, "model_fields", None) or getattr(kind, "__pydantic_fields__", None):
+            return [_pydantic_field(kind, name, info) for name, info in pydantic_fields.items()]
+        if issubclass(kind, msgspec.Struct) and not kind.__struct_config__.array_like:
+            return [
+                DeclaredField(each.name, each.encode_name, each.type, each.default_factory is not msgspec.NODEFAULT)
+                for each in msgspec.structs.fields(kind)
+            ]
+        if dataclasses.is_dataclass(kind):
+            hints = typing.get_type_hints(kind)
+            return [
+                DeclaredField(each.name, each.name, hints[each.name], each.default_factory is not dataclasses.MISSING)
+                for each in dataclasses.fields(kind)
+            ]
+        if issubclass(kind, dict) and hasattr(kind, "__required_keys__"):
+            return [DeclaredField(name, name, hint) for name, hint in typing.get_type_hints(kind).items()]
+    except NameError:  # pydantic also resolves names that are local to a function
+        pass
+    return None
+
+
+def _pydantic_field(model: Any, name: str, info: Any) -> DeclaredField:
+    json_name = info.serialization_alias or name
+    alias = info.validation_alias or name
+    choices = getattr(alias, "choices", [alias])
+    read = [each if isinstance(each, str) else each.path[0] for each in choices]
+    config = getattr(model, "model_config", {})
+    if config.get("populate_by_name") or config.get("validate_by_name"):
+        read.append(name)
+    aliases = tuple(sorted({*read} - {json_name}))
+    return DeclaredField(name, json_name, info.annotation, info.default_factory is not None, aliases)

@@ -1,0 +1,53 @@
+"""Clients of 0.4.0 and of today share a table."""
+
+from dataclasses import dataclass, replace
+
+import pytest
+
+from shardkv import Client, Table
+from tests.worlds.releases import release
+
+WITH_TABLES = "075c68f0"
+"""Version 0.4.0."""
+
+OLD_PROGRAM = """
+import sys
+from dataclasses import dataclass
+from shardkv import Client, Table
+
+@dataclass
+class User:
+    id: int
+    email: str
+
+with Client(sys.argv[1], keyspace=sys.argv[2], timeout=60) as db:
+    users = db.table(Table("users", User, key="id", unique={"email": "email"}, indexes={"by_id": "id"}))
+    users.put(User(int(sys.argv[3]), f"{sys.argv[3]}@x"))
+    if sys.argv[3] == "3":
+        users.drop_index("by_id", wait=0)
+    print([user.id for user in users.index("email").scan()], users.verify().ok)
+"""
+
+
+@dataclass
+class User:
+    id: int
+    email: str
+    age: int = 0
+
+
+@pytest.mark.long
+def test_a_client_of_0_4_0_uses_a_table_with_a_history_and_a_migration(shared_cluster):
+    keyspace = shared_cluster.new_keyspace(shards=2)
+
+    def run_old(number):
+        return release(WITH_TABLES).run(OLD_PROGRAM, shared_cluster.address, keyspace, str(number)).strip()
+
+    assert run_old(1) == "[1] True"
+    with Client(shared_cluster.address, keyspace=keyspace, timeout=60) as db:
+        users = db.table(Table("users", User, key="id", unique={"email": "email"}))
+        users.put(User(2, "2@x"))
+        assert users.migrate(lambda user: replace(user, age=30), name="ages") == 2
+        assert run_old(3) == "[1, 2, 3] True"
+        assert users.update(3, age=40) and users.migrate(pytest.fail, name="ages") == 0
+        assert [user.age for user in users.index("email").scan()] == [30, 30, 40] and users.verify().ok
