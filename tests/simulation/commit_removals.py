@@ -5,6 +5,7 @@ from shardkv.transactions.marks import OldKeys
 from shardkv.transactions.pinned_rows import PinnedRows
 from shardkv.transactions.reads import AttemptReads
 from shardkv.transactions.retries import Retries
+from shardkv_node.engine.writes import hidden_keys
 from shardkv_node.reads.long_calls import RangeSteps
 from shardkv_node.replication.core.primary import Primary
 from shardkv_node.shard_changes.change_task import SplitMergeTask
@@ -30,6 +31,7 @@ def _returns(function, value):
 
 TORN, TWICE, MISSED = "is torn", "applied twice", "misses an acknowledged commit"
 LOCKED, OUTDATED = "writes_wait_for_what_a_part_has_read", "outdated_reads_are_refused"
+LATE_TTL = "ttls_start_at_the_commit_although_a_part_is_late"
 EXPIRY, BETWEEN = "rows_expire_between_prepare_and_finish", "reads_come_between_commit_and_finish"
 AGAIN, DEPOSED = "commit_is_sent_again", "deposed_primary_confirms_nothing"
 FROZEN, ENDING = "client_freezes_with_many_reservations", "reservations_end_with_their_request_or_period"
@@ -222,6 +224,13 @@ COMMIT_REMOVALS = {
         "callers_take_the_head_of_an_expiring_queue",
         "fails while keys expire",
         (ClusterBackend.reserve, "if self._open_scans:", "if False:"),
+    ),
+    "T35/commit": (LATE_TTL, "TTLs of a commit differ", (Parts._end, "time is not None and prepared_ms", "False")),
+    "T35/clocks": (LATE_TTL, "TTLs of a commit differ", (Parts._end, "on_clock_of_part(prepared_ms)", "clock_ms")),
+    "T35/move": (
+        "part_with_a_ttl_moves_to_a_clock_that_is_ahead",
+        "A move changes a TTL",
+        (hidden_keys.shifted_part, "+= by_ms", "+= 0"),
     ),
     "T28": (IN_DOUBT, "that does not have it", _returns(ClaimTable.set_doubt, None)),
 }

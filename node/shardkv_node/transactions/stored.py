@@ -1,7 +1,7 @@
 """The hidden rows of transactions, in msgpack, and the slots that they are stored in (engine/writes/hidden_keys.py).
 
-    part     [ticket, attempt, home key, shared keys, ranges, expiring keys, [keys, kinds, values, ttl_ms]]
-    record   [attempt, [first token of a shard, ticket]*]
+    part     [ticket, attempt, home key, shared keys, ranges, expiring keys, [keys, kinds, values, ttl_ms], prepared_ms]
+    record   [attempt, [first token of a shard, ticket]*, [clock_ms, prepare_ms] or nil]
     count    a number above all slots in use
 
 A row takes the lowest free slot, so that few keys are overwritten again and again, and leave few tombstones. With the
@@ -19,7 +19,7 @@ import msgspec
 
 from shardkv.errors import Corruption, Overloaded
 from shardkv.wire.frames import UNDECODABLE, encode
-from shardkv.wire.transactions import Range
+from shardkv.wire.transactions import CommitTime, Range
 from shardkv_node.engine.tablets.tablet import Tablet
 from shardkv_node.engine.writes.hidden_keys import PART, RECORD, SLOT_COUNT_KEY, SLOTS_MAX, slot_key
 
@@ -37,7 +37,7 @@ class PartRows(msgspec.Struct, array_like=True, gc=False):
     """PUT or DELETE."""
     values: list[bytes]
     ttl_ms: list[int]
-    """Counted from when the part is applied. 0: none. KEEP_TTL: the row keeps its expiry."""
+    """Counted from the commit (T35). 0: none. KEEP_TTL: the row keeps its expiry."""
 
 
 class StoredPart(msgspec.Struct, array_like=True, gc=False):
@@ -51,6 +51,8 @@ class StoredPart(msgspec.Struct, array_like=True, gc=False):
     expiring: list[bytes]
     """Keys with a TTL that the part depends on. They do not expire while it is stored (T3)."""
     changes: PartRows
+    prepared_ms: int = 0
+    """The time at which it was stored; 0 from 0.4.0. A move shifts it by its position (`shifted_part`)."""
 
 
 class CommitRecord(msgspec.Struct, array_like=True, gc=False):
@@ -58,6 +60,7 @@ class CommitRecord(msgspec.Struct, array_like=True, gc=False):
 
     attempt: bytes
     tickets: list[tuple[int | bytes, bytes]]
+    time: CommitTime | None = None
 
 
 class Slots:

@@ -13,11 +13,15 @@ never change them.
 
 from __future__ import annotations
 
+import msgspec
+
 POPPED_SUFFIX = b"v"
 
 PART, RECORD = b"p", b"c"
 SLOTS_MAX = 1 << 16
 SLOT_COUNT_KEY = bytes(8) + b"n" + bytes(2)
+PART_TIME_POSITION = 7
+"""Of `prepared_ms` among the fields of a part."""
 
 WATCH_PREFIX = b"\xff" * 16
 
@@ -29,6 +33,16 @@ def slot_key(letter: bytes, slot: int) -> bytes:
 
 def is_of_transaction(key: bytes) -> bool:
     return len(key) == len(SLOT_COUNT_KEY)
+
+
+def shifted_part(key: bytes, value: bytes, by_ms: int) -> bytes:
+    """Return a row of a transaction for a store whose clock is `by_ms` ahead. The TTLs of a part depend on its time."""
+    if not value or not key.startswith(bytes(8) + PART):
+        return value
+    fields = msgspec.msgpack.decode(value)
+    if len(fields) > PART_TIME_POSITION:
+        fields[PART_TIME_POSITION] += by_ms
+    return msgspec.msgpack.encode(fields)
 
 
 def is_of_watch(key: bytes) -> bool:
