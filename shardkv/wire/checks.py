@@ -106,7 +106,7 @@ def _check_ids(write: Write, count: int) -> None:
         fits = len(sessions) == SESSION_ID_BYTES and 0 < numbers < 1 << 64
     elif isinstance(sessions, list) and isinstance(numbers, list):
         matching = write.apart and len(sessions) == len(numbers) == count
-        fits = set(map(len, sessions)) == {SESSION_ID_BYTES} and min(numbers) > 0
+        fits = matching and set(map(len, sessions)) == {SESSION_ID_BYTES} and min(numbers) > 0
     else:
         matching = fits = False
     if not matching:

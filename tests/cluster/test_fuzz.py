@@ -474,6 +474,9 @@ def corpus() -> dict[str, bytes]:
         "then-write-with-fewer-numbers-than-rows": one(
             *(WRITE, 5, 0, 0, None, [b"l" * SESSION_ID_BYTES] * 2, [1], 1, keys * 2, [b"v"] * 2, [ROUTE] * 2, 0, True)
         ),
+        "then-write-with-a-session-and-no-number": one(
+            *(WRITE, 5, 0, 0, None, [b"l" * SESSION_ID_BYTES], [], 1, keys, [b"v"], [ROUTE], 0, True)
+        ),
         "then-write-of-kind-3": write(3, keys, [b"v"]),
         "then-delete-with-a-value": write(2, keys, [b"v"]),
         "then-incr-beside-a-put": write(b"\5\1", keys * 2, [b"1"] * 2),

@@ -71,6 +71,8 @@ GONE, ONE = (b"k", b""), (b"k", b"1")
         (write(PUT, K, L, session=[SESSION] * 2, number=[1, 2]), "has one id"),
         (write(PUT, K, L, session=[SESSION] * 2, number=1, apart=True), "has one id"),
         (write(PUT, K, L, session=[SESSION], number=[1], apart=True), "has one id"),
+        (write(PUT, K, session=[SESSION], number=[], apart=True), "has one id"),
+        (write(PUT, K, session=[], number=[1], apart=True), "has one id"),
         (write(PUT, K, L, session=[SESSION] * 2, number=[1, 0], apart=True), "a number from 1"),
         (write(PUT, K, L, session=[SESSION, b""], number=[1, 1], apart=True), "a session of 16 bytes"),
         # kinds
