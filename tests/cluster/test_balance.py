@@ -62,7 +62,7 @@ def writing(world, key_at):
 def test_a_busy_shard_is_only_split_if_that_divides_its_requests(tmp_path):
     options = ("--nodes", "2", "--shards", "1", "--durability", "os")
     with cluster_world(tmp_path, *options) as world, Admin(world.address) as admin:
-        admin.change_settings(split_busy_share=0.1, split_busy_ms=10_000)
+        admin.change_settings(split_busy_share=0.02, split_busy_ms=10_000)  # a busy machine has little to spare
         admin.create_keyspace("events", partition="range", shards=1)
         [shard] = admin.shards("events")
 

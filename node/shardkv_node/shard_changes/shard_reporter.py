@@ -45,7 +45,7 @@ WAIT_MS_MAX = 10_000
 MEAN_S = 15.0
 """About how far back the mean load reaches: long enough that a burst moves no shard."""
 SAMPLED_BUSY_MIN = 0.1
-"""Requests are only sampled while the node uses this share of a core."""
+"""Requests are only sampled while the node uses this share of a core, or `split_busy_share` if that is less."""
 JUDGED_SHARDS = 3
 """The busiest shards, for which the report says whether a split would divide their load."""
 
@@ -121,7 +121,7 @@ class ShardReporter:
         self._load_splits = {}
         if self._sample is None:
             return
-        if self._busy.rate < SAMPLED_BUSY_MIN:
+        if self._busy.rate < min(SAMPLED_BUSY_MIN, self._context.views.newest.settings.split_busy_share):
             self._sample.stop()
             return
         for shard in nlargest(JUDGED_SHARDS, self._stats, key=lambda each: self._stats[each].mean_ops.rate):
