@@ -116,6 +116,8 @@ def waiting_for(node: str) -> Advice:
 def more_nodes(cluster: ClusterState) -> Advice:
     """Return how to get another node that can take shards."""
     stopped = sorted(name for name in active_nodes(cluster.topology) if not cluster.is_up(name))
+    if awaited := [name for name in stopped if not cluster.is_unreachable(name)]:  # a new controller has no reports
+        return advice(f"Waiting for reports from {', '.join(awaited)}.")
     return advice(*((Step("start", stopped), ", or ") if stopped else ()), Step("add_node"), ".")
 
 

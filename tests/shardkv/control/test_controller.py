@@ -141,6 +141,16 @@ def test_a_node_that_is_away_with_the_only_copy_is_waited_for_unless_the_loss_is
     assert {play.job(1).state, play.job(2).state} == {"done"}
 
 
+def test_a_new_controller_waits_for_reports_before_it_advises_to_start_nodes() -> None:
+    play = Play(Book("n1", "n2", "n3", shards=3), away_ms=5000)
+    play.silent |= {"n2", "n3"}
+    play.ask(job_documents.submit_remove(play.book.topology, "n1", 0))
+    play.tick(3)
+    assert play.job().problem == "No other node can take shards now. Waiting for reports from n2, n3."
+    play.tick(5)
+    assert play.job().problem.startswith("No other node can take shards now. Start n2, n3, or ")
+
+
 def test_the_last_node_cannot_be_removed() -> None:
     with pytest.raises(InvalidArgument, match="is the last one"):
         job_documents.submit_remove(Book("n1").topology, "n1", 0)
