@@ -35,7 +35,7 @@ def shardkv(world, command):
 
 
 def add_user(world, name, right):
-    token = json.loads(shardkv(world, f"user add {name} --json").splitlines()[-1])["token"]
+    token = json.loads(shardkv(world, f"user add {name} --json"))["token"]
     shardkv(world, f"user grant {name} {right}")
     return token
 

@@ -124,13 +124,13 @@ class Kubernetes:
         until(found, timeout_s=120, what=f"pod {prefix}")
         return found()[0]["spec"]
 
-    def run_pod(self, name, host, spec=None):
+    def run_pod(self, name, host, spec=None, stdout=None):
         spec, address = spec or self.pod(name), self.net.addresses[host]
         volumes = {volume["name"]: self._volume(name, volume) for volume in spec["volumes"]}
         fields = {"metadata.name": name, "status.podIP": address, "spec.nodeName": f"machine-of-{host}"}
         fields[f"metadata.labels['{ZONE_LABEL}']"] = self.zone_of(name)
         for container in spec["containers"]:
-            self._run_container(name, host, container, volumes, fields)
+            self._run_container(name, host, container, volumes, fields, stdout)
         probes = [each["readinessProbe"]["httpGet"] for each in spec["containers"] if "readinessProbe" in each]
         self._probes[name] = [(address, probe["port"], probe["path"]) for probe in probes]
 
@@ -145,7 +145,7 @@ class Kubernetes:
             files = {name: base64.b64decode(value).decode() for name, value in data.items()}
         return directory / volume["name"], files, volume.get("secret", {}).get("defaultMode", 0o644)
 
-    def _run_container(self, pod, host, container, volumes, fields):
+    def _run_container(self, pod, host, container, volumes, fields, stdout):
         mounts = {mount["mountPath"]: volumes[mount["name"]] for mount in container["volumeMounts"]}
         variables = {}
 
@@ -167,14 +167,21 @@ class Kubernetes:
                     variables[variable["name"]] = self.api(f"{CORE}/configmaps/{name}")["data"][key]
                 case _:
                     variables[variable["name"]] = expand(variable["value"])
-        self._spawn(pod, host, map(expand, container["command"] + container.get("args", [])), **variables)
+        self._spawn(
+            pod, host, map(expand, container["command"] + container.get("args", [])), stdout=stdout, **variables
+        )
 
     def run_job(self, spec, code=0, host="desk"):
-        """Run a pod to its end, and return what it printed."""
-        (output := self.directory / "job.out").unlink(missing_ok=True)
-        self.run_pod("job", host, spec)
-        assert self._processes["job"][-1].wait(180) == code, output.read_text()
-        return output.read_text()
+        """Run a pod to its end. Return its stdout; if it is expected to fail, also its stderr.
+
+        A command that succeeds may write to stderr too, for example that it is waiting.
+        """
+        output, errors = self.directory / "job-stdout.out", self.directory / "job.out"
+        errors.unlink(missing_ok=True)
+        with output.open("wb") as stdout:
+            self.run_pod("job", host, spec, stdout)
+        assert self._processes["job"][-1].wait(180) == code, output.read_text() + errors.read_text()
+        return output.read_text() + (errors.read_text() if code else "")
 
     def execute(self, pod, command, container=0, host="desk"):
         """Like `kubectl exec`."""
@@ -198,11 +205,15 @@ class Kubernetes:
     def wait_ready(self, *pods):
         until(lambda: all(self.probe(pod) == 200 for pod in pods), timeout_s=120, what=f"readiness of {pods}")
 
-    def _spawn(self, name, host, command, **variables):
+    def _spawn(self, name, host, command, *, stdout=None, **variables):
         variables["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         with (self.directory / f"{name}.out").open("ab") as output:
             process = subprocess.Popen(
-                self.net.command(host, *command), env=variables, cwd=self.directory, stdout=output, stderr=output
+                self.net.command(host, *command),
+                env=variables,
+                cwd=self.directory,
+                stdout=stdout or output,
+                stderr=output,
             )
         self._processes.setdefault(name, []).append(process)
 
