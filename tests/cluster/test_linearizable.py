@@ -15,7 +15,8 @@ import pytest
 from tests.worlds.hot_keys import HotKeys, check_versions
 from tests.worlds.linearizability import Register, check
 from tests.worlds.nemesis import Nemesis
-from tests.worlds.wired_cluster import WiredCluster, wired_cluster
+from tests.worlds.waiting import until
+from tests.worlds.wired_cluster import WiredCluster, few_connection_attempts, wired_cluster
 
 CLIENTS, CLIENTS_LONG = 6, 12
 """So many threads, and as many asyncio tasks, read and write at once."""
@@ -48,12 +49,12 @@ def one_history(world: WiredCluster, seed: int, *, rounds: int, clients: int) ->
             lane.join()
         assert not any(lane.surprises for lane in lanes), [lane.surprises for lane in lanes]
         world.wait_serving()
+        until(lambda: all(diary.counts["acknowledged"] for diary in load.diaries), what="every client gets through")
     finally:
         load.stop()  # or its threads would slow down all later tests of this process
     assert not load.surprises, load.surprises
     check_versions(load.versions)
     check(load.operations, Register())
-    assert all(diary.counts["acknowledged"] for diary in load.diaries), "a client never got through"
     assert load.counts["unknown"], "no fault left an outcome unknown: the faults did not hit"
     faults = sum((lane.counts for lane in lanes), Counter[str]())
     told = ", ".join(f"{number} {what}" for what, number in load.counts.items())
@@ -61,7 +62,8 @@ def one_history(world: WiredCluster, seed: int, *, rounds: int, clients: int) ->
 
 
 def run(directory: Path, partition: str, seeds: Iterable[int], *, rounds: int, clients: int) -> None:
-    with wired_cluster(directory, partition=partition, config=CONFIG.format(durability=DURABILITY[partition])) as world:
+    config = CONFIG.format(durability=DURABILITY[partition])
+    with few_connection_attempts(), wired_cluster(directory, partition=partition, config=config) as world:
         for seed in seeds:
             try:
                 print(f"\n{partition}, seed {seed}: {one_history(world, seed, rounds=rounds, clients=clients)}")

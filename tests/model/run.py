@@ -16,13 +16,12 @@ from unittest import mock
 import tests.model.transaction_operations  # noqa: F401 - registers its operations
 from shardkv import Admin, AsyncClient, Client
 from shardkv.topology.tokens import TOKEN_OF
-from shardkv.transport.overlap import OVERLAP_MAX_S
 from tests.model.caller import MIDDLE, Caller, SwapCase
 from tests.model.faults import FAULTS, Fault, calm
 from tests.model.operations import operations_of, write
 from tests.model.range_operations import delete_range, delete_range__limited, scan
 from tests.worlds.cluster import SMALL_ENGINE
-from tests.worlds.wired_cluster import wired_cluster
+from tests.worlds.wired_cluster import few_connection_attempts, wired_cluster
 
 STEPS = 8
 """Random operations of each caller in a round, after its own."""
@@ -192,9 +191,7 @@ def model_run(directory, setup):
     with (
         mock.patch("shardkv.client.blocking.transport.CALLS_BEFORE_DIRECT", 0),
         mock.patch("shardkv.client.aio.transport.CALLS_BEFORE_DIRECT", 0),
-        # All callers share this process with the proxies. On a busy machine, four attempts to connect per second and
-        # caller are more than the proxies accept, and they would never catch up.
-        mock.patch("shardkv.transport.overlap.OVERLAP_MIN_S", OVERLAP_MAX_S),
+        few_connection_attempts(),
         setup.cluster(directory, config=setup.config) as world,
         Admin(_behind_the_proxies(world), timeout=TIMEOUT_S, **setup.admin_options) as admin,
         contextlib.closing(Run(world, admin, setup)) as run,

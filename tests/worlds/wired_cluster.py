@@ -15,12 +15,15 @@ import signal
 import subprocess
 import threading
 import time
+import tomllib
 from collections.abc import Callable, Coroutine, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
+from unittest import mock
 
 from shardkv import Admin, Client
 from shardkv.errors import ShardKVError
+from shardkv.transport.overlap import OVERLAP_MAX_S
 from tests.worlds.forked import start_module
 from tests.worlds.ports import kept_port
 from tests.worlds.proxy import Proxy
@@ -201,6 +204,14 @@ class WiredCluster:
         self.wires.close()
 
 
+def few_connection_attempts() -> contextlib.AbstractContextManager[object]:
+    """For tests with many callers, which share this process with the proxies.
+
+    On a busy machine, four attempts per second and caller are more than the proxies accept, and they never catch up.
+    """
+    return mock.patch("shardkv.transport.overlap.OVERLAP_MIN_S", OVERLAP_MAX_S)
+
+
 @contextlib.contextmanager
 def wired_cluster(
     directory: Path, *, partition: str, nodes: int = 3, routers: int = 2, config: str = ""
@@ -209,7 +220,8 @@ def wired_cluster(
     world = WiredCluster(directory, partition=partition, nodes=nodes, routers=routers, config=config)
     try:
         world.start()
-        with Admin(world.addresses, timeout=SERVING_TIMEOUT_S) as admin:
+        secret_file = tomllib.loads(config).get("cluster", {}).get("secret_file")
+        with Admin(world.addresses, timeout=SERVING_TIMEOUT_S, secret_file=secret_file) as admin:
             admin.change_settings(auto_balance=False)
         yield world
     finally:

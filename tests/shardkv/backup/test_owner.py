@@ -19,13 +19,10 @@ from tests.worlds.following import following
 
 
 @pytest.mark.long
-def test_routers_and_nodes_require_the_secret(tmp_path, monkeypatch):
+def test_routers_and_nodes_require_the_secret(tmp_path):
     secret, location = tmp_path / "secret", tmp_path / "backups"
     make_secret(secret)
-    monkeypatch.setenv("SHARDKV_SECRET_FILE", str(secret))  # the start of the world changes a setting
-    with cluster(tmp_path, 1, f'[cluster]\nsecret_file = "{secret}"\n') as world, contextlib.ExitStack() as stack:
-        monkeypatch.delenv("SHARDKV_SECRET_FILE")
-        world.admin = stack.enter_context(Admin(world.addresses, timeout=60))
+    with cluster(tmp_path, 1, f'[cluster]\nsecret_file = "{secret}"\n') as world:
         for call, where in ((world.admin.create_backup, location), (world.admin.restore_backup, GOLDEN)):
             with pytest.raises(AuthError):
                 call(where)
