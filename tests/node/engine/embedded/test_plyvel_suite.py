@@ -30,8 +30,9 @@ NOT_AS_ROOT = {"test_open_read_only_dir"}
 
 def suite(directory: Path) -> Path:
     """Download plyvel's source archive; return its test file."""
-    download = [sys.executable, "-m", "pip", "download", "--no-deps", "--no-binary", ":all:", "--dest", str(directory)]
-    done = subprocess.run([*download, SUITE], capture_output=True, text=True, timeout=100, check=False)
+    # pip installs the build tools to read the metadata. With `--no-binary :all:`, it would build those too.
+    download = [sys.executable, "-m", "pip", "download", "--no-deps", "--no-binary", "plyvel", "--dest", str(directory)]
+    done = subprocess.run([*download, SUITE], capture_output=True, text=True, timeout=280, check=False)
     archives = list(directory.glob("*.tar.gz"))
     if done.returncode or not archives:
         pytest.skip(f"{SUITE} could not be downloaded: {done.stderr.strip()[-300:]}")
@@ -40,7 +41,6 @@ def suite(directory: Path) -> Path:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(400)
 def test_plyvels_own_tests_fail_only_where_a_difference_is_documented(tmp_path: Path) -> None:
     work = tmp_path / "work"
     work.mkdir()
