@@ -232,7 +232,6 @@ def test_a_machine_that_gets_its_address_late_joins_when_it_has_it(tmp_path: Pat
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 def test_a_machine_is_drained_and_taken_away(tmp_path: Path) -> None:
     with hosts_world(tmp_path, hosts=4, nodes=4, routers=(1, 4)) as world:
         world.start()

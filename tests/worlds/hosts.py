@@ -36,6 +36,8 @@ from tests.worlds.waiting import until
 UNITS = Path(__file__).parents[2] / "configs" / "systemd" / "several-machines"
 CLIENT = "client"
 ROUTER_PORT, META_PORT, NODE_PORT, ETCD_PORT = 7400, 7401, 7402, 2379
+COMMAND_TIMEOUT_S = 240
+"""A command may wait for a job that moves ten shards. On a busy machine, each takes several seconds."""
 SERVING_TIMEOUT_S = 120
 MORE_CONFIG = """
 [engine]
@@ -233,7 +235,7 @@ class Hosts:
             env={**os.environ, "SHARDKV_ROUTER": ",".join(self.addresses)},
             capture_output=True,
             text=True,
-            timeout=60,
+            timeout=COMMAND_TIMEOUT_S,
             check=False,
         )
 

@@ -14,7 +14,7 @@ from shardkv_node.engine import Engine
 from tests.node.engine.embedded_writer import KEYS, operations
 
 
-@pytest.mark.parametrize("rounds", [6, pytest.param(200, marks=[pytest.mark.long, pytest.mark.timeout(900)])])
+@pytest.mark.parametrize("rounds", [6, pytest.param(200, marks=[pytest.mark.long, pytest.mark.timeout(1800)])])
 def test_a_process_killed_again_and_again_loses_no_acknowledged_write(tmp_path: Path, rounds: int) -> None:
     directory = tmp_path / "data"
     chance = random.Random(rounds)

@@ -21,6 +21,7 @@ def test_a_directed_schedule(scenario, seeds):
 
 
 @pytest.mark.long
+@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("seeds", [range(40, 64), range(64, 440)], ids=str)
 def test_random_faults_and_changes_lose_nothing(seeds):
     counts = sum((Storm(seed).run() for seed in seeds), Counter())

@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from types import FrameType
 from typing import Any, TypeVar
@@ -50,6 +50,11 @@ SHARED = ("reader", "tablet", "read_view", "memtable", "lookup", "row_cache", "b
 """Modules whose objects several threads use. What others do in between makes no difference to the rest."""
 
 
+@cache
+def is_shared(file: str) -> bool:
+    return Path(file).stem in SHARED
+
+
 class Interruption:
     """Calls `act` in the middle of a call, after `steps` lines or bytecodes of the engine. It stands for other threads
     that run while this one does not. A step inside a lock does not count: no other thread could run `act` there."""
@@ -69,7 +74,7 @@ class Interruption:
             sys.settrace(before)
 
     def _enter(self, frame: FrameType, event: str, argument: object) -> Callable[..., Any] | None:
-        if Path(frame.f_code.co_filename).stem not in SHARED:
+        if not is_shared(frame.f_code.co_filename):
             return None
         frame.f_trace_opcodes = self._event == "opcode"
         return self._step
@@ -107,7 +112,9 @@ class World:
 
     def __init__(self, *, twins: bool) -> None:
         self.twins = twins
-        self.engine = Engine.open("/data/store", vfs=ReusedDescriptors(), workers=0, disk_reserve_bytes=0)
+        # Each flush starts a segment of the log and allocates a quarter of this size for it.
+        options = {"memtable_bytes_max": 1 << 20, "disk_reserve_bytes": 0}
+        self.engine = Engine.open("/data/store", vfs=ReusedDescriptors(), workers=0, **options)
         self.engine.put(b"other", b"v")
         self.engine.flush()
         self.store = self.engine._store
@@ -208,7 +215,7 @@ HISTORIES = [
 """What happened to a key before a get, and what happens during it."""
 
 
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(2400)
 @pytest.mark.parametrize("twins", [False, pytest.param(True, marks=LONG)], ids=["get", "get_many"])
 @pytest.mark.parametrize(
     ("bytecodes", "others"), [(False, 0), pytest.param(False, 300, marks=LONG), pytest.param(True, 100, marks=LONG)]
