@@ -88,6 +88,8 @@ class Battery:
             sys.exit(f"Part {part} ended without a result, with exit code {code}.")
         self.require_unchanged()
         result = {"state": "failed" if code else "passed", "seconds": round(time.monotonic() - started)}
+        before = self.result(part)
+        result["failed_earlier"] = sorted({*before.get("failed_earlier", ()), *before.get("failed", ())})
         self._result_file(part).parent.mkdir(parents=True, exist_ok=True)
         self._result_file(part).write_text(json.dumps(result | json.loads(report)))
         return code == 0
@@ -117,6 +119,8 @@ def describe(status):
             counts = f"{part['passed']} passed, {len(part['failed'])} failed, {len(part['skipped'])} skipped"
             details = [f"{counts} in {part['seconds']} s"]
             details += [f"failed: {test}" for test in part["failed"]]
+            flaky = [test for test in part.get("failed_earlier", ()) if test not in part["failed"]]
+            details += [f"failed in an earlier run: {test}" for test in flaky]
             details += [f"skipped: {test}: {message}" for test, message in part["skipped"].items()]
             lines += [" " * 14 + detail for detail in details]
     return "\n".join(lines)

@@ -92,6 +92,9 @@ class Outcome:
         return {test: message for test, message in self._skipped.items() if message not in ALLOWED_SKIPS}
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
+        is_filtered = session.config.getoption("keyword") or session.config.getoption("markexpr")
+        if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and not is_filtered:
+            session.exitstatus = pytest.ExitCode.OK  # a test that is longer than a part leaves its neighbors empty
         if self._unexpected_skips() and session.exitstatus == pytest.ExitCode.OK:
             session.exitstatus = pytest.ExitCode.TESTS_FAILED
         if self._report_file:

@@ -140,6 +140,22 @@ def test_a_failed_part_runs_again_after_the_others(project):
 
 
 @pytest.mark.long
+def test_a_run_that_passes_does_not_hide_an_earlier_failure(project):
+    project.write("tests/test_b.py", "import os\ndef test_it(): assert 'UNLUCKY' not in os.environ\n")
+    project.commit()
+    assert "earlier" not in project.battery("--part", "2", code=1, UNLUCKY="1")
+    for _ in range(2):
+        assert "failed in an earlier run: tests/test_b.py::test_it" in project.battery("--part", "2")
+    assert project.states() == ["not run", "passed"]
+
+
+@pytest.mark.long
+def test_an_empty_part_passes_unless_a_filter_has_emptied_it(project):
+    assert "no tests ran" in project.part("1/100")
+    project.part("1/2", "-k", "misspelt", code=pytest.ExitCode.NO_TESTS_COLLECTED)
+
+
+@pytest.mark.long
 def test_changed_files_give_no_result(project):
     project.write("tests/test_b.py", "def test_it(): open('tests/test_a.py', 'a').write('# changed')\n")
     assert "Running" not in project.battery("--part", "2", code=1)
