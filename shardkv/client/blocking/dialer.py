@@ -94,7 +94,7 @@ class _Search:
         self._dialer = dialer
         self._deadline = deadline
         self._started = time.monotonic()
-        self._ended: threads.Inbox[_Ended] = threads.Inbox()
+        self._ended: threads.Handover[_Ended] = threads.Handover()
         self._overlaps = False
         self._is_over = False
         self._logins: list[Address] = []

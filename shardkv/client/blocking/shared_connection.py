@@ -57,7 +57,7 @@ class SharedConnection:
     def exchange(self, calls: Sequence[ClientCall], timeout_s: float, deadline: float) -> None:
         """Send the calls and complete them. Raises the errors of `Dialer.connect`: then none was sent."""
         background = self._background or self._start()
-        results: threads.Inbox[_Result] = threads.Inbox()
+        results: threads.Handover[_Result] = threads.Handover()
         background.submit([call.request() for call in calls], timeout_s, deadline, results)
         result = results.get(max(0.0, deadline - time.monotonic()) + LATE_S)
         if result is None:
@@ -107,7 +107,7 @@ class _Background:
         self._loop = threads.start_loop()
 
     def submit(
-        self, requests: list[Request], timeout_s: float, deadline: float, results: threads.Inbox[_Result]
+        self, requests: list[Request], timeout_s: float, deadline: float, results: threads.Handover[_Result]
     ) -> None:
         """Send requests, and put their outcomes into `results`, or the reason why none was sent."""
 

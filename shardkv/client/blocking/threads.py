@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Inbox(Generic[T]):
+class Handover(Generic[T]):
     """Passes results from any thread to one that waits for them.
 
     A `queue.Queue` stays locked if a signal handler raises at the wrong step. In CPython 3.11, `SimpleQueue.get` waits
