@@ -41,7 +41,8 @@ JOINED_PAYLOAD_BYTES = 4096
 COPIED_BYTES_MAX = 64 * 1024
 """Maximum size of a payload that is copied behind its group header. A longer one is written separately."""
 ZEROED_SYNC_BYTES_MAX = 32 * 1024
-"""Mean size of syncs up to which zeros are written ahead. Beyond it, writing all twice costs more than it saves."""
+"""Zeros are written ahead while most bytes are in syncs up to this size. For larger ones, writing all twice costs more
+than it saves."""
 _NEVER = 1 << 62
 _FIXARRAY = 0x90
 _ARRAY32_HEAD = 0xDD
@@ -100,9 +101,9 @@ class LogWriter:
         "_prepare_at",
         "_prepared",
         "_reserved",
+        "_small_bytes",
         "_sync_error",
         "_sync_lock",
-        "_syncs",
         "_write",
         "_zeroed",
         "hlc",
@@ -125,8 +126,8 @@ class LogWriter:
         """Bytes to keep reserved after `offset`; 0: none."""
         self._reserved = self._zeroed = 0
         """The end of the reserved space, and of the zeros that were written there."""
-        self._prepared, self._syncs = file.offset, 0
-        """The offset at the last `_prepare`, and the number of syncs since."""
+        self._prepared, self._small_bytes = file.offset, 0
+        """The offset at the last `_prepare`, and the bytes that small syncs have covered since."""
         self._prepare_at = _NEVER
         self._sync_error: StorageError | None = None
         """The error of the first failed sync."""
@@ -218,7 +219,7 @@ class LogWriter:
         much more would count as slow (syncer.py).
         """
         offset, step = self.offset, self._ahead_bytes // 4
-        are_small = self._syncs and offset - self._prepared <= self._syncs * ZEROED_SYNC_BYTES_MAX
+        are_small = 2 * self._small_bytes > offset - self._prepared
         try:
             if self._reserved - offset < 2 * step:
                 self._file.reserve(offset + self._ahead_bytes)
@@ -229,7 +230,7 @@ class LogWriter:
         except StorageError:  # no space, or not supported: the file grows with each write instead
             self._prepare_at = _NEVER
         else:
-            self._prepared, self._syncs = offset, 0
+            self._prepared, self._small_bytes = offset, 0
             self._prepare_at = max(offset + step // 8, self._zeroed - step // 8)
 
     def trim(self) -> None:
@@ -254,9 +255,10 @@ class LogWriter:
 
     def note_synced(self, offset: int) -> None:
         """Record that a finished sync covered the bytes before `offset`."""
-        if offset > self.synced_offset:
+        if (size := offset - self.synced_offset) > 0:
             self.synced_offset = offset
-            self._syncs += 1
+            if size <= ZEROED_SYNC_BYTES_MAX:
+                self._small_bytes += size
 
     @property
     def needs_sync(self) -> bool:

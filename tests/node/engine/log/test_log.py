@@ -285,6 +285,16 @@ def test_zeros_are_written_only_ahead_of_many_small_syncs(groups, size, times) -
     assert vfs.size(PATH) == log.offset
 
 
+def test_no_zeros_are_written_if_most_bytes_are_in_large_syncs() -> None:
+    vfs = CrashVfs()
+    log = synced_log(vfs, 0, 0)
+    for size in ([100] * 9 + [100_000]) * 20:
+        log.append_payload(b"x" * size, 1)
+        log.sync()
+        log.note_synced(log.offset)
+    assert f"write zeros to {PATH}.tmp" not in vfs.journal
+
+
 def test_a_disk_too_full_for_the_zeros_still_takes_the_groups() -> None:
     clean, vfs = CrashVfs(), CrashVfs()
     synced_log(clean, 100, 5000)
