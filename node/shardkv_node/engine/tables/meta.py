@@ -39,6 +39,12 @@ class TableMeta(msgspec.Struct, array_like=True, frozen=True):
     last_expiry: int = 0
     """Latest expiry of a row, in milliseconds since 1970. 0: no row has one, or a release before this field wrote the
     table."""
+    first_expiry: int = 0
+    """Likewise, the earliest one."""
+
+    def may_have_dead_rows(self, now_ms: float) -> bool:
+        """Return whether rewriting this file alone might remove a row."""
+        return bool(self.tombstones or self.clipped or (self.expiring and self.first_expiry <= now_ms))
 
     @property
     def low(self) -> bytes:

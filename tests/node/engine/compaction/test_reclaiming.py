@@ -26,8 +26,8 @@ HOUR_S = 3600
 class BusyWorld(World):
     """Another tablet is written to before each tick."""
 
-    def __init__(self, memtable_bytes: int = 1 << 20) -> None:
-        super().__init__(replace(OPTIONS, memtable_bytes_max=memtable_bytes, durability="os"))
+    def __init__(self, memtable_bytes: int = 1 << 20, **options: int) -> None:
+        super().__init__(replace(OPTIONS, memtable_bytes_max=memtable_bytes, durability="os", **options))
         self.other = self.store.tablets.create(b"other")
         self.chance = random.Random(1)
 
@@ -151,6 +151,23 @@ def test_a_third_leaves_within_hours_and_a_single_row_within_a_week() -> None:
     world.delete(KEYS[-1:])
     world.work(7 * 24 * HOUR_S + 2 * HOUR_S, step_s=HOUR_S)
     assert world.table_bytes() < rest - 900
+
+
+def test_only_the_files_with_dead_rows_are_rewritten_each_week() -> None:
+    world, week_s = BusyWorld(table_bytes_max=50_000), 7 * 24 * HOUR_S
+
+    def files() -> list[str]:
+        return [meta.file_name for level in world.store.catalog.levels_of(world.tablet) for meta in level]
+
+    world.put(KEYS, ttl_s=52 * week_s)
+    world.put(KEYS[150:151], ttl_s=week_s + 4 * HOUR_S)
+    world.compact()
+    before = files()
+    world.work(week_s + 2 * HOUR_S, step_s=2 * HOUR_S)
+    assert files() == before and len(before) > 3
+    world.work(week_s + 6 * HOUR_S, step_s=2 * HOUR_S)
+    assert len({*before} - {*files()}) == 1
+    assert sum(meta.count for level in world.store.catalog.levels_of(world.tablet) for meta in level) == len(KEYS) - 1
 
 
 def test_live_rows_are_neither_rewritten_nor_sampled_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
