@@ -14,6 +14,7 @@ from shardkv.transport.meter import CONFLICTS
 from shardkv.web.collector import ClusterSample, ProcessState
 from shardkv.web.health import health_of, shard_states, slow_nodes_of
 
+DISK_USE = ("disk_data_bytes", "disk_log_bytes", "disk_history_bytes")
 SLOW_REQUESTS_SHOWN = 50
 BOUND_BYTES_SHOWN = 80
 
@@ -53,6 +54,7 @@ def _process(process: ProcessState, slow: dict[str, str]) -> dict[str, Any]:
         "started_ms": process.metrics.started_ms,
         "resident_bytes": process.metrics.resident_bytes,
         **{name: process.metrics.details.get(name) for name in ("disk", "watches", "history_bytes")},
+        **{name: process.metrics.details.get(name) for name in DISK_USE},
         "transactions": process.metrics.details.get("transactions") if process.role == "node" else None,
         "snapshots": process.metrics.details.get("snapshots"),
     }

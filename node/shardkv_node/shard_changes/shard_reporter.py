@@ -97,6 +97,9 @@ class ShardReporter:
         """Returns the latency that the server of this node measures."""
         self.watches: Callable[[], dict[str, Any]] = dict
         """Returns the fields of the report that are about watches."""
+        self.disk_use: Callable[[], dict[str, Any]] = dict
+        """Returns those about the size of its files."""
+        self._disk_use: dict[str, Any] = {}
         self._waiting = Tasks()
         """Requests that wait until a topology is carried out."""
 
@@ -109,6 +112,7 @@ class ShardReporter:
         """Update the load of the node and of all shards, and the sizes of some."""
         self._measure_shards()
         self._measure_busy()
+        self._disk_use = self.disk_use()
         self._stored_bytes = sum(table.size for table in self._store.catalog.files.metas())
 
     def _measure_busy(self) -> None:
@@ -214,6 +218,7 @@ class ShardReporter:
             in_doubt_s=max(ages, default=0.0),
             busy=min(1.0, self._busy.rate),
             **self._disk(),
+            **self._disk_use,
             **self.watches(),
         )
 

@@ -143,7 +143,7 @@ def cluster_text(status: dict[str, Any]) -> str:
     if cluster is not None:
         shown = {process["name"] for process in status.get("processes", ())}
         parts += _others([process for process in cluster["processes"] if process["name"] not in shown])
-        parts += [_nodes(cluster), *_watches(cluster), *_replicas(cluster), *_zones(cluster)]
+        parts += [_nodes(cluster), *_disks(cluster), *_watches(cluster), *_replicas(cluster), *_zones(cluster)]
         parts += [*cluster.get("notes", ()), *_jobs(cluster)]
         parts += [*backup_lines(cluster, time.time()), *_advice(cluster)]
     hung = [each["name"] for each in status.get("processes", ()) if each["state"] == "not answering"]
@@ -279,6 +279,16 @@ def _node(node: dict[str, Any]) -> tuple[str, ...]:
         node.get("version") or "-",
         ", ".join(problems) or "-",
     )
+
+
+def _disks(cluster: dict[str, Any]) -> list[str]:
+    rows = []
+    for node in cluster["nodes"]:
+        if node.get("disk_data_bytes") is not None:
+            parts = [node[f"disk_{kind}_bytes"] for kind in ("data", "log", "history")]
+            sizes = sum(parts), *parts, node["free_bytes"], node["disk_size_bytes"]
+            rows.append((node["name"], *map(size_text, sizes)))
+    return [table(("node", "disk used", "data", "logs", "history", "free", "of"), rows)] if rows else []
 
 
 def _watches(cluster: dict[str, Any]) -> list[str]:

@@ -156,5 +156,9 @@ class NodeReport(msgspec.Struct, frozen=True):
     """Equal for the nodes of a host that share a file system."""
     stored_bytes: int | None = None
     """Size of its tables on disk, after compression."""
+    disk_data_bytes: int | None = None
+    disk_log_bytes: int | None = None
+    disk_history_bytes: int | None = None
+    """Size of its files, as in `Node`. 0.4.0 does not send these three."""
     busy: float | None = None
     """Share of about the last 15 seconds in which its event loop used a core, from 0 to 1."""

@@ -229,6 +229,14 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     """Age of the oldest lock in doubt, in seconds."""
     zone: str = ""
     """Its zone; empty if it was started without one."""
+    disk_size_bytes: int | None = None
+    """Size of its file system. This and the next three fields are None if it does not report them."""
+    disk_data_bytes: int | None = None
+    """Size of the files with its keys and values."""
+    disk_log_bytes: int | None = None
+    """Size of its write-ahead log and its replication log."""
+    disk_history_bytes: int | None = None
+    """Size of the files with its history for watches, its write ids and the state of its transactions."""
 
 
 class Compaction(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -83,6 +83,12 @@ function processState({ up, slow, problem }) {
   return [h("span", { class: `state ${level}` }, text), up && problem && h("div", { class: "muted" }, problem)];
 }
 
+function usedDisk({ disk_data_bytes: data, disk_log_bytes: logs, disk_history_bytes: history }) {
+  if (data == null) return size(null);
+  return [size(data + logs + history),
+    h("div", { class: "muted wide" }, `data ${size(data)}, logs ${size(logs)}, history ${size(history)}`)];
+}
+
 function processTable({ processes, at_ms }) {
   const traffic = (process) => (process.role === "meta" ? null : process.now);
   const marked = (process, text) => (process.slow ? h("b", { class: "warn marked" }, text) : text);
@@ -96,6 +102,7 @@ function processTable({ processes, at_ms }) {
     ["Errors/s", "number", (each) => rate(traffic(each)?.errors_s)],
     ["CPU", "number", (each) => percent(each.now?.cpu)],
     ["Memory (RSS)", "number", (each) => size(each.resident_bytes)],
+    ["Used disk", "number", usedDisk],
     ["Free disk", "number", (each) => size(each.disk?.free)],
     ...(processes.some((each) => each.watches || each.history_bytes) ? [
       ["Watches", "number", (each) => each.watches?.toLocaleString("en") ?? "–"],

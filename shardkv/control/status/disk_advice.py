@@ -1,0 +1,54 @@
+"""Warns of disks that are filling up, while they still take writes."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from shardkv.control.shards.node_report import NodeReport
+from shardkv.control.state.cluster_state import ClusterState
+from shardkv.topology.remedies import Advice, Step, advice
+from shardkv.units import size_text
+
+ROOM_SHARE_MIN = 0.1
+"""Of the disk, above its reserve."""
+PLENTY_BYTES = 10**10
+"""This much room is enough for nodes that use less, also on a large disk that others have filled."""
+HISTORY_SHARE_MIN = 0.1
+"""Of what the nodes use: from here on, it is worth freeing their history."""
+
+
+def disk_advice(cluster: ClusterState) -> list[Advice]:
+    """Return one warning for each file system that is nearly full."""
+    by_disk: dict[tuple[str, str], list[NodeReport]] = defaultdict(list)
+    for name, node in sorted(cluster.topology.members.items()):
+        report = cluster.last_reports[name].report if cluster.is_up(name) else None
+        if report is not None and not report.disk_full:
+            by_disk[node.host, report.file_system].append(report)
+    return [warning for reports in by_disk.values() if (warning := _warning(reports))]
+
+
+def _warning(reports: list[NodeReport]) -> Advice | None:
+    """`reports`: of the nodes that share a file system."""
+    size, free = reports[0].disk_bytes, reports[0].free_bytes
+    if size is None or free is None:
+        return None
+    reserve = max(report.reserve_bytes for report in reports)
+    used = sum(_used_bytes(report) for report in reports)
+    if free - reserve >= min(ROOM_SHARE_MIN * size, max(PLENTY_BYTES, used)):
+        return None
+    names = [report.name for report in reports]
+    history = sum(report.history_bytes for report in reports)
+    return advice(
+        f"The disk of {', '.join(names)} is nearly full: {size_text(free)} of {size_text(size)} are free, and writes "
+        f"fail below {size_text(reserve)}. shardkv uses {size_text(used)} of it. Delete keys, ",
+        (Step("free_disk", names), ", or ", Step("add_node"), " for a node on another disk."),
+        f" `shardkv cluster history` shows who keeps {size_text(history)} of changes."
+        if history > HISTORY_SHARE_MIN * used
+        else "",
+    )
+
+
+def _used_bytes(report: NodeReport) -> int:
+    """0.4.0 reports only its tables."""
+    parts = report.disk_data_bytes, report.disk_log_bytes, report.disk_history_bytes
+    return sum(filter(None, parts)) or report.stored_bytes or 0
