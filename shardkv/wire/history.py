@@ -1,4 +1,4 @@
-"""The payloads of the calls that list, end and limit the history that nodes keep for watches. See PROTOCOL.md."""
+"""The payloads of the calls that list, end, limit and confirm the history of watches. See PROTOCOL.md."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from typing import Annotated
 
 from shardkv.wire.frames import Message
 from shardkv.wire.messages import Bounded, IntColumn, Natural
+from shardkv.wire.watch import Position, Reader
 
 RangeName = tuple[bytes, bytes | None, int]
 """Start, stop and `keep_ms` of a recorded range."""
@@ -25,6 +26,14 @@ class EndHistory(Message):
 
     routes: IntColumn
     ranges: Annotated[list[RangeName], Bounded]
+
+
+Confirmation = tuple[Natural, Reader, Position]
+"""The route of a shard, a reader, and the position before which that reader needs none of the shard's changes."""
+
+
+class ConfirmHistory(Message):
+    confirmations: Annotated[list[Confirmation], Bounded]
 
 
 class LimitHistory(Message):

@@ -23,6 +23,8 @@ Change = tuple[int, bytes, int, int, bytes]
 """Version, key, kind, expiry in ms since 1970 or 0, and value."""
 Position = tuple[Natural, Natural]
 """A place in a chain of change rows: shard id and version."""
+Reader = Annotated[bytes, msgspec.Meta(max_length=32)]
+"""The name of a watcher that confirms what it has stored."""
 
 
 class WatchPart(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -54,6 +56,8 @@ class WatchRequest(Message):
     """To a node: shard and epoch of each part."""
     confirm: bool = False
     """Wait for locks but not for changes. Answer with a page for each part, and only as the confirmed primary."""
+    reader: Reader = b""
+    """Keep changes only until this reader has confirmed them by CONFIRM_HISTORY, and for at most `keep_ms`."""
 
 
 class WatchPage(Message):
@@ -86,6 +90,8 @@ def check_watch(request: WatchRequest, limits: Limits) -> None:
         raise InvalidArgument(f"`keep` must be from 10 seconds to 7 days, got {request.keep_ms / 1000:g} seconds.")
     if not request.parts:
         raise InvalidArgument("A watch must have at least one part.")
+    if request.reader and (request.start or request.stop is not None):
+        raise InvalidArgument("A watch that names a reader must cover all keys.")
 
 
 def has_tokens_like(part: WatchPart, bound: int | bytes) -> bool:

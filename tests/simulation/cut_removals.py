@@ -52,7 +52,7 @@ FOLLOW_REMOVALS = {
         "keyspace_is_replaced_while_follow_is_down",
         "was replaced",
         (SeriesWriter.can_continue, "header.identities == {self.keyspace: self.identity} and ", ""),
-        (SeriesWriter.resume, "header.cursors[self.keyspace]", "None"),
+        (SeriesWriter.resume, "header.cursors[self.keyspace]", "self._cursor"),
     ),
     "F2/cut": ("mark_comes_between_commit_and_finish", HALF, (ClaimQueue._rivals, _RIVALS, "self._writes")),
     "F2/caught-up": (BETWEEN, LACKS, (SeriesWriter._catch_up, "while not watch.is_caught_up", "while False")),

@@ -28,10 +28,13 @@ class Following:
         """By the time in their name: when each was taken."""
         self.on_rows = []
         """Calls that get the rows of each moment that is checked, and its first and last possible time."""
+        self.started_at, self.expiries = None, []
+        """When it first ran; and its warnings that a cursor of `default` has expired."""
         self._end, self._keyspaces = 0, rng.choice([None, ["default"]])
 
     def run(self, seconds, every=0.4):
         """Follow for a while. The next run continues, as after a restart."""
+        self.started_at = self.started_at or scheduler.peek()
         self._end = scheduler.peek() + seconds
         self._admin.follow_backup(FOLLOWED, every=every, keyspaces=self._keyspaces, stop=self, on_progress=self._note)
 
@@ -43,6 +46,8 @@ class Following:
             at = progress.stored_ms / 1000 - scheduler.WALL_START_S
             self.moments[progress.stored_ms] = span = at - PRECISION_S, at + PRECISION_S
             self._cluster.history.add_moment(Action("copy", place_of(progress.stored_ms), other="default"), *span)
+        if "cannot continue from its cursor" in progress.warning and "'default'" in progress.warning:
+            self.expiries.append(progress.warning)
         if text := progress.warning or progress.notice or progress.problem or progress.stored_ms:
             note(f"FOLLOW {text}")
 

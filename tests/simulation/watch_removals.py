@@ -16,6 +16,7 @@ from shardkv_node.engine.writes.history import History, Recorder
 from shardkv_node.watch import keepers
 from shardkv_node.watch.call import WatchCall
 from shardkv_node.watch.expiries import Expiries, NearTimers
+from shardkv_node.watch.holds import Holds
 from shardkv_node.watch.keeper import Keeper
 from shardkv_node.watch.pace import Pace
 from shardkv_node.watch.reader import HistoryReader
@@ -32,6 +33,7 @@ DEPOSED, LOCKED = "deposed_primary_is_asked_to_continue_a_watch", "key_is_locked
 AGAIN, CUT_OFF = "watch_catches_up_again_and_again", "watch_loses_and_regains_all_routers"
 MANY, OWN_KEEP = "many_keys_expire_one_after_the_other", "long_keep_holds_only_its_own_range"
 FOLLOWER = "follower_of_two_primaries_has_too_much_history"
+SECOND, STARTED_OVER = "second_follow_is_stopped", "started over"
 
 _Update = history._Update
 _LATE = "changes, self.late = getattr(self, 'late', {}), changes\n    upkeeps:"
@@ -196,8 +198,24 @@ WATCH_REMOVALS = {
         (WatchState._has_news, "self._is_awaited and ", ""),
     ),
     "W29": (
-        "watch_starts_beside_follow_and_outlives_it",
+        "watch_starts_inside_a_wider_range_and_outlives_it",
         GAP,
         (history_rows.RecordedRanges.keeps, " and self._has_too_many_keeps", ""),
+    ),
+    "W30/trim": (
+        "follow_is_killed_with_changes_that_it_has_not_stored",
+        STARTED_OVER,
+        (Keeper._keep_ms, "self._holds.keep_ms(key)", "0"),
+    ),
+    "W30/thin": (SECOND, STARTED_OVER, (Passes._keep_ms, "self._holds.keep_ms(key)", "0")),
+    "W30/each": (
+        SECOND,
+        STARTED_OVER,
+        (Holds.keep_ms, "self._first_needed.get(reader, CHANGES)", "max([CHANGES, *self._first_needed.values()])"),
+    ),
+    "W31": (
+        "follow_runs_beside_an_older_node",
+        "An older primary",
+        (Holds.are_for, " or not self._are_known()", ""),
     ),
 }

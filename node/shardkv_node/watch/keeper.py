@@ -16,12 +16,14 @@ from typing import Any
 from shardkv.transport.loop import Tasks
 from shardkv.wire.history import RangeName
 from shardkv.wire.spans import Span, is_one_key, overlap
-from shardkv.wire.watch import KEEP_MS_MIN, WatchRequest
+from shardkv.wire.watch import KEEP_MS_MIN, Position, WatchRequest
 from shardkv_node.engine.rows.source import ScanPage
 from shardkv_node.engine.writes.history import HistoryNews
 from shardkv_node.engine.writes.history_rows import CHANGES, CHANGES_END, TIMERS, parse_change_key, time_of
 from shardkv_node.watch.expiries import ALL_KEYS, Expiries, timer_rows
 from shardkv_node.watch.hands import Hands
+from shardkv_node.watch.holds import Holds
+from shardkv_node.watch.listing import named_ranges
 from shardkv_node.watch.reader import HistoryReader
 from shardkv_node.watch.span_set import SpanSet
 from shardkv_node.watch.thinning import Pass, Passes
@@ -34,7 +36,7 @@ INDEXED_MAX = 1024
 class Keeper:
     """The keeper of one shard. `on_idle`: called once nothing is left to record or to keep."""
 
-    def __init__(self, hands: Hands, on_idle: Callable[[Keeper], None]) -> None:
+    def __init__(self, hands: Hands, holds: Holds, on_idle: Callable[[Keeper], None]) -> None:
         self.hands, self.history = hands, hands.history
         self.reader = HistoryReader(hands.store, hands.history)
         self.waiting = Waiting(hands.history, self.reader)
@@ -47,13 +49,16 @@ class Keeper:
         self._changed = asyncio.Event()
         self._wanted: dict[RangeName, None] = {}
         """The ranges for the next write, each with its `keep_ms`."""
+        self._holds = holds
+        self._wanted_holds: dict[tuple[bytes, int], None] = {}
+        """Likewise, the readers with their `keep_ms`."""
         self._adding: asyncio.Future[None] | None = None
         self._indexed = SpanSet()
         self._indexing: dict[Span, asyncio.Future[None]] = {}
         """Keys that have their timers, and those that will when the future is done (W12)."""
         self._oldest_key, self._oldest_ms = CHANGES, 0
         """No change row is below this key, and the first one is not older than this."""
-        self._passes = Passes(self.history)
+        self._passes = Passes(self.history, holds)
         self.expiries = Expiries(hands, on_clean=self._changed.set)
         self._tasks.start(self._run())
 
@@ -77,14 +82,24 @@ class Keeper:
         if is_disk_full or (bytes_max < inf and self.size > bytes_max):
             self._changed.set()
 
+    def confirm(self, reader: bytes, position: Position) -> None:
+        """Free what only this reader has needed, up to a position."""
+        self._holds.confirm(reader, position)
+        self._changed.set()
+
     # For calls. A method that returns a future wants to be called again when that is done.
 
     def record(self, request: WatchRequest, now_ms: int) -> asyncio.Future[None] | None:
         """Record the keys of a watch for twice its `keep`, if less than 1.5 times is left or the shard has no head."""
         history, span, keep_ms = self.history, (request.start, request.stop), request.keep_ms
-        if history.ranges().keeps(span, keep_ms, now_ms + keep_ms * 3 // 2) and history.position() is not None:
+        is_held, until_ms = self._holds.are_for(request), now_ms + keep_ms * 3 // 2
+        lasts = self._holds.lasts(request, until_ms) if is_held else history.ranges().keeps(span, keep_ms, until_ms)
+        if lasts and history.position() is not None:
             return None
-        self._wanted[request.start, request.stop, keep_ms] = None
+        if is_held:
+            self._wanted_holds[request.reader, keep_ms] = None
+        else:
+            self._wanted[request.start, request.stop, keep_ms] = None
         if self._adding is None:
             self._adding = self._start(self._add)
         return self._adding
@@ -113,11 +128,16 @@ class Keeper:
         return done
 
     async def _add(self) -> None:
-        now_ms, wanted = self._store.time_ms(), list(self._wanted)
-        await self.hands.write(record=[(start, stop, keep_ms, now_ms + 2 * keep_ms) for start, stop, keep_ms in wanted])
-        for each in wanted:
-            del self._wanted[each]
-        self._adding = self._start(self._add) if self._wanted else None
+        now_ms, ranges, holds = self._store.time_ms(), list(self._wanted), list(self._wanted_holds)
+        await self.hands.write(
+            record=[(start, stop, keep_ms, now_ms + 2 * keep_ms) for start, stop, keep_ms in ranges],
+            hold=[(reader, keep_ms, now_ms + 2 * keep_ms) for reader, keep_ms in holds],
+        )
+        for name in ranges:
+            del self._wanted[name]
+        for hold in holds:
+            del self._wanted_holds[hold]
+        self._adding = self._start(self._add) if self._wanted or self._wanted_holds else None
         self._changed.set()
 
     async def _index(self, keys: Span) -> None:
@@ -160,8 +180,9 @@ class Keeper:
     async def _keep_up(self) -> None:
         """Do what is due, or wait until something is."""
         ranges, now_ms = self.history.ranges(), self._store.time_ms()
-        ends_ms = max(min((entry[3] + 1 for entry in ranges.entries), default=inf), self.ageless_until_ms)
-        trims_ms = self._oldest_ms + self._keep_ms() + TRIM_EVERY_MS
+        ends = [entry[3] for entry in ranges.entries] + [hold[2] for hold in self.history.holds()]
+        ends_ms = max(min(ends, default=inf) + 1, self.ageless_until_ms)
+        trims_ms = self._oldest_ms + self._keep_ms(self._oldest_key) + TRIM_EVERY_MS
         trims_ms = max(trims_ms, self._ages_from_ms()) if ranges.entries else 0
         thins_ms, next_pass = (inf, None) if self._is_disk_full else self._passes.next(self.ageless_until_ms)
         thins_ms += TRIM_EVERY_MS
@@ -181,9 +202,9 @@ class Keeper:
         else:
             await self.hands.sleep(min(ends_ms, trims_ms, thins_ms), self._changed)
 
-    def _keep_ms(self) -> int:
-        """Return the age at which change rows are deleted."""
-        keep_ms = max((entry[2] for entry in self.history.ranges().entries), default=0)
+    def _keep_ms(self, key: bytes) -> int:
+        """Return the age at which the change row with this key is deleted."""
+        keep_ms = max(self.history.ranges().keep_ms_max, self._holds.keep_ms(key))
         return min(keep_ms, KEEP_MS_MIN) if self._is_disk_full else keep_ms
 
     def _ages_from_ms(self) -> int:
@@ -196,7 +217,7 @@ class Keeper:
 
     async def end_ranges(self, ranges: Collection[RangeName]) -> None:
         """End ranges before their time, and free their changes. The watchers that need them expire (W3)."""
-        if any(entry[:3] in ranges for entry in self.history.ranges().entries):
+        if any(name in ranges for name in named_ranges(self.history)):
             await self.hands.write(end=ranges)
             self._passes.restart()
             self._changed.set()
@@ -221,14 +242,15 @@ class Keeper:
     async def _trim(self, page: ScanPage) -> None:
         """Delete the first change rows, which are in this page, while they are too old or the history is too large."""
         head, now_ms = self.history.head(), self._store.time_ms()
-        before_ms = now_ms - self._keep_ms() if now_ms >= self._ages_from_ms() else 0
+        has_ages = now_ms >= self._ages_from_ms()
         keys, own, inherited, excess = [], 0, 0, head.own_bytes + head.inherited_bytes - self._bytes_max
         oldest_key, oldest_ms = page.frontier or self._oldest_key, 0
         for key, row in zip(page.keys, page.values, strict=True):
             is_own = parse_change_key(key)[0] == self.history.shard
             if is_own:
                 inherited = head.inherited_bytes
-            if time_of(row) > before_ms and own + inherited >= excess:
+            is_old = has_ages and time_of(row) + self._keep_ms(key) <= now_ms
+            if not is_old and own + inherited >= excess:
                 oldest_key, oldest_ms = key, time_of(row)
                 break
             keys.append(key)
@@ -237,7 +259,7 @@ class Keeper:
         else:
             if page.frontier is None:
                 own, inherited, oldest_ms = head.own_bytes, head.inherited_bytes, self._store.time_ms()
-                oldest_key = keys[-1] if keys else oldest_key
+                oldest_key = max(keys[-1] if keys else oldest_key, self._passes.head_key)
         if keys:
             self._release_waiters(parse_change_key(keys[-1])[:2], [ALL_KEYS])
         if own or inherited:

@@ -6,11 +6,13 @@ from bisect import bisect_left
 from collections.abc import AsyncIterator
 from itertools import accumulate
 
-from shardkv.wire.history import ListedHistory
+from shardkv.wire.history import ListedHistory, RangeName
 from shardkv_node.engine.rows.source import ScanPage
+from shardkv_node.engine.writes.history import History
 from shardkv_node.engine.writes.history_rows import (
     CHANGES,
     CHANGES_END,
+    HELD_RANGE,
     change_key,
     decode_change_row,
     encode,
@@ -23,9 +25,18 @@ SAMPLES = 8
 """A listing reads at most this many steps of a history, and estimates the rest."""
 
 
+def named_ranges(history: History) -> dict[RangeName, int]:
+    """Return the ranges as operators see them, with the time at which each ends. A hold is a range of all keys."""
+    ends = {entry[:3]: entry[3] for entry in history.ranges().entries if entry[:3] != HELD_RANGE}
+    for _, keep_ms, until_ms in history.holds():
+        ends[b"", None, keep_ms] = max(until_ms, ends.get((b"", None, keep_ms), 0))
+    return ends
+
+
 async def list_ranges(hands: Hands) -> ListedHistory:
     """Each change counts for all ranges that have its key, with its share of its change row."""
-    entries, head = hands.history.ranges().entries, hands.history.head()
+    entries = [(*name, until_ms) for name, until_ms in named_ranges(hands.history).items()]
+    head = hands.history.head()
     total, read = head.own_bytes + head.inherited_bytes, 0
     sizes = [0.0] * len(entries)
     async for page in _samples(hands, is_large=total > SAMPLES * STEP_BYTES):

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from functools import partial
 
-from shardkv.errors import InvalidArgument
+from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.transport.loop import Tasks
 from shardkv.transport.server import reply_with
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.transport.waiting_calls import WaitingCalls
 from shardkv.wire.features import WATCH
 from shardkv.wire.frames import Call
-from shardkv.wire.history import EndHistory, LimitHistory, ListedHistory, ListHistory
+from shardkv.wire.history import ConfirmHistory, EndHistory, LimitHistory, ListedHistory, ListHistory
 from shardkv.wire.messages import Op
 from shardkv.wire.watch import WatchRequest, check_watch
 from shardkv_node.reads.long_calls import LongCalls
@@ -24,7 +25,7 @@ from shardkv_node.watch.keepers import Keepers
 from shardkv_node.watch.listing import list_ranges
 from shardkv_node.watch.replies import Replies
 
-HISTORY_OPS = (Op.LIST_HISTORY, Op.END_HISTORY, Op.LIMIT_HISTORY)
+HISTORY_OPS = (Op.LIST_HISTORY, Op.END_HISTORY, Op.LIMIT_HISTORY, Op.CONFIRM_HISTORY)
 
 
 class WatchService:
@@ -56,7 +57,12 @@ class WatchService:
 
     def handle_history(self, connection: ServerConnection, call: Call, deadline: float | None) -> None:
         """Answer one of HISTORY_OPS."""
-        answers = {Op.LIST_HISTORY: self._list, Op.END_HISTORY: self._end, Op.LIMIT_HISTORY: self._limit}
+        answers = {
+            Op.LIST_HISTORY: self._list,
+            Op.END_HISTORY: self._end,
+            Op.LIMIT_HISTORY: self._limit,
+            Op.CONFIRM_HISTORY: self._confirm,
+        }
         self._tasks.start(reply_with(connection, call.id, answers[Op(call.op)](call)))
 
     async def _list(self, call: Call) -> ListedHistory:
@@ -79,6 +85,12 @@ class WatchService:
 
     async def _limit(self, call: Call) -> None:
         self.keepers.on_limit(LimitHistory.decode(call.payload))
+
+    async def _confirm(self, call: Call) -> None:
+        for route, reader, position in ConfirmHistory.decode(call.payload).confirmations:
+            with suppress(ShardKVError):  # its next primary gets the next confirmation
+                if keeper := self.keepers.by_tablet.get(self._context.ownership.period_at(route).tablet):
+                    keeper.confirm(reader, position)
 
     def close(self) -> None:
         self._tasks.cancel()

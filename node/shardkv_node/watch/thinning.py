@@ -21,6 +21,7 @@ from shardkv_node.engine.writes.history_rows import (
     encode,
     parse_change_key,
 )
+from shardkv_node.watch.holds import Holds
 
 UNRECORDED = 0
 """In place of a `keep`: the pass that removes the changes of ended ranges. It ends at the head."""
@@ -51,13 +52,14 @@ class Thinned:
 class Passes:
     """The passes of one shard. They are in memory, and start from the first row in each period."""
 
-    def __init__(self, history: History) -> None:
+    def __init__(self, history: History, holds: Holds) -> None:
         self._history = history
+        self._holds = holds
         self._by_keep: dict[int, Pass] = {}
         self._ranges = RecordedRanges()
         self._keeps: set[int] = set()
         self._has_work: dict[int, bool] = {}
-        self._head_key = CHANGES
+        self.head_key = CHANGES
         """At the last look, so no range that is new since then has changes below it."""
         self.restart()
 
@@ -71,23 +73,27 @@ class Passes:
         if len(self._keeps) < 2 and UNRECORDED not in self._by_keep:
             return inf, None
         due = [
-            (max(each.time_ms + each.keep_ms, ageless_until_ms) if each.keep_ms else 0, each)
+            (max(each.time_ms + self._keep_ms(each, each.key), ageless_until_ms) if each.keep_ms else 0, each)
             for each in self._by_keep.values()
         ]
         due.sort(key=lambda pair: pair[0])
         return next((pair for pair in due if self._can_free(pair[1].keep_ms)), (inf, None))
+
+    def _keep_ms(self, current: Pass, key: bytes) -> int:
+        """Return the age at which a pass thins the change row with this key."""
+        return max(current.keep_ms, self._holds.keep_ms(key))
 
     def _follow_ranges(self) -> None:
         ranges, passes = self._history.ranges(), self._by_keep
         if ranges is not self._ranges:
             self._ranges, self._keeps, self._has_work = ranges, {entry[2] for entry in ranges.entries}, {}
             for keep_ms in self._keeps - passes.keys():
-                passes[keep_ms] = Pass(keep_ms, self._head_key)
+                passes[keep_ms] = Pass(keep_ms, self.head_key)
             for keep_ms in passes.keys() - self._keeps - {UNRECORDED}:
                 left = passes.pop(keep_ms)
                 passes[UNRECORDED] = Pass(UNRECORDED, min(left.key, passes.get(UNRECORDED, left).key))
         if (position := self._history.position()) is not None:
-            self._head_key = change_key(*position, 0)
+            self.head_key = change_key(*position, 0)
 
     def _can_free(self, keep_ms: int) -> bool:
         """Return whether some keys are kept for longer, but not all. If none is, trimming does the work."""
@@ -106,10 +112,11 @@ class Passes:
         if page.frontier is not None:
             step.following = Pass(keep_ms, page.frontier)
         elif keep_ms != UNRECORDED:
-            step.following = Pass(keep_ms, page.keys[-1] + b"\0" if page.keys else current.key, now_ms)
+            end = page.keys[-1] + b"\0" if page.keys else current.key
+            step.following = Pass(keep_ms, max(end, self.head_key), now_ms)
         for key, row in zip(page.keys, page.values, strict=True):
             link = decode_change_row(row)
-            if keep_ms != UNRECORDED and link.time_ms + keep_ms > now_ms:
+            if keep_ms != UNRECORDED and link.time_ms + self._keep_ms(current, key) > now_ms:
                 step.following = Pass(keep_ms, key, link.time_ms)
                 break
             if gaps := _gaps_with(kept.bounds, [change[1] for change in link.changes]):

@@ -6,9 +6,11 @@ can be restored. ../location/changes_format.py has the format.
     follow         the loop, and its rules, which have the letter F
     series_writer  stores the changes of one keyspace
     series_upkeep  starts, resumes and checks series
+    confirming     tells the nodes which changes are stored
     history        lists and frees the history that the nodes keep for watches
 
 Invariant: the objects up to a mark have all changes before it, and a mark never divides a transaction.
 
-The tests are in tests/shardkv/backup/test_follow.py, and the removals in tests/simulation/cut_removals.py.
+The tests are in tests/shardkv/backup/test_follow.py, and the removals in tests/simulation/cut_removals.py and
+retention_removals.py.
 """

@@ -10,6 +10,8 @@ F5  A cut that finds the last mark's versions and cursor stores no object, but r
 F6  Healthy keyspaces share a cut. If that fails, each takes its own, until one succeeds. All that can take long runs in
     jobs: a keyspace's own cuts and changes, backups, and checks. So none of it delays another keyspace.
 F7  Cuts hold the writes of a keyspace for a bounded share of the time (`CutBudget`).
+F9  After a moment, it confirms the cursor of the last stored object, where a restart would continue. The nodes free the
+    changes before that.
 
 Only the thread that calls `follow` changes the state of `BackupFollower`, and reports progress.
 """
@@ -28,6 +30,7 @@ from shardkv.backup.background import BackgroundCall
 from shardkv.backup.cluster import RETRIED, Cluster
 from shardkv.backup.create import checked_keyspaces
 from shardkv.backup.cut import Cut, CutBudget, cut_patiently, saved_keyspaces, take_cut
+from shardkv.backup.following.confirming import confirm
 from shardkv.backup.following.series_upkeep import (
     BackupIndex,
     Checked,
@@ -64,6 +67,8 @@ GRACE_S = 2.0
 """How long the next cut waits for a keyspace that is still storing the last one. That is too short to leave a gap."""
 RECORD_DELAY_S = 1.0
 """How long a stored moment waits for those of other keyspaces, so that one write records them all."""
+CONFIRM_INTERVAL_S = 1.0
+"""The nodes free history no more often."""
 REPORT_INTERVAL_S = 60.0
 """Each report is a write to the metadata, which all processes receive."""
 CHECK_INTERVAL_S, CHECK_REST = 60.0, 50
@@ -170,10 +175,12 @@ class BackupFollower:
         """The times of the cuts that all keyspaces have shared, until all have stored them."""
         self._starting: BackgroundCall[StartedSeries] | None = None
         self._checking: BackgroundCall[Checked] | None = None
+        self._confirming: BackgroundCall[None] | None = None
+        self._topology = Topology()
         self._progress: deque[Progress] = deque()
         """From the backup of `_starting`."""
         self._has_stored = self._is_closed = False
-        self._record_at = self._report_at = self._check_at = 0.0
+        self._record_at = self._report_at = self._check_at = self._confirm_at = 0.0
         self._reported_behind: list[str] = []
 
     @property
@@ -186,6 +193,8 @@ class BackupFollower:
         for keyspace in self._keyspaces.values():
             if keyspace.writer is not None:
                 keyspace.writer.close()
+        if self._confirming is not None:
+            self._confirming.wait(CONFIRM_INTERVAL_S)
         if self._starting is not None:
             self._starting.wait(CANCEL_WAIT_S)
             with suppress(Exception, _Cancelled):
@@ -244,6 +253,7 @@ class BackupFollower:
 
     def _update(self, topology: Topology) -> None:
         """Notice the keyspaces that were created, dropped or replaced."""
+        self._topology = topology
         names = [name for name in saved_keyspaces(topology) if self._chosen is None or name in self._chosen]
         stored_ms = min((keyspace.stored_ms for keyspace in self._keyspaces.values()), default=0)
         for name in names:
@@ -439,7 +449,18 @@ class BackupFollower:
         self._whole_cuts = [taken_ms for taken_ms in self._whole_cuts if taken_ms > stored_ms]
         if is_shared:
             self._cluster.on_progress(Progress("following", stored_ms=stored_ms))
+        self._confirm()
         self._report()
+
+    def _confirm(self) -> None:
+        if time.monotonic() < self._confirm_at or (self._confirming is not None and not self._confirming.is_done):
+            return
+        if self._confirming is not None:
+            self._confirming.result()
+        cursors = {name: each.writer.stored_cursor for name, each in self._keyspaces.items() if each.writer}
+        stored = {name: cursor for name, cursor in cursors.items() if cursor is not None}
+        self._confirming = BackgroundCall(partial(confirm, self._cluster, self._topology, stored))
+        self._confirm_at = time.monotonic() + CONFIRM_INTERVAL_S
 
     def _report(self) -> None:
         """Tell the cluster how far the keyspace is that is furthest behind."""

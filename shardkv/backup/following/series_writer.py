@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from shardkv.backup.cut import Cut, existing_keyspaces
+from shardkv.backup.following.confirming import reader_of
 from shardkv.backup.location.changes_format import (
     ChangesHeader,
     Identity,
@@ -26,6 +27,8 @@ from shardkv.backup.location.changes_format import (
 )
 from shardkv.backup.location.ends import SeriesEnd
 from shardkv.backup.location.objects import Objects
+from shardkv.client.core.scan import encode_cursor
+from shardkv.client.core.watch_cursor import WatchCursor, decode_watch_cursor
 from shardkv.control.commands.losses import losses_of
 from shardkv.errors import ShardUnavailable, StorageError
 from shardkv.limits import MIB
@@ -83,7 +86,7 @@ class SeriesWriter:
         self._context = context
         self._resources = ExitStack()
         self._watch: Watch[bytes, bytes] | None = None
-        self._cursor: str | None = None
+        self._cursor = self._first_cursor()
         self._stored_cursor = ""
         self._frames: list[bytes] = []
         self._mark: Mark | None = None
@@ -91,6 +94,16 @@ class SeriesWriter:
         self._quiet_ms = 0
         self._end: SeriesEnd | None = None
         """None: the next moment needs an object, even if nothing has changed."""
+
+    def _first_cursor(self) -> str:
+        """Return the cursor of a watch of all keys that has not started."""
+        parts, reader = [wire.WatchPart(None, None)], reader_of(self._context.objects.location)
+        return encode_cursor(WatchCursor(None, self.keyspace, b"", None, self._context.keep_ms, False, parts, reader))  # noqa: FBT003
+
+    @property
+    def stored_cursor(self) -> WatchCursor | None:
+        """The cursor of the last object that this writer has stored."""
+        return decode_watch_cursor(self._stored_cursor, self.keyspace) if self._stored_cursor else None
 
     def close(self) -> None:
         """Any thread may call this."""
@@ -101,7 +114,9 @@ class SeriesWriter:
 
     def resume(self, last: Stored, header: ChangesHeader, quiet_ms: int) -> None:
         self.last = last
-        self._cursor = header.cursors[self.keyspace]
+        cursor = decode_watch_cursor(header.cursors[self.keyspace], self.keyspace)
+        reader = cursor.reader or reader_of(self._context.objects.location)  # 0.4.0 has stored none
+        self._cursor = encode_cursor(replace(cursor, reader=reader))
         self._mark = header.mark
         self._quiet_ms = quiet_ms
 
@@ -110,8 +125,7 @@ class SeriesWriter:
         if self._watch is None:
             with ExitStack() as stack:
                 db = stack.enter_context(self._context.client(self.keyspace))
-                watch = db.watch(keep=self._context.keep_s) if self._cursor is None else db.watch(cursor=self._cursor)
-                self._watch = stack.enter_context(watch)
+                self._watch = stack.enter_context(db.watch(cursor=self._cursor))
                 self._resources.push(stack.pop_all())
         return self._watch
 

@@ -179,6 +179,7 @@ class WatchPlan:
             ANSWER_BYTES,
             cursor.cluster_id,
             confirm=bool(group.round),
+            reader=cursor.reader,
         )
 
     def _wait_ms(self, group: WatchGroup, now: float) -> int:

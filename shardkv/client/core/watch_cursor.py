@@ -1,6 +1,6 @@
 """The cursor of a watch, and the check of the arguments from which its first one is made.
 
-cursor = as for scans, with the body [2, cluster id, keyspace, start, stop, keep_ms, `ready` is due, parts]
+cursor = as for scans, with the body [2, cluster id, keyspace, start, stop, keep_ms, `ready` is due, parts, reader]
 """
 
 from __future__ import annotations
@@ -25,9 +25,17 @@ class WatchCursor(msgspec.Struct, array_like=True, frozen=True, tag=2):
     keep_ms: int
     is_ready_due: bool
     parts: list[WatchPart]
+    reader: bytes = b""
+    """As in a `WatchRequest`. Only `backup follow` sets it. Releases up to 0.4.0 neither write nor read it."""
 
 
 _decode_cursor = msgspec.msgpack.Decoder(WatchCursor).decode
+
+
+def decode_watch_cursor(text: str, keyspace: str) -> WatchCursor:
+    """Raises InvalidArgument."""
+    cursor: WatchCursor = unpack_cursor(text, _decode_cursor, keyspace=keyspace, of="watch")
+    return cursor
 
 
 def plan_watch(
@@ -51,7 +59,7 @@ def plan_watch(
     elif initial:
         raise InvalidArgument("The cursor already defines whether rows are listed.", hint="Omit initial.")
     else:
-        found = unpack_cursor(cursor, _decode_cursor, keyspace=keyspace, of="watch")
+        found = decode_watch_cursor(cursor, keyspace)
         # A narrower cursor is refused too: the watch would miss changes of the other keys.
         if keys is not None and keys != (found.start, found.stop):
             raise InvalidArgument(

@@ -383,6 +383,17 @@ def watch_starts_beside_follow_and_outlives_it():
     return story
 
 
+def watch_starts_inside_a_wider_range_and_outlives_it():
+    story, db = _story(**ONE_NODE)
+    Watched(story, may_expire=True).suspend()
+    watched = Watched(story, b"a", b"b", keep=3600)
+    db.put("a", "before")
+    story.admin.free_history([each.id for each in story.admin.history() if not each.start]), run(2)
+    db.put("a", "after")
+    expect(watched.read() == [("put", b"a")] * 2, "A watcher got a gap.")
+    return story
+
+
 def follower_of_two_primaries_has_too_much_history():
     story, db = _story(nodes=5, replicas=3, shards=5, history_bytes=60_000)
     for name in story.cluster.nodes[1:]:  # so only the first node sees a need to trim

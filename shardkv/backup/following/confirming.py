@@ -1,0 +1,56 @@
+"""Tells the nodes which changes `follow` has stored, so that they can free them (F9 in follow.py)."""
+
+from __future__ import annotations
+
+import hashlib
+import socket
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from contextlib import closing, suppress
+
+from shardkv.backup.cluster import Cluster
+from shardkv.backup.cut import STEP_TIMEOUT_S
+from shardkv.client.core.watch_cursor import WatchCursor
+from shardkv.errors import ShardKVError
+from shardkv.topology.documents import ShardDocument
+from shardkv.topology.view import Topology
+from shardkv.wire.features import HOLDS
+from shardkv.wire.frames import route_of
+from shardkv.wire.history import Confirmation, ConfirmHistory
+from shardkv.wire.messages import Op
+from shardkv.wire.watch import Position, has_tokens_like
+
+READER_BYTES = 12
+
+
+def reader_of(location: str) -> bytes:
+    """Return the name under which the nodes keep changes for a location that has no series to continue.
+
+    It is the same at each start, so that a `follow` that fails again and again leaves only one hold behind.
+    """
+    return hashlib.sha256(repr((socket.gethostname(), location)).encode()).digest()[:READER_BYTES]
+
+
+def confirm(cluster: Cluster, topology: Topology, stored: Mapping[str, WatchCursor]) -> None:
+    """Confirm the stored cursor of each keyspace. A node that misses it only keeps more until the next time."""
+    by_node: dict[str, list[Confirmation]] = defaultdict(list)
+    for keyspace in stored.keys() & topology.keyspaces.keys():
+        cursor, shards = stored[keyspace], topology.keyspaces[keyspace].shards
+        if shards and not has_tokens_like(cursor.parts[0], shards[0].start):  # the keyspace was replaced
+            continue
+        for shard, position in _oldest_positions(shards, cursor):
+            by_node[shard.node].append((route_of(shard.id, shard.epoch), cursor.reader, position))
+    for name, confirmations in sorted(by_node.items()):
+        if name in topology.nodes and topology.nodes[name].features & HOLDS:
+            with suppress(ShardKVError), closing(cluster.link(topology, name)) as link:
+                link.call(Op.CONFIRM_HISTORY, ConfirmHistory(sorted(confirmations)), timeout_s=STEP_TIMEOUT_S)
+
+
+def _oldest_positions(shards: list[ShardDocument], cursor: WatchCursor) -> Iterator[tuple[ShardDocument, Position]]:
+    """Yield each shard with the position from which the cursor reads it. After a merge, it has several parts there."""
+    lows = [part.low for part in cursor.parts]
+    for shard in shards:
+        first = bisect_right(lows, shard.start) - 1  # type: ignore[type-var]
+        stop = len(lows) if shard.stop is None else bisect_left(lows, shard.stop)  # type: ignore[type-var]
+        yield shard, min(part.position or (0, 0) for part in cursor.parts[first:stop])

@@ -1,0 +1,175 @@
+"""History and replication logs leave the disk once nobody needs them, and no sooner (W30, W31, F9 and S11)."""
+
+from types import SimpleNamespace
+
+from shardkv import Client, errors
+from shardkv.backup import list_periods
+from shardkv.backup.background import BackgroundCall
+from shardkv.backup.location.objects import Directory
+from shardkv.backup.times import format_time
+from shardkv.wire.features import FEATURES, HOLDS
+from shardkv_node import process
+from shardkv_node.replication import retention
+from shardkv_node.watch import keepers
+from tests.simulation import scheduler
+from tests.simulation.cluster import ROUTERS, SPARE, Shape
+from tests.simulation.following import FOLLOWED
+from tests.simulation.scheduler import rng, run
+from tests.simulation.story import Story, expect
+from tests.simulation.watchers import Watched
+
+KEYS = [b"%c-key" % letter for letter in b"0258cfhkmprtwz"]
+VALUE_BYTES = 2000
+ROUND_BYTES = len(KEYS) * VALUE_BYTES
+DAY_S = 86_400
+"""The `keep` of `follow`."""
+
+
+def _story(**shape):
+    keepers.FIRST_MINUTE_MS = keepers.RETURN_MS = 0
+    story = Story(Shape(**shape))
+    story.check_watchers()
+    story.clients.stop()
+    return story, Client(ROUTERS, timeout=10, direct=False)
+
+
+def _write(db, rounds=1):
+    for _ in range(rounds):
+        db.put_many({key: rng.randbytes(VALUE_BYTES) for key in KEYS})
+
+
+def _nodes(story):
+    return [each.process for each in story.cluster.machines.values() if each.runs and each.process]
+
+
+def _history_bytes(story):
+    return max(node._watches.status()["history_bytes"] for node in _nodes(story))
+
+
+def _follow(story, seconds, location=FOLLOWED):
+    end, reports = scheduler.peek() + seconds, []
+    stop = SimpleNamespace(is_set=lambda: scheduler.peek() >= end)
+    story.admin.follow_backup(location, every=0.6, stop=stop, on_progress=reports.append)
+    expect(not any("Starting over" in each.warning for each in reports), "It has started over.")
+
+
+def _expect_latest_is_restored(story, db, location=FOLLOWED):
+    at = format_time(max(each.to_ms for each in list_periods(location)))
+    story.admin.restore_backup(location, at=at, keyspace="default", as_name="copy", replace=True, replicas=1)
+    with Client(ROUTERS, keyspace="copy", timeout=10) as copy:
+        expect(copy.get_many(KEYS) == db.get_many(KEYS), "A moment lacks a write.")
+    story.admin.drop_keyspace("copy")
+
+
+def follow_frees_what_it_has_stored():
+    """A watch with the same `keep` still has all of its own changes."""
+    story, db = _story(shards=2)
+    _follow(story, 0.1)
+    watched = Watched(story, b"c", b"d", keep=DAY_S)
+    watched.suspend()
+    _write(db, 3)
+    _follow(story, 1.5), run(2)
+    expect(_history_bytes(story) < ROUND_BYTES / 2, f"Stored changes stay on the nodes: {_history_bytes(story)} bytes.")
+    expect(watched.read() == [("put", b"c-key")] * 3, "A watcher got a gap.")
+    _expect_latest_is_restored(story, db)
+    return story
+
+
+def shards_change_while_follow_is_stopped():
+    story, db = _story(shards=2)
+    if rng.random() < 0.5:  # then the changes are thinned, not trimmed
+        Watched(story, b"c", b"d").suspend()
+    _follow(story, 1.5)
+    _write(db)
+    story.faults.kill(story.replicas_of_first_shard()[0], 1), run(3)
+    story.admin.wait_ready(timeout=20)
+    _write(db)
+    story.admin.wait_job(story.admin.merge_shards(*(shard.id for shard in story.admin.shards("default"))).id)
+    _write(db)
+    story.admin.wait_job(story.admin.split_shard(story.admin.shards("default")[0].id).id)
+    _write(db), run(3)
+    _follow(story, 1.5), run(2)
+    expect(_history_bytes(story) < ROUND_BYTES, f"Stored changes stay on the nodes: {_history_bytes(story)} bytes.")
+    _expect_latest_is_restored(story, db)
+    return story
+
+
+def second_follow_is_stopped():
+    """The first one confirms all changes, beside a watch for which they are thinned."""
+    story, db = _story(nodes=1, replicas=1, shards=1)
+    second = SPARE / "second"
+    Watched(story, b"c", b"d").suspend()
+    _follow(story, 0.1), _follow(story, 1.5, second)
+    _write(db)
+    _follow(story, 1.5), run(2)
+    _follow(story, 0.1, second)
+    _expect_latest_is_restored(story, db, second)
+    return story
+
+
+def follow_is_killed_with_changes_that_it_has_not_stored():
+    """It has read those of `default`, and has stored moments of another keyspace since."""
+    story, db = _story(nodes=1, replicas=1, shards=1)
+    story.admin.create_keyspace("other", shards=1)
+    _follow(story, 1.5)
+    series, write = story.cluster.topology.keyspace_documents["default"].first_id, Directory.write
+
+    def failing(objects, name, chunks):
+        if name.startswith("changes/") and f".{series}/" in name:
+            raise errors.StorageError("The location is full.")
+        return write(objects, name, chunks)
+
+    job = BackgroundCall(lambda: _follow(story, 4))
+    run(1)
+    Directory.write = failing
+    _write(db)
+    job.result(), run(2)
+    Directory.write = write
+    _follow(story, 0.1)
+    _expect_latest_is_restored(story, db)
+    return story
+
+
+def follow_runs_beside_an_older_node():
+    """That node would trim what only a hold keeps, as soon as it is the primary."""
+    story, db = _story(shards=1)
+    process.FEATURES = FEATURES & ~HOLDS
+    story.faults.kill(story.replicas_of_first_shard()[1], 0.1), run(2)
+    story.admin.wait_ready(timeout=20)
+    _write(db)
+    _follow(story, 1.5)
+    for node in _nodes(story):
+        for keeper in node._watches.keepers.by_tablet.values():
+            keep_ms = keeper.history.ranges().keep_ms_max
+            expect(keep_ms == 1000 * DAY_S, f"An older primary would keep changes for only {keep_ms} ms.")
+    return story
+
+
+def _log_bytes(story):
+    return max(node._replication.storage.segments.size for node in _nodes(story))
+
+
+def log_is_kept_only_for_a_replica_that_is_behind():
+    story, db = _story(shards=1, segment_bytes=ROUND_BYTES // 2)
+    _write(db, 12), run(2)
+    expect(_log_bytes(story) < 6 * ROUND_BYTES, f"The log is kept for nobody: {_log_bytes(story)} bytes.")
+    _, second, absent = story.replicas_of_first_shard()
+    story.faults.kill(absent, 4)
+    _write(db, 12), run(2)
+    story.admin.wait_job(story.admin.move_shard(story.admin.shards("default")[0].id, second).id)
+    run(3), story.admin.wait_ready(timeout=20)
+    expect(
+        not story.cluster.machines[absent].process._replication.status()["snapshots"], "A restart needs a full copy."
+    )
+    run(2)
+    expect(_log_bytes(story) < 6 * ROUND_BYTES, f"The log is kept for nobody: {_log_bytes(story)} bytes.")
+    return story
+
+
+def absent_replica_misses_more_than_a_full_copy():
+    retention.COPY_BYTES_MIN = ROUND_BYTES
+    story, db = _story(shards=1, segment_bytes=ROUND_BYTES // 2)
+    story.faults.kill(story.replicas_of_first_shard()[2], 6)
+    _write(db, 20), run(3)
+    expect(_log_bytes(story) < 10 * ROUND_BYTES, f"The log costs more than a full copy: {_log_bytes(story)} bytes.")
+    return story
