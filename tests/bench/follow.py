@@ -51,7 +51,7 @@ class MadeUpWatch:
 
 def store_month(s3, topology, manifest, writes_per_day):
     """Fill the bucket, starting from a backup of one empty shard. Return the time of the last moment."""
-    bucket = SimpleNamespace(write=lambda name, chunks: s3.put(f"kv/{name}", b"".join(chunks)))
+    bucket = SimpleNamespace(location=LOCATION, write=lambda name, chunks: s3.put(f"kv/{name}", b"".join(chunks)))
     watch = MadeUpWatch()
     db = SimpleNamespace(watch=lambda **options: nullcontext(watch))
     context = WriterContext(bucket, lambda name: nullcontext(db), lambda: None, EVERY_S, keep_s=86_400, timeout_s=30)

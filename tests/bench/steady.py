@@ -29,7 +29,7 @@ SAMPLES = 100
 TURNOVERS_MIN = 20
 
 
-def _disk_bytes(directory):
+def disk_bytes(directory):
     total = 0
     for folder, _, files in os.walk(directory):
         for name in files:
@@ -71,7 +71,7 @@ def run(name, seconds):
                     "at_s": time.monotonic() - started_at,
                     "turnovers": workload.written_bytes / LIVE_BYTES,
                     "calls": workload.calls,
-                    "disk_per_live": _disk_bytes(world.data_dir / "node-1") / (LIVE_BYTES + history),
+                    "disk_per_live": disk_bytes(world.data_dir / "node-1") / (LIVE_BYTES + history),
                     "history_mb": history / 1e6,
                     "memory_mb": memory / 1e6,
                     "cpu_ms_per_call": 1000 * (cpu_s - cpu_before_s) / workload.calls,

@@ -27,6 +27,8 @@ THIRD = "a31cc32d"
 """Version 0.2.0, the first with replication."""
 FOURTH = "5da0e0c8"
 """Version 0.3.0, the first with transactions and watches."""
+FIFTH = "075c68f0"
+"""Version 0.4.0, the first with tables and queues."""
 
 
 @dataclass(frozen=True)
