@@ -18,7 +18,7 @@ LETTERS = b"19dhjprw"
 TIMEOUT_S = 1
 ROUTER = "router-3"
 """No other program uses it."""
-EXPECTED = (*TRANSACTION_FAILURES, errors.RoutingError)
+WATCH_FAILURES = (*TRANSACTION_FAILURES, errors.RoutingError)
 """A watch that cannot start in time raises the last error of its shard."""
 
 
@@ -70,7 +70,7 @@ class StaleReaders:
             if not await way(rng.choice(self._readers), key, version):
                 scheduler.found(f"After a failover, {way.__name__} misses the acknowledged {key}.")
 
-        await self._story.clients.attempt(look(), expected=EXPECTED)
+        await self._story.clients.attempt(look(), expected=WATCH_FAILURES if way is _watch else TRANSACTION_FAILURES)
 
 
 # Each of these returns whether it finds the key.
