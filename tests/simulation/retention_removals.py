@@ -1,7 +1,7 @@
 """The rules by which history and replication logs are freed (F9 and S11), each as the arguments of a `Removal`."""
 
 from shardkv.backup.following import confirming
-from shardkv.backup.following.follow import BackupFollower
+from shardkv.backup.following.series_writer import SeriesWriter
 from shardkv_node.replication import retention
 
 BEHIND = "log_is_kept_only_for_a_replica_that_is_behind"
@@ -11,12 +11,7 @@ RETENTION_REMOVALS = {
     "F9/stored": (
         "follow_is_killed_with_changes_that_it_has_not_stored",
         "started over",
-        (
-            BackupFollower._confirm,
-            "cursors = {",
-            "for each in self._keyspaces.values():\n        each.writer._stored_cursor = each.writer.watch().cursor\n"
-            "    cursors = {",
-        ),
+        (SeriesWriter._store, "    chunks = ", "    self._stored_cursor = self.watch().cursor\n    chunks = "),
     ),
     "S11/free": (BEHIND, "kept for nobody", (retention.useful_log_bytes, "_are_all_in_sync(node)", "False")),
     "S11/keep": (BEHIND, "needs a full copy", (retention.useful_log_bytes, "_are_all_in_sync(node)", "True")),
