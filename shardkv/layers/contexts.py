@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from math import inf
 from typing import Any, Protocol, TypeVar, cast
 
 from shardkv.limits import DEFAULT_LIMITS
@@ -53,12 +52,10 @@ class StoreContext(_StateKeeper):
 class AttemptContext(_StateKeeper):
     """The context of one attempt of a transaction."""
 
-    is_retry: bool = False
-    """Whether an earlier attempt has met a conflict."""
-    timeout_s: float = inf
-    """The timeout of its commit."""
-    late_conditions: dict[bytes, Callable[[], int | None]] = field(default_factory=dict)
-    """By key: a function that the commit calls. It returns the version that the key must have, or None for any."""
+    required_versions: dict[bytes, int] = field(default_factory=dict)
+    """Keys that a layer has read outside the attempt. If one has another version at the commit, that is a conflict."""
+    on_conflict: list[Callable[[], object]] = field(default_factory=list)
+    """Called when the attempt has ended with a conflict, whether or not another follows."""
 
 
 def context_of(store: object) -> StoreContext:

@@ -3,12 +3,14 @@
 Without I/O:
 
     keys          keys of several parts that sort as their tuples do
+    fences        the keys by which every shard notices a change of the indexes
     records       the JSON of dataclasses, msgspec structs and pydantic models
     shapes        the fields of a record type, at all depths
     readings      what can make a type read a field as something other than its JSON
     history       the record types that have written to a table
     later_fields  keeps the fields that only a later type has
     definition    what is stored about a table, and the keys of its records and index entries
+    field_paths   the nested, listed and case-folded fields of indexes
     schema        a checked declaration, and how it compares with the stored definition
     table         `Table`, a program's declaration
     checks        compares a record with the indexes
@@ -22,7 +24,10 @@ With I/O, in `aio`; `python -m tests.make_client` generates their twins in `bloc
     writes        a put, update or delete, with its index entries
     scans         the iterator of a query
     steps         goes through a live table
-    upkeep        adding, dropping and verifying indexes, and dropping a table
+    audit         compares records with their entries, and repairs those; `verify`
+    leases        lets one program build an index
+    upkeep        adding and dropping indexes, and dropping a table
+    upgrade       from format 1 to format 2
     bulk          `load` and `migrate`
     client        the objects that `db.table` and `tx.table` return
 """

@@ -8,7 +8,8 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from shardkv.errors import InvalidArgument, InvalidRecord, KeyTooLarge, ShardKVError, TableMismatch
-from shardkv.tables.definition import IndexDefinition, TableDefinition, parse_document
+from shardkv.tables.definition import IndexDefinition, KeyField, TableDefinition, parse_document
+from shardkv.tables.history import KnownField
 from shardkv.tables.reports import ProblemKind
 from shardkv.tables.schema import TableSchema
 
@@ -24,8 +25,8 @@ class RecordFault(NamedTuple):
 
 def check_record(
     table: TableSchema[Any], indexes: dict[str, IndexDefinition], record_id: bytes, data: bytes, key_bytes_max: int
-) -> tuple[dict[str, bytes], list[RecordFault]]:
-    """Return the entries that a stored record should have, by index, and what is wrong with the record."""
+) -> tuple[dict[bytes, str], list[RecordFault]]:
+    """Return the entries that a stored record should have, with their indexes, and what is wrong with the record."""
     faults = []
     record = None
     try:
@@ -35,18 +36,19 @@ def check_record(
     if record is not None and not table.has_id(record, record_id):
         error_ = table.invalid(record_id, data, "has key fields that do not match its key", FIX_AND_RESUME)
         return {}, [RecordFault("invalid", error_)]
-    entries = {}
+    entries: dict[bytes, str] = {}
     for name, index in indexes.items():
         try:
-            entry = table.keys.entries_for({name: index}, record_id, data)[name]
+            positions = table.keys.positions_in(name, index, record_id, parse_document(data))
         except InvalidArgument:
             faults.append(_unindexable(table, name, index, record, record_id, data))
             continue
-        if len(entry) > key_bytes_max:
-            faults.append(RecordFault("invalid", too_long(table, name, record_id, len(entry), key_bytes_max)))
-            continue
-        entries[name] = entry
-        if record is not None and table.declares(name, index) and table.entry_of(name, record, record_id) != entry:
+        wanted = table.keys.entries_at(index, positions, record_id)
+        if (size := max(map(len, wanted), default=0)) > key_bytes_max:
+            faults.append(RecordFault("invalid", too_long(table, name, record_id, size, key_bytes_max)))
+        entries |= {entry: name for entry in wanted if len(entry) <= key_bytes_max}
+        is_declared = record is not None and table.declares(name, index)
+        if is_declared and table.positions_of(name, record, record_id) != {*positions}:
             faults.append(RecordFault("misread", misread(table, name, record_id, data)))
     return entries, faults
 
@@ -62,7 +64,7 @@ def _has_fields(indexes: dict[str, IndexDefinition], data: bytes) -> bool:
 def _unindexable(
     table: TableSchema[Any], name: str, index: IndexDefinition, record: object, record_id: bytes, data: bytes
 ) -> RecordFault:
-    if record is not None and table.declares(name, index) and table.entry_of(name, record, record_id):
+    if record is not None and table.declares(name, index) and table.positions_of(name, record, record_id):
         return RecordFault("misread", misread(table, name, record_id, data))  # such as a number that is read as text
     problem = f"has a value that the index {name} cannot hold"
     return RecordFault("invalid", table.invalid(record_id, data, problem, FIX_AND_RESUME))
@@ -71,10 +73,10 @@ def _unindexable(
 def is_misread(table: TableSchema[Any], name: str, index: IndexDefinition, record_id: bytes, data: bytes) -> bool:
     """Return whether the program reads a stored record with other values than those that a declared index has."""
     try:
-        entry = table.entry_of(name, table.decode(data, record_id), record_id)
+        positions = table.positions_of(name, table.decode(data, record_id), record_id)
     except InvalidRecord:  # the program does not read it at all
         return False
-    return entry is not None and entry not in table.keys.entries_if_any({name: index}, record_id, data)
+    return positions is not None and positions != {*table.keys.positions_if_any(name, index, record_id, data)}
 
 
 def misread(table: TableSchema[Any], name: str, record_id: bytes, data: bytes) -> InvalidRecord:
@@ -97,21 +99,33 @@ def too_long(table: TableSchema[Any], name: str, record_id: bytes, size: int, li
     )
 
 
-def require_indexed_fields(table: TableSchema[Any], stored: TableDefinition, record_id: bytes, data: bytes) -> None:
-    """Raise TableMismatch if a put lacks an indexed field for which its readers would not take the index's default."""
-    lacked = [
-        (name, field.name)
+LackedField = tuple[str, KeyField, int, str, KnownField]
+"""The name of an index, one of its fields, and the depth, the name and the history of one step of that."""
+
+
+def lacked_fields(table: TableSchema[Any], stored: TableDefinition) -> list[LackedField]:
+    """Return the indexed fields that a type lacks, and for which other types may not take the index's default."""
+    return [
+        (name, field, depth, step, known)
         for name, index in stored.maintained().items()
         for field in index.fields
-        if field.name not in table.names
+        for depth, step, path in field.named_steps()
+        if path not in table.paths and path not in table.names
+        if (known := stored.history.known(path)).computed or known.aliases
     ]
-    document = parse_document(data) if lacked else {}
-    for name, field in lacked:
-        known = stored.history.known(field)
-        if field not in document and (known.computed or document.keys() & known.aliases):
-            raise TableMismatch(
-                f"{table.label(record_id)} lacks the field {field}, which another record type "
-                f"{'computes' if known.computed else 'reads from an alias'}. The index {name} would miss the record.",
-                detail={"table": table.name, "index": name, "key": table.keys.prefix + record_id},
-                hint=f"Write it with a record type that has that field, or call drop_index({name!r}).",
-            )
+
+
+def require_indexed_fields(
+    table: TableSchema[Any], lacked: list[LackedField], record_id: bytes, document: dict[str, Any]
+) -> None:
+    """Raise TableMismatch if the JSON of a put leaves one of these fields to its readers."""
+    for name, field, depth, step, known in lacked:
+        for parent in field.values_at(document, depth):
+            if isinstance(parent, dict) and step not in parent and (known.computed or parent.keys() & known.aliases):
+                raise TableMismatch(
+                    f"{table.label(record_id)} lacks the field {step}, which another record type "
+                    f"{'computes' if known.computed else 'reads from an alias'}. "
+                    f"The index {name} would miss the record.",
+                    detail={"table": table.name, "index": name, "key": table.keys.prefix + record_id},
+                    hint=f"Write it with a record type that has that field, or call drop_index({name!r}).",
+                )

@@ -11,6 +11,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from datetime import date, datetime
 from decimal import Decimal
+from enum import Enum
+from itertools import product
 from typing import Any, Literal
 from uuid import UUID
 
@@ -20,15 +22,23 @@ from shardkv.errors import InvalidArgument, UnsupportedFormat
 from shardkv.tables.history import TypeHistory
 from shardkv.tables.keys import END, NONE, PATTERN_OF_KIND, encode_part
 
-FORMAT = 1
+FORMAT = 2
+FORMATS = 1, 2
+
+EACH = "[]"
+"""A step of a path: to each item of a list."""
 
 IndexState = Literal["building", "ready", "hidden", "dropping"]
 """Readers use an index only while it is ready. Writers maintain it until it is dropping."""
 
+EntryLayout = Literal["spread", "both", "moved", "local"]
+"""Where the entries are: in any shard, as in format 1, or in that of their record. An upgrade passes all four in this
+order. Writers write two entries for "both". With "moved", spread ones are left that nothing needs."""
+
 _TYPE_IN_STRING: dict[str, type] = {"number": Decimal, "datetime": datetime, "date": date, "uuid": UUID}
 """By kind: the type that a JSON string stands for."""
 
-_PROGRESS = re.compile(rb"!(progress\.|migration\.~?)[\w./-]{1,100}")
+_PROGRESS = re.compile(rb"!(progress\.|builder\.|migration\.~?)[\w./-]{1,100}")
 
 
 class KeyField(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -38,19 +48,70 @@ class KeyField(msgspec.Struct, frozen=True, omit_defaults=True):
     """Its name in the JSON of a record."""
     kind: str
     default: str = NONE
-    """The part for a record whose JSON lacks the field."""
+    """The part for an object that lacks the field, or the last name of the path."""
+    path: tuple[str, ...] = ()
+    """The steps from its value to the indexed ones: names, and EACH."""
+    folded: bool = False
+    """Whether its text is indexed without regard to case."""
 
-    def part_in(self, document: dict[str, Any]) -> str:
-        """Return the part for a record's JSON object. Raises InvalidArgument."""
-        if self.name not in document:
-            return self.default
-        value = document[self.name]
+    def part_of(self, value: object) -> str:
+        """Return the part for a value. Raises InvalidArgument."""
+        if self.folded:
+            value = value.value if isinstance(value, Enum) else value
+            value = value.casefold() if isinstance(value, str) else value
+        return encode_part(value, self.kind)
+
+    def part_of_json(self, value: object) -> str:
+        """Return the part for a value of JSON. Raises InvalidArgument."""
         try:
             if isinstance(value, str) and self.kind in _TYPE_IN_STRING:
                 value = msgspec.convert(value, _TYPE_IN_STRING[self.kind])
-            return encode_part(value, self.kind)
+            return self.part_of(value)
         except (InvalidArgument, msgspec.ValidationError) as error:
-            raise InvalidArgument(f"The field {self.name} cannot be indexed: {error}") from None
+            raise InvalidArgument(f"The field {self.describe()} cannot be indexed: {error}") from None
+
+    def parts_in(self, document: dict[str, Any]) -> list[str]:
+        """Return the parts for a record's JSON object: one, unless the path has EACH. Raises InvalidArgument."""
+        if not self.path:
+            return [self.part_of_json(document[self.name]) if self.name in document else self.default]
+        last = self.path[-1]
+        parents = self.values_at(document, len(self.path))
+        if last == EACH:
+            return [self.part_of_json(item) for item in self._step(parents, EACH)]
+        return [
+            self.default if parent is not None and last not in parent else self.part_of_json(value)
+            for parent, value in zip(parents, self._step(parents, last), strict=True)
+        ]
+
+    def values_at(self, document: dict[str, Any], depth: int) -> list[Any]:
+        """Return the values after the first steps, of which `name` is one. Raises InvalidArgument."""
+        values = [document]
+        for step in (self.name, *self.path)[:depth]:
+            values = self._step(values, step)
+        return values
+
+    def _step(self, values: list[Any], step: str) -> list[Any]:
+        wanted = list if step == EACH else dict
+        if not all(value is None or isinstance(value, wanted) for value in values):
+            raise InvalidArgument(f"The field {self.describe()} cannot be indexed: expected a {wanted.__name__}.")
+        if step == EACH:
+            return [item for value in values for item in value or ()]
+        return [None if value is None else value.get(step) for value in values]
+
+    def named_steps(self) -> list[tuple[int, str, str]]:
+        """Return the depth and the name of each field on the way, and its path as shapes.py has it."""
+        steps = []
+        parent = ""
+        for depth, step in enumerate((self.name, *self.path)):
+            if step != EACH:
+                steps.append((depth, step, parent + step))
+                parent = f"{step}."
+        return steps
+
+    def describe(self) -> str:
+        """Return the field as a `Table` declares it, but with the names of the JSON."""
+        text = self.name + "".join(step if step == EACH else f".{step}" for step in self.path)
+        return f"casefold({text})" if self.folded else text
 
 
 class IndexDefinition(msgspec.Struct, frozen=True):
@@ -60,7 +121,22 @@ class IndexDefinition(msgspec.Struct, frozen=True):
     """Whether the first field is the {tag} of the entries."""
     state: IndexState = "ready"
     added: int = 0
-    """The revision that added it. It tells the index from a dropped one of the same name."""
+    """Tells the index from a dropped one of the same name: a random number, in format 1 the revision that added it.
+    0: it came with the table."""
+    layout: EntryLayout = "spread"
+
+    @property
+    def needs_format_2(self) -> bool:
+        return any(field.path or field.folded for field in self.fields)
+
+    @property
+    def has_list(self) -> bool:
+        """Whether a record can have several entries."""
+        return any(EACH in field.path for field in self.fields)
+
+    def position_of(self, entry: bytes) -> bytes:
+        """Return the key of an entry without the tag of its record. It is the same in every layout."""
+        return entry if self.tag or not entry.endswith(b"}") else entry[: entry.rfind(b"{")]
 
     def describe(self) -> str:
         return "unique " * self.unique + describe(self.fields, tag=self.tag)
@@ -79,6 +155,8 @@ class TableDefinition(msgspec.Struct, frozen=True):
     indexes: dict[str, IndexDefinition]
     revision: int = 0
     history: TypeHistory = TypeHistory()
+    stamp: str | None = None
+    """The value of the fences; new with each change of an index. None: clients of 0.4.0 may be using the table."""
 
     def with_index(self, name: str, index: IndexDefinition | None) -> TableDefinition:
         """Return the next revision, in which the index `name` is `index`; None removes it."""
@@ -86,6 +164,12 @@ class TableDefinition(msgspec.Struct, frozen=True):
         if index is not None:
             indexes[name] = index
         return msgspec.structs.replace(self, indexes=indexes, revision=self.revision + 1)
+
+    def indexed_fields(self) -> dict[str, tuple[bool, tuple[str, ...]]]:
+        """Return the paths that maintained indexes need, each with `computed` and `aliases` of its history."""
+        fields = [field for index in self.maintained().values() for field in index.fields]
+        known = {path: self.history.known(path) for field in fields for *_, path in field.named_steps()}
+        return {path: (each.computed, each.aliases) for path, each in known.items()}
 
     def maintained(self) -> dict[str, IndexDefinition]:
         """Return the indexes that writers keep in step."""
@@ -119,6 +203,15 @@ def parse_document(data: bytes) -> dict[str, Any]:
         raise InvalidArgument(f"The record is not a JSON object: {error}.") from None
 
 
+def encode_definition(definition: TableDefinition) -> bytes:
+    fields = msgspec.to_builtins(definition)
+    if definition.format == 1:
+        del fields["stamp"]
+        for index in fields["indexes"].values():
+            del index["layout"]
+    return msgspec.json.encode(fields)
+
+
 class _Format(msgspec.Struct):
     format: int
 
@@ -127,7 +220,7 @@ def parse_definition(data: bytes, key: bytes) -> TableDefinition:
     """Raises UnsupportedFormat."""
     try:
         number = msgspec.json.decode(data, type=_Format).format
-        if number == FORMAT:
+        if number in FORMATS:
             return msgspec.json.decode(data, type=TableDefinition)
     except (ValueError, msgspec.DecodeError) as error:
         raise UnsupportedFormat(
@@ -135,14 +228,14 @@ def parse_definition(data: bytes, key: bytes) -> TableDefinition:
             hint="Restore that key. Or delete it, and call add_index for each index.",
         ) from None
     raise UnsupportedFormat(
-        f"The table definition {key.decode()} has format {number}; this release knows format {FORMAT}.",
+        f"The table definition {key.decode()} has format {number}; this release knows formats up to {FORMAT}.",
         hint="Upgrade shardkv.",
     )
 
 
 def describe(fields: Sequence[KeyField], *, tag: bool) -> str:
     """Return the names and kinds of fields, which is what two definitions must agree on."""
-    return "(" + ", ".join(f"{field.name}: {field.kind}" for field in fields) + ")" + " with a tag" * tag
+    return "(" + ", ".join(f"{field.describe()}: {field.kind}" for field in fields) + ")" + " with a tag" * tag
 
 
 class TableKeys:
@@ -154,7 +247,7 @@ class TableKeys:
         self.records = (self.prefix + END.encode(), f"{name};".encode())
         """The range of all records. No part of their keys is None, so none starts with "!"."""
         self.entries = (self.prefix + b"!", self.prefix + b'"')
-        """The range of all index entries, the definition and the progress keys."""
+        """The range of all index entries, the definition, the fences and the progress keys."""
 
     def index_prefix(self, index: str) -> bytes:
         return self.prefix + f"!{index}:".encode()
@@ -163,12 +256,16 @@ class TableKeys:
         """Return the key that records how far an index has been filled."""
         return self.prefix + f"!progress.{index}".encode()
 
+    def builder(self, index: str) -> bytes:
+        """Return the key that exists while a program builds an index."""
+        return self.prefix + f"!builder.{index}".encode()
+
     def migration(self, name: str) -> bytes:
         """Return the key that records how far a migration has come."""
         return self.prefix + f"!migration.{name}".encode()
 
     def is_progress(self, key: bytes) -> bool:
-        """Return whether a key in the range `entries` is one of `progress` or `migration`."""
+        """Return whether a key in the range `entries` is one of `progress`, `builder` or `migration`."""
         return _PROGRESS.fullmatch(key, len(self.prefix)) is not None
 
     def index_of(self, entry: bytes) -> str | None:
@@ -176,28 +273,58 @@ class TableKeys:
         name, colon, _ = entry[len(self.entries[0]) :].partition(b":")
         return name.decode(errors="replace") if colon and entry.endswith((b"#", b"#}")) else None
 
-    def entry(self, name: str, index: IndexDefinition, parts: Sequence[str], record_id: bytes) -> bytes:
-        """Return the key of a record's entry. In a unique index, equal values have the same key, unless one is None."""
-        key = self.index_prefix(name) + join_parts(parts, tag=index.tag)
-        return key if index.unique and NONE not in parts else key + untagged(record_id)
+    def positions(self, name: str, index: IndexDefinition, parts: Sequence[list[str]], record_id: bytes) -> list[bytes]:
+        """Return a record's positions in an index, given the parts for each field.
 
-    def entries_for(self, indexes: dict[str, IndexDefinition], record_id: bytes, data: bytes) -> dict[str, bytes]:
-        """Return the key of the entry in each index for a record's JSON. Raises InvalidArgument."""
-        if not indexes:
-            return {}
-        document = parse_document(data)
-        return {
-            name: self.entry(name, index, [field.part_in(document) for field in index.fields], record_id)
-            for name, index in indexes.items()
-        }
+        In a unique index, equal values have the same position, unless one is None.
+        """
+        prefix = self.index_prefix(name)
+        suffix = untagged(record_id)
+        return [
+            prefix + join_parts(values, tag=index.tag) + (b"" if index.unique and NONE not in values else suffix)
+            for values in product(*parts)
+        ]
 
-    def entries_if_any(self, indexes: dict[str, IndexDefinition], record_id: bytes, data: bytes | None) -> set[bytes]:
-        """Return the entries that a stored value should have. It may be missing, or damaged by a plain write."""
-        entries = set[bytes]()
-        for name, index in indexes.items() if data is not None else ():
+    def positions_in(
+        self, name: str, index: IndexDefinition, record_id: bytes, document: dict[str, Any]
+    ) -> list[bytes]:
+        """Return the positions for a record's JSON object. Raises InvalidArgument."""
+        return self.positions(name, index, [field.parts_in(document) for field in index.fields], record_id)
+
+    def positions_if_any(self, name: str, index: IndexDefinition, record_id: bytes, data: bytes | None) -> list[bytes]:
+        """Return the positions for a stored value. It may be missing, or damaged by a plain write."""
+        with suppress(InvalidArgument):
+            return [] if data is None else self.positions_in(name, index, record_id, parse_document(data))
+        return []
+
+    def entries_at(self, index: IndexDefinition, positions: list[bytes], record_id: bytes) -> list[bytes]:
+        """Return the keys of the entries that a record has at its positions."""
+        if index.tag or index.layout == "spread":
+            return positions
+        # A key without a tag has the token of the same text as a tag.
+        tag = record_id[: record_id.find(b"}") + 1] or b"{%s%s}" % (self.prefix, record_id)
+        local = [position if is_exclusive(index, position) else position + tag for position in positions]
+        return positions + local if index.layout == "both" else local
+
+    def entries_if_any(
+        self, indexes: dict[str, IndexDefinition], record_id: bytes, data: bytes | None
+    ) -> dict[bytes, str]:
+        """Return the entries that a stored value should have, with their indexes. It may be missing or damaged."""
+        entries: dict[bytes, str] = {}
+        try:
+            document = None if data is None or not indexes else parse_document(data)
+        except InvalidArgument:
+            return entries
+        for name, index in indexes.items() if document is not None else ():
             with suppress(InvalidArgument):
-                entries.update(self.entries_for({name: index}, record_id, data or b"").values())
+                positions = self.positions_in(name, index, record_id, document or {})
+                entries |= dict.fromkeys(self.entries_at(index, positions, record_id), name)
         return entries
+
+
+def is_exclusive(index: IndexDefinition, entry: bytes) -> bool:
+    """Return whether an entry claims unique values. Only the part for None has a "!" before END."""
+    return index.unique and b"!#" not in entry
 
 
 def join_parts(parts: Sequence[str], *, tag: bool) -> bytes:

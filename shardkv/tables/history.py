@@ -12,8 +12,6 @@ from zlib import crc32
 import msgspec
 from msgspec.structs import replace
 
-from shardkv.tables.shapes import DeclaredField
-
 CHECKED_MAX = 100
 """Forgetting a check only means that it is repeated."""
 
@@ -25,6 +23,10 @@ class KnownField(msgspec.Struct, frozen=True, omit_defaults=True):
     """The position of that type in `types`."""
     computed: bool = False
     aliases: tuple[str, ...] = ()
+    kind: str = ""
+    """Only of the record's own fields, like the next two: see `RecordField.kind`."""
+    nullable: bool = False
+    required: bool = False
 
 
 class TypeHistory(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -35,14 +37,11 @@ class TypeHistory(msgspec.Struct, frozen=True, omit_defaults=True):
     checked: tuple[str, ...] = ()
     """The marks of the readings that were found to agree with their index; see readings.py."""
 
-    def with_type(self, mark: str, fields: Mapping[str, DeclaredField]) -> TypeHistory:
+    def with_type(self, mark: str, fields: Mapping[str, KnownField]) -> TypeHistory:
         """Return the history in which a type has written."""
         if mark in self.types:
             return self
-        added = {
-            path: KnownField(type=len(self.types), computed=each.is_computed, aliases=each.aliases)
-            for path, each in sorted(fields.items())
-        }
+        added = {path: replace(each, type=len(self.types)) for path, each in sorted(fields.items())}
         return replace(self, types=(*self.types, mark), fields=self.fields | added)
 
     def with_checked(self, marks: Iterable[str]) -> TypeHistory:
@@ -59,9 +58,9 @@ class TypeHistory(msgspec.Struct, frozen=True, omit_defaults=True):
         return {path for path, each in self.fields.items() if each.type > position}
 
 
-def type_mark(fields: Mapping[str, DeclaredField]) -> str:
-    """Return what identifies a record type in a history. Its name and the types of its fields do not matter."""
-    return mark_of([(path, each.is_computed, each.aliases) for path, each in sorted(fields.items())])
+def type_mark(fields: Mapping[str, KnownField]) -> str:
+    """Return what identifies a record type in a history. Its name does not matter."""
+    return mark_of(sorted(fields.items()))
 
 
 def mark_of(facts: object) -> str:

@@ -14,7 +14,7 @@ from typing import Any, Generic, NamedTuple
 
 from shardkv.errors import InvalidArgument, InvalidRange
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.tables.definition import join_parts
+from shardkv.tables.definition import KeyField, join_parts
 from shardkv.tables.keys import END
 from shardkv.tables.records import Record
 from shardkv.tables.schema import TableSchema
@@ -34,6 +34,22 @@ class TablePage(Generic[Record]):
     next: str | None
     """Pass it as `after` to get the next page. None: this is the last page."""
 
+    @property
+    def previous(self) -> str | None:
+        """Pass it as `before` to get the previous page. None: this is the first page.
+
+        It is no field, so that a web application that returns a page sends only `items` and `next`, as with 0.4.0.
+        """
+        previous: str | None = vars(self).get("_previous")
+        return previous
+
+
+def page_of(items: list[Record], *, next_token: str | None, previous_token: str | None) -> TablePage[Record]:
+    page = TablePage(items, next_token)
+    if previous_token is not None:
+        vars(page)["_previous"] = previous_token
+    return page
+
 
 class TableQuery(NamedTuple):
     """The keys in [start, stop), all of which begin with `prefix`."""
@@ -43,44 +59,54 @@ class TableQuery(NamedTuple):
     stop: bytes
     reverse: bool
     can_repeat: bool = False
-    """Whether a write can move a record within the range."""
+    """Whether a write can move a record within the range, or it can have several positions there."""
+    is_index: bool = False
 
     @property
     def is_empty(self) -> bool:
         return self.start >= self.stop
 
     def after(self, key: bytes) -> TableQuery:
-        """Return the part of the query that follows a key."""
+        """Return the part of the query that follows a key, or a position in an index."""
         if self.reverse:
             return self._replace(stop=min(self.stop, key))
-        return self._replace(start=max(self.start, key + b"\0"))
+        beyond = b"|" if self.is_index and key.endswith(b"#") else b"\0"  # an entry may continue with "{"
+        return self._replace(start=max(self.start, key + beyond))
+
+    def reversed(self) -> TableQuery:
+        return self._replace(reverse=not self.reverse)
+
+    @property
+    def end(self) -> bytes:
+        """A position that follows all keys of the query."""
+        return self.prefix + (b"\0" if self.reverse else b"\xff")
 
     def token(self, key: bytes) -> str:
-        """Return the token for the page that follows a key."""
+        """Return the token for the pages that follow and precede a key."""
         position = key[len(self.prefix) :]
         checksum = zlib.crc32(bytes([self.reverse]) + self.prefix + b"\0" + position).to_bytes(CHECKSUM_BYTES)
         return base64.urlsafe_b64encode(checksum + position).decode().rstrip("=")
 
-    def after_token(self, token: object) -> TableQuery:
-        """Return the part of the query that follows a token; all of it for None or "". Raises InvalidArgument."""
+    def position_in(self, token: object) -> bytes | None:
+        """Return the key that a token names; None for None or "". Raises InvalidArgument."""
         if token is None or token == "":
-            return self
+            return None
         if isinstance(token, str) and len(token) <= TOKEN_LENGTH_MAX:
             try:
                 key = self.prefix + base64.urlsafe_b64decode(token + "==")[CHECKSUM_BYTES:]
             except ValueError:
                 key = self.prefix
             if self.token(key) == token:
-                return self.after(key)
+                return key
         raise InvalidArgument(
             "This page token is damaged, or belongs to another query.",
-            hint="Pass the `next` of a page with the same values and direction, or start without a token.",
+            hint="Pass a token of a page with the same values and direction, or start without one.",
         )
 
 
 class FoundRecord(NamedTuple):
     position: bytes
-    """The key of the record, or of its entry in the index that is read."""
+    """The key of the record, or its position in the index that is read."""
     record_id: bytes
     outcome: Any
     """The record, or the InvalidRecord to raise when its turn comes."""
@@ -91,9 +117,19 @@ QueryBatch = tuple[list[FoundRecord], TableQuery | None]
 
 
 def plan_query(
-    table: TableSchema[Any], index: str | None, values: Sequence[object], start: object, stop: object, *, reverse: bool
+    table: TableSchema[Any],
+    index: str | None,
+    values: Sequence[object],
+    start: object = None,
+    stop: object = None,
+    *,
+    text_prefix: object = None,
+    reverse: bool = False,
 ) -> TableQuery:
-    """Return the query for `values` in the leading fields of the key or an index, and [start, stop) in the next."""
+    """Return the query for `values` in the leading fields of the key or an index, and [start, stop) in the next.
+
+    `text_prefix`: what that next field starts with.
+    """
     keys = table.keys
     if index is None:
         base, names = keys.prefix, table.key_names
@@ -101,17 +137,17 @@ def plan_query(
     else:
         base, names = keys.index_prefix(index), table.index_names[index]
         fields, tag = table.index(index).fields, table.index(index).tag
-    has_range = start is not None or stop is not None
+    has_range = start is not None or stop is not None or text_prefix is not None
     if len(values) + has_range > len(names):
         owner = "key" if index is None else f"index {index}"
         raise InvalidArgument(
             f"The {owner} of the table {table.name} is ({', '.join(names)}), but the query has {values!r:.80}"
             f"{' and a range' if has_range else ''}.",
-            hint="Pass values for the leading fields. `start` and `stop` apply to the field after them.",
+            hint="Pass values for the leading fields. `start`, `stop` and `prefix` apply to the field after them.",
         )
 
     def key_for(*given: object) -> bytes:
-        return base + join_parts(table.parts(names, [field.kind for field in fields], given), tag=tag)
+        return base + join_parts(table.parts(names, fields, given), tag=tag)
 
     prefix = low = key_for(*values)
     high = next_prefix(prefix) or b""
@@ -126,6 +162,21 @@ def plan_query(
             f"The range stops at {stop!r:.40}, before its start {start!r:.40}.",
             hint="Give the smaller value first; use reverse to read backwards.",
         )
+    if text_prefix is not None:
+        begun = prefix + (b"{" if tag and not values else b"")
+        begun += _encode_prefix(table, names[len(values)], fields[len(values)], text_prefix)
+        low = max(low, begun)
+        high = min(high, next_prefix(begun) or high)
     if index is None:
-        low = max(low, keys.records[0])
-    return TableQuery(prefix, low, high, bool(reverse), can_repeat=index is not None and len(values) < len(names))
+        return TableQuery(prefix, max(low, keys.records[0]), high, bool(reverse))
+    return TableQuery(prefix, low, high, bool(reverse), can_repeat=len(values) < len(names), is_index=True)
+
+
+def _encode_prefix(table: TableSchema[Any], name: str, field: KeyField, text: object) -> bytes:
+    """Texts are encoded character by character, so the part of a prefix is a prefix of the part."""
+    if field.kind != "text":
+        raise InvalidArgument(
+            f"`prefix` needs a text, but the field {name} of the table {table.name} has the kind {field.kind}.",
+            hint="Pass `start` and `stop` instead.",
+        )
+    return table.parts([name], [field], [text])[0].encode()

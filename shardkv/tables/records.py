@@ -12,11 +12,13 @@ import typing
 from collections.abc import Callable
 from copy import copy as shallow_copy
 from datetime import datetime
+from decimal import Decimal
 from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar, Union
 
 import msgspec
 
 from shardkv.errors import InvalidArgument, InvalidRecord
+from shardkv.tables.keys import kind_of
 
 Record = TypeVar("Record")
 
@@ -34,6 +36,14 @@ class RecordField(NamedTuple):
     is_optional: bool
     default: object
     """None if it has no constant default."""
+
+    @property
+    def kind(self) -> str:
+        """What a program without the type needs to write its JSON: the kind of a key's part, or a closer one."""
+        kind = None if self.type is None else kind_of(self.type)
+        if kind == "number" and self.type is not None:
+            kind = "decimal" if issubclass(self.type, Decimal) else "integer" if issubclass(self.type, int) else kind
+        return "text" if kind == "bytes" else kind or "json"
 
 
 class RecordCodec(Generic[Record]):
@@ -129,7 +139,7 @@ def _dump_model(model: Any) -> bytes:
 
 def _fields_of_model(model: Any) -> dict[str, RecordField]:
     return {
-        name: _field(
+        name: record_field(
             info.serialization_alias or name,
             info.annotation,
             None if info.is_required() or info.default_factory else info.default,
@@ -143,19 +153,23 @@ def _fields_of_class(record_type: Any) -> dict[str, RecordField]:
         if record_type.__struct_config__.array_like:
             raise TypeError("it is array_like, and records are stored as JSON objects")
         return {
-            info.name: _field(info.encode_name, info.type, None if info.default is msgspec.NODEFAULT else info.default)
+            info.name: record_field(
+                info.encode_name, info.type, None if info.default is msgspec.NODEFAULT else info.default
+            )
             for info in msgspec.structs.fields(record_type)
         }
     if not (isinstance(record_type, type) and dataclasses.is_dataclass(record_type)):
         raise TypeError("it is not a dataclass, a msgspec struct or a pydantic model")
     hints = typing.get_type_hints(record_type)
     return {
-        info.name: _field(info.name, hints[info.name], None if info.default is dataclasses.MISSING else info.default)
+        info.name: record_field(
+            info.name, hints[info.name], None if info.default is dataclasses.MISSING else info.default
+        )
         for info in dataclasses.fields(record_type)
     }
 
 
-def _field(json_name: str, annotation: object, default: object) -> RecordField:
+def record_field(json_name: str, annotation: object, default: object) -> RecordField:
     found = _types_in(annotation)
     others = found - {types.NoneType}
     only = others.pop() if len(others) == 1 else None

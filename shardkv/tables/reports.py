@@ -21,7 +21,8 @@ class TableProgress(NamedTuple):
     done: int
     """Seconds while waiting for other programs, else keys."""
     total: int
-    """As counted at the start of the phase. `done` can pass it while others write. 0 for a `load` of an iterator."""
+    """As counted at the start of the phase. `done` can pass it while others write. 0: unknown, as for a `load` of
+    an iterator, or while another program builds the index."""
 
 
 OnProgress: TypeAlias = Callable[[TableProgress], object]
@@ -56,7 +57,7 @@ class TableReport:
     problems: list[TableProblem] = field(default_factory=list)
     """The first 1,000 that were found."""
     unchecked: list[str] = field(default_factory=list)
-    """The indexes that are being added or dropped."""
+    """The indexes that are being added, dropped or upgraded."""
 
     @property
     def ok(self) -> bool:

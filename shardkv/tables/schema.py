@@ -12,7 +12,8 @@ from msgspec.structs import replace
 
 from shardkv.errors import InvalidArgument, InvalidRecord, TableMismatch
 from shardkv.tables.definition import (
-    FORMAT,
+    EACH,
+    FORMATS,
     IndexDefinition,
     KeyField,
     TableDefinition,
@@ -23,11 +24,12 @@ from shardkv.tables.definition import (
     parse_document,
     untagged,
 )
-from shardkv.tables.history import mark_of, type_mark
-from shardkv.tables.keys import NONE, decode_key, encode_part, kind_of
+from shardkv.tables.field_paths import FieldPath, resolve_path
+from shardkv.tables.history import KnownField, mark_of, type_mark
+from shardkv.tables.keys import NONE, decode_key, kind_of
 from shardkv.tables.readings import reading_of
 from shardkv.tables.records import Record, RecordCodec
-from shardkv.tables.shapes import DeclaredField, JsonShape, fields_by_path, shape_of
+from shardkv.tables.shapes import JsonShape, fields_by_path, shape_of
 
 NAME = re.compile(r"[\w./-]{1,100}", re.ASCII)
 
@@ -47,16 +49,21 @@ class TableSchema(Generic[Record]):
         unique: Mapping[str, FieldNames] | None,
         tag: bool,
         tag_indexes: str | Sequence[str],
+        initial_format: int,
     ) -> None:
         self.name = check_name(name, "a table")
+        if initial_format not in FORMATS or type(initial_format) is not int:
+            raise InvalidArgument(f"`initial_format` must be 1 or 2, got {initial_format!r:.40}.")
         self.record_type = record_type
         self.codec = RecordCodec(record_type)
         self.key_names = self._to_names(key, "The key")
         for field in self.key_names:
+            self._require_field(field, "The key")
             if self.codec.fields[field].is_optional:
                 raise InvalidArgument(f"The key field {field} of the table {name} must not allow None.")
         tagged = [tag_indexes] if isinstance(tag_indexes, str) else list(tag_indexes)
         self.index_names: dict[str, tuple[str, ...]] = {}
+        self._index_paths: dict[str, list[FieldPath]] = {}
         declared: dict[str, IndexDefinition] = {}
         for argument, given in (("indexes", indexes or {}), ("unique", unique or {})):
             if not isinstance(given, Mapping):
@@ -65,13 +72,22 @@ class TableSchema(Generic[Record]):
                 if check_name(index, "an index") in declared:
                     raise InvalidArgument(f"The index {index} is in both `indexes` and `unique`.")
                 names = self.index_names[index] = self._to_names(fields, f"The index {index}")
+                paths = self._index_paths[index] = [self._path(each, f"The index {index}") for each in names]
                 declared[index] = IndexDefinition(
-                    fields=tuple(map(self._key_field, names)),
+                    fields=tuple(map(self._key_field, names, paths)),
                     unique=argument == "unique",
                     tag=index in tagged or (bool(tag) and names[0] == self.key_names[0]),
+                    layout="spread" if initial_format == 1 else "local",
                 )
-        key_fields = tuple(replace(self._key_field(field), default=NONE) for field in self.key_names)
-        self.declared = TableDefinition(format=FORMAT, key=key_fields, tag=bool(tag), indexes=declared)
+                self._check_index(index, declared[index], initial_format)
+        key_fields = [self._key_field(field, self._path(field, "The key")) for field in self.key_names]
+        self.declared = TableDefinition(
+            format=initial_format,
+            key=tuple(replace(field, default=NONE) for field in key_fields),
+            tag=bool(tag),
+            indexes=declared,
+            stamp=None if initial_format == 1 else "unstored",
+        )
         self.keys = TableKeys(name)
         for index in tagged:
             self.index(index)
@@ -84,8 +100,16 @@ class TableSchema(Generic[Record]):
         return shape_of(self.record_type)
 
     @cached_property
-    def paths(self) -> dict[str, DeclaredField]:
-        return fields_by_path(self.shape)
+    def paths(self) -> dict[str, KnownField]:
+        """The fields at all depths, as the history gets them."""
+        own = {field.json_name: field for field in self.codec.fields.values()}
+        paths = {}
+        for path, field in fields_by_path(self.shape).items():
+            known = KnownField(type=0, computed=field.is_computed, aliases=field.aliases)
+            if path in own:
+                known = replace(known, kind=own[path].kind, nullable=own[path].is_optional, required=field.is_required)
+            paths[path] = known
+        return paths
 
     @cached_property
     def type_mark(self) -> str:
@@ -99,10 +123,12 @@ class TableSchema(Generic[Record]):
     @cached_property
     def _readings(self) -> dict[str, list[str]]:
         """By index."""
-        fields = {field.name: field for each in self.shape.objects for field in each.fields.values()}
+        own = {field.name: (self.record_type, field) for each in self.shape.objects for field in each.fields.values()}
         return {
-            index: [fact for name in names for fact in reading_of(self.record_type, fields[name])]
-            for index, names in self.index_names.items()
+            index: [
+                fact for path in paths for owner in path.owners or [own[path.steps[0]]] for fact in reading_of(*owner)
+            ]
+            for index, paths in self._index_paths.items()
         }
 
     def reading_mark(self, name: str, stored: IndexDefinition) -> str | None:
@@ -116,30 +142,54 @@ class TableSchema(Generic[Record]):
         names = (given,) if isinstance(given, str) else tuple(given) if isinstance(given, Sequence) else ()
         if not names:
             raise InvalidArgument(f"{owner} of the table {self.name} needs the name of a field, or a tuple of them.")
-        for name in names:
-            if not isinstance(name, str) or name not in self.codec.fields:
-                raise InvalidArgument(
-                    f"{owner} of the table {self.name} names {name!r}, not a field of {self.record_type.__name__}.",
-                    hint=f"Its fields are {', '.join(self.codec.fields)}.",
-                )
         return names
 
-    def _key_field(self, name: str) -> KeyField:
-        field = self.codec.fields[name]
-        kind = None if field.type is None else kind_of(field.type)
+    def _require_field(self, name: object, owner: str) -> None:
+        if not isinstance(name, str) or name not in self.codec.fields:
+            raise InvalidArgument(
+                f"{owner} of the table {self.name} names {name!r}, not a field of {self.record_type.__name__}.",
+                hint=f"Its fields are {', '.join(self.codec.fields)}.",
+            )
+
+    def _path(self, name: str, owner: str) -> FieldPath:
+        if not isinstance(name, str) or name.isidentifier():
+            self._require_field(name, owner)
+            field = self.codec.fields[name]
+            return FieldPath((name,), (field.json_name,), field)
+        try:
+            return resolve_path(self.record_type, name)
+        except InvalidArgument as error:
+            message = f"{owner} of the table {self.name} names {name!r}, {error.message}."
+            raise InvalidArgument(message, hint=error.hint) from None
+
+    def _key_field(self, name: str, path: FieldPath) -> KeyField:
+        kind = None if path.leaf.type is None else kind_of(path.leaf.type)
         if kind is None or kind == "bytes":  # libraries disagree on the JSON of bytes
             raise InvalidArgument(
                 f"The type of {self.record_type.__name__}.{name} cannot be used in a key or an index.",
-                hint="Declare it as one of str, int, float, Decimal, bool, UUID, date, datetime, or as an enum.",
+                hint="Declare it as one of str, int, float, Decimal, bool, UUID, date, datetime, or as an enum. "
+                f'An index can also have each item of a list, as "{name}[]", or a nested field, as "{name}.FIELD".',
             )
-        return KeyField(field.json_name, kind, default=self.parts([name], [kind], [field.default])[0])
+        if path.is_folded and kind != "text":
+            raise InvalidArgument(f"The table {self.name} cannot index {name}, because that field is not a text.")
+        field = KeyField(path.json_steps[0], kind, path=path.json_steps[1:], folded=path.is_folded)
+        return replace(field, default=self.parts([name], [field], [path.leaf.default])[0])
 
-    def parts(self, names: Sequence[str], kinds: Sequence[str], values: Sequence[object]) -> list[str]:
+    def _check_index(self, name: str, index: IndexDefinition, initial_format: int) -> None:
+        if sum(EACH in field.path for field in index.fields) > 1:
+            raise InvalidArgument(f"The index {name} of the table {self.name} may have [] in only one of its fields.")
+        if index.needs_format_2 and initial_format == 1:
+            raise InvalidArgument(
+                f"The index {name} of the table {self.name} has a path or casefold, which format 1 cannot store.",
+                hint="Omit `initial_format`.",
+            )
+
+    def parts(self, names: Sequence[str], fields: Sequence[KeyField], values: Sequence[object]) -> list[str]:
         """Encode values of the first of these fields. Raises InvalidArgument with the name of a wrong one."""
         parts = []
-        for name, kind, value in zip(names, kinds, values, strict=False):
+        for name, field, value in zip(names, fields, values, strict=False):
             try:
-                parts.append(encode_part(value, kind))
+                parts.append(field.part_of(value))
             except InvalidArgument as error:
                 message = f"Wrong value for the field {name} of the table {self.name}. {error.message}"
                 raise InvalidArgument(message, hint=error.hint) from None
@@ -152,8 +202,7 @@ class TableSchema(Generic[Record]):
                 f"The key of the table {self.name} is ({', '.join(self.key_names)}), but got {key!r:.80}.",
                 hint="Pass one argument for each field.",
             )
-        fields = self.declared.key
-        parts = self.parts(self.key_names, [field.kind for field in fields], key)
+        parts = self.parts(self.key_names, self.declared.key, key)
         if NONE in parts:
             field = self.key_names[parts.index(NONE)]
             raise InvalidArgument(f"The key field {field} of the table {self.name} must not be None.")
@@ -170,7 +219,7 @@ class TableSchema(Generic[Record]):
                     f"The field {name} is part of the key of the table {self.name}, so update cannot change it.",
                     hint="Pass the key without names. To change it, put a new record and delete the old one.",
                 )
-            self._to_names(name, "An update")
+            self._require_field(name, "An update")
         return changes
 
     def has_id(self, record: Record, record_id: bytes) -> bool:
@@ -192,7 +241,7 @@ class TableSchema(Generic[Record]):
         record_id = key[len(self.keys.prefix) :]
         with suppress(InvalidArgument):
             document = parse_document(data)
-            parts = [field.part_in(document) for field in self.declared.key]
+            parts = [field.parts_in(document)[0] for field in self.declared.key]
             if join_parts(parts, tag=self.declared.tag) == record_id:
                 return True
             return self.has_id(self.codec.decode(data), record_id)  # a struct may omit a key field's default
@@ -239,14 +288,19 @@ class TableSchema(Generic[Record]):
         declared = self.declared.indexes.get(name)
         return declared is not None and stored.is_like(declared)
 
-    def entry_of(self, name: str, record: Record, record_id: bytes) -> bytes | None:
-        """Return a record's entry in a declared index, as this program sees it. None: it can have none."""
+    def positions_of(self, name: str, record: Record, record_id: bytes) -> set[bytes] | None:
+        """Return a record's positions in a declared index, as this program sees it. None: the index cannot hold it."""
         index = self.declared.indexes[name]
         try:
-            parts = [encode_part(getattr(record, field)) for field in self.index_names[name]]
-        except InvalidArgument:
+            parts = [
+                [*map(field.part_of, path.values_in(record))]
+                if field.path
+                else [field.part_of(getattr(record, path.steps[0]))]
+                for field, path in zip(index.fields, self._index_paths[name], strict=True)
+            ]
+        except (InvalidArgument, AttributeError, TypeError):
             return None
-        return self.keys.entry(name, index, parts, record_id)
+        return {*self.keys.positions(name, index, parts, record_id)}
 
     def require_key(self, stored: TableDefinition) -> None:
         """Raise TableMismatch if the table is stored with another key."""

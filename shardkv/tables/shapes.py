@@ -22,10 +22,22 @@ class DeclaredField(NamedTuple):
     name: str
     json_name: str
     annotation: Any
-    is_computed: bool = False
-    """Whether a function computes its default."""
+    is_required: bool = False
+    default: object = None
+    """None if it has no constant default."""
+    factory: object = None
+    """The function that computes its default."""
     aliases: tuple[str, ...] = ()
     """Other names under which the type reads it."""
+
+    @property
+    def is_computed(self) -> bool:
+        """Whether its default is more than the definition of an index can hold: one plain value, or an empty list."""
+        if self.factory is not None:
+            return self.factory not in (list, tuple, set, frozenset, dict)
+        if isinstance(self.default, Collection) and not isinstance(self.default, str | bytes):
+            return len(self.default) > 0
+        return self.default is not None and declared_fields(type(self.default)) is not None
 
 
 @dataclass(eq=False)
@@ -92,7 +104,7 @@ def _shape_of(annotations: list[Any], known: dict[type, ObjectShape], outer: tup
     items: list[Any] = []
     values: list[Any] = []
     annotations = [each for each in annotations if each not in outer]  # a `type` statement may contain itself
-    for option in (option for annotation in annotations for option in _options(annotation)):
+    for option in (option for annotation in annotations for option in options_of(annotation)):
         kind = typing.get_origin(option) or option
         if not isinstance(kind, type):
             continue
@@ -124,18 +136,18 @@ def _object_shape(kind: type, fields: list[DeclaredField], known: dict[type, Obj
     return shape
 
 
-def _options(annotation: Any) -> Iterator[Any]:
+def options_of(annotation: Any) -> Iterator[Any]:
     """Yield the members of a union, without what only wraps a type."""
     origin = typing.get_origin(annotation)
     if origin in (Union, types.UnionType):
         for member in typing.get_args(annotation):
-            yield from _options(member)
+            yield from options_of(member)
     elif origin is Annotated:
-        yield from _options(typing.get_args(annotation)[0])
+        yield from options_of(typing.get_args(annotation)[0])
     elif origin is None and (inner := getattr(annotation, "__supertype__", getattr(annotation, "__value__", None))):
-        yield from _options(inner)  # of a NewType, or of a `type` statement
+        yield from options_of(inner)  # of a NewType, or of a `type` statement
     elif getattr(annotation, "__pydantic_root_model__", False):
-        yield from _options(annotation.model_fields["root"].annotation)
+        yield from options_of(annotation.model_fields["root"].annotation)
     else:
         yield annotation
 
@@ -148,14 +160,12 @@ def declared_fields(kind: Any) -> list[DeclaredField] | None:
         if pydantic_fields := getattr(kind, "model_fields", None) or getattr(kind, "__pydantic_fields__", None):
             return [_pydantic_field(kind, name, info) for name, info in pydantic_fields.items()]
         if issubclass(kind, msgspec.Struct) and not kind.__struct_config__.array_like:
-            return [
-                DeclaredField(each.name, each.encode_name, each.type, each.default_factory is not msgspec.NODEFAULT)
-                for each in msgspec.structs.fields(kind)
-            ]
+            fields = msgspec.structs.fields(kind)
+            return [_class_field(each, each.encode_name, each.type, msgspec.NODEFAULT) for each in fields]
         if dataclasses.is_dataclass(kind):
             hints = typing.get_type_hints(kind)
             return [
-                DeclaredField(each.name, each.name, hints[each.name], each.default_factory is not dataclasses.MISSING)
+                _class_field(each, each.name, hints[each.name], dataclasses.MISSING)
                 for each in dataclasses.fields(kind)
             ]
         if issubclass(kind, dict) and hasattr(kind, "__required_keys__"):
@@ -163,6 +173,18 @@ def declared_fields(kind: Any) -> list[DeclaredField] | None:
     except NameError:  # pydantic also resolves names that are local to a function
         pass
     return None
+
+
+def _class_field(info: Any, json_name: str, annotation: Any, missing: object) -> DeclaredField:
+    """Convert a field of a dataclass or a struct. `missing`: what its library has in place of a default."""
+    return DeclaredField(
+        info.name,
+        json_name,
+        annotation,
+        is_required=info.default is missing and info.default_factory is missing,
+        default=None if info.default is missing else info.default,
+        factory=None if info.default_factory is missing else info.default_factory,
+    )
 
 
 def _pydantic_field(model: Any, name: str, info: Any) -> DeclaredField:
@@ -174,4 +196,5 @@ def _pydantic_field(model: Any, name: str, info: Any) -> DeclaredField:
     if config.get("populate_by_name") or config.get("validate_by_name"):
         read.append(name)
     aliases = tuple(sorted({*read} - {json_name}))
-    return DeclaredField(name, json_name, info.annotation, info.default_factory is not None, aliases)
+    default = None if info.is_required() or info.default_factory else info.default
+    return DeclaredField(name, json_name, info.annotation, info.is_required(), default, info.default_factory, aliases)

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Generic
 
 from shardkv.errors import InvalidArgument
-from shardkv.tables.definition import TableDefinition
+from shardkv.tables.definition import FORMAT, TableDefinition
 from shardkv.tables.records import Record
 from shardkv.tables.schema import FieldNames, TableSchema
 
@@ -18,9 +18,11 @@ class Table(Generic[Record]):
 
     `name`: all keys of the table start with it and a colon. `record_type`: a dataclass, a msgspec struct or a pydantic
     model. `key`: the field or fields that identify a record. `indexes`, `unique`: the fields of each index, by its
-    name. In a unique index, no two records have the same values, unless one of the values is None.
+    name. In a unique index, no two records have the same values, unless one of the values is None. A field of an
+    index may be nested ("address.city"), each item of a list ("tags[]"), or ignore case ("casefold(email)").
     `tag`: make the first field of the key the {tag}, so that records with the same value in it share a shard, with
     their entries in indexes that start with that field. `tag_indexes`: other indexes whose first field is the {tag}.
+    `initial_format`: the stored format, if this program creates the table. Pass 1 if clients of 0.4.0 must use it.
 
     Raises InvalidArgument.
     """
@@ -35,11 +37,19 @@ class Table(Generic[Record]):
         unique: Mapping[str, FieldNames] | None = None,
         tag: bool = False,
         tag_indexes: str | Sequence[str] = (),
+        initial_format: int = FORMAT,
     ) -> None:
         self.name = name
         self.record_type = record_type
         self._schema = TableSchema(
-            name, record_type, key=key, indexes=indexes, unique=unique, tag=tag, tag_indexes=tag_indexes
+            name,
+            record_type,
+            key=key,
+            indexes=indexes,
+            unique=unique,
+            tag=tag,
+            tag_indexes=tag_indexes,
+            initial_format=initial_format,
         )
 
     def __repr__(self) -> str:
@@ -67,6 +77,7 @@ class Table(Generic[Record]):
             unique={name: fields[name] for name, index in declared.indexes.items() if index.unique},
             tag=declared.tag,
             tag_indexes=[name for name, index in declared.indexes.items() if index.tag],
+            initial_format=declared.format,
         )
 
 

@@ -276,14 +276,17 @@ class Transaction(Generic[Out, Value, In]):
         """Apply all writes, or none. After OutcomeUnknown it is not known which."""
         for lock in self._locks:  # only now, or each extension of a lock would be a conflict
             lock._confirm((self._row(lock.name)).version)
-        for key, condition in self._layers.late_conditions.items():
-            if (version := condition()) is not None and self._attempt.footprint.expected(key) is None:
-                self._attempt.footprint.add_reads({key: version})
+        if self._layers.required_versions:
+            self._attempt.require(self._layers.required_versions)
         drive(self._attempt.commit(), self._send)
 
     def abort(self) -> None:
         """Discard the writes, and end the transaction."""
         self._attempt.has_ended = True
+
+    def _check_required(self) -> None:
+        drive(self._attempt.get_many([*self._layers.required_versions]), self._send)
+        self._attempt.require(self._layers.required_versions)
 
     def _row(self, key: Text) -> StoredRow:
         return drive(self._attempt.get(pack_text(key, "key")), self._send)
@@ -328,7 +331,6 @@ class TransactionLoop(Generic[Out, Value, In]):
             raise StopIteration
         if self._state not in ("new", "conflict"):
             raise arguments.misused_loop()
-        self._is_retry = self._state == "conflict"
         self._state = "offered"
         return self
 
@@ -339,12 +341,12 @@ class TransactionLoop(Generic[Out, Value, In]):
         self._attempt = drive(self._retries.begin(), self._send)
         self._inner_writes.enter(self._attempt)
         self._tx: Transaction[Out, Value, In] = Transaction(self._attempt, self._send, self._conversion, self._owner)
-        self._tx._layers.is_retry = self._is_retry
-        self._tx._layers.timeout_s = self._retries._timeout_s
         return self._tx
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
         self._state = "done"
+        for callback in self._tx._layers.on_conflict if self._attempt.conflict else ():
+            callback()
         try:
             if drive(self._retries.end(error), self._send):
                 self._state = "conflict"

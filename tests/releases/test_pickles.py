@@ -58,7 +58,7 @@ def test_an_unpickled_table_works(release, tmp_path):
     with Engine.open(tmp_path, workers=0, durability="os") as db:
         db.table(table).put(ann)
         assert db.table(table).index("email").get(ann.email) == ann
-        assert db.exists("people:{a1#}") and db.exists("people:!by_age:b30#a1#")
+        assert db.exists("people:{a1#}") and db.count(prefix="people:!by_age:b30#a1#") == 1
 
 
 def test_a_program_that_has_imported_nothing_loads_an_old_pickle():

@@ -37,3 +37,14 @@ def test_a_program_that_cannot_change_the_definition_uses_a_new_type(world):
         with pytest.raises(AuthError):
             table.put(Trimmed("ann", 2))
         writer.delete_range(prefix="trimmed:")
+
+
+def test_a_grant_for_one_tenant_reads_its_records(world):
+    logins = world.new_user("read", "write", prefix="shared:"), world.new_user("read", prefix="shared:ann#")
+    table = Table("shared", Order, key=KEY, indexes=INDEXES)
+    with Client(world.addresses, **logins[0]) as writer, Client(world.addresses, **logins[1]) as tenant:
+        writer.table(table).put_many([Order("ann", 1), Order("bob", 1)])
+        assert [tenant.table(table).get("ann", 1)] == tenant.table(table).page("ann").items == [Order("ann", 1)]
+        with pytest.raises(AuthError):
+            tenant.table(table).get("bob", 1)
+        writer.delete_range(prefix="shared:")

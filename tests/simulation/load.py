@@ -72,11 +72,11 @@ class Load:
         await start(ledger.run(pause_s, lambda: self._is_over))
 
     async def _use_a_table(self, pause_s, *, has_ttls):
-        """With so long a timeout, every commit requires its definition, so an index needs no long wait."""
-        users = TableUsers(self._story, timeout_s=TIMEOUT_S, has_ttls=has_ttls, is_blocking=rng.random() < 0.5)
+        drawn = {"is_blocking": rng.random() < 0.5, "initial_format": rng.choice([1, 2])}
+        users = TableUsers(self._story, timeout_s=TIMEOUT_S, has_ttls=has_ttls, **drawn)
         self._table_users = users
         self._readers.append(lambda: users.attempt(users.check))
-        await asyncio.gather(users.work(pause_s), users.migrate(wait_s=0.1))
+        await asyncio.gather(users.work(pause_s), users.migrate())
 
     async def _gather_crowds(self, names, pause_s):
         crowds = Crowds(self._story)

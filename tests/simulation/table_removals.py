@@ -1,23 +1,38 @@
 """The rules of TABLES.md, each as the arguments of a `Removal`."""
 
-from shardkv.tables.aio import agreement, bulk, definitions, writes
+from shardkv.tables.aio import agreement, bulk, definitions, upgrade, writes
+from shardkv.tables.aio.client import AsyncTableReader as Reader
 from shardkv.tables.aio.upkeep import AsyncTableUpkeep as Upkeep
 
-ADDED, DROPPED = "index_is_added_while_older_code_writes", "index_is_dropped_while_older_code_writes"
-SLOW = "transaction_outlasts_the_adding_of_an_index"
+ADDED, UPGRADED = "index_is_added_while_older_code_writes", "table_is_upgraded_while_older_code_writes"
+OLD_ADDED, OLD_DROPPED = "index_is_added_beside_a_client_of_0_4_0", "index_is_dropped_beside_a_client_of_0_4_0"
+SLOW, FROZEN = "transaction_outlasts_the_adding_of_an_index", "everything_freezes_during_add_index_and_migrate"
 MIGRATED, VALIDATED = "records_are_migrated_while_older_code_writes", "index_is_read_with_a_new_validator"
-_NO_CONDITION = definitions.definition_for_writes, "latest_age_s > TRUSTED_S", "False"
+_NO_GUARD = definitions.definition_for_writes, "tx._layers.required_versions[guard] = version", "pass"
+_WAIT = "await wait_for_old_clients(wait_s, self._progress)"
 
 TABLE_REMOVALS = {
-    "table/recheck": (ADDED, "by_rank", (definitions.current_copy, ">= RECHECK_S", "< 0"), _NO_CONDITION),
-    "table/late-commit": (SLOW, "by_rank lacks", _NO_CONDITION),
-    "table/together": (ADDED, "stale entries", (writes._put_record, "tx.delete(*outdated)", "")),
-    "table/unique": (ADDED, "duplicates", (writes._put_record, "if indexes[name].unique and", "if False and")),
+    "table/fence": (SLOW, "by_rank", _NO_GUARD),
+    "table/fence-frozen": (FROZEN, "The index", _NO_GUARD),
+    "table/fenced-read": (
+        "index_is_read_after_it_was_dropped",
+        "hides a record",
+        (Reader._with_records, "stored.get(guard) != value", "False"),
+    ),
+    "table/together": (ADDED, "stale entries", (writes._put_record, "tx.delete(*deleted)", "pass")),
+    "table/unique": (ADDED, "duplicates", (writes._put_record, "if is_exclusive(index, entry) and", "if False and")),
     "table/expiry": (ADDED, "The index", (writes._put_record, "put.keep_ttl or ttl_s == old_ttl_s == inf", "True")),
-    "table/wait": (ADDED, "by_rank", (Upkeep.add_index, "await self._wait(wait_s)", "pass")),
-    "table/sweep": (ADDED, "by_rank has stale", (Upkeep.add_index, "repair=True", "repair=False")),
-    "table/drop": (DROPPED, "dropped index", (Upkeep.drop_index, "await self._wait(wait_s)", "pass")),
-    "table/later-fields": (MIGRATED, "wrong records", (writes._put_records, "if latest is None and", "if False and")),
+    "table/empty": (
+        "record_is_written_while_its_table_is_dropped",
+        "Records have no definition",
+        (Upkeep._delete_definition, "if not await self._records_among(tx, keys):", "if True:"),
+    ),
+    "table/upgrade": (UPGRADED, "index", (upgrade.upgrade_table, "await transact_in_parts(store, ", "(")),
+    "table/wait": (OLD_ADDED, "by_rank lacks", (Upkeep._build, _WAIT, "pass")),
+    "table/wait-upgrade": (UPGRADED, "The index", (upgrade.upgrade_table, "old_clients(wait_s", "old_clients(0")),
+    "table/sweep": (OLD_ADDED, "by_rank has stale", (Upkeep._build, "await store.transact(check_entries, ", "(")),
+    "table/drop": (OLD_DROPPED, "dropped index", (Upkeep.drop_index, _WAIT, "pass")),
+    "table/later-fields": (MIGRATED, "wrong records", (writes._plan_changes, "if latest is None and", "if False and")),
     "table/migrate": (MIGRATED, "wrong records", (bulk.AsyncTableMigration._step, "if stored != state:", "if False:")),
     "table/reading": (VALIDATED, "hides a record", (agreement.is_checked, "if mark is None or", "if True or")),
 }

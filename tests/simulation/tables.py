@@ -3,7 +3,7 @@
 import asyncio
 import json
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from math import inf
 
 from shardkv import Table, encode_key, errors
@@ -14,10 +14,10 @@ from tests.simulation.scheduler import note, rng
 PREFIX = "items:"
 STATES = ["new", "open", "done"]
 CODES = [None, None, *"abcdefgh"]
-FIELDS = {"by_state": "state", "code": "code", "by_rank": "rank"}
+FIELDS = {"by_state": "state", "code": "code", "by_rank": "rank", "by_mark": "marks"}
+MARKS = ["x", "X", "y", "z"]
 DEFAULT_RANK = 0
 SHORT_TTL_S = 0.3
-"""A fault can outlast the margin by which the entries of such a record outlive it."""
 
 
 @dataclass
@@ -31,18 +31,23 @@ class Item:
 @dataclass
 class RankedItem(Item):
     rank: int = DEFAULT_RANK
+    marks: list[str] = field(default_factory=list)
 
 
 class TableUsers:
-    """Create and use it in a task. `timeout_s`: of the clients. `size`: the number of keys of each owner."""
+    """Create and use it in a task. `timeout_s`: of the clients. `size`: the number of keys of each owner.
 
-    def __init__(self, story, *, timeout_s, has_ttls, size=5, is_blocking=False):
+    `initial_format`: of a table that the older code creates.
+    """
+
+    def __init__(self, story, *, timeout_s, has_ttls, size=5, is_blocking=False, initial_format=2):
         shared = {"key": ("owner", "number"), "unique": {"code": "code"}, "tag": rng.random() < 0.5}
         self.declared = shared
-        self.older = Table("items", Item, indexes={"by_state": "state"}, **shared)
-        self.newer = Table("items", RankedItem, indexes={"by_state": "state", "by_rank": "rank"}, **shared)
+        self.older = Table("items", Item, indexes={"by_state": "state"}, initial_format=initial_format, **shared)
+        indexes = {"by_state": "state", "by_rank": "rank", "by_mark": "casefold(marks[])"}
+        self.newer = Table("items", RankedItem, indexes=indexes, **shared)
         self.programs = [Program(is_blocking=each, timeout=timeout_s) for each in (is_blocking, False, False)]
-        self.is_over = False
+        self.is_over = self._was_dropped = False
         self._story, self._history = story, story.cluster.history
         self._has_ttls, self._size = has_ttls, size
         self._started_at = scheduler.peek()
@@ -75,20 +80,29 @@ class TableUsers:
         pairs = zip(self.programs, (self.older, self.newer), strict=False)
         await asyncio.gather(*(program.start(run(program.db, table)) for program, table in pairs))
 
-    async def migrate(self, wait_s):
-        """Add and drop an index and rewrite the records again and again, and check the table after each change."""
+    async def migrate(self):
+        """Change the indexes, the format and the records again and again, and check the table after each change."""
         db = self.programs[2].db
+        table = db.table(self.newer)
 
-        async def add_index():
-            if await db.table(self.newer).drop_index("by_rank", wait=wait_s):
+        async def add_index(name):
+            if name == "by_mark":
+                await table.upgrade(wait=0)  # no client of 0.4.0 takes part
+            if await table.drop_index(name, wait=0):
                 await self.check()
-            await db.table(self.newer).add_index("by_rank", wait=wait_s)
+            await table.add_index(name, wait=0)
+
+        async def drop():
+            self._was_dropped = True
+            await table.drop()
 
         while not self.is_over:
             await asyncio.sleep(rng.uniform(0.2, 1))
-            await self.attempt(add_index)
+            await self.attempt(add_index, rng.choice(["by_rank", "by_rank", "by_mark"]))
             await self.attempt(self.rewrite, db, rng.choice([self.older, self.newer]))
             await self.attempt(self.check)
+            if rng.random() < 0.2:
+                await self.attempt(drop)
 
     # Calls
 
@@ -96,7 +110,7 @@ class TableUsers:
         return rng.choice(["ann", "bob", "cy d"]), rng.randrange(self._size)
 
     async def put(self, db, table):
-        ranks = [rng.randrange(3)] if table is self.newer else []
+        ranks = [rng.randrange(3), rng.sample(MARKS, rng.randrange(3))] if table is self.newer else []
         item = table.record_type(*self._key(), rng.choice(STATES), rng.choice(CODES), *ranks)
         options = rng.choice(
             [{}, {}, {"keep_ttl": True}, {"ttl": rng.choice([SHORT_TTL_S, 3600])} if self._has_ttls else {}]
@@ -144,6 +158,11 @@ class TableUsers:
             page = await db.table(table).index("by_state").page(state, limit=max(2, self._size // 2), after=token)
             self.expect(all(item.state == state for item in page.items), f"A page of {state} has {page.items}.")
             keys, token = keys + [(item.owner, item.number) for item in page.items], page.next
+            if page.previous and rng.random() < 0.3:
+                earlier = await db.table(table).index("by_state").page(state, before=page.previous)
+                first = [(item.owner, item.number) for item in page.items[:1]]
+                wrong = [item for item in earlier.items if first and (item.owner, item.number) >= first[0]]
+                self.expect(not wrong, f"The page before {first} has {wrong}.")
         self.expect(keys == sorted({*keys}), f"Pages repeat records, or are out of order: {keys}.")
 
     # The check
@@ -157,20 +176,27 @@ class TableUsers:
         rows = await self.programs[2].db.transact(read)
         values = {key.decode().removeprefix(PREFIX): value.decode() for key, value, _ in rows}
         expiring = {key.decode().removeprefix(PREFIX) for key, _, ttl in rows if ttl != inf}
-        lasting = {key.decode().removeprefix(PREFIX) for key, _, ttl in rows if ttl > SHORT_TTL_S}
-        indexes = json.loads(values.pop("!definition", '{"indexes": {}}'))["indexes"]
+        definition = json.loads(values.pop("!definition", '{"indexes": {}}'))
+        indexes = definition["indexes"]
         records = {key: json.loads(value) for key, value in values.items() if not key.startswith("!")}
         note(f"TABLE of {len(records)} records, with {[(name, each['state']) for name, each in indexes.items()]}")
-        codes = [record["code"] for key, record in records.items() if record["code"] and key in lasting]
+        self.expect(indexes or not records, "Records have no definition.")
+        fences = [value for key, value in values.items() if key.startswith("!fence.")]
+        stamp = definition.get("stamp")
+        self.expect(fences == [stamp] * 64 * bool(stamp), f"The fences of {stamp} are {sorted({*fences})}.")
+        codes = [record["code"] for record in records.values() if record["code"]]
         self.expect(len(codes) == len({*codes}), f"A unique index has duplicates: {sorted(codes)}.")
-        for name, field in FIELDS.items():
+        for name in FIELDS:
             found = {key: value for key, value in values.items() if key.startswith(f"!{name}:")}
             if name not in indexes:
-                self.expect(not found, f"The dropped index {name} has entries: {found}.")
+                left = sorted(found.keys() - expiring if self._was_dropped else found)  # of records that have expired
+                self.expect(not left, f"The dropped index {name} has entries: {left}.")
             elif indexes[name]["state"] == "ready":
-                wanted = {_entry(name, record.get(field, DEFAULT_RANK), key): key for key, record in records.items()}
-                missing = sorted(entry for entry, key in wanted.items() - found.items() if key in lasting)
-                stale = sorted(found.keys() - wanted.keys() - expiring)
+                layout = indexes[name].get("layout", "spread")
+                wanted = _entries(name, records, is_local=layout in ("moved", "local"))
+                others = _entries(name, records, is_local=True) if layout == "both" else {}
+                missing = sorted(wanted.items() - found.items())
+                stale = [] if layout == "moved" else sorted(found.keys() - wanted.keys() - others.keys() - expiring)
                 unequal = [
                     entry for entry in found.keys() & wanted if (entry in expiring) != (wanted[entry] in expiring)
                 ]
@@ -179,6 +205,13 @@ class TableUsers:
                 self.expect(not unequal, f"The index {name} has entries with wrong TTLs: {sorted(unequal)}.")
 
 
-def _entry(index, value, record_id):
-    is_unique = index == "code" and value is not None
-    return f"!{index}:{encode_key(value)}" + ("" if is_unique else record_id.replace("{", "").replace("}", ""))
+def _entries(index, records, *, is_local):
+    entries = {}
+    for record_id, record in records.items():
+        marks = [mark.lower() for mark in record.get("marks", ())]
+        tag = record_id.partition("}")[0] + "}" if "}" in record_id else f"{{{PREFIX}{record_id}}}"
+        suffix = record_id.replace("{", "").replace("}", "") + tag * is_local
+        for value in marks if index == "by_mark" else [record.get(FIELDS[index], DEFAULT_RANK)]:
+            is_unique = index == "code" and value is not None
+            entries[f"!{index}:{encode_key(value)}" + ("" if is_unique else suffix)] = record_id
+    return entries

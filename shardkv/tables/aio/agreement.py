@@ -6,6 +6,7 @@ records once, and the definition then remembers it for all programs (TABLES.md: 
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from msgspec.structs import replace
@@ -18,6 +19,8 @@ from shardkv.tables.definition import IndexDefinition
 from shardkv.tables.schema import TableSchema
 
 CHECK_ROWS = 1000
+
+OnStep = Callable[[], Awaitable[None]]
 
 
 class _Unrecorded(set[tuple[str, str]]):
@@ -36,7 +39,9 @@ def is_checked(store: AsyncRawStore, table: TableSchema[Any], name: str, copy: D
     return (table.name, mark) in store._layers.state(_Unrecorded)
 
 
-async def require_agreement(store: AsyncRawStore, table: TableSchema[Any], name: str, copy: DefinitionCopy) -> None:
+async def require_agreement(
+    store: AsyncRawStore, table: TableSchema[Any], name: str, copy: DefinitionCopy, on_step: OnStep | None = None
+) -> None:
     """Raise InvalidRecord if the program reads a record differently than a stored index that it declares."""
     if is_checked(store, table, name, copy) or not copy.version:
         return
@@ -45,7 +50,7 @@ async def require_agreement(store: AsyncRawStore, table: TableSchema[Any], name:
     if mark in (await read_copy(store, table)).definition.history.checked:
         return
     try:
-        await compare_records(store, table, name, index)
+        await compare_records(store, table, name, index, on_step)
         while (copy := await read_copy(store, table)).version and mark not in copy.definition.history.checked:
             checked = replace(copy.definition, history=copy.definition.history.with_checked([mark]))
             await replace_definition(store, table, copy, checked)
@@ -53,7 +58,9 @@ async def require_agreement(store: AsyncRawStore, table: TableSchema[Any], name:
         store._layers.state(_Unrecorded).add((table.name, mark))
 
 
-async def compare_records(store: AsyncRawStore, table: TableSchema[Any], name: str, index: IndexDefinition) -> None:
+async def compare_records(
+    store: AsyncRawStore, table: TableSchema[Any], name: str, index: IndexDefinition, on_step: OnStep | None
+) -> None:
     """Raise InvalidRecord for the first record that the program reads differently than an index would have it."""
     mark = table.reading_mark(name, index)
     if mark is None:
@@ -72,5 +79,8 @@ async def compare_records(store: AsyncRawStore, table: TableSchema[Any], name: s
             break
         position = rows[-1][0] + b"\0"
         count = CHECK_ROWS
+        if on_step is not None:
+            await on_step()
     if stops.pop((table.name, mark), None):
-        await compare_records(store, table, name, index)  # the records before that stop were checked long ago
+        # The records before that stop were checked long ago.
+        await compare_records(store, table, name, index, on_step)

@@ -1,28 +1,28 @@
-"""A client's copy of the stored definition of a table, and when it is read again (TABLES.md: recheck, late-commit)."""
+"""A client's copy of the stored definition of a table, and how it learns that this is outdated (TABLES.md: fence).
+
+Invariant: a copy may be of any age. Whatever relies on its indexes also checks a *guard*: a fence, or else the
+definition itself.
+"""
 
 from __future__ import annotations
 
 import logging
-import time
+import os
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
-import msgspec
 from msgspec.structs import replace
 
 from shardkv.errors import AuthError, ConditionFailed
 from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
-from shardkv.tables.definition import TableDefinition, parse_definition
+from shardkv.tables.definition import TableDefinition, encode_definition, parse_definition
+from shardkv.tables.fences import all_fences, fence_beside
 from shardkv.tables.schema import TableSchema
-from shardkv.units import DEFAULT_TIMEOUT_S
+from shardkv.write_batch import WriteBatch
 
-RECHECK_S = 2.0
-"""Age at which a copy is read again."""
-TRUSTED_S = RECHECK_S + DEFAULT_TIMEOUT_S
-"""A commit that may be applied later than this after the copy was read requires that the definition is unchanged."""
-WAIT_S = 10.0
-"""Default wait after a change of the definition. It exceeds TRUSTED_S by the time that a request may be in transit."""
+STAMP_BYTES = 8
 FOREIGN_KEYS_MAX = 1000
 """After so many keys of other programs, a table without a definition is no longer searched for records."""
 
@@ -31,12 +31,13 @@ log = logging.getLogger("shardkv.tables")
 
 class DefinitionCopy(NamedTuple):
     definition: TableDefinition
+    data: bytes
     version: int
     """0: it is not stored yet."""
-    read_at: float
-    """Monotonic time before the request that read it."""
     accepted: WeakSet[TableSchema[Any]]
     """The declarations that were compared with it."""
+    guards: dict[bytes, int]
+    """By key: a version that proves that the indexes are those of this copy. A conflict removes the one it used."""
 
 
 class _Copies(dict[str, DefinitionCopy]):
@@ -49,6 +50,10 @@ class _Warned(set[tuple[str, str]]):
 
 class _Unlisted(set[tuple[str, str]]):
     """The tables and record types that a client has no right to add to the history."""
+
+
+class _Unreadable(set[str]):
+    """The tables whose definition a client has no right to read."""
 
 
 def copy_in(store: AsyncRawStore, table: TableSchema[Any]) -> DefinitionCopy | None:
@@ -65,32 +70,42 @@ def keep_copy(store: AsyncRawStore, table: TableSchema[Any], copy: DefinitionCop
     return copy
 
 
-async def current_copy(store: AsyncRawStore, table: TableSchema[Any]) -> DefinitionCopy:
-    """Return a copy that is younger than RECHECK_S."""
+async def known_copy(store: AsyncRawStore, table: TableSchema[Any]) -> DefinitionCopy:
+    """Return the copy that a client has. Without one, and on an engine, where that is cheap, read the definition."""
     copy = copy_in(store, table)
-    if (
-        copy is None
-        or table not in copy.accepted
-        or store._layers.is_embedded
-        or time.monotonic() - copy.read_at >= RECHECK_S
-    ):
+    if copy is None or not copy.version or table not in copy.accepted or store._layers.is_embedded:
         return await read_copy(store, table)
     return copy
 
 
+async def require_key(store: AsyncRawStore, table: TableSchema[Any]) -> None:
+    """Raise TableMismatch if the table is stored with another key. That never changes, so any copy will do."""
+    copy = copy_in(store, table)
+    if copy is not None and copy.version and table in copy.accepted:
+        return
+    unreadable = store._layers.state(_Unreadable)
+    try:
+        if table.name not in unreadable and await store.get(table.keys.definition) is not None:
+            await read_copy(store, table)
+    except AuthError:  # its grant may cover only the records of one tenant
+        unreadable.add(table.name)
+
+
 async def read_copy(store: AsyncRawStore, table: TableSchema[Any]) -> DefinitionCopy:
     """Read the definition. If there is none, return the one that the first write would store."""
-    key, earlier, now = table.keys.definition, copy_in(store, table), time.monotonic()
+    key = table.keys.definition
     row = await store.get(key, with_version=True)
     if row is None:
         has_records = await _may_have_records(store, table)
         row = await store.get(key, with_version=True) if has_records else None  # the first write may have come between
     if row is None:
-        definition = _without_definition(table, earlier) if has_records else table.declared
-        return keep_copy(store, table, DefinitionCopy(definition, 0, now, WeakSet()))
-    if earlier is not None and earlier.version == row[1]:
-        return keep_copy(store, table, earlier._replace(read_at=now))
-    return keep_copy(store, table, DefinitionCopy(parse_definition(row[0], key), row[1], now, WeakSet()))
+        definition = _without_definition(table) if has_records else table.declared
+        return keep_copy(store, table, DefinitionCopy(definition, b"", 0, WeakSet(), {}))
+    copy = copy_in(store, table)
+    if copy is None or (copy.data, copy.version) != row:
+        copy = DefinitionCopy(parse_definition(row[0], key), *row, WeakSet(), {})
+    copy.guards[key] = copy.version
+    return keep_copy(store, table, copy)
 
 
 async def _may_have_records(store: AsyncRawStore, table: TableSchema[Any]) -> bool:
@@ -100,14 +115,8 @@ async def _may_have_records(store: AsyncRawStore, table: TableSchema[Any]) -> bo
     return len(keys) == FOREIGN_KEYS_MAX or bool(table.records_among(keys))
 
 
-def _without_definition(table: TableSchema[Any], earlier: DefinitionCopy | None) -> TableDefinition:
-    """Return the definition for records that have lost theirs.
-
-    After all keys of a table were deleted, a program writes by its copy for a moment, so that copy still fits. Without
-    one, nothing shows that the indexes are complete.
-    """
-    if earlier is not None and table in earlier.accepted:
-        return earlier.definition
+def _without_definition(table: TableSchema[Any]) -> TableDefinition:
+    """Return the definition for records that have lost theirs. Nothing shows that the indexes are complete."""
     indexes = {name: replace(index, state="building") for name, index in table.declared.indexes.items()}
     return replace(table.declared, indexes=indexes)
 
@@ -129,7 +138,7 @@ async def stored_copy(store: AsyncRawStore, table: TableSchema[Any]) -> Definiti
 
 
 def _is_listed(store: AsyncRawStore, table: TableSchema[Any], copy: DefinitionCopy) -> bool:
-    if table.type_mark in copy.definition.history.types:
+    if table.type_mark in copy.definition.history.types or not table.type_mark:
         return True
     return (table.name, table.type_mark) in store._layers.state(_Unlisted)
 
@@ -137,32 +146,80 @@ def _is_listed(store: AsyncRawStore, table: TableSchema[Any], copy: DefinitionCo
 async def replace_definition(
     store: AsyncRawStore, table: TableSchema[Any], copy: DefinitionCopy, definition: TableDefinition
 ) -> None:
-    """Store a definition, unless the stored one has changed since `copy` was read."""
+    """Store the first definition, or one with another history, unless the stored one has changed since `copy`.
+
+    Other writers must learn of a new history only if it changes how an indexed field is read.
+    """
+    key = table.keys.definition
     with suppress(ConditionFailed):
-        await store.put(table.keys.definition, msgspec.json.encode(definition), if_version=copy.version)
+        if copy.version and definition.indexed_fields() == copy.definition.indexed_fields():
+            await store.put(key, encode_definition(definition), if_version=copy.version)
+            return
+        batch = WriteBatch()
+        for each, value in _rows_for(store, table, definition).items():
+            batch.put(each, value)
+        await store.write(batch, if_versions={key: copy.version}, atomic=True)
 
 
-async def definition_for_writes(tx: AsyncRawTransaction, table: TableSchema[Any]) -> DefinitionCopy:
-    """Return the definition by which an attempt writes. If that is too old at the commit, it must be unchanged."""
+def change_definition(tx: AsyncRawTransaction, table: TableSchema[Any], definition: TableDefinition) -> None:
+    """Store a definition with other indexes. From the commit on, no write follows an earlier one."""
+    tx.put_many(_rows_for(tx._store, table, definition))
+
+
+def _rows_for(store: AsyncRawStore, table: TableSchema[Any], definition: TableDefinition) -> dict[bytes, bytes]:
+    """Return the definition with a new stamp, and its fences. An engine has one shard, and so needs none."""
+    if definition.stamp is None:
+        return {table.keys.definition: encode_definition(definition)}
+    stamp = os.urandom(STAMP_BYTES).hex()
+    rows = dict.fromkeys([] if store._layers.is_embedded else all_fences(table.keys.prefix), stamp.encode())
+    return rows | {table.keys.definition: encode_definition(replace(definition, stamp=stamp))}
+
+
+def guard_beside(
+    store: AsyncRawStore, table: TableSchema[Any], copy: DefinitionCopy, key: bytes
+) -> tuple[bytes, bytes]:
+    """Return the guard that is nearest to a key, and the value that it has while the copy is current."""
+    if copy.definition.stamp is None or store._layers.is_embedded:
+        return table.keys.definition, copy.data
+    return fence_beside(table.keys.prefix, key), copy.definition.stamp.encode()
+
+
+async def definition_for_writes(tx: AsyncRawTransaction, table: TableSchema[Any], record_id: bytes) -> DefinitionCopy:
+    """Return the definition by which an attempt writes, this record first. It commits only if that is current."""
     store = tx._store
     copy: DefinitionCopy | None = tx._layers.state(_Copies).get(table.name)
     if copy is None:
-        copy = None if tx._layers.is_retry else await current_copy(store, table)
-        if copy is None or not copy.version or not _is_listed(store, table, copy):
-            copy = await stored_copy(store, table)
-        tx._layers.state(_Copies)[table.name] = used = copy
-
-        def required_version() -> int | None:
-            latest_age_s = time.monotonic() + tx._layers.timeout_s - used.read_at
-            return used.version if store._layers.is_embedded or latest_age_s > TRUSTED_S else None
-
-        tx._layers.late_conditions[table.keys.definition] = required_version
+        copy, guard, version = await _guarded_copy(store, table, table.keys.prefix + record_id)
+        tx._layers.state(_Copies)[table.name] = copy
+        tx._layers.required_versions[guard] = version
+        tx._layers.on_conflict.append(partial(copy.guards.pop, guard, None))
     elif table not in copy.accepted:
         table.require_key(copy.definition)
         if not _is_listed(store, table, copy):  # a second type in one transaction
             await stored_copy(store, table)
     _warn_of_unenforced(store, table, copy.definition)
     return copy
+
+
+async def _guarded_copy(store: AsyncRawStore, table: TableSchema[Any], key: bytes) -> tuple[DefinitionCopy, bytes, int]:
+    """Return a copy for a write of this key, a guard, and the version that the guard must have."""
+    copy = await known_copy(store, table)
+    if not copy.version or not _is_listed(store, table, copy):
+        copy = await stored_copy(store, table)
+    while True:
+        guard, value = guard_beside(store, table, copy, key)
+        if (version := copy.guards.get(guard)) is not None:
+            return copy, guard, version
+        row = None
+        with suppress(AuthError):
+            row = await store.get(guard, with_version=True)
+        if row is not None and row[0] == value:
+            copy.guards[guard] = row[1]
+            return copy, guard, row[1]
+        latest = await stored_copy(store, table)
+        if latest.version == copy.version:  # the fence is missing, as after an import from an engine
+            return latest, table.keys.definition, latest.version
+        copy = latest
 
 
 def _warn_of_unenforced(store: AsyncRawStore, table: TableSchema[Any], stored: TableDefinition) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from msgspec.structs import replace
@@ -14,6 +15,8 @@ from shardkv.tables.definition import IndexDefinition
 from shardkv.tables.schema import TableSchema
 
 CHECK_ROWS = 1000
+
+OnStep = Callable[[], None]
 
 
 class _Unrecorded(set[tuple[str, str]]):
@@ -32,7 +35,9 @@ def is_checked(store: RawStore, table: TableSchema[Any], name: str, copy: Defini
     return (table.name, mark) in store._layers.state(_Unrecorded)
 
 
-def require_agreement(store: RawStore, table: TableSchema[Any], name: str, copy: DefinitionCopy) -> None:
+def require_agreement(
+    store: RawStore, table: TableSchema[Any], name: str, copy: DefinitionCopy, on_step: OnStep | None = None
+) -> None:
     """Raise InvalidRecord if the program reads a record differently than a stored index that it declares."""
     if is_checked(store, table, name, copy) or not copy.version:
         return
@@ -41,7 +46,7 @@ def require_agreement(store: RawStore, table: TableSchema[Any], name: str, copy:
     if mark in (read_copy(store, table)).definition.history.checked:
         return
     try:
-        compare_records(store, table, name, index)
+        compare_records(store, table, name, index, on_step)
         while (copy := read_copy(store, table)).version and mark not in copy.definition.history.checked:
             checked = replace(copy.definition, history=copy.definition.history.with_checked([mark]))
             replace_definition(store, table, copy, checked)
@@ -49,7 +54,9 @@ def require_agreement(store: RawStore, table: TableSchema[Any], name: str, copy:
         store._layers.state(_Unrecorded).add((table.name, mark))
 
 
-def compare_records(store: RawStore, table: TableSchema[Any], name: str, index: IndexDefinition) -> None:
+def compare_records(
+    store: RawStore, table: TableSchema[Any], name: str, index: IndexDefinition, on_step: OnStep | None
+) -> None:
     """Raise InvalidRecord for the first record that the program reads differently than an index would have it."""
     mark = table.reading_mark(name, index)
     if mark is None:
@@ -68,5 +75,8 @@ def compare_records(store: RawStore, table: TableSchema[Any], name: str, index: 
             break
         position = rows[-1][0] + b"\0"
         count = CHECK_ROWS
+        if on_step is not None:
+            on_step()
     if stops.pop((table.name, mark), None):
-        compare_records(store, table, name, index)  # the records before that stop were checked long ago
+        # The records before that stop were checked long ago.
+        compare_records(store, table, name, index, on_step)

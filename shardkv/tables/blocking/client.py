@@ -8,15 +8,17 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from shardkv.errors import BatchTooLarge, InvalidArgument, InvalidRecord, TableMismatch
 from shardkv.layers.blocking import RawClient, RawReader, RawStore, RawTransaction
 from shardkv.tables.blocking.agreement import require_agreement
+from shardkv.tables.blocking.audit import verify_table
 from shardkv.tables.blocking.bulk import Repair, TableMigration, load_records
-from shardkv.tables.blocking.definitions import copy_in, current_copy, read_copy
+from shardkv.tables.blocking.definitions import DefinitionCopy, guard_beside, known_copy, read_copy, require_key
 from shardkv.tables.blocking.scans import TableScan
+from shardkv.tables.blocking.upgrade import upgrade_table
 from shardkv.tables.blocking.upkeep import TableUpkeep
 from shardkv.tables.blocking.writes import delete_record, plan_put, put_records, update_record
 from shardkv.tables.checks import misread
 from shardkv.tables.definition import IndexDefinition
 from shardkv.tables.keys import KeyPart
-from shardkv.tables.queries import BATCH_ROWS_MAX, FoundRecord, QueryBatch, TablePage, TableQuery, plan_query
+from shardkv.tables.queries import BATCH_ROWS_MAX, FoundRecord, QueryBatch, TablePage, TableQuery, page_of, plan_query
 from shardkv.tables.records import Record
 from shardkv.tables.reports import OnInvalid, OnProgress, TableReport
 from shardkv.tables.table import Table, schema_of
@@ -28,6 +30,9 @@ if TYPE_CHECKING:
 
 FIRST_BATCH_ROWS = 100
 """Of a scan without a limit. The program may stop early, and in a transaction every fetched row counts as read."""
+
+_IndexRow = tuple[bytes, bytes, bytes]
+"""A position in an index, and the id and the JSON of the record that its entry names."""
 
 RecordKey = TypeVar("RecordKey", bound=KeyPart | tuple[KeyPart, ...])
 
@@ -50,19 +55,21 @@ class TableReader(Generic[Record]):
         *values: KeyPart,
         start: KeyPart = None,
         stop: KeyPart = None,
+        prefix: str | None = None,
         reverse: bool = False,
         limit: int | None = None,
         on_invalid: OnInvalid | None = None,
     ) -> Iterator[Record]:
         """Iterate over the records that have `values` in the leading fields, in the order of the remaining fields.
 
-        `start`, `stop`: only records whose next field is in [start, stop), and is not None. `reverse`: start with the
-        last record. `limit`: at most this many records. It yields no record twice, whatever is written meanwhile.
+        `start`, `stop`: only records whose next field is in [start, stop), and is not None. `prefix`: only those whose
+        next field starts with this text. `reverse`: start with the last record. `limit`: at most this many records.
+        It yields no record twice, whatever is written meanwhile.
 
         A record that does not fit the type raises InvalidRecord in its place, and the scan can continue after that.
         `on_invalid`: call this function with the error instead, and skip the record.
         """
-        query = plan_query(self._table, self._index, values, start, stop, reverse=reverse)
+        query = plan_query(self._table, self._index, values, start, stop, text_prefix=prefix, reverse=reverse)
         limit = check_limit(limit)
         first_rows = limit or FIRST_BATCH_ROWS
         return TableScan(self._batch, query, first_rows=first_rows, limit=limit, on_invalid=on_invalid)
@@ -72,64 +79,112 @@ class TableReader(Generic[Record]):
         *values: KeyPart,
         start: KeyPart = None,
         stop: KeyPart = None,
+        prefix: str | None = None,
         reverse: bool = False,
         limit: int = 20,
         after: str | None = None,
+        before: str | None = None,
         on_invalid: OnInvalid | None = None,
     ) -> TablePage[Record]:
-        """Return the first `limit` records of `scan` that follow the token `after`, and the token for the next page.
+        """Return the first `limit` records of `scan` that follow the token `after`, and the tokens for other pages.
 
-        `after` may come from a browser: it never leads outside the query that the other arguments give. Raises
+        `before`: return the last records that precede this token instead, in the same order.
+
+        A token may come from a browser: it never leads outside the query that the other arguments give. Raises
         InvalidArgument if it is damaged, or belongs to other `values`, another direction, index or table. Raises
         InvalidRecord for a record of this page that does not fit the type, unless you pass `on_invalid`.
         """
         if isinstance(limit, bool) or not isinstance(limit, int) or limit < 1:
             raise InvalidArgument(f"The limit of a page must be an integer >= 1, got {limit!r:.40}.")
-        query = plan_query(self._table, self._index, values, start, stop, reverse=reverse)
-        rest = query.after_token(after)
-        first_rows = limit + 1  # one more shows whether there is a next page
+        query = plan_query(self._table, self._index, values, start, stop, text_prefix=prefix, reverse=reverse)
+        if after and before:
+            raise InvalidArgument("A page takes after or before, not both.")
+        after_key, before_key = query.position_in(after), query.position_in(before)
+        origin = after_key or before_key
+        walk = query.reversed() if before_key else query
+        rest = walk if origin is None else walk.after(origin)
+        first_rows = limit + 1  # one more shows whether there is a further page
         scan = TableScan[Record](self._batch, rest, first_rows=first_rows, limit=limit, on_invalid=on_invalid)
         items = list(scan)
-        return TablePage(items, query.token(scan._position) if scan._has_more() else None)
+        onward = query.token(scan._position) if scan._has_more() else None
+        back = None if origin is None else query.token(scan._first_position or walk.end)
+        if before_key:
+            return page_of(items[::-1], next_token=back, previous_token=onward)
+        return page_of(items, next_token=onward, previous_token=back)
 
-    def count(self, *values: KeyPart, start: KeyPart = None, stop: KeyPart = None) -> int:
+    def count(self, *values: KeyPart, start: KeyPart = None, stop: KeyPart = None, prefix: str | None = None) -> int:
         """Return the number of records that match the arguments of `scan`, also those that do not fit the type.
 
         It reads the key of each record, or for an index each record, so its time grows with the result.
         """
         table = self._table
-        query = plan_query(table, self._index, values, start, stop, reverse=False)
+        query: TableQuery | None = plan_query(table, self._index, values, start, stop, text_prefix=prefix)
+        if self._index is not None:
+            return self._count_entries(query)
+        require_key(self._store, table)
         total = 0
-        while True:
-            index = self._require_readable()
-            if query.is_empty:
-                return total
-            if index is None:
-                scan = self._reader.scan(query.start, query.stop, limit=BATCH_ROWS_MAX, keys_only=True)
-                keys = list(scan)
-                total += len(table.records_among(keys))
+        while query is not None and not query.is_empty:
+            keys = list(self._reader.scan(query.start, query.stop, limit=BATCH_ROWS_MAX, keys_only=True))
+            total += len(table.records_among(keys))
+            query = query.after(keys[-1]) if len(keys) == BATCH_ROWS_MAX else None
+        return total
+
+    def _count_entries(self, query: TableQuery | None) -> int:
+        total = 0
+        seen = set[bytes]()
+        while query is not None:
+            keeps_ids = query.can_repeat and self._table.index(self._index or "").has_list
+            index, rows, query = self._index_rows(query, BATCH_ROWS_MAX)
+            ids = {row[1] for row in rows if self._is_stored_at(index, *row)}
+            if keeps_ids:
+                seen |= ids
             else:
-                entries = list(self._reader.scan(query.start, query.stop, limit=BATCH_ROWS_MAX))
-                keys = [entry for entry, _ in entries]
-                total += sum(self._is_entry_of(index, *row) for row in self._with_records(entries))
-            if len(keys) < BATCH_ROWS_MAX:
-                return total
-            query = query.after(keys[-1])
+                total += len(ids)
+        return total + len(seen)
 
     def _batch(self, query: TableQuery, count: int) -> QueryBatch:
         """Read up to `count` keys of a query."""
-        index = self._require_readable()
-        if query.is_empty:
-            return [], None
-        rows = list(self._reader.scan(query.start, query.stop, limit=count, reverse=query.reverse))
-        rest = query.after(rows[-1][0]) if len(rows) == count else None
-        if index is not None:
-            return self._named_by(index, rows), rest
+        if self._index is not None:
+            index, index_rows, rest = self._index_rows(query, count)
+            return self._named_by(index, index_rows), rest
+        require_key(self._store, self._table)
+        rows = self._rows(query, count)
         found = []
         for key, data in rows:
             if (record_id := self._table.id_in(key)) is not None:
                 found.append(FoundRecord(key, record_id, self._outcome(record_id, data)))
-        return found, rest
+        return found, query.after(rows[-1][0]) if len(rows) == count else None
+
+    def _rows(self, query: TableQuery, count: int) -> list[tuple[bytes, bytes]]:
+        if query.is_empty:
+            return []
+        return list(self._reader.scan(query.start, query.stop, limit=count, reverse=query.reverse))
+
+    def _index_rows(self, query: TableQuery, count: int) -> tuple[IndexDefinition, list[_IndexRow], TableQuery | None]:
+        """Read up to `count` entries. Returns the stored index, their records, and the rest of the query, if any."""
+        while True:
+            copy = self._ready_copy()
+            entries = self._rows(query, count)
+            if (rows := self._with_records(copy, entries, query.start)) is not None:
+                index = copy.definition.indexes[self._index or ""]
+                return index, rows, query.after(index.position_of(entries[-1][0])) if len(entries) == count else None
+
+    def _with_records(
+        self, copy: DefinitionCopy, entries: list[tuple[bytes, bytes]], start: bytes
+    ) -> list[_IndexRow] | None:
+        """Read the records of entries that were just read from `start` on. None: the indexes have changed since `copy`.
+
+        The guard is read with them. If it is unchanged, the index was complete all along (TABLES.md: fenced-read).
+        """
+        index = copy.definition.indexes[self._index or ""]
+        prefix = self._table.keys.prefix
+        holders = {index.position_of(entry): holder for entry, holder in entries}  # an upgrade has two for each
+        keys = [prefix + holder for holder in holders.values()]
+        guard, value = guard_beside(self._store, self._table, copy, keys[0] if keys else start)
+        stored = self._reader.get_many([*keys, guard] if copy.version else keys)
+        if stored.get(guard) != value and (read_copy(self._store, self._table)).version != copy.version:
+            return None
+        return [(at, holder, data) for at, holder in holders.items() if (data := stored[prefix + holder]) is not None]
 
     def _outcome(self, record_id: bytes, data: bytes) -> Record | InvalidRecord:
         try:
@@ -137,46 +192,36 @@ class TableReader(Generic[Record]):
         except InvalidRecord as error:
             return error
 
-    def _named_by(self, index: IndexDefinition, entries: list[tuple[bytes, bytes]]) -> list[FoundRecord]:
-        """Return the record of each entry, unless that has changed or expired since."""
+    def _named_by(self, index: IndexDefinition, rows: list[_IndexRow]) -> list[FoundRecord]:
+        """Return the record of each entry, unless that has changed since."""
         table = self._table
         name = self._index or ""
         found = []
-        for entry, record_id, data in self._with_records(entries):
+        for position, record_id, data in rows:
             outcome = self._outcome(record_id, data)
             if isinstance(outcome, InvalidRecord):
-                if self._is_entry_of(index, entry, record_id, data):
-                    found.append(FoundRecord(entry, record_id, outcome))
-            elif table.entry_of(name, outcome, record_id) == entry:
-                found.append(FoundRecord(entry, record_id, outcome))
-            elif self._is_entry_of(index, entry, record_id, data):
-                found.append(FoundRecord(entry, record_id, misread(table, name, record_id, data)))
+                if self._is_stored_at(index, position, record_id, data):
+                    found.append(FoundRecord(position, record_id, outcome))
+            elif position in (table.positions_of(name, outcome, record_id) or ()):
+                found.append(FoundRecord(position, record_id, outcome))
+            elif self._is_stored_at(index, position, record_id, data):
+                found.append(FoundRecord(position, record_id, misread(table, name, record_id, data)))
         return found
 
-    def _with_records(self, entries: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes, bytes]]:
-        """Return each entry with the id and the JSON of its record, if that exists."""
-        prefix = self._table.keys.prefix
-        stored = self._reader.get_many([prefix + holder for _, holder in entries])
-        return [(entry, holder, data) for entry, holder in entries if (data := stored[prefix + holder]) is not None]
+    def _is_stored_at(self, index: IndexDefinition, position: bytes, record_id: bytes, data: bytes) -> bool:
+        return position in self._table.keys.positions_if_any(self._index or "", index, record_id, data)
 
-    def _is_entry_of(self, index: IndexDefinition, entry: bytes, record_id: bytes, data: bytes) -> bool:
-        return entry in self._table.keys.entries_if_any({self._index or "": index}, record_id, data)
-
-    def _require_readable(self) -> IndexDefinition | None:
-        """Return the stored definition of the index that this object reads, if any."""
-        if self._index is None:  # the key of a table never changes, so any copy will do
-            copy = copy_in(self._store, self._table)
-            if copy is None or self._table not in copy.accepted or not copy.version:
-                current_copy(self._store, self._table)
-            return None
-        copy = current_copy(self._store, self._table)
+    def _ready_copy(self) -> DefinitionCopy:
+        """Return a definition by which the index of this object can be read."""
+        name = self._index or ""
+        copy = known_copy(self._store, self._table)
         try:
-            self._table.require_ready(self._index, copy.definition)
-        except TableMismatch:  # another program may just have finished it
+            self._table.require_ready(name, copy.definition)
+        except TableMismatch:  # another program may have finished it since
             copy = read_copy(self._store, self._table)
-            self._table.require_ready(self._index, copy.definition)
-        require_agreement(self._store, self._table, self._index, copy)
-        return copy.definition.indexes[self._index]
+            self._table.require_ready(name, copy.definition)
+        require_agreement(self._store, self._table, name, copy)
+        return copy
 
 
 class TableIndex(TableReader[Record]):
@@ -191,16 +236,21 @@ class TableIndex(TableReader[Record]):
                 f"({', '.join(table.index_names[name])}).",
                 hint="Use scan or page for a query that several records can match.",
             )
-        entry = plan_query(table, name, values, None, None, reverse=False).prefix
-        index = cast(IndexDefinition, self._require_readable())
+        entry = plan_query(table, name, values).prefix
         tried = None
-        while (record_id := self._reader.get(entry)) not in (None, tried):  # the values may move between records
-            for found in self._named_by(index, [(entry, record_id or b"")]):
+        while True:
+            copy = self._ready_copy()
+            record_id = self._reader.get(entry)
+            rows = self._with_records(copy, [] if record_id is None else [(entry, record_id)], entry)
+            if rows is None:
+                continue
+            for found in self._named_by(copy.definition.indexes[name], rows):
                 if isinstance(found.outcome, InvalidRecord):
                     raise found.outcome
                 return cast(Record, found.outcome)
-            tried = record_id
-        return None
+            if record_id in (None, tried):
+                return None
+            tried = record_id  # the values may have moved to another record
 
 
 class TableRecords(TableReader[Record]):
@@ -210,7 +260,7 @@ class TableRecords(TableReader[Record]):
         """Return the record with these values in the fields of its key, or None. Raises InvalidRecord."""
         table = self._table
         record_id = table.id(key)
-        self._require_readable()
+        require_key(self._store, table)
         data = self._reader.get(table.keys.prefix + record_id)
         return None if data is None else table.decode(data, record_id)
 
@@ -223,7 +273,7 @@ class TableRecords(TableReader[Record]):
         if isinstance(keys, str | bytes) or not isinstance(keys, Iterable):
             raise InvalidArgument(f"Expected a list of keys, got one {type(keys).__name__}.")
         ids = [(key, table.id(key if isinstance(key, tuple) else (key,))) for key in keys]
-        self._require_readable()
+        require_key(self._store, table)
         stored = self._reader.get_many([table.keys.prefix + record_id for _, record_id in ids])
         return {
             key: None if (data := stored[table.keys.prefix + record_id]) is None else table.decode(data, record_id)
@@ -317,23 +367,32 @@ class TableStore(TableRecords[Record]):
     def add_index(self, name: str, *, progress: OnProgress | None = None, wait: Ttl | None = None) -> None:
         """Build an index that the `Table` declares, while other programs write. Returns at once if it is ready.
 
-        `progress`: called with a `TableProgress` after each step. `wait`: the seconds in which all programs learn of
-        the index; by default 10, and 0 on an engine. After an interruption, call it again to resume.
+        `progress`: called with a `TableProgress` after each step. If several programs call it, one does the work.
+        After an interruption, call it again to resume. `wait`: for a table of format 1, the seconds in which clients of
+        0.4.0 learn of the index; by default 10, and 0 on an engine. Format 2 has no such clients, and never waits.
 
         Raises UniqueViolation, InvalidRecord or KeyTooLarge for a record that does not fit into the index.
         """
         TableUpkeep(self._store, self._table, progress).add_index(name, wait)
 
     def drop_index(self, name: str, *, progress: OnProgress | None = None, wait: Ttl | None = None) -> bool:
-        """Delete a stored index, declared or not, and return whether it existed. It waits twice; see `add_index`."""
+        """Delete a stored index, declared or not, and return whether it existed. Format 1 waits twice."""
         return TableUpkeep(self._store, self._table, progress).drop_index(name, wait)
+
+    def upgrade(self, *, progress: OnProgress | None = None, wait: Ttl | None = None) -> bool:
+        """Convert a table of format 1 to format 2, while other programs use it. Returns whether there was work to do.
+
+        From then on, clients of 0.4.0 refuse the table. `wait`, `progress`: as for `add_index`. After an interruption,
+        call it again.
+        """
+        return upgrade_table(self._store, self._table, progress, wait)
 
     def verify(self, *, repair: bool = False, progress: OnProgress | None = None) -> TableReport:
         """Compare the indexes with the records, while other programs write.
 
         `repair`: write missing entries and delete wrong ones. Records are never changed.
         """
-        return TableUpkeep(self._store, self._table, progress).verify(repair=repair)
+        return verify_table(self._store, self._table, progress, repair=repair)
 
     def migrate(
         self,
@@ -363,7 +422,8 @@ class TableStore(TableRecords[Record]):
     def drop(self, *, progress: OnProgress | None = None) -> int:
         """Delete all records, indexes and the definition of the table, and return the number of records.
 
-        Other keys with the table's prefix stay. Stop the table's writers first. After an interruption, call it again.
+        Other keys with the table's prefix stay. So may records that other programs write in the meantime, with their
+        indexes and the definition. After an interruption, call it again.
         """
         return TableUpkeep(self._store, self._table, progress).drop()
 
@@ -385,7 +445,7 @@ class TableClient(TableStore[Record]):
         arguments are those of the client's `watch`. A `cursor` of other records raises InvalidArgument.
         """
         table = self._table
-        query = plan_query(table, None, values, None, None, reverse=False)
+        query = plan_query(table, None, values)
         client = cast(RawClient, self._store)._watching(table.id_in, table.decode_key, table.decode)
         options: dict[str, Any] = {} if keep is None else {"keep": keep}
         watch = client.watch(

@@ -37,7 +37,8 @@ class TableScan(Iterator[Record]):
         self._seen = set[bytes]() if query.can_repeat else None
         """The ids so far. A write can move a record to a later place in the index, whichever client makes it."""
         self._position = b""
-        """The key of the last record or entry that was returned."""
+        """That of the last record that was returned."""
+        self._first_position = b""
 
     def __next__(self) -> Record:
         while self._left != 0 and self._has_more():
@@ -46,6 +47,7 @@ class TableScan(Iterator[Record]):
                 self._on_invalid(found.outcome)
                 continue
             self._position = found.position
+            self._first_position = self._first_position or found.position
             if self._left is not None:
                 self._left -= 1
             if isinstance(found.outcome, InvalidRecord):
@@ -63,8 +65,9 @@ class TableScan(Iterator[Record]):
         while not self._found and self._rest is not None:
             batch, self._rest = self._read(self._rest, min(self._rows, BATCH_ROWS_MAX))
             self._rows = min(4 * self._rows, BATCH_ROWS_MAX)  # many records may have expired
-            if self._seen is not None:
-                batch = [found for found in batch if found.record_id not in self._seen]
-                self._seen.update(found.record_id for found in batch)
-            self._found.extend(batch)
+            for found in batch:
+                if self._seen is None or found.record_id not in self._seen:
+                    self._found.append(found)
+                if self._seen is not None:
+                    self._seen.add(found.record_id)
         return bool(self._found)

@@ -2,11 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Literal
+import time
+from collections.abc import Callable, Iterator
+from math import ceil, inf
+from typing import Any, Literal, TypeVar
 
-from shardkv.layers.blocking import RawStore
+from shardkv.errors import BatchTooLarge, InvalidArgument
+from shardkv.layers.blocking import RawStore, RawTransaction
 from shardkv.tables.reports import OnProgress, TableProgress
+from shardkv.tables.schema import TableSchema
+from shardkv.units import Ttl, to_seconds
+from shardkv.wire.checks import next_prefix
+
+Result = TypeVar("Result")
+
+STEP_KEYS = 200
+"""Keys that one transaction checks. Writers of these keys wait for it after a conflict."""
+WAIT_S = 10.0
+"""A client of 0.4.0 trusts its copy of a definition for 7 seconds, and its request may then be in transit."""
 
 
 def end_of(store: RawStore, start: bytes, stop: bytes) -> bytes:
@@ -15,15 +28,31 @@ def end_of(store: RawStore, start: bytes, stop: bytes) -> bytes:
     return last[0] + b"\0" if last else start
 
 
-def steps_through(
+def record_steps(
+    store: RawStore, table: TableSchema[Any], progress: OnProgress | None, resume_at: bytes = b""
+) -> Iterator[list[bytes]]:
+    """Yield the keys of a table's records in steps, without those of other programs."""
+    for keys in _steps_through(store, table.keys.records, "records", progress, resume_at):
+        if own := table.records_among(keys):
+            yield own
+
+
+def entry_steps(
+    store: RawStore, table: TableSchema[Any], progress: OnProgress | None, index: str | None = None
+) -> Iterator[list[bytes]]:
+    """Yield the keys of an index in steps; by default, all keys of the table that are not records."""
+    prefix = table.keys.entries[0] if index is None else table.keys.index_prefix(index)
+    return _steps_through(store, (prefix, next_prefix(prefix) or b""), "entries", progress)
+
+
+def _steps_through(
     store: RawStore,
     span: tuple[bytes, bytes],
-    size: int,
     phase: Literal["records", "entries"],
     progress: OnProgress | None,
     resume_at: bytes = b"",
 ) -> Iterator[list[bytes]]:
-    """Yield the keys of a range, `size` at a time. They are read outside transactions, so inserts do not conflict."""
+    """Yield the keys of a range in steps. They are read outside transactions, so inserts do not conflict."""
     start = span[0]
     stop = end_of(store, *span)
     position = min(max(start, resume_at), stop)
@@ -32,9 +61,40 @@ def steps_through(
         done = store.count(start, position)
         total = done + store.count(position, stop)
         progress(TableProgress(phase, done, total))
-    while keys := list(store.scan(position, stop, limit=size, keys_only=True)):
+    while keys := list(store.scan(position, stop, limit=STEP_KEYS, keys_only=True)):
         yield keys
         position = keys[-1] + b"\0"
         done += len(keys)
         if progress is not None:
             progress(TableProgress(phase, done, total))
+
+
+def transact_in_parts(
+    store: RawStore, step: Callable[[RawTransaction, list[bytes]], Result], keys: list[bytes]
+) -> list[Result]:
+    """Run a step for some records, or for parts of them if they have too many entries for one transaction."""
+    try:
+        return [store.transact(step, keys)]
+    except BatchTooLarge:
+        if len(keys) == 1:
+            raise
+    half = len(keys) // 2
+    return transact_in_parts(store, step, keys[:half]) + transact_in_parts(store, step, keys[half:])
+
+
+def to_wait_s(store: RawStore, wait: Ttl | None) -> float:
+    """Check the argument `wait`. Raises InvalidArgument."""
+    if wait is None:
+        return 0 if store._layers.is_embedded else WAIT_S
+    seconds = to_seconds(wait)
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 <= seconds < inf:
+        raise InvalidArgument(f"`wait` must be a number of seconds >= 0, got {wait!r}.")
+    return seconds
+
+
+def wait_for_old_clients(seconds: float, progress: OnProgress | None) -> None:
+    """Wait until no client of 0.4.0 acts on an earlier definition (TABLES.md: wait)."""
+    for second in range(ceil(seconds)):
+        if progress is not None:
+            progress(TableProgress("waiting", second, ceil(seconds)))
+        time.sleep(min(1, seconds - second))

@@ -8,12 +8,12 @@ from contextlib import suppress
 from math import inf
 from typing import Any, NamedTuple
 
-from shardkv.errors import ConditionFailed, InvalidArgument, InvalidRecord, TableMismatch, UniqueViolation
+from shardkv.errors import ConditionFailed, InvalidArgument, InvalidRecord, KeyTooLarge, TableMismatch, UniqueViolation
 from shardkv.layers.blocking import RawTransaction
 from shardkv.tables.blocking.agreement import is_checked, require_agreement
 from shardkv.tables.blocking.definitions import DefinitionCopy, definition_for_writes, read_copy
-from shardkv.tables.checks import is_misread, require_indexed_fields, too_long
-from shardkv.tables.definition import IndexDefinition, TableDefinition
+from shardkv.tables.checks import LackedField, is_misread, lacked_fields, require_indexed_fields, too_long
+from shardkv.tables.definition import IndexDefinition, TableDefinition, is_exclusive, parse_document
 from shardkv.tables.later_fields import USE_LATER_TYPE, LaterFields, unknown_paths
 from shardkv.tables.records import Record
 from shardkv.tables.schema import TableSchema
@@ -22,8 +22,8 @@ from shardkv.units import TTL_MS_MAX, Ttl, ms_to_seconds, to_ttl_ms
 GRACE_S_MIN = 1.0
 GRACE_S_MAX = 600.0
 GRACE_SHARE = 0.1
-"""An entry outlives its record by this share of the TTL. Each shard starts a TTL when it applies its part of a commit,
-and a failure can delay the part with the record. The share bounds how many entries readers have to skip."""
+"""An entry outlives its record by this share of the TTL. Both count from the commit, but the clocks of their nodes may
+differ. The share bounds how many entries readers have to skip."""
 
 
 class RecordPut(NamedTuple):
@@ -35,8 +35,8 @@ class RecordPut(NamedTuple):
     """`math.inf`: it never expires."""
     keep_ttl: bool
     if_absent: bool
-    declared_entries: dict[str, bytes | None]
-    """By index: where the program expects the record."""
+    positions: dict[str, set[bytes] | None]
+    """By declared index: where the program expects the record."""
     is_migration: bool = False
     drops_unknown: bool = False
 
@@ -48,9 +48,9 @@ class _Change(NamedTuple):
     old_data: bytes | None
     data: bytes
     """With the fields that it keeps."""
-    old_entries: set[bytes]
-    entries: dict[str, bytes]
-    """By index."""
+    old_entries: dict[bytes, str]
+    entries: dict[bytes, str]
+    """Both with the name of their index."""
 
 
 def plan_put(
@@ -61,8 +61,8 @@ def plan_put(
         raise InvalidArgument("A put takes ttl or keep_ttl, not both.")
     data = table.codec.encode(record)
     record_id = table.id_of(record)
-    entries = {name: table.entry_of(name, record, record_id) for name in table.index_names}
-    return RecordPut(record_id, data, ms_to_seconds(to_ttl_ms(ttl)), keep_ttl, if_absent, entries)
+    positions = {name: table.positions_of(name, record, record_id) for name in table.index_names}
+    return RecordPut(record_id, data, ms_to_seconds(to_ttl_ms(ttl)), keep_ttl, if_absent, positions)
 
 
 def entry_ttl(record_ttl_s: float) -> float | None:
@@ -89,7 +89,7 @@ def update_record(
 ) -> Record | None:
     """Change some fields of a record, and return the new record; None if there is none."""
     with tx._layers.state(_WriteMutex).lock:
-        definition_for_writes(tx, table)  # a wrong key must not look like a missing record
+        definition_for_writes(tx, table, record_id)  # a wrong key must not look like a missing record
         data = tx.get(table.keys.prefix + record_id)
         if data is None:
             return None
@@ -103,38 +103,63 @@ def update_record(
 
 
 def _put_records(tx: RawTransaction, table: TableSchema[Any], puts: Sequence[RecordPut]) -> None:
-    copy = definition_for_writes(tx, table)
-    keys = table.keys
+    if not puts:
+        return
+    copy = definition_for_writes(tx, table, puts[0].record_id)
     indexes = copy.definition.maintained()
-    unique = {name: index for name, index in indexes.items() if index.unique}
-    claimed = [entry for put in puts for name, entry in put.declared_entries.items() if name in unique and entry]
-    needed = [keys.prefix + put.record_id for put in puts] + list(_storable(tx, set(claimed)))
+    try:
+        changes = _plan_changes(tx, table, copy, puts)
+        _require_agreement(tx, table, copy, changes)
+        if len(changes) > 1 and any(index.unique for index in indexes.values()):
+            touched = {
+                entry: name for change in changes for entry, name in (change.old_entries | change.entries).items()
+            }
+            tx.get_many([entry for entry, name in touched.items() if is_exclusive(indexes[name], entry)])
+        for change in changes:
+            _put_record(tx, table, indexes, change)
+    except (InvalidArgument, KeyTooLarge, UniqueViolation):
+        tx._check_required()  # the index that refuses the put may have been dropped long ago
+        raise
+
+
+def _plan_changes(
+    tx: RawTransaction, table: TableSchema[Any], copy: DefinitionCopy, puts: Sequence[RecordPut]
+) -> list[_Change]:
+    stored = copy.definition
+    indexes = stored.maintained()
+    prefix = table.keys.prefix
+    limit = tx._store._layers.key_bytes_max
+    needed = [prefix + put.record_id for put in puts]
+    if len(puts) > 1 or puts[0].if_absent:  # a lone put often keeps its unique values, and then needs only one shard
+        needed += [
+            position
+            for name, index in indexes.items()
+            if index.unique
+            for put in puts
+            for position in put.positions.get(name) or ()
+            if is_exclusive(index, position) and len(position) <= limit
+        ]
     rows = tx.get_many(needed)  # in one request; the transaction keeps the rows
+    lacked = lacked_fields(table, stored)
     changes = []
     latest = None
     for put in puts:
-        key = keys.prefix + put.record_id
+        key = prefix + put.record_id
         old_data = rows[key]
         data = put.data
         if old_data is not None and not put.drops_unknown and (unknown := unknown_paths(table.shape, old_data)):
             # A type is in the history before it writes. So a definition that is read after the record has its fields.
-            if latest is None and not unknown <= _kept_paths(table, copy.definition):
+            if latest is None and not unknown <= _kept_paths(table, stored):
                 latest = (read_copy(tx._store, table)).definition
-            data = _with_later_fields(table, latest or copy.definition, unknown, put, old_data)
+            data = _with_later_fields(table, latest or stored, unknown, put, old_data)
         rows[key] = data
-        changes.append(_plan_change(tx, table, copy.definition, put, old_data, data))
-    _require_agreement(tx, table, copy, changes)
-    if unique and len(changes) > 1:
-        touched = {entry for change in changes for entry in (*change.old_entries, *change.entries.values())}
-        tx.get_many(sorted(entry for entry in touched if keys.index_of(entry) in unique))
-    for change in changes:
-        _put_record(tx, table, indexes, change)
+        changes.append(_plan_change(table, indexes, lacked, limit, put, old_data, data))
+    return changes
 
 
 def _kept_paths(table: TableSchema[Any], stored: TableDefinition) -> set[str]:
     """Return the fields that a put keeps. An index shows that its field is in use, whichever type wrote first."""
-    indexed = {field.name for index in stored.maintained().values() for field in index.fields}
-    return stored.history.later_paths(table.type_mark) | indexed
+    return stored.history.later_paths(table.type_mark) | stored.indexed_fields().keys()
 
 
 def _with_later_fields(
@@ -154,37 +179,39 @@ def _with_later_fields(
 
 
 def _plan_change(
-    tx: RawTransaction,
     table: TableSchema[Any],
-    stored: TableDefinition,
+    indexes: dict[str, IndexDefinition],
+    lacked: list[LackedField],
+    key_bytes_max: int,
     put: RecordPut,
     old_data: bytes | None,
     data: bytes,
 ) -> _Change:
     """Compute the entries of a put, and check them."""
-    indexes = stored.maintained()
-    limit = tx._store._layers.key_bytes_max
-    require_indexed_fields(table, stored, put.record_id, data)
-    old_entries = table.keys.entries_if_any(indexes, put.record_id, old_data)
+    keys = table.keys
+    document = parse_document(data) if indexes else {}
+    require_indexed_fields(table, lacked, put.record_id, document)
+    old_entries = keys.entries_if_any(indexes, put.record_id, old_data)
     entries = {}
-    for name, entry in table.keys.entries_for(indexes, put.record_id, data).items():
-        if put.declared_entries.get(name) != entry and table.declares(name, indexes[name]):
+    for name, index in indexes.items():
+        positions = keys.positions_in(name, index, put.record_id, document)
+        if put.positions.get(name) != {*positions} and table.declares(name, index):
             raise TableMismatch(
                 f"{table.label(put.record_id)} would be stored with other values for the index {name} than it has.",
-                detail={"table": table.name, "index": name, "key": table.keys.prefix + put.record_id},
+                detail={"table": table.name, "index": name, "key": keys.prefix + put.record_id},
                 hint="Store the indexed fields as they are: without a serializer, and without omitting a new default.",
             )
-        if len(entry) <= limit:
-            entries[name] = entry
-        elif entry not in old_entries:  # a value that was too long before does not block other changes
-            raise too_long(table, name, put.record_id, len(entry), limit)
-    return _Change(put, old_data, data, _storable(tx, old_entries), entries)
+        for entry in keys.entries_at(index, positions, put.record_id):
+            if len(entry) <= key_bytes_max:
+                entries[entry] = name
+            elif entry not in old_entries:  # a value that was too long before does not block other changes
+                raise too_long(table, name, put.record_id, len(entry), key_bytes_max)
+    return _Change(put, old_data, data, _storable(old_entries, key_bytes_max), entries)
 
 
-def _storable(tx: RawTransaction, entries: set[bytes]) -> set[bytes]:
+def _storable(entries: dict[bytes, str], key_bytes_max: int) -> dict[bytes, str]:
     """Leave out the entries that are too long to exist. A record may have got such a value before the index."""
-    limit = tx._store._layers.key_bytes_max
-    return {entry for entry in entries if len(entry) <= limit}
+    return {entry: name for entry, name in entries.items() if len(entry) <= key_bytes_max}
 
 
 def _require_agreement(
@@ -198,7 +225,7 @@ def _require_agreement(
             continue
         for put, old_data, _, old_entries, entries in changes:
             is_remedy = put.is_migration or (old_data and is_misread(table, name, index, put.record_id, old_data))
-            if entries.get(name) not in old_entries and not is_remedy:
+            if any(entries[entry] == name for entry in entries.keys() - old_entries) and not is_remedy:
                 require_agreement(tx._store, table, name, copy)
                 break
 
@@ -212,48 +239,50 @@ def _put_record(
         raise ConditionFailed(
             f"The table {table.name} already has the record {shown_key(table, put.record_id)}.", detail={"key": key}
         )
-    for name, entry in new.items():
-        if indexes[name].unique and (holder := other_holder(tx, table, indexes, entry, put.record_id)):
-            raise unique_violation(table, name, put.record_id, holder)
-    outdated = _own_entries(tx, table, indexes, old - set(new.values()), put.record_id)
     old_ttl_s = inf if old_data is None else tx.ttl(key) or inf
     ttl_s = old_ttl_s if put.keep_ttl else put.ttl_s
+    has_same_expiry = put.keep_ttl or ttl_s == old_ttl_s == inf
+    written = {}
+    for entry, name in new.items():
+        index = indexes[name]
+        if entry in old and has_same_expiry and index.state == "ready" and index.layout != "both":
+            continue  # it exists. A rival for its values reads this record, and so conflicts with a change of them
+        if is_exclusive(index, entry) and (holder := other_holder(tx, table, indexes, entry, put.record_id)):
+            raise unique_violation(table, name, put.record_id, holder)
+        written[entry] = put.record_id
+    outdated = {entry: name for entry, name in old.items() if entry not in new}
+    deleted = _own_entries(tx, indexes, outdated, put.record_id) if outdated else []
 
     # If a limit refuses one of these writes, the earlier ones leave at most entries that readers skip.
-    for entry in new.values():
-        if entry not in old:
-            tx.put(entry, put.record_id, ttl=entry_ttl(ttl_s))
-    tx.put(key, data, ttl=None if put.keep_ttl else ttl_s, keep_ttl=put.keep_ttl)
-    has_same_expiry = put.keep_ttl or ttl_s == old_ttl_s == inf
-    for name, entry in new.items():
-        if entry in old and not (has_same_expiry and indexes[name].state == "ready"):
-            tx.put(entry, put.record_id, ttl=entry_ttl(ttl_s))
-    tx.delete(*outdated)
+    if ttl_s == inf:
+        tx.put_many(written | {key: data})
+    else:
+        tx.put_many({entry: put.record_id for entry in written if entry not in old}, ttl=entry_ttl(ttl_s))
+        tx.put(key, data, ttl=None if put.keep_ttl else ttl_s, keep_ttl=put.keep_ttl)
+        tx.put_many({entry: put.record_id for entry in written if entry in old}, ttl=entry_ttl(ttl_s))
+    if deleted:
+        tx.delete(*deleted)
 
 
 def delete_record(tx: RawTransaction, table: TableSchema[Any], record_id: bytes) -> bool:
     """Delete a record, and return whether it existed."""
     with tx._layers.state(_WriteMutex).lock:
         key = table.keys.prefix + record_id
-        indexes = (definition_for_writes(tx, table)).definition.maintained()
+        indexes = (definition_for_writes(tx, table, record_id)).definition.maintained()
         data = tx.get(key)
         if data is not None:
-            entries = _storable(tx, table.keys.entries_if_any(indexes, record_id, data))
-            tx.delete(key, *_own_entries(tx, table, indexes, entries, record_id))
+            entries = _storable(table.keys.entries_if_any(indexes, record_id, data), tx._store._layers.key_bytes_max)
+            tx.delete(key, *_own_entries(tx, indexes, entries, record_id))
         return data is not None
 
 
 def _own_entries(
-    tx: RawTransaction,
-    table: TableSchema[Any],
-    indexes: dict[str, IndexDefinition],
-    entries: set[bytes],
-    record_id: bytes,
+    tx: RawTransaction, indexes: dict[str, IndexDefinition], entries: dict[bytes, str], record_id: bytes
 ) -> list[bytes]:
     """Leave out the unique entries that name another record, as they do while an index is added to duplicates."""
-    ordered = sorted(entries)
-    holders = tx.get_many([entry for entry in ordered if indexes[table.keys.index_of(entry) or ""].unique])
-    return [entry for entry in ordered if holders.get(entry, record_id) == record_id]
+    exclusive = [entry for entry, name in entries.items() if is_exclusive(indexes[name], entry)]
+    holders = tx.get_many(exclusive) if exclusive else {}
+    return [entry for entry in entries if holders.get(entry, record_id) == record_id]
 
 
 def other_holder(

@@ -10,7 +10,7 @@ import pytest
 from pydantic import AfterValidator, AliasChoices, BaseModel, ConfigDict, Field, field_serializer, field_validator
 
 from shardkv import Client, InvalidRecord, Table, TableMismatch, UniqueViolation
-from shardkv.tables.blocking import agreement, definitions
+from shardkv.tables.blocking import agreement
 
 
 def open_table(db, record_type, **declared):
@@ -112,9 +112,7 @@ def test_an_indexed_field_stays_until_its_index_is_dropped(engine):
     assert "coupon" not in stored(engine)
 
 
-def test_a_client_that_has_not_seen_the_later_type_yet_keeps_its_fields(options, monkeypatch):
-    monkeypatch.setattr(definitions, "RECHECK_S", 600)
-    monkeypatch.setattr(definitions, "TRUSTED_S", 6000)
+def test_a_client_that_has_not_seen_the_later_type_yet_keeps_its_fields(options):
     with Client(**options, timeout=60) as first, Client(**options, timeout=60) as second:
         old, new = open_table(first, Cart), open_table(second, NewCart)
         old.put(Cart(1))

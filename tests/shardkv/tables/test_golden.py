@@ -1,6 +1,7 @@
-"""The keys and values of format 1 stay readable, and are what this release writes. Never change the golden files."""
+"""The keys and values of each format stay readable, and are what this release writes. Never change the golden files."""
 
 import json
+import re
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -9,10 +10,11 @@ from uuid import UUID
 
 import pytest
 
-from shardkv import Table
+from shardkv import Client, Table
 
 GOLDEN = Path(__file__).parent / "golden" / "format-1.json"
 WITH_HISTORY = GOLDEN.with_name("format-1-history.json")
+FORMAT_2 = GOLDEN.with_name("format-2.json")
 
 
 @dataclass
@@ -31,7 +33,8 @@ DECLARED = {
     "indexes": {"by_total": ("shop", "total"), "unpaid": ("is_paid", "due", "at")},
     "unique": {"receipt": "receipt"},
 }
-TABLES = [Table("sales", Sale, **DECLARED), Table("tagged", Sale, **DECLARED, tag=True, tag_indexes="receipt")]
+TAGS = {"sales": {}, "tagged": {"tag": True, "tag_indexes": "receipt"}}
+TABLES = [Table(name, Sale, **DECLARED, **tags, initial_format=1) for name, tags in TAGS.items()]
 SALES = [
     Sale("Café {7}", UUID(int=1), Decimal("-1.25"), datetime(2027, 1, 31, 9, tzinfo=UTC)),
     Sale("north", UUID(int=2), Decimal("120.50"), datetime(2027, 2, 1, tzinfo=UTC), date(2027, 3, 1), True, 17),
@@ -80,3 +83,34 @@ def test_the_history_and_migrations_of_format_1_are_read(engine):
     later.update("north", UUID(int=2), parts=[Part("lid")])
     engine.table(TABLES[0]).put(SALES[1])
     assert later.get("north", UUID(int=2)).parts == [Part("lid")]
+
+
+INDEXES_2 = DECLARED["indexes"] | {"by_part": "casefold(parts[].name)"}
+TABLES_2 = [Table(name, LaterSale, **DECLARED | {"indexes": INDEXES_2}, **tags) for name, tags in TAGS.items()]
+SALES_2 = [LaterSale(**vars(SALES[0])), LaterSale(**vars(SALES[1]), parts=[Part("Lid"), Part("Maß")])]
+
+
+def test_format_2_is_read(engine):
+    engine.put_many(json.loads(FORMAT_2.read_text(encoding="utf-8")))
+    for table in map(engine.table, TABLES_2):
+        assert list(table.scan()) == list(table.index("by_total").scan()) == list(table.index("unpaid").scan())
+        assert table.index("receipt").get(17) == next(table.index("by_part").scan("MASS")) == SALES_2[1]
+        assert list(table.scan()) == SALES_2 and table.verify().ok and not table.upgrade()
+
+
+def test_format_2_is_written(options):
+    stored = {}
+    with Client(**options, decode_responses=True) as db:
+        for table in TABLES_2:
+            db.table(table).put_many(SALES_2)
+            stamp = re.search(r'"stamp":"(\w{16})"', db.get(f"{table.name}:!definition"))[1]
+            stored |= {key: value.replace(stamp, "0123456789abcdef") for key, value in db.scan(prefix=table.name)}
+    assert stored == json.loads(FORMAT_2.read_text(encoding="utf-8"))
+
+
+def test_the_golden_copy_of_format_1_is_upgraded(engine):
+    engine.put_many(json.loads(GOLDEN.read_text(encoding="utf-8")))
+    assert all(engine.table(table).upgrade() for table in TABLES)
+    entries = re.compile(r"\w+:!(by_total|unpaid|receipt):").match
+    wanted = [key for key in json.loads(FORMAT_2.read_text(encoding="utf-8")) if entries(key)]
+    assert [key.decode() for key in engine.scan(keys_only=True) if entries(key.decode())] == wanted

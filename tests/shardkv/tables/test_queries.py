@@ -4,13 +4,14 @@ import re
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
+from functools import partial
 from random import Random
 
 import pytest
 
 from shardkv import InvalidArgument, InvalidRange, Table
 from shardkv.tables.queries import plan_query
-from tests.shardkv.tables.shop import ORDERS, Order, day, numbers
+from tests.shardkv.tables.shop import KEY, ORDERS, Order, day, numbers
 
 
 @dataclass(frozen=True)
@@ -177,3 +178,38 @@ def test_get_many_returns_a_record_or_none_for_each_key(engine):
     numbered = engine.table(Table("numbered", Order, key="number"))
     numbered.put(Order("ann", 1))
     assert numbered.get_many(range(2)) == {0: None, 1: Order("ann", 1)}
+
+
+@pytest.mark.parametrize("has_tag", [False, True])
+def test_a_query_by_the_prefix_of_a_text(engine, has_tag):
+    names = ["", "a", "a b", "a%20", "ab", "a{", "a|7B", "b", "é", "éa"]
+    orders = engine.table(Table("orders", Order, key=KEY, indexes={"name": ("state", "customer")}, tag=has_tag))
+    orders.put_many(Order(name, 1) for name in names)
+    for prefix in [*names, "a ", "a%", "a|", "c"]:
+        wanted = [name for name in names if name.startswith(prefix)]
+        assert [order.customer for order in orders.scan(prefix=prefix)] == wanted
+        assert [order.customer for order in orders.index("name").page("open", prefix=prefix).items] == wanted
+    assert orders.count(prefix="a", start="ab", stop="a|") == 2
+    with pytest.raises(InvalidArgument, match="`prefix` needs a text"):
+        orders.scan("a", prefix="1")
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("by_index", [False, True])
+def test_pages_lead_back(engine, by_index, reverse):
+    orders = engine.table(ORDERS)
+    orders.put_many(Order("ann", number) for number in range(7))
+    page = partial((orders.index("by_state") if by_index else orders).page, limit=3, reverse=reverse)
+    first = page()
+    second = page(after=first.next)
+    third = page(after=second.next)
+    assert (first.previous, third.next) == (None, None)
+    assert (page(before=third.previous), page(before=second.previous)) == (second, first)
+    assert (page(before=third.previous).previous, page(before=second.previous).previous) == (second.previous, None)
+    with pytest.raises(InvalidArgument, match="not both"):
+        page(after=first.next, before=third.previous)
+    for order in (*first.items, *third.items):
+        orders.delete("ann", order.number)
+    beyond, ahead = page(after=second.next), page(before=second.previous)
+    assert beyond.items == ahead.items == []
+    assert page(before=beyond.previous).items == page(after=ahead.next).items == second.items

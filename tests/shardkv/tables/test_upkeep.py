@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 import pytest
 
 from shardkv import Client, InvalidArgument, Table, UniqueViolation, UnsupportedFormat
-from shardkv.tables.blocking import definitions, upkeep
+from shardkv.tables.blocking import steps as table_steps
 from tests.shardkv.tables.shop import INDEXES, KEY, ORDERS, Order, numbers
 
 BARE = Table("orders", Order, key=KEY)
@@ -25,7 +25,7 @@ class Interrupted(Exception):
 
 @pytest.fixture(autouse=True)
 def _small_steps(monkeypatch):
-    monkeypatch.setattr(upkeep, "STEP_KEYS", 4)
+    monkeypatch.setattr(table_steps, "STEP_KEYS", 4)
 
 
 def stop_in(phase, done):
@@ -117,28 +117,18 @@ def test_an_index_that_is_dropped_while_it_is_added_stays_dropped(engine):
 
 
 @pytest.mark.parametrize("is_embedded", [True, False])
-def test_a_slow_transaction_does_not_commit_by_an_old_definition(request, monkeypatch, is_embedded):
+def test_a_slow_transaction_does_not_commit_by_an_old_definition(request, is_embedded):
     db = request.getfixturevalue("engine") if is_embedded else Client(**request.getfixturevalue("options"))
     attempts = []
 
     def slow(tx):
         tx.table(BARE).put(Order("ann", 1))
         attempts.append(tx)
-        db.table(ORDERS).add_index("by_state", wait=0)
-        if not is_embedded:
-            monkeypatch.setattr(definitions, "TRUSTED_S", 0)
+        db.table(ORDERS).add_index("by_state")
 
     with db:
         db.transact(slow)
         assert (len(attempts), numbers(db.table(ORDERS).index("by_state").scan())) == (2, [1])
-
-
-def test_a_client_with_a_long_timeout_never_relies_on_time(options):
-    with Client(**options, timeout=60) as old, Client(**options) as new:
-        old.table(BARE).put(Order("ann", 1))
-        new.table(ORDERS).add_index("by_state", wait=0)
-        old.table(BARE).put(Order("ann", 2))
-        assert numbers(new.table(ORDERS).index("by_state").scan()) == [1, 2]
 
 
 def test_verify_finds_and_repairs_what_plain_writes_have_broken(engine):
@@ -194,19 +184,7 @@ def test_records_without_a_definition_need_their_indexes_added(engine):
     assert numbers(orders.index("by_state").scan()) == [1, 2]
 
 
-def test_a_client_continues_after_all_keys_of_a_table_were_deleted(options, monkeypatch):
-    with Client(**options) as db:
-        orders = db.table(ORDERS)
-        orders.put(Order("ann", 1))
-        db.delete_range(prefix="orders:")
-        orders.put(Order("ann", 2))
-        monkeypatch.setattr(definitions, "RECHECK_S", 0)
-        orders.put(Order("ann", 3))
-        assert numbers(orders.index("by_state").scan()) == [2, 3]
-        assert db.exists("orders:!definition")
-
-
-@pytest.mark.parametrize(("stored", "message"), [('{"format":2}', "Upgrade"), ("[", "not hold the definition")])
+@pytest.mark.parametrize(("stored", "message"), [('{"format":3}', "Upgrade"), ("[", "not hold the definition")])
 def test_an_unknown_definition_is_refused(engine, stored, message):
     engine.put("orders:!definition", stored)
     with pytest.raises(UnsupportedFormat, match=message):

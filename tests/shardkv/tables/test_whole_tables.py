@@ -61,12 +61,14 @@ def test_load_reports_its_progress_and_how_far_it_came(engine):
     assert caught.value.detail["loaded"] == orders.count("bob") == 4 and orders.verify().ok
 
 
-def test_load_and_migrate_take_smaller_steps_if_a_transaction_is_too_large(options):
-    with Client(**options, timeout=60, limits=Limits(operations_max=10)) as db:
-        orders, records = db.table(ORDERS), [Order("ann", number) for number in range(6)]
+def test_load_and_migrate_take_smaller_steps_if_a_transaction_is_too_large(options, monkeypatch):
+    monkeypatch.setattr(bulk, "LOAD_RECORDS", 30)
+    monkeypatch.setattr(bulk, "MIGRATE_RECORDS", 30)
+    with Client(**options, timeout=60, limits=Limits(operations_max=70)) as db:
+        orders, records = db.table(ORDERS), [Order("ann", number) for number in range(30)]
         with pytest.raises(BatchTooLarge, match=r"Call load\("):
             orders.put_many(records)
-        assert orders.load(records) == orders.migrate(marked) == 6
+        assert orders.load(records) == orders.migrate(marked) == 30
         assert list(orders.scan()) == list(map(marked, records))
 
 

@@ -35,9 +35,11 @@ def test_it_is_never_taken_for_a_plain_write():
 
 
 def test_a_limit_is_named():
-    check_commit(FRAME, Limits(operations_max=4))
-    with pytest.raises(BatchTooLarge, match="4 keys; the limit operations_max is 3"):
-        check_commit(FRAME, Limits(operations_max=3))
+    check_commit(FRAME, Limits(operations_max=3))  # its fourth key is only checked
+    with pytest.raises(BatchTooLarge, match="4 keys; the limit operations_max is 2"):
+        check_commit(FRAME, Limits(operations_max=2))
+    with pytest.raises(BatchTooLarge, match="37 keys; the limit operations_max is 20"):
+        check_commit(commit_frame(CHANGES, {b"%d" % number: 0 for number in range(34)}), Limits(operations_max=20))
     with pytest.raises(BatchTooLarge, match="101 ranges; the limit ranges_max is 100"):
         check_commit(commit_frame(CHANGES, {}, [(b"a", None)] * 101), DEFAULT_LIMITS)
 

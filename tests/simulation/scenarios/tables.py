@@ -1,25 +1,29 @@
-"""Indexes and records that change while older programs write, with the default timeouts and waits."""
+"""Indexes and records that change while older programs write, and while programs and nodes freeze."""
 
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from shardkv import InvalidRecord, Table
+from shardkv import InvalidRecord, Table, TableMismatch, UniqueViolation, errors
 from tests.simulation import scheduler
 from tests.simulation.cluster import Shape
 from tests.simulation.programs import Program
+from tests.simulation.scheduler import rng
 from tests.simulation.story import Story
 from tests.simulation.tables import Item, RankedItem, TableUsers
 
+FREEZES_S = 0.05, 0.5, 4, 12, 45
+"""Some outlast every timeout and lease."""
 
-def _play(script, *, size, has_writers=True):
+
+def _play(script, *, size, has_writers=True, initial_format=2):
     """Run `script(users, newer table)` while both programs write, or only the script does."""
     story = Story(Shape(nodes=2, replicas=1, shards=2))
     story.clients.stop()
 
     async def play():
-        users = TableUsers(story, timeout_s=5, has_ttls=True, size=size)
-        await users.put(users.programs[0].db, users.older)
+        users = TableUsers(story, timeout_s=5, has_ttls=True, size=size, initial_format=initial_format)
+        await users.programs[0].db.table(users.older).put(Item("ann", 0, "new", None))
         users.is_over = not has_writers
         working = asyncio.ensure_future(users.work(pause_s=0.15))
         await script(users, users.programs[2].db.table(users.newer))
@@ -29,32 +33,108 @@ def _play(script, *, size, has_writers=True):
         await users.check()
 
     task = scheduler.Loop("tables").create_task(play())
-    story.wait(task.done, 90)
+    story.wait(task.done, 400)
     task.result()
     return story
+
+
+async def _write_as_0_4_0(users, write, delay_s):
+    """Write by the definition of now, and commit later without a check, as a client of 0.4.0 does for 7 seconds."""
+
+    async def unchecked(tx):
+        await write(tx.table(users.older))
+        tx._layers.required_versions.clear()
+        await asyncio.sleep(delay_s)
+
+    await Program(is_blocking=False).db.transact(unchecked)
 
 
 def index_is_added_while_older_code_writes():
     async def script(users, table):
         await asyncio.sleep(2.5)
-        unaware = Program(is_blocking=False).db.table(users.older)
-        await unaware.get("dan", 0)
-        adding = asyncio.ensure_future(table.add_index("by_rank"))
-        await asyncio.sleep(0.5)
-        await table.put(RankedItem("dan", 0, "new", None))
-        await unaware.delete("dan", 0)  # leaves the entry in the new index
-        await adding
-        await users.check()
+        started_at = scheduler.peek()
+        await table.add_index("by_rank")
+        await table.add_index("by_mark")
+        users.expect(scheduler.peek() < started_at + 5, "add_index waits.")
+        await asyncio.sleep(5)
 
     return _play(script, size=8)
 
 
-def index_is_dropped_while_older_code_writes():
+def index_is_added_beside_a_client_of_0_4_0():
+    async def script(users, table):
+        async def leave_an_entry():
+            """New code writes a record, and a delete by the earlier definition follows."""
+            await asyncio.sleep(1)
+            await table.put(RankedItem("dan", 3, "new", None))
+            db = users.programs[0].db
+            async for key in db.scan(prefix="items:", keys_only=True):
+                if key.endswith(b"a3#") and b"by_rank" not in key:
+                    await db.delete(key)
+
+        late_put = _write_as_0_4_0(users, lambda items: items.put(Item("dan", 0, "new", None)), 3)
+        await asyncio.gather(_later(0.5, table.add_index("by_rank")), late_put, leave_an_entry())
+
+    return _play(script, size=1, has_writers=False, initial_format=1)
+
+
+def index_is_dropped_beside_a_client_of_0_4_0():
+    async def script(users, table):
+        await table.add_index("by_rank", wait=0)
+        late_put = _write_as_0_4_0(users, lambda items: items.put(Item("dan", 0, "new", None)), 3)
+        await asyncio.gather(late_put, _later(0.5, table.drop_index("by_rank")))
+
+    return _play(script, size=1, has_writers=False, initial_format=1)
+
+
+def table_is_upgraded_while_older_code_writes():
+    async def script(users, table):
+        async def read():
+            """Records that do not change are in every result."""
+            while not upgrading.done():
+                count = len([item async for item in by_state.scan("kept")])
+                users.expect(count == 5, f"An index has {count} of 5 records during an upgrade.")
+                await asyncio.sleep(0.02 if scheduler.peek() > started_at + 10 else 0.5)
+
+        by_state = users.programs[0].db.table(users.older).index("by_state")
+        await table.load([RankedItem("eve", number, "kept", None) for number in range(5)])
+        started_at = scheduler.peek()
+        upgrading = asyncio.ensure_future(_later(0.5, table.upgrade()))
+        late_put = _write_as_0_4_0(users, lambda items: items.put(Item("dan", 0, "new", None)), 4)
+        await asyncio.gather(upgrading, late_put, read())
+
+    return _play(script, size=8, initial_format=1)
+
+
+async def _later(seconds, call):
+    await asyncio.sleep(seconds)
+    await call
+
+
+def index_is_read_after_it_was_dropped():
     async def script(users, table):
         await table.add_index("by_rank")
+        by_rank = users.programs[1].db.table(users.newer).index("by_rank")
+        await by_rank.page()
         await table.drop_index("by_rank")
+        with suppress(TableMismatch):
+            users.expect((await by_rank.page()).items, "A dropped index hides a record.")
 
-    return _play(script, size=100)
+    return _play(script, size=1, has_writers=False)
+
+
+def record_is_written_while_its_table_is_dropped():
+    async def script(users, table):
+        def write_once(step):
+            if step.phase == "entries" and not writes:
+                writes.append(asyncio.ensure_future(users.programs[0].db.table(users.older).put(late)))
+
+        late, writes = Item("ann", 0, "new", "z"), []
+        await table.drop(progress=write_once)
+        await writes[0]
+        await users.check()
+
+    return _play(script, size=1, has_writers=False)
 
 
 def transaction_outlasts_the_adding_of_an_index():
@@ -63,10 +143,64 @@ def transaction_outlasts_the_adding_of_an_index():
             await tx.table(users.older).put(Item("dan", 0, "new", None))
             await table.add_index("by_rank")
 
-        # Its timeout is over when it meets the conflict, so it is not repeated.
         await users.attempt(users.programs[0].db.transact, slow)
 
     return _play(script, size=100)
+
+
+def everything_freezes_during_add_index_and_migrate():
+    """Each program has a loop of its own. Two run the same changes; old and new code write; any of them may freeze."""
+    numbers = range(30)
+
+    async def until_done(call, *arguments, **options):
+        while True:
+            with suppress(errors.TryAgain, errors.OutcomeUnknown, errors.DeadlineExceeded):
+                return await call(*arguments, **options)
+
+    async def change(users):
+        table = Program(is_blocking=False).db.table(users.newer)
+        await until_done(table.add_index, "by_rank")
+        await until_done(table.migrate, lambda item: replace(item, rank=item.rank + item.owner.count("d")), name="up")
+        await until_done(table.add_index, "by_mark")
+
+    async def write(users, declared, is_over):
+        table = Program(is_blocking=False).db.table(declared)
+        slower_at = scheduler.peek() + 3
+        while not is_over():
+            with suppress(UniqueViolation):
+                await until_done(
+                    table.update, "dan", rng.choice(numbers), state="open", code=rng.choice([*"abc", None])
+                )
+                await until_done(table.put, declared.record_type("eve", rng.randrange(50), "new", None))
+            await asyncio.sleep(rng.expovariate(10 if scheduler.peek() < slower_at else 0.5))
+
+    async def script(users, table):
+        def is_over():
+            return all(task.done() for task in changes)
+
+        await table.load([RankedItem("dan", number, "new", None, 5, ["X"]) for number in numbers])
+        loops = [scheduler.Loop(f"program-{number}") for number in range(4)]
+        changes = [loop.create_task(change(users)) for loop in loops[:2]]
+        writers = [
+            loop.create_task(write(users, each, is_over))
+            for loop, each in zip(loops[2:], (users.older, users.newer), strict=True)
+        ]
+        for _ in range(8):
+            await asyncio.sleep(rng.uniform(0, 0.15))
+            if rng.random() < 0.2:
+                users._story.faults.pause(rng.choice([*users._story.cluster.nodes]), rng.choice(FREEZES_S[:4]))
+            else:
+                (frozen := rng.choice(loops)).pause()
+                scheduler.current().call_later(rng.choice(FREEZES_S), frozen.resume)
+        while not all(task.done() for task in changes + writers):
+            await asyncio.sleep(0.5)
+        for task in changes + writers:
+            task.result()
+        wrong = [item async for item in table.scan("dan") if (item.rank, item.marks) != (6, ["X"])]
+        users.expect(not wrong, f"The migration has left wrong records: {wrong[:3]}.")
+        users.expect(await table.index("by_mark").count("x") == len(numbers), "An index hides a record.")
+
+    return _play(script, size=1, has_writers=False)
 
 
 def records_are_migrated_while_older_code_writes():

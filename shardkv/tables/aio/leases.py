@@ -1,0 +1,55 @@
+"""`AsyncTableLease`: lets one of the programs that call `add_index` do the work, while the others wait.
+
+It only saves work. Each step of a build is right by itself, so a program that has lost its lease just continues.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+
+from shardkv.errors import AuthError, ConditionFailed, ShardKVError
+from shardkv.layers.aio import AsyncRawStore
+
+LEASE_S = 10.0
+"""How long the others wait for a program that has died or is frozen."""
+RENEW_AFTER_S = 2.0
+
+
+class AsyncTableLease:
+    """The lease on one key."""
+
+    def __init__(self, store: AsyncRawStore, key: bytes) -> None:
+        self._store = store
+        self._key = key
+        self._version = 0
+        """Of the key while this program holds it, else 0."""
+        self._renewed_at = 0.0
+
+    async def acquire(self, extra_s: float) -> bool:
+        """Return whether this program should do the work. `extra_s`: how long it may pause before its first step."""
+        try:
+            if await self._store.get(self._key) is not None:
+                return False
+            await self._write(LEASE_S + extra_s)
+        except ConditionFailed:
+            return False
+        except AuthError:  # it can still check an index that is ready
+            pass
+        return True
+
+    async def renew(self) -> None:
+        if self._version and time.monotonic() - self._renewed_at >= RENEW_AFTER_S:
+            try:
+                await self._write(LEASE_S)
+            except ConditionFailed:
+                self._version = 0
+
+    async def release(self) -> None:
+        if self._version:
+            with suppress(ShardKVError):  # it expires anyway
+                await self._store.delete(self._key, if_version=self._version)
+
+    async def _write(self, seconds: float) -> None:
+        self._renewed_at = time.monotonic()
+        self._version = await self._store.put(self._key, b"", ttl=seconds, if_version=self._version)

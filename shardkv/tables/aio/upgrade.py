@@ -1,0 +1,103 @@
+"""Converts a live table from format 1 to format 2 (TABLES.md: upgrade).
+
+The definition says which steps are left, and each step is a transaction that reads it. So any number of programs may
+run this at once, and calling it again resumes it.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from shardkv.errors import KeyTooLarge
+from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
+from shardkv.tables.aio.audit import check_entries, check_records, definition_in, indexes_in
+from shardkv.tables.aio.definitions import change_definition, read_copy
+from shardkv.tables.aio.steps import entry_steps, record_steps, to_wait_s, transact_in_parts, wait_for_old_clients
+from shardkv.tables.definition import FORMAT, EntryLayout, IndexDefinition, TableDefinition
+from shardkv.tables.fences import all_fences
+from shardkv.tables.reports import OnProgress
+from shardkv.tables.schema import TableSchema
+from shardkv.units import Ttl
+
+
+async def upgrade_table(
+    store: AsyncRawStore, table: TableSchema[Any], progress: OnProgress | None, wait: Ttl | None
+) -> bool:
+    """Return whether a step was left."""
+    wait_s = to_wait_s(store, wait)
+    first = await read_copy(store, table)
+    if not first.version:
+        return False
+    if first.definition.stamp is None:
+        await store.transact(_refuse_old_clients, table)
+        await wait_for_old_clients(wait_s, progress)
+    await store.transact(_raise_fences, table)
+    if filling := await _indexes_with(store, table, "both"):
+        async for keys in record_steps(store, table, progress):
+            await transact_in_parts(store, partial(_fill, table), keys)
+        await store.transact(partial(_advance, layout="moved"), table, filling)
+    if moved := await _indexes_with(store, table, "moved"):
+        for name in moved:
+            async for keys in entry_steps(store, table, progress, name):
+                await store.transact(check_entries, table, keys)
+        await store.transact(partial(_advance, layout="local"), table, moved)
+    return (await read_copy(store, table)).version != first.version
+
+
+async def _indexes_with(
+    store: AsyncRawStore, table: TableSchema[Any], layout: EntryLayout
+) -> dict[str, IndexDefinition]:
+    indexes = (await read_copy(store, table)).definition.indexes
+    return {name: index for name, index in indexes.items() if index.layout == layout}
+
+
+async def _refuse_old_clients(tx: AsyncRawTransaction, table: TableSchema[Any]) -> None:
+    definition = await definition_in(tx, table)
+    if definition is not None and definition.format == 1:
+        change_definition(tx, table, replace(definition, format=FORMAT))
+
+
+async def _raise_fences(tx: AsyncRawTransaction, table: TableSchema[Any]) -> None:
+    """Have writers check a fence, and write each entry in both places. This also replaces missing fences."""
+    definition = await definition_in(tx, table)
+    if definition is None or definition.format == 1 or await _has_fences(tx, table, definition):
+        return
+    indexes = {
+        name: replace(index, layout="local" if index.tag else "both") if index.layout == "spread" else index
+        for name, index in definition.indexes.items()
+    }
+    change_definition(tx, table, replace(definition, indexes=indexes, stamp="unstored"))
+
+
+async def _has_fences(tx: AsyncRawTransaction, table: TableSchema[Any], definition: TableDefinition) -> bool:
+    if definition.stamp is None or tx._store._layers.is_embedded:
+        return definition.stamp is not None
+    return {*(await tx.get_many(all_fences(table.keys.prefix))).values()} == {definition.stamp.encode()}
+
+
+async def _fill(table: TableSchema[Any], tx: AsyncRawTransaction, keys: list[bytes]) -> None:
+    indexes = await indexes_in(tx, table)
+    filled = {name: index for name, index in indexes.items() if index.layout == "both" and index.state != "dropping"}
+    # A local entry is longer. No other fault costs a record an entry that it has now.
+    await check_records(
+        tx, table, filled, keys, repair=True, is_fatal=lambda fault: isinstance(fault.error, KeyTooLarge)
+    )
+
+
+async def _advance(
+    tx: AsyncRawTransaction, table: TableSchema[Any], done: dict[str, IndexDefinition], *, layout: EntryLayout
+) -> None:
+    """Give the next layout to the indexes for which a step was made, unless another call has."""
+    definition = await definition_in(tx, table)
+    if definition is None:
+        return
+    advanced = {
+        name: replace(index, layout=layout)
+        for name, index in definition.indexes.items()
+        if name in done and (index.added, index.layout) == (done[name].added, done[name].layout)
+    }
+    if advanced:
+        change_definition(tx, table, replace(definition, indexes=definition.indexes | advanced))

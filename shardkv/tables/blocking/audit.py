@@ -1,0 +1,150 @@
+"""Generated from tables/aio/audit.py by `python -m tests.make_client`: change that file."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from typing import Any
+
+from shardkv.layers.blocking import RawStore, RawTransaction
+from shardkv.tables.blocking.definitions import read_copy, stored_copy
+from shardkv.tables.blocking.steps import entry_steps, record_steps, transact_in_parts
+from shardkv.tables.blocking.writes import GRACE_S_MAX, entry_ttl, other_holder, unique_violation
+from shardkv.tables.checks import RecordFault, check_record
+from shardkv.tables.definition import IndexDefinition, TableDefinition, parse_definition
+from shardkv.tables.reports import OnProgress, TableProblem, TableReport
+from shardkv.tables.schema import TableSchema
+
+TTL_TOLERANCE_S = 10.0
+"""A record and its entry are read at different moments."""
+
+
+def definition_in(tx: RawTransaction, table: TableSchema[Any]) -> TableDefinition | None:
+    """Read the definition as a part of a transaction."""
+    data = tx.get(table.keys.definition)
+    return None if data is None else parse_definition(data, table.keys.definition)
+
+
+def indexes_in(tx: RawTransaction, table: TableSchema[Any]) -> dict[str, IndexDefinition]:
+    definition = definition_in(tx, table)
+    return {} if definition is None else definition.indexes
+
+
+def _is_settled(index: IndexDefinition) -> bool:
+    return index.state == "ready" and index.layout in ("spread", "local")
+
+
+def verify_table(store: RawStore, table: TableSchema[Any], progress: OnProgress | None, *, repair: bool) -> TableReport:
+    def check_step(tx: RawTransaction, keys: list[bytes]) -> list[TableProblem]:
+        indexes = {name: index for name, index in (indexes_in(tx, table)).items() if _is_settled(index)}
+        return check_records(tx, table, indexes, keys, repair=repair)
+
+    copy = (stored_copy if repair else read_copy)(store, table)
+    report = TableReport(unchecked=[name for name, each in copy.definition.indexes.items() if not _is_settled(each)])
+    for keys in record_steps(store, table, progress):
+        for problems in transact_in_parts(store, check_step, keys):
+            report._add(problems)
+        report.records += len(keys)
+    for keys in entry_steps(store, table, progress):
+        report._add(store.transact(partial(check_entries, repair=repair, only_settled=True), table, keys))
+    return report
+
+
+def check_records(
+    tx: RawTransaction,
+    table: TableSchema[Any],
+    indexes: dict[str, IndexDefinition],
+    keys: list[bytes],
+    *,
+    repair: bool,
+    is_fatal: Callable[[RecordFault], bool] = lambda fault: False,
+) -> list[TableProblem]:
+    """Check that these records have their entries in these indexes. Raises the error of a fault that `is_fatal`."""
+    prefix = table.keys.prefix
+    problems: list[TableProblem] = []
+    wanted: dict[bytes, dict[bytes, str]] = {}
+    for key, data in (tx.get_many(keys)).items():
+        if data is None:
+            continue
+        wanted[key], faults = check_record(table, indexes, key[len(prefix) :], data, tx._store._layers.key_bytes_max)
+        for fault in filter(is_fatal, faults):
+            raise fault.error
+        problems += [TableProblem(fault.kind, key, str(fault.error)) for fault in faults[:1]]
+    holders = tx.get_many([entry for entries in wanted.values() for entry in entries])
+    tx.get_many([prefix + holder for holder in holders.values() if holder is not None])
+    for key, entries in wanted.items():
+        for entry, name in entries.items():
+            if problem := _check_entry_of(tx, table, key, name, indexes[name], entry, repair=repair):
+                problems.append(problem)
+    return problems
+
+
+def _check_entry_of(
+    tx: RawTransaction,
+    table: TableSchema[Any],
+    key: bytes,
+    name: str,
+    index: IndexDefinition,
+    entry: bytes,
+    *,
+    repair: bool,
+) -> TableProblem | None:
+    record_id = key.removeprefix(table.keys.prefix)
+    if holder := other_holder(tx, table, {name: index}, entry, record_id):
+        return TableProblem("duplicate", key, unique_violation(table, name, record_id, holder).message)
+    record_ttl_s = tx.ttl(key) or inf
+    entry_ttl_s = tx.ttl(entry) or inf
+    if tx.get(entry) != record_id:
+        problem = TableProblem("missing", entry, f"The index {name} lacks the record {key!r:.200}.", repair)
+    elif not record_ttl_s - TTL_TOLERANCE_S <= entry_ttl_s <= record_ttl_s + GRACE_S_MAX + TTL_TOLERANCE_S:
+        problem = TableProblem("ttl", entry, f"The entry of {key!r:.200} in {name} has another TTL.", repair)
+    else:
+        return None
+    if repair:
+        tx.put(entry, record_id, ttl=entry_ttl(record_ttl_s))
+    return problem
+
+
+def check_entries(
+    tx: RawTransaction,
+    table: TableSchema[Any],
+    keys: list[bytes],
+    *,
+    repair: bool = True,
+    only_settled: bool = False,
+) -> list[TableProblem]:
+    """Check that these entries name matching records. `only_settled`: skip the indexes that are being changed."""
+    definition = definition_in(tx, table)
+    if definition is None:
+        return []  # nothing says which entries are right
+    problems = []
+    for entry in unused_entries(tx, table, definition.indexes, keys):
+        name = table.keys.index_of(entry) or ""
+        if only_settled and name in definition.indexes and not _is_settled(definition.indexes[name]):
+            continue
+        if (tx.ttl(entry) or inf) <= GRACE_S_MAX + TTL_TOLERANCE_S:
+            continue  # its record may have expired
+        problems.append(TableProblem("stale", entry, f"An entry in {name} names no matching record.", repair))
+        if repair:
+            tx.delete(entry)
+    return problems
+
+
+def unused_entries(
+    tx: RawTransaction, table: TableSchema[Any], indexes: dict[str, IndexDefinition], keys: list[bytes]
+) -> list[bytes]:
+    """Return the entries among these keys that name no matching record."""
+    prefix = table.keys.prefix
+    found = tx.get_many([key for key in keys if table.keys.index_of(key) is not None])
+    holders = {entry: prefix + holder for entry, holder in found.items() if holder is not None}
+    records = tx.get_many(table.records_among(holders.values()))
+    unused = []
+    for entry, key in holders.items():
+        name = table.keys.index_of(entry) or ""
+        if name in indexes:
+            if entry not in table.keys.entries_if_any({name: indexes[name]}, key[len(prefix) :], records.get(key)):
+                unused.append(entry)
+        elif key in records:  # its value is an id, so it is left from an index, and no key of another program
+            unused.append(entry)
+    return unused

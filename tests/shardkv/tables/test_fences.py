@@ -1,0 +1,196 @@
+"""Clients with a definition of any age write and read correctly, and a write stays in the shard of its record."""
+
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+
+import pytest
+
+from shardkv import Client, KeyTooLarge, Table, TableMismatch
+from shardkv.limits import Limits
+from shardkv.tables.blocking import leases, steps
+from shardkv.tables.fences import all_fences, fence_beside
+from shardkv.topology.tokens import hash_token
+from tests.shardkv.tables.shop import INDEXES, KEY, ORDERS, Order, numbers
+from tests.worlds.waiting import until
+
+BARE = Table("orders", Order, key=KEY)
+FORMAT_1 = Table("orders", Order, key=KEY, initial_format=1)
+
+
+@pytest.fixture
+def old(options):
+    """A client that reads the definition early."""
+    with Client(**options, timeout=60) as db:
+        yield db
+
+
+@pytest.fixture
+def new(options):
+    with Client(**options, timeout=60) as db:
+        yield db
+
+
+def test_each_range_of_tokens_has_a_fence():
+    fences = all_fences(b"orders:")
+    assert [hash_token(fence) >> 58 for fence in fences] == [*range(64)]
+    assert [fence_beside(b"orders:", fence) for fence in fences] == fences
+
+
+@pytest.mark.parametrize("has_tag", [False, True])
+def test_a_put_commits_in_the_shard_of_its_record(old, has_tag):
+    table = Table("orders", Order, key=KEY, indexes=INDEXES, unique={"invoice": "invoice"}, tag=has_tag)
+
+    def ranges_of_put(tx, order):
+        tx.table(table).put(order)
+        return {hash_token(key) >> 58 for key in (*tx._attempt.footprint.keys, *tx._layers.required_versions)}
+
+    old.table(table).put(Order("bob", 1, invoice="A"))
+    for order in (Order("ann", 1), Order("ann", 1, "paid"), Order("bob", 1, "paid", invoice="A")):
+        assert len(old.transact(ranges_of_put, order)) == 1
+
+
+@pytest.mark.parametrize("first", [BARE, FORMAT_1])
+def test_a_write_follows_an_index_that_its_client_has_not_seen(old, new, first):
+    old.table(first).put(Order("ann", 1))
+    reports = []
+    new.table(ORDERS).add_index("by_state", progress=reports.append, wait=0 if first is FORMAT_1 else 600)
+    assert "waiting" not in {each.phase for each in reports}
+    for number in (1, 2):  # with a fence that it has read, and with another
+        old.table(first).put(Order("ann", number, "paid"))
+    assert numbers(new.table(ORDERS).index("by_state").scan("paid")) == [1, 2]
+    assert new.table(ORDERS).drop_index("by_state", wait=0)
+    old.table(first).put(Order("ann", 1, "sent"))
+    assert new.count(prefix="orders:!by_state") == 0
+
+
+def test_a_transaction_without_time_for_a_second_attempt_fails_only_once(old, new):
+    def put(tx):
+        tx.table(BARE).put(Order("ann", 1, "paid"))
+
+    def put_once():
+        with old.transaction().__next__() as tx:
+            put(tx)
+            tx.commit()
+
+    old.table(BARE).put(Order("ann", 1))
+    new.table(ORDERS).add_index("by_state")
+    with pytest.warns(RuntimeWarning, match="after a conflict"):
+        put_once()
+    put_once()
+    assert numbers(new.table(ORDERS).index("by_state").scan("paid")) == [1]
+
+
+def test_a_transaction_that_reads_the_new_fence_does_not_write_by_the_old_one(old, new):
+    def put(tx):
+        tx.table(BARE).put(Order("ann", 1, "paid"))
+        tx.count(prefix="orders:")
+
+    old.table(BARE).put(Order("ann", 1))
+    new.table(ORDERS).add_index("by_state")
+    old.transact(put)
+    assert numbers(new.table(ORDERS).index("by_state").scan("paid")) == [1]
+
+
+@pytest.mark.parametrize("initial_format", [1, 2])
+@pytest.mark.parametrize("read", ["page", "count", "get"])
+def test_a_reader_notices_that_its_index_was_dropped(old, new, initial_format, read):
+    table = Table("orders", Order, key=KEY, unique={"invoice": "invoice"}, initial_format=initial_format)
+    old.table(table).put(Order("ann", 1, invoice="A"))
+    assert getattr(old.table(table).index("invoice"), read)("A")
+    new.table(table).drop_index("invoice", wait=0)
+    with pytest.raises(TableMismatch, match="not stored"):
+        getattr(old.table(table).index("invoice"), read)("A")
+
+
+def test_an_index_that_was_dropped_refuses_no_put(old, new):
+    long = Order("ann", 1, invoice="x" * 70_000)
+    old.table(ORDERS).put(Order("ann", 1))
+    with pytest.raises(KeyTooLarge):
+        old.table(ORDERS).put(long)
+    new.table(ORDERS).drop_index("invoice")
+    old.table(ORDERS).put(long)
+
+
+def test_old_code_learns_that_an_indexed_field_is_now_computed(old, new):
+    @dataclass
+    class Ranked(Order):
+        rank: int = 0
+
+    @dataclass
+    class Computed(Order):
+        rank: int = field(default_factory=lambda: 7)
+
+    new.table(Table("orders", Ranked, key=KEY, indexes={"by_rank": "rank"})).add_index("by_rank")
+    old.table(BARE).put(Order("ann", 1))
+    new.table(Table("orders", Computed, key=KEY)).put(Computed("ann", 2))
+    with pytest.raises(TableMismatch, match="computes"):
+        old.table(BARE).put(Order("ann", 1))
+
+
+@pytest.mark.parametrize("empty", [lambda db: db.delete_range(prefix="orders:"), lambda db: db.table(ORDERS).drop()])
+def test_a_client_continues_after_its_table_was_emptied(options, old, new, empty):
+    old.table(ORDERS).put(Order("ann", 1))
+    empty(new)
+    assert new.count() == 0
+    old.table(ORDERS).put(Order("ann", 1, "paid"))
+    with Client(**options) as later:
+        assert numbers(later.table(ORDERS).index("by_state").scan("paid")) == [1]
+
+
+def test_a_table_from_an_engine_works_without_fences_until_its_upgrade(engine, old, new):
+    engine.table(BARE).put(Order("ann", 1))
+    old.put_many(dict(engine.scan()))
+    old.table(BARE).put(Order("ann", 2))
+    assert (old.table(BARE).upgrade(), old.table(BARE).upgrade(), old.count(prefix="orders:!fence")) == (
+        True,
+        False,
+        64,
+    )
+
+
+@pytest.mark.long
+def test_the_fence_does_not_count_as_one_of_the_programs_keys(old):
+    records = [Order("ann", number) for number in range(Limits().operations_max)]
+    old.table(BARE).put_many(records)
+    assert old.count("orders:#", "orders;") == len(records)
+
+
+def test_one_of_the_programs_that_add_an_index_does_the_work(old, new, monkeypatch):
+    monkeypatch.setattr(steps, "STEP_KEYS", 2)
+    old.table(BARE).put_many(Order("ann", number) for number in range(6))
+    waits, calls = [], []
+
+    def start_another(step):
+        if not calls:
+            calls.append(pool.submit(new.table(ORDERS).add_index, "by_state", progress=waits.append))
+            until(lambda: waits)
+
+    with ThreadPoolExecutor() as pool:
+        old.table(ORDERS).add_index("by_state", progress=start_another)
+    calls[0].result()
+    assert {each.phase for each in waits} == {"waiting"} and not old.exists("orders:!builder.by_state")
+
+
+def test_a_frozen_builder_is_replaced_and_spoils_no_later_table(engine, monkeypatch):
+    monkeypatch.setattr(leases, "LEASE_S", 0.001)
+    orders = engine.table(ORDERS)
+
+    class Interrupted(Exception):
+        pass
+
+    def interrupt(step):
+        if step.phase == "records":
+            raise Interrupted
+
+    def freeze(step):
+        if step.done:
+            orders.drop()
+            engine.table(BARE).put(Order("bob", 2))
+            with pytest.raises(Interrupted):
+                orders.add_index("by_state", progress=interrupt)
+
+    engine.table(BARE).put(Order("ann", 1))
+    with pytest.raises(TableMismatch):
+        orders.add_index("by_state", progress=freeze)
+    orders.add_index("by_state")
+    assert numbers(orders.index("by_state").scan()) == [2]
