@@ -4,9 +4,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from fastapi.testclient import TestClient
-from shop import app
+from shop import Product, app
 
-from shardkv import InvalidRecord
+from shardkv import InvalidRecord, Table, UniqueViolation
 
 TEA = {"sku": "tea", "name": "Green tea", "price": "4.50", "stock": 5}
 
@@ -44,6 +44,7 @@ def test_a_page_token_works_only_for_its_customer(web):
     first = web.get("/customers/ann/orders", params={"limit": 2}).json()
     second = web.get("/customers/ann/orders", params={"after": first["next"]}).json()
     assert [order["number"] for order in first["items"] + second["items"]] == [3, 2, 1]
+    assert second.keys() == {"items", "next"}
     assert web.get("/customers/bob/orders", params={"after": first["next"]}).status_code == 400
 
 
@@ -59,3 +60,35 @@ def test_a_stored_product_that_does_not_fit_is_the_fault_of_the_server(web, shar
     shardkv_cluster.client().put("products:tea#", '{"sku": "tea"}')
     with pytest.raises(InvalidRecord):  # the test client raises what a server logs and answers with 500
         buy(web, "ann")
+
+
+class TaggedProduct(Product):
+    """The model of the shop's next version."""
+
+    tags: list[str] = []
+
+
+TAGGED_PRODUCTS = Table(
+    "products", TaggedProduct, key="sku", indexes={"by_tag": "tags[]"}, unique={"any_case": "casefold(name)"}
+)
+
+
+def test_the_model_changes_while_the_old_version_sells(web, shardkv_cluster):
+    def with_tags(product):
+        return product.model_copy(update={"tags": product.name.lower().split()})
+
+    # What the next version does at its start:
+    products = shardkv_cluster.client().table(TAGGED_PRODUCTS)
+    products.add_index("by_tag")
+    products.add_index("any_case")
+    products.migrate(with_tags, name="tags", progress=lambda step: buy(web, "ann").raise_for_status())
+
+    # The old version keeps the new field, and maintains the new indexes.
+    assert buy(web, "bob").status_code == 201
+    [tea] = products.index("by_tag").scan("green")
+    assert (tea.tags, tea.stock) == (["green", "tea"], 2)
+    assert web.put("/products", json=TEA | {"sku": "other", "name": "GREEN TEA"}).status_code == 409
+    web.put("/products", json=TEA | {"sku": "mint", "name": "Mint"}).raise_for_status()
+    with pytest.raises(UniqueViolation):
+        products.put(TaggedProduct(sku="other", name="MINT", price=1, stock=1))
+    assert products.verify().ok
