@@ -20,7 +20,7 @@ import pytest
 from shardkv.errors import Corruption, StorageError
 from shardkv_node.engine.compaction.job import CompactionInput, CompactionJob, FlushJob, SegmentSpan
 from shardkv_node.engine.compaction.runner import JobRunner
-from shardkv_node.engine.compaction.worker_process import worker_command
+from shardkv_node.engine.compaction.worker_process import WorkerProcess, worker_command
 from shardkv_node.engine.compaction.worker_protocol import (
     Outcome,
     decode_job,
@@ -323,6 +323,15 @@ def test_an_idle_worker_is_ended_and_comes_back(tmp_path: Path) -> None:
         (tmp_path / "again").mkdir()
         runner.submit(some_job(tmp_path / "again"), owner.outcomes.append)
         check_result(tmp_path / "again", owner.wait(2)[1])
+
+
+def test_a_worker_shares_our_session_but_not_the_signals_of_our_terminal() -> None:
+    """Its niceness counts only within a session."""
+    worker = WorkerProcess(worker_command())
+    try:
+        assert os.getsid(worker.pid) == os.getsid(0) and os.getpgid(worker.pid) != os.getpgid(0)
+    finally:
+        worker.stop()
 
 
 def test_a_worker_dies_with_a_parent_that_was_killed(tmp_path: Path) -> None:
