@@ -39,6 +39,8 @@ class _NodeInvariants:
         self._served[period.tablet] = _ServedShard(period, self._store.tablets.find(period.tablet))
 
     def check(self):
+        if self._store.health.poisoned:  # it has given up in the middle of a step, and only its disk counts
+            return
         try:
             for check in self._in_memory:
                 check()
