@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import json
 import logging
+import os
 import random
 import re
 import shutil
@@ -191,9 +192,26 @@ def test_the_page_shows_watches_and_the_history(watched_world):
     with sync_playwright() as tool, tool.chromium.launch(executable_path=shutil.which("chromium")) as browser:
         page = browser.new_page()
         page.goto(watched_world[0].web.url)
-        until(
-            lambda: re.search(r"\tWatches\tHistory\t.*node-1[^\n]*\t3\t5\d", page.inner_text("#processes"), re.DOTALL)
-        )
+        until(lambda: re.search(r"\tWatches\tHistory\t.*node-1.*\t3\t5\d", page.inner_text("#processes"), re.DOTALL))
+        assert re.search(r"data \d.*, logs \d.*, history \d", page.inner_text("#processes"))
+
+
+def test_status_and_metrics_show_what_a_node_has_on_its_disk(watched_world):
+    world, _ = watched_world
+    with Admin(world.address, timeout=60) as admin:
+        until(lambda: admin.nodes()[0].disk_log_bytes > 110_000)  # the value, and its change
+        admin.compact(["node-1"])
+        tables = world.data_dir / "node-1/store/tables"
+
+        def reports_its_tables():
+            [node] = admin.nodes()
+            return node.disk_data_bytes + node.disk_history_bytes == sum(map(os.path.getsize, tables.iterdir()))
+
+        until(reports_its_tables)
+        [node] = admin.nodes()
+    assert node.disk_log_bytes < 55_000 and node.disk_data_bytes and node.disk_history_bytes
+    until(lambda: world.web.total("disk_data_bytes") == node.disk_data_bytes)
+    assert re.search(r"disk used +data +logs +history +free +of\n +node-1 +\d", world.run("cluster", "status"))
 
 
 @pytest.fixture(scope="module")

@@ -2,12 +2,14 @@
 
 import os
 import subprocess
+import time
 from contextlib import closing, contextmanager
 
 import pytest
 
 from shardkv import Admin
 from shardkv.backup import list_periods
+from shardkv.backup.times import format_time
 from tests.releases.mixed_cluster import MixedCluster
 from tests.worlds.following import following
 from tests.worlds.releases import FIFTH, release
@@ -21,7 +23,7 @@ VALUE_BYTES = 200_000
 @pytest.fixture
 def world(tmp_path):
     """Only node-3 still runs 0.4.0."""
-    with closing(MixedCluster(tmp_path, partition="hash", nodes=3, routers=1)) as world:
+    with closing(MixedCluster(tmp_path, partition="hash", nodes=3, routers=1, config="")) as world:
         world.commit = FIFTH
         world.start()
         world.upgrade("meta", "router-1", "node-1", "node-2")
@@ -35,12 +37,21 @@ def history_bytes(world):
 
 
 def last_moment_ms(location):
-    return max(each.to_ms for each in list_periods(location))
+    return max(each.to_ms for each in list_periods(location) if "kept" in each.keyspaces)
 
 
 @contextmanager
 def old_follow(world, location):
-    command = [release(FIFTH).shardkv, "backup", "follow", location, "--router", world.addresses, "--every", "0.2"]
+    command = [
+        release(FIFTH).shardkv,
+        "backup",
+        "follow",
+        location,
+        "--router",
+        ",".join(world.addresses),
+        "--every",
+        "0.2",
+    ]
     with subprocess.Popen(command, cwd=location.parent, stderr=subprocess.STDOUT, stdout=subprocess.PIPE) as process:
         try:
             yield
@@ -63,9 +74,9 @@ def test_changes_are_freed_once_all_is_upgraded_and_an_old_follow_continues_them
             db.put("stored", os.urandom(VALUE_BYTES))
             moment()
         db.put("missed", "value")
-        before_ms = last_moment_ms(other)
+        written_ms = time.time() * 1000
         with old_follow(world, other):
-            until(lambda: last_moment_ms(other) > before_ms + 2000, timeout_s=60)
-        world.admin.restore_backup(other, at="latest", keyspace="kept", as_name="copy")
+            until(lambda: last_moment_ms(other) > written_ms + 100, timeout_s=60)
+        world.admin.restore_backup(other, at=format_time(last_moment_ms(other)), keyspace="kept", as_name="copy")
         with world.client(keyspace="copy", timeout=60) as copy:
             assert dict(copy.scan()) == dict(db.scan())

@@ -218,7 +218,7 @@ class ShardReporter:
             in_doubt_s=max(ages, default=0.0),
             busy=min(1.0, self._busy.rate),
             **self._disk(),
-            **self._disk_use,
+            **(self._disk_use or self.disk_use()),
             **self.watches(),
         )
 
