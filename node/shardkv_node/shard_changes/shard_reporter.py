@@ -67,6 +67,7 @@ class _ShardStats:
     """The latest measurements of one shard."""
 
     bytes: int = 0
+    stored_bytes: int = 0
     ops_s: float = 0.0
     requests: int = 0
     measured_at: float = 0.0
@@ -161,6 +162,7 @@ class ShardReporter:
     def _measure_size(self, shard: int, tablet: int, stats: _ShardStats) -> None:
         size = self._store.tablets.size(tablet)
         stats.bytes = size.data_bytes
+        stats.stored_bytes = size.stored_bytes + size.data_bytes - size.raw_bytes
         now = monotonic()
         is_large = size.stored_bytes >= MIDDLE_KEY_SHARD_BYTES_MIN
         if is_large and now - stats.middle_at > MIDDLE_KEY_AGE_MAX_S and self._is_range_shard(shard):
@@ -254,6 +256,7 @@ class ShardReporter:
             mean_ops_s=stats.mean_ops.rate,
             load_middle=split.middle,
             split_obstacle=split.obstacle,
+            stored_bytes=stats.stored_bytes,
         )
 
     def _last_version(self, shards: Iterable[int]) -> int:

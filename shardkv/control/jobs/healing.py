@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from shardkv.control.planning.draft import NODE_OPS_MIN
 from shardkv.control.planning.planner import plan_drain
+from shardkv.control.planning.sites import NodeSite
 from shardkv.control.shards.meta_txn import FULL_COMPARES, MetaTxnBuilder
 from shardkv.control.state.balance_holds import kept_primaries
 from shardkv.control.state.busy_shards import has_busy_node
@@ -154,12 +155,18 @@ def plan_repair(cluster: ClusterState, node: str) -> list[PlannedMove]:
     """Plan the moves that replace the replicas on a node, as far as the other nodes have room."""
     held = cluster.topology.shards.held_by(node)
     leave_out = cluster.reserved | {shard.id for shard in held if not needs_repair(cluster, shard, node)}
+    sites = repair_sites(cluster, node)
+    loads, nodes = cluster.loads(planned=True), cluster.available_nodes()
+    return plan_drain(loads, node, nodes, leave_out=leave_out, sites=sites, pending=cluster.pending_moves())
+
+
+def repair_sites(cluster: ClusterState, node: str) -> dict[str, NodeSite]:
+    """Return the sites with the room that the repair of a node may still use."""
     taken, sites = _repaired_bytes(cluster, node), dict(cluster.sites)
     for name, site in cluster.sites.items():
         if site.room_bytes is not None:
             sites[name] = replace(site, room_bytes=(site.room_bytes - taken[name]) // 2)  # the rest is to compact
-    loads, nodes = cluster.loads(planned=True), cluster.available_nodes()
-    return plan_drain(loads, node, nodes, leave_out=leave_out, sites=sites, pending=cluster.pending_moves())
+    return sites
 
 
 def _repaired_bytes(cluster: ClusterState, node: str) -> Counter[str]:
@@ -168,7 +175,7 @@ def _repaired_bytes(cluster: ClusterState, node: str) -> Counter[str]:
     for job in cluster.topology.jobs.values():
         for move in job.moves if job.args.get("repair") == node else ():
             if move.shard in shards and move.target in shards[move.shard].holders:
-                taken[move.target] += move.bytes
+                taken[move.target] += cluster.disk_bytes_of(shards[move.shard])
     return taken
 
 

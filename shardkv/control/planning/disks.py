@@ -1,6 +1,6 @@
 """`Disks`: the capacity of each node, and the room that is left on its file system while moves are planned.
 
-Sizes of shards are those before compression, so the estimates err on the side of too little room.
+All sizes here are bytes on disk, after compression.
 """
 
 from __future__ import annotations

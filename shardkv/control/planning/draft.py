@@ -144,7 +144,7 @@ class PlanDraft:
         disks = self.layout.disks
         systems = [disks.of[target] for _, target in pairs]
         return all(
-            disks.takes(target, shard.bytes * sum(each is system for each in systems), part, source=source)
+            disks.takes(target, shard.disk_bytes * sum(each is system for each in systems), part, source=source)
             for (source, target), system in zip(pairs, systems, strict=True)
         )
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping
+from math import inf
 from statistics import median
 from typing import Any
 
@@ -36,8 +37,15 @@ class ShardLoad(msgspec.Struct, frozen=True):
     shard: int
     node: str
     bytes: int
+    """Its size before compression, by which nodes are balanced. Unlike the size on disk, it is steady."""
     ops_s: float = 0.0
     followers: tuple[str, ...] = ()
+    stored_bytes: int | None = None
+
+    @property
+    def disk_bytes(self) -> int:
+        """The room that a copy needs. If its node does not report that, the estimate errs on the safe side."""
+        return self.bytes if self.stored_bytes is None else self.stored_bytes
 
     @property
     def holders(self) -> tuple[str, ...]:
@@ -58,7 +66,7 @@ class ShardLoad(msgspec.Struct, frozen=True):
     def placed(self, holders: Iterable[str]) -> ShardLoad:
         """Return the shard on these nodes, of which the first is the primary."""
         node, *followers = holders
-        return ShardLoad(self.shard, node, self.bytes, self.ops_s, tuple(followers))
+        return ShardLoad(self.shard, node, self.bytes, self.ops_s, tuple(followers), self.stored_bytes)
 
 
 class Layout:
@@ -72,6 +80,8 @@ class Layout:
         self.led: defaultdict[str, dict[int, ShardLoad]] = defaultdict(dict)
         self.ops: defaultdict[str, float] = defaultdict(float)
         self.stored: defaultdict[str, int] = defaultdict(int)
+        self.on_disk: defaultdict[str, int] = defaultdict(int)
+        """By node: the size of its copies before compression, and after it."""
         self.held: defaultdict[str, int] = defaultdict(int)
         """By node: the number of its copies."""
         self.spread = Spread({}, ())
@@ -81,6 +91,8 @@ class Layout:
         self.peers_max: dict[str, float] = {}
         self.unit = SHARD_BYTES
         """The weight of an empty shard."""
+        self.compression = 1.0
+        """The weight of the shards that fit into one byte of a disk, on average."""
         self._copies = 1
         """The most copies that a shard has."""
         self._lead = 0.0
@@ -115,15 +127,17 @@ class Layout:
         """Plan a shard onto other nodes. Unlike `put`, this uses up room."""
         before = self.shards.get(shard.shard)
         for node in before.holders if before is not None else ():
-            self.disks.add(node, -shard.bytes)
+            self.disks.add(node, -shard.disk_bytes)
         for node in shard.holders:
-            self.disks.add(node, shard.bytes)
+            self.disks.add(node, shard.disk_bytes)
         self.put(shard)
 
     def _count(self, shard: ShardLoad, sign: int) -> None:
         size, holders = sign * shard.bytes, shard.holders
+        disk_bytes = sign * shard.disk_bytes
         for node in holders:
             self.stored[node] += size
+            self.on_disk[node] += disk_bytes
             self.held[node] += sign
         self.ops[shard.node] += sign * shard.ops_s
         self._bytes_by_copies[len(holders)] += size
@@ -150,9 +164,12 @@ class Layout:
             self.crowded = dict.fromkeys(filter(self._is_crowded, self.copysets.shards))
         arriving = Counter[str]()
         for move in pending:
-            arriving[move.target] += move.bytes
-            arriving[move.source] -= move.bytes
-        self.disks = Disks(sites or {}, spread.nodes, self.stored, arriving)
+            shard = self.shards.get(move.shard)
+            size = shard.disk_bytes if shard is not None and move.bytes else move.bytes
+            arriving[move.target] += size
+            arriving[move.source] -= size
+        self.disks = Disks(sites or {}, spread.nodes, self.on_disk, arriving)
+        self.compression = max(1.0, sum(self.stored.values()) / (sum(self.on_disk.values()) or inf))
         self.unit = max(SHARD_BYTES, self._bytes_by_copies.total() // (100 * len(self.shards) or 1))
         self.share_out(self._weight_by_copies(), sum(map(self.weight_on, spread.nodes)))
         return has_changed
@@ -174,7 +191,7 @@ class Layout:
         """Set the shares of a `total` weight, for shards with this weight by number of copies."""
         most: dict[str, float] = {}
         for system in self.disks.systems:
-            weight = sum(map(self.weight_on, system.nodes)) + self.disks.spare(system.nodes[0], AMPLE)
+            weight = sum(map(self.weight_on, system.nodes)) + self.spare_weight(system.nodes[0])
             most |= dict.fromkeys(system.nodes, max(0.0, weight) / len(system.nodes))
         shares = self.spread.shares(total, by_copies, self.disks.capacity, most)
         self.shares = {name: max(1.0, shares[name]) for name in self.spread.nodes}
@@ -188,6 +205,10 @@ class Layout:
 
     def weight(self, shard: ShardLoad) -> int:
         return shard.bytes + self.unit
+
+    def spare_weight(self, node: str) -> float:
+        """Return about the weight that a node can take in moves that are not urgent."""
+        return self.disks.spare(node, AMPLE) * self.compression
 
     def weight_on(self, node: str) -> int:
         return self.stored[node] + self.held[node] * self.unit
@@ -212,7 +233,7 @@ class Layout:
             is_full = self.fill(name) >= 1 or self.fill(name, (1 - self._copies) * weight) >= pace
             flaws = (
                 *self.spread.sharing(name, beside),
-                not disks.takes(name, shard.bytes, AMPLE),
+                not disks.takes(name, shard.disk_bytes, AMPLE),
                 fill if is_full and fill > FILL_MAX else 0,
                 bool(new) and (min(new) < 1 or len(own) + len(new) > self.peers_max[name]),
                 is_full,
@@ -224,7 +245,8 @@ class Layout:
             taken = {*beside, *shard.holders}
             sharing = {name: self.spread.sharing(name, beside) for name in names if name not in taken}
             for least in sorted({*sharing.values()}):
-                if roomy := [name for name in sharing if sharing[name] == least and disks.takes(name, shard.bytes)]:
+                spread_out = (name for name in sharing if sharing[name] == least)
+                if roomy := [name for name in spread_out if disks.takes(name, shard.disk_bytes)]:
                     return min(roomy, key=rank)
             return None
 

@@ -179,7 +179,7 @@ def plan_drain(
     layout.survey([name for name in nodes if name != source], sites, pending)
     layout.expect()
     leaving = [shard for shard in shards if source in shard.holders and shard.shard not in leave_out]
-    for shard in sorted(leaving, key=lambda each: (-each.bytes, each.shard)):
+    for shard in sorted(leaving, key=lambda each: (-each.disk_bytes, each.shard)):
         target = layout.best_node(shard, beside=[name for name in shard.holders if name != source])
         if target is not None:
             layout.change(shard.moved(source, target))

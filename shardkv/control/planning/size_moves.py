@@ -184,7 +184,7 @@ def _most(draft: PlanDraft, sources: list[str], targets: list[str], fills: dict[
 def _pick(
     draft: PlanDraft, origin: Copyset, destination: Copyset, fit: float, most: float
 ) -> tuple[ShardLoad, list[tuple[str, str]]] | None:
-    spare = min(draft.layout.disks.spare(name, AMPLE) for name in destination if name not in origin)
+    spare = min(draft.layout.spare_weight(name) for name in destination if name not in origin)
     fit = min(fit, spare + draft.layout.unit) if spare > 0 else fit
     shards = draft.shards_in(origin, fit, most)
     if not _evens_out_numbers(draft, origin, destination):

@@ -33,7 +33,7 @@ def _separate(draft: PlanDraft, shard: ShardLoad) -> None:
         others = {name: [other for other in shard.holders if other != name] for name in shard.holders}
         sharing = {name: spread.sharing(name, others[name]) for name in shard.holders if name in original}
         for source in sorted(sharing, key=lambda name: (sharing[name], layout.fill(name)), reverse=True):
-            roomy = (name for name in nodes if layout.disks.takes(name, shard.bytes, LOW, source=source))
+            roomy = (name for name in nodes if layout.disks.takes(name, shard.disk_bytes, LOW, source=source))
             target = layout.best_node(shard, others[source], roomy) if any(sharing[source]) else None
             if target is not None and (after := spread.sharing(target, others[source])) < sharing[source]:
                 leaves_zone = after[0] < sharing[source][0] and spread.zone[source][0]
@@ -66,7 +66,7 @@ def _relieve(draft: PlanDraft, system: PlannedDisk) -> None:
         for shard in draft.shards_in(copyset)
     ]
     blocked = set[tuple[str, ...]]()
-    for shard, source in sorted(copies, key=lambda each: (-each[0].bytes, each[0].shard)):
+    for shard, source in sorted(copies, key=lambda each: (-each[0].disk_bytes, each[0].shard)):
         if draft.is_over or disks.spare(source, RELIEVED) > 0:
             return
         beside = [name for name in shard.holders if name != source]
@@ -76,6 +76,6 @@ def _relieve(draft: PlanDraft, system: PlannedDisk) -> None:
         spread_out = [name for name in nodes if name not in beside and spread.sharing(name, beside) <= sharing]
         if not spread_out:
             blocked.add((source, *beside))
-        roomy = (name for name in spread_out if disks.takes(name, shard.bytes, RELIEVED))
+        roomy = (name for name in spread_out if disks.takes(name, shard.disk_bytes, RELIEVED))
         if (target := layout.best_node(shard, beside, roomy)) is not None:
             draft.move(shard, [(source, target)], "room")

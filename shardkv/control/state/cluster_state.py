@@ -172,6 +172,10 @@ class ClusterState:
         report = self.report_of(document) if document is not None else None
         return report.bytes if report is not None else 0
 
+    def disk_bytes_of(self, shard: ShardDocument) -> int:
+        """Return the room that a copy of a shard needs."""
+        return self.load_of(shard).disk_bytes
+
     def in_sync(self, shard: ShardDocument) -> list[str]:
         """Return the members of a shard's ISR that are up and still have their data."""
         if shard.doubt is not None:
@@ -188,7 +192,7 @@ class ClusterState:
         change = shard.change
         target = change.target if change is not None else ""
         followers = tuple([each.node for each in shard.replicas if each.node not in (shard.node, target)])
-        load = ShardLoad(shard.id, shard.node, report.bytes, report.steady_ops_s, followers)
+        load = ShardLoad(shard.id, shard.node, report.bytes, report.steady_ops_s, followers, report.stored_bytes)
         return load.moved(change.leaving or shard.node, target) if change is not None and target else load
 
     def loads(self, *, planned: bool = False) -> list[ShardLoad]:

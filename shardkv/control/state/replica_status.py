@@ -18,7 +18,7 @@ from shardkv.topology.remedies import Advice, Part, Step, advice
 from shardkv.units import counted
 
 DISK_RESERVE_BYTES = 256 << 20
-"""The default of `disk_reserve_bytes`, which a snapshot must leave free. Nodes do not report their own value."""
+"""The default of `disk_reserve_bytes`, which a snapshot must leave free. Nodes of 0.3.0 do not report their own."""
 
 
 class ReplicaStatus(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -122,15 +122,14 @@ def more_nodes(cluster: ClusterState) -> Advice:
 
 
 def room_problem(cluster: ClusterState, shards: Iterable[ShardDocument]) -> Advice | None:
-    """Name a node that may have no room for a replica that it must fetch, if there is one.
-
-    This is an estimate, since sizes are reported before compression.
-    """
+    """Name a node that may have no room for a replica that it must fetch, if there is one."""
     for shard in shards:
         for node in (each.node for each in shard.replicas if not each.in_sync and cluster.is_up(each.node)):
             report = cluster.last_reports[node].report
-            free = report.free_bytes if report is not None else None
-            if free is not None and free < cluster.bytes_of(shard.id) + DISK_RESERVE_BYTES:
+            if report is None or report.free_bytes is None:
+                continue
+            reserve_bytes = DISK_RESERVE_BYTES if report.disk_bytes is None else report.reserve_bytes
+            if report.free_bytes < cluster.disk_bytes_of(shard) + reserve_bytes:
                 problem = f"Node {node} may have no room for its replica of shard {shard.id}. "
                 return advice(problem, Step("free_disk", [node]), ", or replace the node.")
     return None

@@ -17,12 +17,12 @@ def how_to_separate(cluster: ClusterState, crowded: Sequence[ShardDocument]) -> 
     spread = Spread(cluster.sites, cluster.available_nodes())
     stored = Counter[str]()
     for shard in cluster.topology.shards.values():
-        stored.update(dict.fromkeys(shard.holders, cluster.bytes_of(shard.id)))
+        stored.update(dict.fromkeys(shard.holders, cluster.disk_bytes_of(shard)))
     disks = Disks(cluster.sites, spread.nodes, stored, arriving={})
     full: set[str] = set()
     for shard in crowded:
         targets = _better_nodes(spread, shard.holders)
-        if any(disks.takes(name, cluster.bytes_of(shard.id), LOW) for name in targets):
+        if any(disks.takes(name, cluster.disk_bytes_of(shard), LOW) for name in targets):
             return advice(Step("rebalance"), " to separate them.")
         full.update(targets)
     if not full:

@@ -15,6 +15,7 @@ from shardkv.control.state.replica_status import has_user_data, listed, only_cop
 from shardkv.control.status.balance_advice import balance_advice
 from shardkv.control.status.copy_advice import copy_advice
 from shardkv.control.status.disk_advice import disk_advice
+from shardkv.control.status.repair_advice import repair_advice
 from shardkv.errors import InvalidArgument
 from shardkv.topology.history import OUTDATED_HINT, has_ended
 from shardkv.topology.remedies import Advice, Step, advice, advice_of
@@ -41,6 +42,7 @@ def advise(
         *replica_advice(cluster),
         *_restore_advice(cluster),
         *(each for node in nodes for each in _node_advice(cluster, node)),
+        *repair_advice(cluster),
         *_job_advice(jobs),
         *disk_advice(cluster),
         *balance_advice(cluster),

@@ -24,6 +24,7 @@ from shardkv.control.state.replica_status import (
 from shardkv.control.status.advice import advise
 from shardkv.control.status.balance_advice import balance_notes
 from shardkv.control.status.copy_advice import disk_problem
+from shardkv.control.status.repair_advice import repair_notes
 from shardkv.control.status.slow_nodes import slow_links, slow_nodes
 from shardkv.control.status.status import (
     ChangeStatus,
@@ -274,7 +275,7 @@ def describe_status(
         placing=not topology.shards and SHARD_ID_COUNTER not in topology.counters,
         store_problem=store_problem,
         default_replicas=topology.cluster.replicas if topology.cluster else None,
-        notes=[*one_copy_notes(topology), *balance_notes(cluster)],
+        notes=[*one_copy_notes(topology), *repair_notes(cluster), *balance_notes(cluster)],
         pinned_shards=sorted(pinned_shards(topology)),
         pinned_nodes=sorted(pinned_nodes(topology)),
         zone_survival=describe_zones(cluster, processes, store_problem),

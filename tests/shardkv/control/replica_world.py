@@ -33,6 +33,8 @@ class ReplicaWorld:
         """Nodes that run, and that only the controller cannot reach."""
         self.reported = {}
         """By node: further fields of its report."""
+        self.stored_bytes = None
+        """What each shard takes on disk."""
         self.controller_s = 0.0
         self.compares_max = self.bytes_max = 0
         self.tick()
@@ -56,7 +58,7 @@ class ReplicaWorld:
         served = {name: [] for name in topology.nodes}
         for shard in self.shards:
             if not shard.dropped:
-                served[shard.node].append(ShardReport(shard.id, SHARD_BYTES))
+                served[shard.node].append(ShardReport(shard.id, SHARD_BYTES, stored_bytes=self.stored_bytes))
         return [
             NodeReport(name, node.incarnation, topology.revision, served[name], **self.reported.get(name, {}))
             for name, node in topology.members.items()
