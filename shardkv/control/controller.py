@@ -21,6 +21,7 @@ from shardkv.control.balance.split_merge import AutoSplitMerge
 from shardkv.control.commands import restore
 from shardkv.control.jobs.healing import Healer
 from shardkv.control.jobs.job_steps import JobRun
+from shardkv.control.jobs.link_handovers import LinkHandovers
 from shardkv.control.jobs.replica_backlog import ReplicaBacklog
 from shardkv.control.recovery import doubts
 from shardkv.control.shards.deletion import retire
@@ -51,6 +52,7 @@ class Controller:
     """By change: the last reported progress, and since when it has not changed."""
     _auto_split_merge: AutoSplitMerge = field(default_factory=AutoSplitMerge)
     _healer: Healer = field(default_factory=Healer)
+    _link_handovers: LinkHandovers = field(default_factory=LinkHandovers)
     _balancer: Balancer = field(default_factory=Balancer)
     _logged_job: int = 0
     """The newest job at the last tick."""
@@ -86,9 +88,10 @@ class Controller:
             lambda: [restore.next_txn(cluster)],
             lambda: [_remove_parents(cluster)],
             lambda: self._check_changes(cluster),
+            lambda: [self._link_handovers.txn(cluster)],
             lambda: [self._balancer.txn(cluster, wall_ms)],
             lambda: [self._run_job(cluster, job, wall_ms) for job in jobs if job.id not in self._balancer.waiting],
-            lambda: self._healer.txns(cluster, wall_ms),
+            lambda: self._healer.txns(cluster, wall_ms, self._link_handovers.avoided),
             lambda: [self._auto_split_merge.txn(cluster, wall_ms)],
             lambda: [_delete_old_jobs(topology, wall_ms)],
         ]

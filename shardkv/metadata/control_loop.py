@@ -203,9 +203,16 @@ class ControlLoop:
         controller, self._last_applied = self._new_controller(), 0
         carried_out: dict[str, int] = {}
         """By node, the revision of the topology that it last reported as carried out."""
+        missing_peers: set[str] = set()
+        """The nodes that cannot reach another. If that is a broken link, calls fail until the controller acts."""
 
         def on_report(report: NodeReport) -> None:
             controller.on_report(report, steady_ms())
+            if not report.replication.unreachable:
+                missing_peers.discard(report.name)
+            elif report.name not in missing_peers:
+                missing_peers.add(report.name)
+                self._changed.set()
             if carried_out.get(report.name) != report.revision:
                 carried_out[report.name] = report.revision
                 self._changed.set()
@@ -217,6 +224,8 @@ class ControlLoop:
                 poll_s = interval_s = self._round_s(topology)
                 if poll_s is not None and topology.unfinished_keyspaces and not _is_moving_shards(topology):
                     poll_s = max(poll_s, IDLE_ROUND_S)  # they need no sizes, only the awaited reports
+                if interval_s is not None and not missing_peers.isdisjoint(topology.members):
+                    interval_s = min(interval_s, BUSY_ROUND_S)
                 revision, dropped = awaited_report(topology)
                 poller.poll(topology, poll_s, ReportRequest(revision, REPORT_WAIT_MS, dropped))
                 self._changed.clear()

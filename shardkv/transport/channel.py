@@ -122,6 +122,8 @@ class Channel:
         self.last_problem: ShardKVError = UnavailableError(f"{self.label} has not answered yet.")
         self.problems: dict[Address, ShardKVError] = {}
         """The last failure of each address since the last connection."""
+        self.down_since = inf
+        """Without a connection: when it was lost, or when the channel was started, on the clock of the event loop."""
         self.peer_frame_bytes_max: float = inf
         """Maximum size of a frame that the peer accepts, if it has refused a longer one."""
         self._retry_max_s = retry_max_s
@@ -157,7 +159,9 @@ class Channel:
 
     def start(self) -> None:
         """Connect, and reconnect whenever the connection is lost, until `close`."""
-        self._keeper = asyncio.get_running_loop().create_task(self._stay_connected())
+        loop = asyncio.get_running_loop()
+        self.down_since = loop.time()
+        self._keeper = loop.create_task(self._stay_connected())
 
     async def close(self) -> None:
         """Stop reconnecting and close the connection. Requests in flight end in an error."""
@@ -364,6 +368,7 @@ class Channel:
     def _on_connected(self, wire: _ChannelProtocol) -> None:
         if wire.open:
             self._wire = wire
+            self.down_since = inf
             self.writable = wire.writable
             self._changed.set()
             self._on_up()
@@ -372,6 +377,7 @@ class Channel:
         """Handle the loss of a connection. It calls this before the callbacks of its requests."""
         if self._wire is wire:
             self._wire = None
+            self.down_since = inf if self._keeper is None else self._keeper.get_loop().time()
             self.writable = False
             self.last_problem = UnavailableError(f"The connection to {self.label} broke: {reason}.")
             limit = None if wire.problem is None else wire.problem.detail.get("limit")

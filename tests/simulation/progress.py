@@ -1,8 +1,9 @@
 """The check that calls finish: while the cluster is calm, none fails for being unavailable, late or in conflict.
 
 The cluster is calm from SETTLE_S after the end of a fault. Damage that needs the operator ends when the cluster is
-ready. If every shard has three in-sync replicas, the outage of one node counts only until its failover. Moves, splits,
-merges and backups are no faults. Only calls to the keyspace `default` are checked.
+ready. If every shard has three in-sync replicas, the outage of one node counts only until its failover, and a broken
+link until its ends have given way. Moves, splits, merges and backups are no faults.
+Only calls to the keyspace `default` are checked.
 """
 
 import math
@@ -11,6 +12,8 @@ from tests.simulation import scheduler
 
 SETTLE_S = 3.0
 FAILOVER_S = 1.5
+LINK_HANDOVER_S = 10.0
+"""Until the controller has noticed a broken link, and its ends have handed over their shards."""
 STEADY_S = 1.0
 """After a change of shards, until no call is slow because of it."""
 PROMPT_S = 1.0
@@ -54,14 +57,14 @@ class Progress:
         self._troubles.append(span := [now, max(now + seconds, self._outage_end)])
         return span
 
-    def on_outage(self, seconds):
-        """Record that one node is down for this long."""
+    def on_outage(self, seconds, resolved_s=FAILOVER_S):
+        """Record that one node, or one link, is down for this long."""
         topology, now = self._cluster.topology, scheduler.peek()
         keyspace = topology.keyspaces.get("default")
         is_spare = keyspace and all(len(shard.isr) >= 3 and not shard.change for shard in keyspace.shards)
         is_idle = self._changed_at < now and all(job.ended_ms for job in topology.jobs.values())
         if is_spare and is_idle and self.is_calm(now) and self._outage_end < now:
-            self.on_trouble(min(seconds, FAILOVER_S))
+            self.on_trouble(min(seconds, resolved_s))
             self._outage_end = now + seconds
         else:
             self.on_trouble(seconds)

@@ -95,6 +95,12 @@ class Peers:
             raise ShardUnavailable(f"Node {node} is unavailable: {reason}")
         return channel
 
+    def unreachable(self) -> dict[str, float]:
+        """Return the nodes that it has called and cannot connect to, and for how many seconds (S12)."""
+        now = self._loop.time()
+        down_s = {name: now - channel.down_since for name, (_, channel, _) in self._channels.items()}
+        return {name: seconds for name, seconds in down_s.items() if seconds > CALL_TIMEOUT_S}
+
     def _close_outdated(self) -> None:
         members = self._context.views.newest.members
         for name in [name for name, (document, _, _) in self._channels.items() if document != members.get(name)]:

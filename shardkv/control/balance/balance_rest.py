@@ -1,13 +1,18 @@
 """`RestCheck`: whether the cluster is degraded or being upgraded, so that automatic balance must rest.
 
 A full disk does not count, and neither do the replicas that fall behind on it: moving shards away is its remedy.
+These moves also continue in a degraded cluster, between the nodes that are fit for them.
 """
 
 from __future__ import annotations
 
 from shardkv.control.shards.node_report import NodeReport
 from shardkv.control.state.cluster_state import ClusterState
+from shardkv.control.state.links import broken_links
+from shardkv.topology.documents import ShardDocument
 from shardkv.topology.shard_map import ShardMap
+
+UPGRADING = "the processes run different versions"
 
 
 class RestCheck:
@@ -30,7 +35,9 @@ class RestCheck:
             elif any(by_node.get(name) for by_node in topology.shards.copies.values()):
                 return f"node {name} does not answer"
         if is_upgrading(cluster):
-            return "the processes run different versions"
+            return UPGRADING
+        if links := broken_links(cluster):
+            return "node {} cannot reach {}".format(*min(links))
         if topology.shards.in_doubt:
             return "shards are in doubt"
         behind = {name for names in self._behind.values() for name in names}
@@ -55,6 +62,21 @@ class RestCheck:
             if names := [each.node for each in shard.replicas if not each.in_sync and each.node != target]:
                 self._behind[number] = names
         self._seen = shards
+
+
+def unfit_nodes(cluster: ClusterState) -> set[str]:
+    """Return the nodes that neither give nor take shards to make room: absent, sick, or with a broken link."""
+    unfit = {name for link in broken_links(cluster) for name in link}
+    for name in cluster.topology.members:
+        report = cluster.last_reports[name].report if cluster.is_up(name) else None
+        if report is None or (report.replication.sick and not _is_short_of_room(report)):
+            unfit.add(name)
+    return unfit
+
+
+def can_move(cluster: ClusterState, shard: ShardDocument) -> bool:
+    """Return whether a running node can supply the data of a shard, and enough copies run to complete a move."""
+    return bool(cluster.in_sync(shard)) and sum(map(cluster.is_up, shard.holders)) >= shard.min_isr
 
 
 def is_upgrading(cluster: ClusterState) -> bool:

@@ -11,8 +11,9 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from shardkv.control.balance.balance_rest import RestCheck
+from shardkv.control.balance.balance_rest import UPGRADING, RestCheck, can_move, is_upgrading, unfit_nodes
 from shardkv.control.balance.live_layout import LiveLayout
+from shardkv.control.planning.disks import has_plenty
 from shardkv.control.planning.draft import REASONS, Move
 from shardkv.control.planning.layout import Layout
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
@@ -72,10 +73,11 @@ class Balancer:
             return None
         if not self._check(cluster):
             return None
+        moves = self._room_moves(cluster, wall_ms)
         if self._rest_check.reason(cluster):
             self._uneven_since.pop("load", None)  # failovers shift it, and the primaries return by themselves
-            return None
-        moves = self._room_moves(cluster, wall_ms) or self._due_moves(cluster, others, wall_ms)
+        elif not moves:
+            moves = self._due_moves(cluster, others, wall_ms)
         return _submit(cluster, self._layout.layout, moves, wall_ms) if moves else None
 
     def _check(self, cluster: ClusterState) -> bool:
@@ -87,28 +89,35 @@ class Balancer:
 
     # Choosing moves
 
-    def _next_moves(self, cluster: ClusterState, goals: Collection[str], leave_out: set[int]) -> list[Move]:
+    def _next_moves(
+        self, cluster: ClusterState, goals: Collection[str], leave_out: set[int], unfit: Collection[str] = ()
+    ) -> list[Move]:
         topology = cluster.topology
         return self._layout.next_moves(
             cluster,
             moves_max=max(MOVES_MIN, len(topology.nodes) // NODES_PER_MOVE),
             goals=goals,
             leave_out=leave_out | pinned_shards(topology) | _shards_in_use(cluster),
-            resting=pinned_nodes(topology),
+            resting=pinned_nodes(topology).union(unfit),
             is_busy=has_busy_node(cluster),
         )
 
     def _room_moves(self, cluster: ClusterState, wall_ms: int) -> list[Move]:
         """The moves that relieve a nearly full disk. They wait for nothing, but take back no recent move to it."""
-        moves = self._next_moves(cluster, [ROOM], set())
+        if all(map(has_plenty, cluster.sites.values())) or is_upgrading(cluster):
+            return []
+        unfit = unfit_nodes(cluster)
+        affected = (shard for name in unfit for shard in cluster.topology.shards.held_by(name))
+        stuck = {shard.id for shard in affected if not can_move(cluster, shard)}
+        moves = self._next_moves(cluster, [ROOM], stuck, unfit)
         if not moves:
             return []
         recent = [*recent_moves(cluster.topology, wall_ms)]
         left = {(move.shard, move.source) for move in recent}
         failed = {move.shard for move in recent if move.target not in cluster.topology.shards[move.shard].holders}
-        unfit = {move.shard for move in moves if (move.shard, move.target) in left or move.shard in failed}
-        fit = [move for move in moves if move.shard not in unfit]
-        return fit or self._next_moves(cluster, [ROOM], {move.shard for move in recent})
+        repeated = {move.shard for move in moves if (move.shard, move.target) in left or move.shard in failed}
+        new = [move for move in moves if move.shard not in repeated]
+        return new or self._next_moves(cluster, [ROOM], stuck | {move.shard for move in recent}, unfit)
 
     def _due_moves(self, cluster: ClusterState, others: list[JobDocument], wall_ms: int) -> list[Move]:
         """The next moves for the most urgent goal, once it has been missed for long enough."""
@@ -162,7 +171,7 @@ class Balancer:
 
     def _obstacle(self, cluster: ClusterState, job: JobDocument, wall_ms: int) -> str:
         """Return what in the state of the cluster ends a job; empty if nothing does."""
-        if disturbance := self._rest_check.reason(cluster):
+        if disturbance := self._disturbance(cluster, job):
             self.waiting.add(job.id)
             if self._disturbed_since_ms is None:
                 self._disturbed_since_ms = cluster.now_ms
@@ -175,6 +184,22 @@ class Balancer:
                 return f"The disk of node {move.target} is full."
         if self._check(cluster) and job.args["by"] != ROOM and (urgent := self._room_moves(cluster, wall_ms)):
             return f"Node {urgent[0].source} needs room first."
+        return ""
+
+    def _disturbance(self, cluster: ClusterState, job: JobDocument) -> str:
+        """Return why a job must rest, as a clause. One that makes room only rests for its own nodes and shards."""
+        reason = self._rest_check.reason(cluster)
+        if not reason or job.args["by"] != ROOM:
+            return reason
+        if is_upgrading(cluster):
+            return UPGRADING
+        unfit = unfit_nodes(cluster)
+        for move in job.moves:
+            shard = cluster.topology.shards.get(move.shard)
+            if shard is None or move.shard in job.done or move.shard in job.skipped:
+                continue
+            if not unfit.isdisjoint((move.source, move.target)) or not can_move(cluster, shard):
+                return reason
         return ""
 
 

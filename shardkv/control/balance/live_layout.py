@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Collection
 from itertools import islice
 
-from shardkv.control.planning.disks import has_plenty
 from shardkv.control.planning.draft import REASONS, Move, PlanDraft, PlanProgress
 from shardkv.control.planning.layout import Layout
 from shardkv.control.planning.planner import pursue_goals
@@ -82,8 +81,6 @@ class LiveLayout:
 
         There can be more than `moves_max` to complete a shard or a swap. `resting`: nodes that neither give nor take.
         """
-        if {*goals} == {"room"} and all(map(has_plenty, cluster.sites.values())):
-            return []
         nodes = [name for name in cluster.available_nodes() if name not in resting]
         self._plans += "size" in goals
         if self.layout.survey(nodes, cluster.sites, self._pending) or self._plans == PLANS_PER_ROUND:
@@ -97,6 +94,7 @@ class LiveLayout:
             leave_out=cluster.reserved.union(leave_out, (move.shard for move in self._pending)),
             goals=goals,
             is_busy=is_busy,
+            is_urgent={*goals} == {"room"},
             progress=self._progress,
         )
         try:

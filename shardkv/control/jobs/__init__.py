@@ -7,6 +7,7 @@ A job is a stored task, such as "remove node-3". It has nothing to do with the j
     colocation                      brings two shards together before their merge
     replica_count, replica_backlog  changes the number of replicas of a keyspace
     healing                         replaces the replicas of absent nodes
+    link_handovers                  takes the primaries off the ends of a broken link
     job_waits                       says why a job makes no progress
 
 Invariant: each step is one transaction that compares the job's document, so a paused or cancelled job starts nothing.

@@ -57,11 +57,12 @@ class Healer:
     _spread_from: int = 0
     """The position among the shards at which the next search for handovers starts."""
 
-    def txns(self, cluster: ClusterState, wall_ms: int) -> list[MetaTxn | None]:
+    def txns(self, cluster: ClusterState, wall_ms: int, avoided: Collection[str] = ()) -> list[MetaTxn | None]:
+        """`avoided`: nodes that get no primaries."""
         if self._check_at_ms is not None and cluster.now_ms < self._check_at_ms:
             return []
         self._check_at_ms = cluster.now_ms + CHECK_INTERVAL_MS
-        return [self._repair(cluster, wall_ms), self._spread(cluster, wall_ms)]
+        return [self._repair(cluster, wall_ms), self._spread(cluster, wall_ms, avoided)]
 
     def _repair(self, cluster: ClusterState, wall_ms: int) -> MetaTxn | None:
         absent = _absent_nodes(cluster, wall_ms)
@@ -74,14 +75,14 @@ class Healer:
         self._repair_at_ms = cluster.now_ms + REPAIR_INTERVAL_MS
         return None
 
-    def _spread(self, cluster: ClusterState, wall_ms: int) -> MetaTxn | None:
+    def _spread(self, cluster: ClusterState, wall_ms: int, avoided: Collection[str]) -> MetaTxn | None:
         topology = cluster.topology
         if self._spread_at_ms is not None and cluster.now_ms < self._spread_at_ms:
             return None
         part = slice(self._spread_from, self._spread_from + SPREAD_SHARDS_MAX)
         self._spread_at_ms = cluster.now_ms + SPREAD_MS_PER_SHARD * min(len(topology.shards), SPREAD_SHARDS_MAX)
         self._update(topology.shards)
-        steady = self._steady_nodes(cluster) if cluster.settings.auto_spread else set()
+        steady = self._steady_nodes(cluster).difference(avoided) if cluster.settings.auto_spread else set()
         pinned = {shard for job in topology.jobs.values() for shard in _pinned_by(job, wall_ms)}
         txn = spread_primaries(cluster, steady, pinned | kept_primaries(topology, wall_ms), part, self._led)
         if txn is not None and len(txn.compares) >= FULL_COMPARES:

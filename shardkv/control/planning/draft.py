@@ -75,6 +75,8 @@ class PlanDraft:
     goals: Collection[str] = tuple(REASONS)
     is_busy: bool = False
     """Whether load matters even with few keys per second, as for scans or large values."""
+    is_urgent: bool = False
+    """Whether a copy may move although another copy of its shard is on an unavailable node."""
     progress: PlanProgress = field(default_factory=PlanProgress)
     moves: list[Move] = field(default_factory=list)
     before: dict[int, ShardLoad] = field(default_factory=dict)
@@ -103,7 +105,7 @@ class PlanDraft:
 
     def is_available(self, copyset: Copyset) -> bool:
         """A shard with a copy on an unavailable node is left for the job that replaces that copy."""
-        return all(map(self.layout.shares.__contains__, copyset))
+        return self.is_urgent or all(map(self.layout.shares.__contains__, copyset))
 
     def is_occupied(self, node: str) -> bool:
         return self._moves_by_node.get(node, 0) >= self.node_moves_max

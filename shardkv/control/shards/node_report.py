@@ -106,6 +106,10 @@ class ReplicationReport(msgspec.Struct, frozen=True):
     """By node: the shards that it leads, and does not continue with learners before it has heard that member."""
     forked: dict[str, list[int]] = {}
     """By node: the shards that it leads, and that have continued without writes that this node has."""
+    unreachable: dict[str, float] = {}
+    """The nodes that it needs and cannot reach, and for how many seconds. 0.4.0 sends neither this nor `reached`."""
+    reached: dict[str, float] = {}
+    """The peers that accept its heartbeats, and for how many seconds they have done so without a break."""
 
 
 class NodeReport(msgspec.Struct, frozen=True):

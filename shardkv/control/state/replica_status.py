@@ -12,6 +12,7 @@ from shardkv.control.shards.replicas import copies_of
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.job_documents import ACTIVE
 from shardkv.control.state.keyspaces import active_nodes
+from shardkv.control.state.links import witnesses
 from shardkv.control.state.spread_advice import how_to_separate
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.remedies import Advice, Part, Step, advice
@@ -143,10 +144,11 @@ def replica_advice(cluster: ClusterState) -> list[Advice]:
 def _outage_advice(cluster: ClusterState) -> Iterator[Advice]:
     """Advice about shards with too few replicas to be served, grouped by the nodes that they miss."""
     outages: dict[tuple[bool, tuple[str, ...]], list[int]] = {}
+    unheard = witnesses(cluster).keys()
     for number, shard in sorted(cluster.topology.shards.items()):
         is_replicated = copies_of(shard) > 1 and has_user_data(shard) and shard.doubt is None
-        if is_replicated and len(in_sync := cluster.in_sync(shard)) < shard.min_isr:
-            missing = {*shard.holders} - {*in_sync} if in_sync else {*shard.isr}
+        if is_replicated and len(in_sync := {*cluster.in_sync(shard), *(unheard & shard.isr)}) < shard.min_isr:
+            missing = {*shard.holders} - in_sync if in_sync else {*shard.isr}
             outages.setdefault((bool(in_sync), tuple(sorted(missing))), []).append(number)
     for (survives, nodes), shards in sorted(outages.items()):
         names = ", ".join(nodes)
@@ -156,7 +158,7 @@ def _outage_advice(cluster: ClusterState) -> Iterator[Advice]:
                 (Step("start", [*nodes]), "; one with its data directory is enough. If they all lost it, "),
                 (Step("recover", [*nodes], destroys_only_copy=True), "."),
             )
-        elif any(map(cluster.is_up, nodes)):
+        elif any(cluster.is_up(name) or name in unheard for name in nodes):
             problem = f"Too few replicas of {listed(shards)} are in sync to serve. "
             yield advice(problem, Step("wait", [*nodes]), f" for {names} to catch up.")
         else:

@@ -11,10 +11,12 @@ from shardkv.control.recovery.doubts import doubt_advice
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.job_documents import check_removable, removals
 from shardkv.control.state.keyspaces import may_be_launched
+from shardkv.control.state.links import witnesses
 from shardkv.control.state.replica_status import has_user_data, listed, only_copies, replica_advice
 from shardkv.control.status.balance_advice import balance_advice
 from shardkv.control.status.copy_advice import copy_advice
 from shardkv.control.status.disk_advice import disk_advice
+from shardkv.control.status.link_advice import link_advice, unheard_advice
 from shardkv.control.status.repair_advice import repair_advice
 from shardkv.errors import InvalidArgument
 from shardkv.topology.history import OUTDATED_HINT, has_ended
@@ -38,6 +40,7 @@ def advise(
         *_placement_advice(cluster),
         *_clock_advice(cluster),
         *copy_advice(cluster),
+        *link_advice(cluster),
         *doubt_advice(cluster),
         *replica_advice(cluster),
         *_restore_advice(cluster),
@@ -144,7 +147,8 @@ def _node_advice(cluster: ClusterState, node: Node) -> Iterator[Advice]:
         problem = f"Node {node.name} has not joined yet: "
         yield advice(problem, Step("start", names), f"{where}, or ", _removal(cluster, node.name), ".")
     elif node.state == "not answering":
-        yield _absent_advice(cluster, node)
+        reached_by = witnesses(cluster).get(node.name)
+        yield unheard_advice(node.name, reached_by) if reached_by else _absent_advice(cluster, node)
     if node.wish == "draining" and not removals(cluster.topology, node.name):
         problem = f"The removal of node {node.name} has failed, and it takes no new shards. To finish it, "
         yield advice(problem, _removal(cluster, node.name), ".")

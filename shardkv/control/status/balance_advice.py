@@ -30,7 +30,8 @@ def balance_notes(cluster: ClusterState) -> list[str]:
     if not cluster.settings.auto_balance:
         return notes
     if (reason := RestCheck().reason(cluster)) and _has_much_data(cluster):
-        notes.append(f"Automatic balance rests while {reason}.")
+        exception = "" if is_upgrading(cluster) else " It still frees disks that are nearly full."
+        notes.append(f"Automatic balance rests while {reason}.{exception}")
     shards = sorted(pinned_shards(topology))
     pinned = [listed(shards)] * bool(shards) + sorted(pinned_nodes(topology))
     if pinned:

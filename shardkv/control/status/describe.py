@@ -24,6 +24,7 @@ from shardkv.control.state.replica_status import (
 from shardkv.control.status.advice import advise
 from shardkv.control.status.balance_advice import balance_notes
 from shardkv.control.status.copy_advice import disk_problem
+from shardkv.control.status.link_advice import link_problems
 from shardkv.control.status.repair_advice import repair_notes
 from shardkv.control.status.slow_nodes import slow_links, slow_nodes
 from shardkv.control.status.status import (
@@ -196,6 +197,7 @@ def describe_nodes(cluster: ClusterState) -> list[Node]:
     slow = slow_nodes({node.name: node.latency for node in nodes if node.latency is not None})
     waiting = {report.name for report in reports if report.replication.slow_links}  # for a slow follower
     slow = {name: reason for name, reason in slow.items() if name not in waiting} | slow_links(reports)
+    slow |= link_problems(cluster)
     return [msgspec.structs.replace(node, slow=slow.get(node.name, "")) for node in nodes]
 
 

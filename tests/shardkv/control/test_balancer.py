@@ -180,6 +180,39 @@ def test_shards_leave_a_full_disk_at_once_although_it_refuses_writes():
     assert {move.source for move in job.moves} == {"n2"}
 
 
+@pytest.mark.parametrize("replicas", [1, 3])
+@pytest.mark.parametrize("trouble", ["down", "sick"])
+def test_a_full_disk_is_freed_between_the_healthy_nodes(replicas, trouble):
+    """With three replicas on four nodes, each shard that can move has a copy on the unhealthy node."""
+    world = BalancedWorld(hosts=("h1", "h2", "h3", "h4"), replicas=replicas)
+    before = world.held()
+    if trouble == "down":
+        world.fail("n1")
+    world.fill_disk("n2")
+    if trouble == "sick":
+        world.reported["n1"] |= {"replication": ReplicationReport(sick="Its disk is slow.")}
+    world.transfers_end = False
+    world.tick(15)
+    world.transfers_end = True
+    world.finish()
+    assert {job.args["by"] for job in world.jobs} == {"room"}
+    assert world.held()["n2"] < before["n2"] and world.held()["n1"] == before["n1"]
+
+
+def test_making_room_ends_when_its_target_fails():
+    world = BalancedWorld(replicas=1)
+    world.transfers_end = False
+    world.fill_disk("n2")
+    world.tick(3)
+    target = next(shard.change.target for shard in world.shards if shard.change)
+    world.fail(target)
+    world.tick(15)
+    world.transfers_end = True
+    world.tick(10)
+    assert world.jobs[0].state == "cancelled" and world.jobs[1].state == "done"
+    assert target not in {move.target for move in world.jobs[1].moves}
+
+
 def test_making_room_overtakes_other_automatic_moves():
     world = BalancedWorld(replicas=1)
     world.until_moving()

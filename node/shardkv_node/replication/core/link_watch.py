@@ -1,4 +1,4 @@
-"""`LinkWatch`: finds the peers that lag (S8), and whether this node is behind a slow link (S10).
+"""`LinkWatch`: finds the peers that lag (S8) or are silent (S12), and whether this node is behind a slow link (S10).
 
 Peers are compared with each other, so a delay on all links singles out none. Each is judged by the fastest of its last
 round trips: a busy process delays some of them, a slow link all. Lanes cost throughput, so a peer lags only if that
@@ -22,6 +22,8 @@ LAGS_FOR_S = 2.0
 """A peer counts as lagging for this long after it was last found to."""
 SLOW_LINK_AFTER_S = 1.0
 """Time for which most peers must call a node's link slow. They have then seen that for 3 s."""
+BREAK_S = 1.0
+"""A peer that is silent for longer has missed several heartbeats."""
 
 
 class LinkWatch:
@@ -30,6 +32,7 @@ class LinkWatch:
     def __init__(self, node: NodeState) -> None:
         self._node = node
         self._slow_since = inf
+        self._hung_at = -inf
         self.problem = ""
         """Why this node's own link counts as slow; empty if it does not."""
 
@@ -46,7 +49,24 @@ class LinkWatch:
             is_silent = node.now - max(peer.heard, peer.known_since) > RECENT_S + node.lag_s
             if is_silent or peer.slow_link_s or max(link_s, batch_s) > node.lag_s:
                 peer.lags_until = node.now + LAGS_FOR_S
+            peer.answers_since = min(peer.answers_since, node.now) if node.now - peer.heard <= BREAK_S else inf
+        if node.hung:  # it sends no heartbeats, so the silence of its peers means nothing
+            self._hung_at = node.now
         self._judge_own_link()
+
+    def unreachable(self) -> dict[str, float]:
+        """Return the seconds for which each silent peer has been so. A refusal is an answer."""
+        node = self._node
+        silent_s = {
+            name: node.now - max(peer.heard, peer.refused_at, peer.known_since, self._hung_at)
+            for name, peer in node.peers.items()
+        }
+        return {name: seconds for name, seconds in silent_s.items() if seconds > BREAK_S}
+
+    def reached(self) -> dict[str, float]:
+        """Return the seconds for which each answering peer has been so."""
+        node = self._node
+        return {name: node.now - peer.answers_since for name, peer in node.peers.items() if peer.answers_since < inf}
 
     def _measured(self, samples_of: Callable[[Peer], deque[float]]) -> dict[Peer, Sequence[float]]:
         """Return the last round trips of the peers that answer, and have enough of them."""

@@ -1,0 +1,29 @@
+"""A disk is full while another node is absent."""
+
+from tests.simulation.balance import SETTINGS
+from tests.simulation.cluster import Shape
+from tests.simulation.scheduler import run
+from tests.simulation.story import FOREVER_S, Story, expect
+
+
+def _frees_a_disk(replicas):
+    story = Story(Shape(nodes=4, replicas=replicas, shards=4), **SETTINGS)
+    cluster, disk = story.cluster, story.cluster.machines["node-2"].disk
+    story.clients.stop()
+    story.write_everywhere()
+    before = len(cluster.topology.shards.held_by("node-2"))
+    story.faults.kill("node-1", FOREVER_S)
+    run(7)
+    disk.room = 4 << 20
+    has_left = run(30, lambda: len(cluster.topology.shards.held_by("node-2")) < before)
+    expect(has_left, "No shard leaves a full disk while another node is absent.")
+    disk.room = None
+    return story
+
+
+def full_disk_is_freed_beside_an_absent_node():
+    return _frees_a_disk(replicas=1)
+
+
+def full_disk_is_freed_of_shards_that_lack_a_replica():
+    return _frees_a_disk(replicas=3)
