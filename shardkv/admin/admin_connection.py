@@ -39,7 +39,8 @@ from shardkv.wire.messages import Op
 KEYSPACE = "default"
 """Every connection needs a keyspace; admin requests ignore it."""
 ATTEMPT_TIMEOUT_S = 10.0
-"""Timeout of one attempt. A router that does not even answer a ping is left sooner, if there is another one."""
+"""Timeout of one attempt, unless a third of the request's timeout is longer. A router that does not even answer a ping
+is left sooner, if there is another one."""
 REPLY_TIME_MIN_S = 0.05
 RETRIED_ERRORS = (UnavailableError, OutcomeUnknown, DeadlineExceeded)
 
@@ -89,13 +90,14 @@ class AdminConnection:
             raise InvalidArgument(f"The arguments cannot be sent: {error}.") from None
         timeout_s = timeout_s or self._timeout_s
         deadline = time.monotonic() + timeout_s
+        attempt_s = max(ATTEMPT_TIMEOUT_S, timeout_s / 3)
         attempt, maybe_applied = 0, False
         problem: ShardKVError | None = None
         while True:
             try:
                 with self._lock:
                     connection = self._connected(timeout_s, deadline)
-                    return self._send_once(connection, payload, min(deadline, time.monotonic() + ATTEMPT_TIMEOUT_S))
+                    return self._send_once(connection, payload, min(deadline, time.monotonic() + attempt_s))
             except RETRIED_ERRORS as error:
                 if not self._dialer.has_connected:
                     raise  # the dialer has retried for as long as that makes sense

@@ -74,12 +74,15 @@ class ReplicaCalls:
         """
         timeout_s = to_timeout_s(timeout, self._timeout_s)
         end = time.monotonic() + timeout_s
+        status_s = STATUS_TIMEOUT_S
         while True:
             try:
-                status = self._connection.query("status", Status, timeout_s=STATUS_TIMEOUT_S, fresh=True)
+                status = self._connection.query("status", Status, timeout_s=status_s, fresh=True)
                 reason = next(_unready(status), "")
             except (UnavailableError, DeadlineExceeded) as error:
                 reason = error.message
+                if isinstance(error, DeadlineExceeded):  # the machine may be slow
+                    status_s = max(STATUS_TIMEOUT_S, min(2 * status_s, end - time.monotonic()))
             if not reason:
                 return status
             if time.monotonic() >= end:

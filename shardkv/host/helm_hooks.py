@@ -9,7 +9,7 @@ import sys
 import time
 
 from shardkv.admin import Admin
-from shardkv.errors import DeadlineExceeded, InvalidArgument
+from shardkv.errors import DeadlineExceeded, InvalidArgument, UnavailableError
 from shardkv.server.startup import EXIT_OK, guarded
 
 TIMEOUT_S = 1800.0
@@ -30,7 +30,13 @@ def finish(admin: Admin, nodes: set[str], routers: set[str]) -> None:
     """Wait for pods to start and stop, forget the stopped routers, and start moving shards to empty nodes."""
     end = time.monotonic() + TIMEOUT_S
     while True:
-        status = admin.status()
+        try:
+            status = admin.status()
+        except (UnavailableError, DeadlineExceeded):  # the upgrade may be restarting the routers or the metadata
+            if time.monotonic() > end:
+                raise
+            time.sleep(POLL_INTERVAL_S)
+            continue
         surplus = [each for each in status.processes if each.role == "router" and each.name not in routers]
         awaited = nodes - {node.name for node in status.nodes if node.state in ("serving", "removed")}
         awaited |= {router.name for router in surplus if router.state == "serving"}

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv import Admin
+from shardkv.admin import Status, admin_connection, replica_calls
 from shardkv.client.blocking.connection import BlockingConnection
 from shardkv.errors import DeadlineExceeded, MetadataUnavailable
 from shardkv.wire.frames import Call
@@ -70,3 +71,25 @@ def test_a_wait_outlasts_an_outage_until_its_own_timeout(wait, error, monkeypatc
         failures += [error] * 1000
         with pytest.raises(type(error)):
             call(timeout=0.05)
+
+
+def test_a_long_timeout_is_enough_for_slow_answers(monkeypatch) -> None:
+    monkeypatch.setattr(admin_connection, "ATTEMPT_TIMEOUT_S", 0.02)
+    with SlowCluster() as router, Admin(router.address, timeout=6) as admin:
+        admin.jobs()
+        router.delay_s = lambda asked: 0.1
+        assert admin.jobs() == []
+
+
+def test_wait_ready_gives_a_slow_status_more_time(monkeypatch) -> None:
+    ready = Status("cluster", 1, [], [], [])
+
+    def query(*arguments, timeout_s, **options):
+        if timeout_s < 15:
+            raise DeadlineExceeded("Late.")
+        return ready
+
+    monkeypatch.setattr(replica_calls, "_unready", lambda status: iter(()))
+    with SlowCluster() as router, Admin(router.address) as admin:
+        monkeypatch.setattr(admin._connection, "query", query)
+        assert admin.wait_ready(timeout=25) is ready
