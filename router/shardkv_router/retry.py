@@ -47,12 +47,19 @@ def when_to_retry(error: ShardKVError, *, repeatable: bool, may_park: bool) -> R
 class Wait:
     """The time that one request may spend waiting for its shards, starting at `now`."""
 
-    __slots__ = ("_failures", "_until")
+    __slots__ = ("_answer_by", "_failures", "_park_s", "_until")
 
     def __init__(self, now: float, park_ms: int, answer_by: float | None) -> None:
         latest = now + park_ms / 1000
         self._until = latest if answer_by is None else min(latest, answer_by)
         self._failures = 0
+        self._park_s = park_ms / 1000
+        self._answer_by = answer_by
+
+    def restart(self, now: float) -> None:
+        """Start `park_ms` again, since the shards are available. Not without a deadline: it might never end."""
+        if self._answer_by is not None:
+            self._until = min(now + self._park_s, self._answer_by)
 
     def is_over(self, now: float) -> bool:
         return now >= self._until

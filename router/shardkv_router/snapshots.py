@@ -33,6 +33,7 @@ from shardkv.topology.scatter import as_read, scatter
 from shardkv.topology.shard_map import ShardMap
 from shardkv.topology.view import KeyspaceView, Topology
 from shardkv.wire.checks import check_range, check_read
+from shardkv.wire.cut_hold import CutHold
 from shardkv.wire.frames import Call, Read, Values
 from shardkv.wire.messages import Count, Op, ScanRequest, raw
 from shardkv.wire.rows import Gathered
@@ -53,8 +54,7 @@ from shardkv_router.ranges import Ranges
 from shardkv_router.retry import Retry, Wait, draining_error, latest_answer_time, when_to_retry
 from shardkv_router.scanner import Scanner, check_scan, gather_all
 
-CUT_TIMEOUT_S = 1.0
-"""A node ends a cut after half of this."""
+FIND_TIMEOUT_S = 1.0
 CACHED_MAX = 256
 
 
@@ -68,6 +68,7 @@ class Snapshots:
         self._limits = limits
         self._loop = asyncio.get_running_loop()
         self._cached: dict[bytes, _Pins] = {}
+        self._hold = CutHold()
 
     async def open(self, keyspace: str, request: OpenSnapshot, deadline: float | None) -> SnapshotName:
         """Take a snapshot. Retries while shards are unavailable or locked, for at most `park_ms`."""
@@ -98,11 +99,14 @@ class Snapshots:
         shards = view.shards_in(request.start, request.stop)
         name = SnapshotName(request.start, request.stop, os.urandom(ID_BYTES))
         described = [CutShard(shard.id, shard.epoch, shard.node, shard.start, shard.stop) for shard in shards]
-        plan, by_node = CutPlan(name, keyspace, view.partition, request.keep_ms, described), _by_node(shards)
+        started = self._loop.time()
+        hold_s = self._hold.next_s(answer_by - started)
+        plan = CutPlan(name, keyspace, view.partition, request.keep_ms, described, hold_ms=int(1000 * hold_s))
+        by_node = _by_node(shards)
         for node, owned in by_node.items():
             if self._links.usable(node) is None:
                 raise self._links.unavailable(owned[0])
-        answer_by = min(answer_by, self._loop.time() + CUT_TIMEOUT_S)
+        answer_by = min(answer_by, started + 2 * hold_s)  # the other half is for the confirmation
 
         async def call_all(op: Op, message: msgspec.Raw) -> None:
             await gather_all([self._calls.call_once(owned, op, message, answer_by) for owned in by_node.values()])
@@ -113,6 +117,8 @@ class Snapshots:
         except BaseException:
             self._tell(by_node, Keep(name.id, "close"))
             raise
+        finally:
+            self._hold.note(hold_s, self._loop.time() - started)
         return plan
 
     def _tell(self, nodes: Iterable[str], keep: Keep) -> None:
@@ -154,7 +160,7 @@ class Snapshots:
         """Fetch the plan of a snapshot from any node that has it."""
         wait, answer_by = self._wait_until(deadline)
         while True:
-            timeout_s = max(0.001, min(CUT_TIMEOUT_S, answer_by - self._loop.time()))
+            timeout_s = max(0.001, min(FIND_TIMEOUT_S, answer_by - self._loop.time()))
             describe = raw(Keep(name.id, "describe"))
             calls = [peer.call(Op.KEEP, describe, timeout_s=timeout_s) for peer in self._links.peers.values()]
             answers = await asyncio.gather(*calls, return_exceptions=True)

@@ -34,6 +34,8 @@ from shardkv.wire.messages import Op, raw
 
 RETRIED = (UnavailableError, RoutingError, DeadlineExceeded, OutcomeUnknown)
 CONNECT_TIMEOUT_S = 3.0
+USUAL_TIMEOUT_S = 30.0
+"""The default timeout, for which the limits of single steps are chosen."""
 KEEP_ALIVE_S = 20.0
 PAUSE_MIN_S, PAUSE_MAX_S = 0.02, 1.0
 UPGRADE_HINT = "Upgrade all processes of the cluster."
@@ -112,6 +114,10 @@ class Cluster:
         if self.rate_bytes_s < 0:
             raise InvalidArgument(f"The rate must not be negative, got {self.rate_bytes_s}.")
 
+    def scaled(self, seconds: float) -> float:
+        """Return the limit for one step. It grows with a timeout above the default, for slow machines."""
+        return seconds * max(1.0, self.timeout_s / USUAL_TIMEOUT_S)
+
     def view(self) -> tuple[Topology, dict[str, bytes]]:
         """Return the current topology, and the documents of users and settings."""
         try:
@@ -144,8 +150,9 @@ class Cluster:
         node = topology.nodes.get(name)
         if node is None:
             raise ShardUnavailable(f"Node {name} has not registered.")
+        deadline = time.monotonic() + self.scaled(CONNECT_TIMEOUT_S)
         try:
-            connection = self.connection.open_node(name, node.address, time.monotonic() + CONNECT_TIMEOUT_S)
+            connection = self.connection.open_node(name, node.address, deadline)
         except RouterUnavailable as error:
             raise ShardUnavailable(error.message) from error
         except OSError as error:
@@ -166,8 +173,8 @@ class Cluster:
                 return attempt()
             except RETRIED as error:
                 end = end or time.monotonic() + self.timeout_s
-                pause_s = backoff_s(failures, initial_s=PAUSE_MIN_S, max_s=PAUSE_MAX_S)
-                if time.monotonic() + pause_s > end:
+                pause_s = min(backoff_s(failures, initial_s=PAUSE_MIN_S, max_s=PAUSE_MAX_S), end - time.monotonic())
+                if pause_s <= 0:
                     raise
                 on_failure(error)
             time.sleep(pause_s)

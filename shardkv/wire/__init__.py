@@ -6,6 +6,7 @@
                      more payloads, by subject
     hello, features  the handshake, and the features that all processes must know
     checks           validates keys, values and ranges
+    cut_hold         how long a cut may hold writes
     held_up          the refusals that ask for a retry in a frame of its own
     rows, spans      split and join frames; arithmetic of ranges
 

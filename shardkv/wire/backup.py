@@ -13,6 +13,8 @@ class BackupPin(Message):
     routes: IntColumn
     is_mark: bool = False
     """Pin nothing: only the versions are wanted."""
+    hold_ms: Natural = 0
+    """For how long the node may hold its writes; see cut_hold.py."""
 
 
 class BackupPinned(Message):

@@ -6,11 +6,14 @@ Their shard is served, so the sender needs no new topology. It sends each row ag
 
 `transaction` marks such a refusal whatever its reason, because that is the field which all releases look for. Nodes up
 to version 0.4.0 send no `reason`.
+
+The home of a transaction sets the same mark if another shard does not prepare. Its reason is "slow_node" if that node
+is connected, and has merely not answered yet.
 """
 
 from __future__ import annotations
 
-from shardkv.errors import ShardFenced, ShardKVError
+from shardkv.errors import ShardFenced, ShardKVError, ShardUnavailable
 
 _MARK = "transaction"
 
@@ -31,6 +34,16 @@ def behind_slow_replica() -> ShardFenced:
         detail={_MARK: True, "reason": "slow_replica"},
         hint="Retry.",
     )
+
+
+def slow_to_prepare(message: str) -> ShardUnavailable:
+    """Return the error of a home that has stopped waiting for a node."""
+    return ShardUnavailable(message, detail={_MARK: True, "reason": "slow_node"})
+
+
+def waits_for_slow_node(error: ShardKVError) -> bool:
+    """Return whether a commit was refused only because a node is slow. A retry gives that node more time."""
+    return error.detail.get("reason") == "slow_node"
 
 
 def is_held_up(error: ShardKVError) -> bool:

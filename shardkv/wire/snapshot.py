@@ -8,7 +8,7 @@ import msgspec
 
 from shardkv.errors import InvalidArgument, SnapshotLost
 from shardkv.wire.frames import UNDECODABLE, Call, Message, Read, reason_of
-from shardkv.wire.messages import Bounded, Name
+from shardkv.wire.messages import Bounded, Name, Natural
 
 ID_BYTES = 16
 KEEP_MS_MAX = 3_600_000
@@ -95,6 +95,8 @@ class CutPlan(Message):
     keep_ms: int
     shards: Annotated[list[CutShard], Bounded]
     """Those of all nodes, so that each node can tell any router where the pins are."""
+    hold_ms: Natural = 0
+    """For how long the node may hold its writes; see cut_hold.py."""
 
 
 class EndCut(Message):

@@ -1,4 +1,4 @@
-"""The rules of cuts (T17, T18) and of `backup follow` (F1 to F7): (scenario, finding, edits), as in removals.py."""
+"""The rules of cuts (T17, T18), slow machines and `backup follow` (F1 to F7), in the form of removals.py."""
 
 from shardkv.backup.cut import CutBudget
 from shardkv.backup.following.follow import BackupFollower
@@ -8,8 +8,10 @@ from shardkv.backup.location.series import StoredChanges
 from shardkv.backup.restoring.put_back import put_back
 from shardkv.backup.restoring.replay import ChangesReplay
 from shardkv.backup.restoring.scratch import Scratch
+from shardkv.wire.cut_hold import CutHold
 from shardkv_node.snapshots.cuts import HeldCut, HoldBudget
 from shardkv_node.writes.claims.queue import ClaimQueue
+from shardkv_router.retry import Wait
 from shardkv_router.snapshots import Snapshots
 
 HALF, TWO = "half a transaction", "two moments"
@@ -32,6 +34,13 @@ CUT_REMOVALS = {
         "have held up",
         (HoldBudget.wait_s, "-self._left_s", "0"),
     ),
+    "T17/slow": ("snapshot_beside_slow_commits", "fails on slow disks", (CutHold.note, "GROWTH *", "0 *")),
+    "T17/doubt": (
+        "cut_does_not_wait_longer_for_a_commit_in_doubt",
+        "holds writes",
+        (HeldCut._extend, "claim.is_in_doubt", "False"),
+    ),
+    "T27/parked": ("mset_on_slow_replicas", "MSET fails", (Wait.restart, "is not None", "is None")),
     "T18/all": ("pin_is_late", TWO, (Snapshots._cut, "await call_all(Op.CUT, raw(plan))", _ONE_BY_ONE)),
     "T18/held": ("pin_is_later_than_the_others_wait", TWO, (HeldCut._time_out, "self.abandon(", f"{_RELEASE}, (")),
     "T18/confirmed": (

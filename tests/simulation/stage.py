@@ -1,5 +1,9 @@
 """`Stage`: a quiet cluster whose shards are sent single frames, to stop a transaction at a chosen step."""
 
+import asyncio
+from contextlib import suppress
+
+from shardkv import AsyncClient, errors
 from shardkv.control.shards import replicas
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.errors import ShardKVError
@@ -10,7 +14,7 @@ from shardkv.wire.hello import Identity
 from shardkv.wire.messages import decode_any, raw
 from shardkv.wire.transactions import commit_frame
 from tests.simulation import scheduler
-from tests.simulation.cluster import Shape
+from tests.simulation.cluster import ROUTERS, Shape
 from tests.simulation.story import Story, expect
 
 TIMEOUT_MS = 12_000
@@ -162,3 +166,31 @@ class Stage:
     def end(self):
         self.expect_no_locks()
         return self.story
+
+
+def keep_adding(s, callers, keys_of):
+    """Let callers add to keys in transactions. Returns the function that stops them."""
+    is_running, stopped = [True], []
+
+    async def add(tx, number):
+        for key in keys_of(number):
+            tx.add(key)
+
+    async def call(db, number):
+        while is_running:
+            with suppress(errors.TryAgain, errors.OutcomeUnknown):
+                await db.transact(add, number)
+
+    async def program():
+        async with AsyncClient(ROUTERS, timeout=10) as db:
+            stopped.append(await asyncio.gather(*(call(db, number) for number in range(callers))))
+
+    def stop():
+        is_running.clear()
+        s.faults.heal()
+        for machine in s.cluster.machines.values():
+            machine.disk.slow_s = 0
+        s.story.wait(lambda: stopped, 40)
+
+    scheduler.Loop("callers").create_task(program())
+    return stop

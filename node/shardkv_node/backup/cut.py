@@ -35,7 +35,7 @@ class CutPins:
     def __init__(self, context: NodeContext, request: BackupPin) -> None:
         self._context = context
         self._request = request
-        self._held = HeldCut(context, request.routes, b"", None)
+        self._held = HeldCut(context, request.routes, b"", None, hold_ms=request.hold_ms)
         self._node = context.me().name
         self._loop = asyncio.get_running_loop()
         self._pins: dict[int, TabletPin] = {}

@@ -4,7 +4,7 @@ T17  A cut is a shared claim on a range. It waits for the locks of transactions,
 T18  The caller releases the cuts only when all nodes hold theirs. Together they are then the cluster at the moment of
      the last one, if each node confirms that it has held its claims, and was the primary, throughout.
 
-Invariant: writes are held for at most HOLD_S, whatever the caller does.
+Invariant: writes are held for at most the hold that the caller has named, whatever it does afterward.
 """
 
 from __future__ import annotations
@@ -15,12 +15,9 @@ from math import inf
 from typing import TypeVar
 
 from shardkv.errors import ShardUnavailable
+from shardkv.wire.cut_hold import HOLD_S, HOLD_SHARE, bounded_hold_s
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.writes.claims.queue import Claim
-
-HOLD_S = 0.5
-HOLD_SHARE = 0.1
-"""The share of the time for which the snapshots of clients may hold the writes of a node."""
 
 T = TypeVar("T")
 
@@ -53,11 +50,14 @@ class HeldCut:
         start: bytes,
         stop: bytes | None,
         budget: HoldBudget | None = None,
+        *,
+        hold_ms: int = 0,
     ) -> None:
         self._context = context
         self._periods = [context.ownership.period_at(route) for route in routes]
         self._range = start, stop
         self._budget = budget
+        self._hold_s = bounded_hold_s(hold_ms / 1000)
         self._loop = asyncio.get_running_loop()
         self._claims: list[Claim] = []
         self._undecided = len(routes)
@@ -70,14 +70,14 @@ class HeldCut:
     async def take(self, pin: Callable[[dict[int, int]], T]) -> T:
         """Claim the shards, and then call `pin` with the tablet of each, between two groups of writes."""
         self._require_open()
-        self._timer = self._loop.call_later(HOLD_S, self._time_out)
+        self._timer = self._loop.call_later(HOLD_S, self._extend, self._hold_s - HOLD_S)
         if self._budget is not None:
             self._budget.add(1, self._loop.time())
         claims = self._context.committer.claims
         self._claims = [claims.cut(period, *self._range, self._on_decided) for period in self._periods]
         if self._undecided:
             await self._decided.wait()
-        wait = claims.new_wait(self._loop.time() + HOLD_S)
+        wait = claims.new_wait(self._loop.time() + self._hold_s)
         while not (self.failure or wait.is_over) and (locks := self._locks_on_overdue_rows()):
             await wait.for_lock(locks[0])
 
@@ -102,9 +102,18 @@ class HeldCut:
         if not (granted and self._undecided):
             self._decided.set()
 
+    def _extend(self, left_s: float) -> None:
+        """Hold for longer, unless it waits for a commit in doubt: that is not slow, but stuck."""
+        if left_s <= 0:
+            self._time_out()
+        elif not self._is_taken and any(claim.is_in_doubt for claim in self._claims):
+            self.abandon("it waits for a commit that is in doubt")
+        else:
+            self._timer = self._loop.call_later(min(HOLD_S, left_s), self._extend, left_s - HOLD_S)
+
     def _time_out(self) -> None:
         reason = "not all nodes were pinned" if self._is_taken else "a transaction did not release its locks"
-        self.abandon(f"{reason} within {HOLD_S:g} s")
+        self.abandon(f"{reason} within {self._hold_s:.2g} s")
 
     async def release(self) -> None:
         """Resume the writes, and confirm, as for a read, that no other node has served the shards in the meantime."""

@@ -83,7 +83,7 @@ class SnapshotService:
         self._context.features.require(TRANSACTIONS)
         self._check_room()
         routes = [route_of(shard.id, shard.epoch) for shard in plan.shards if shard.node == self._node]
-        cut = HeldCut(self._context, routes, plan.name.start, plan.name.stop, self._budget)
+        cut = HeldCut(self._context, routes, plan.name.start, plan.name.stop, self._budget, hold_ms=plan.hold_ms)
         self._open[plan.name.id] = snapshot = _Snapshot(plan, cut, self._loop.time())
         self._timer = self._timer or self._loop.call_later(CHECK_INTERVAL_S, self._check)
         self._tasks.start(reply_with(connection, call.id, self._pin(snapshot)))

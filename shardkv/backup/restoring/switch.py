@@ -35,7 +35,7 @@ def _report(cluster: Cluster, topology: Topology, node: str, request: ReportRequ
     """None: the node does not answer, or is a start that cannot serve because it is not registered."""
     try:
         with closing(cluster.link(topology, node)) as link:
-            answer = link.call(Op.STATUS, request, timeout_s=ANSWER_TIMEOUT_S)
+            answer = link.call(Op.STATUS, request, timeout_s=cluster.scaled(ANSWER_TIMEOUT_S))
             report = msgspec.msgpack.decode(answer, type=_Status).report
     except RETRIED:
         return None

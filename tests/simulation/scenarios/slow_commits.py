@@ -1,46 +1,16 @@
 """A commit is slow or in doubt. Those who do not need its slow part continue, and the others keep their place."""
 
-import asyncio
 from contextlib import suppress
 
-from shardkv import AsyncClient, Client, errors
+from shardkv import Client, errors
 from shardkv.wire.messages import Op
 from shardkv.wire.transactions import ClaimKind, ClaimRequest
 from shardkv_node.writes.committer import LINGER_S
-from tests.simulation import scheduler
 from tests.simulation.cluster import ROUTERS
 from tests.simulation.scenarios.commits import ADD
 from tests.simulation.scheduler import peek, rng, run
-from tests.simulation.stage import Stage, put
+from tests.simulation.stage import Stage, keep_adding, put
 from tests.simulation.story import expect
-
-
-def _keep_adding(s, callers, keys_of):
-    """Let callers add to keys in transactions. Returns the function that stops them."""
-    is_running, stopped = [True], []
-
-    async def add(tx, number):
-        for key in keys_of(number):
-            tx.add(key)
-
-    async def call(db, number):
-        while is_running:
-            with suppress(errors.TryAgain, errors.OutcomeUnknown):
-                await db.transact(add, number)
-
-    async def program():
-        async with AsyncClient(ROUTERS, timeout=10) as db:
-            stopped.append(await asyncio.gather(*(call(db, number) for number in range(callers))))
-
-    def stop():
-        is_running.clear()
-        s.faults.heal()
-        for machine in s.cluster.machines.values():
-            machine.disk.slow_s = 0
-        s.story.wait(lambda: stopped, 40)
-
-    scheduler.Loop("callers").create_task(program())
-    return stop
 
 
 def _timed(call):
@@ -55,7 +25,7 @@ def hung_participant_holds_no_key_of_the_home():
     for _ in range(20):
         s.db.put(s.b, b"0")
     s.cluster.machines[s.node_of(s.b)].disk.hangs_until = peek() + 8
-    stop = _keep_adding(s, 8, lambda number: [s.a, s.b + b"%d" % number])
+    stop = keep_adding(s, 8, lambda number: [s.a, s.b + b"%d" % number])
     run(1.3)
     waits = [_timed(lambda: (s.db.put(s.a, b"0"), run(0.2))) - 0.2 for _ in range(5)]
     expect(max(waits) < 0.3, f"A write on a healthy node waits for a hung one: {waits}")
@@ -88,7 +58,7 @@ def commits_on_a_slow_disk():
 def plain_calls_keep_their_place_behind_slow_commits():
     s = Stage()
     s.cluster.machines[s.node_of(s.a)].disk.slow_s = 2.0
-    stop = _keep_adding(s, 8, lambda number: [s.a])
+    stop = keep_adding(s, 8, lambda number: [s.a])
     run(3)
     write, read = s.db.write(s.a, b"0"), s.db.read(s.a)
     expect(write.succeeds and read.succeeds, f"A plain call loses its place: {write.result!r}, {read.result!r}")
