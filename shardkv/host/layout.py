@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import os
 import re
 from collections.abc import Iterable
 
@@ -58,6 +59,11 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     def name_of(self, role: str) -> str:
         """Return the name of its router or metadata process."""
         return f"{role}-{(self.member or self.node).removeprefix('etcd-').removeprefix('node-')}"
+
+
+def belongs_to_host(secret_file: str | None) -> bool:
+    """Return whether a process with this secret is a part of the cluster that `host up` has set up on this machine."""
+    return secret_file == f"{ETC}/secret" and os.path.exists(HOST_FILE)
 
 
 def unit_of(role: str) -> str:

@@ -116,6 +116,8 @@ def _replacement(host: HostRecord, survey: FounderSurvey, nodes: list[Node], old
     node = _node_at(nodes, old)
     if old in survey.clocks or (old != host.address and node is not None and node.state == "serving"):
         raise _still_answers(old)
+    if node is not None and not host.zone:
+        host = replace(host, zone=node.zone)
     member = next((member for member in survey.members if member.address == old), None)
     founders = _founders(host, survey)
     name = host.member if host.node else founders.get(old)  # an interrupted run may have removed the member

@@ -6,6 +6,7 @@ the work. No data is deleted.
 
 from __future__ import annotations
 
+import dataclasses
 import os
 import shutil
 import tempfile
@@ -45,7 +46,7 @@ class HostUpRequest:
     timeout_s: float
     """How long to wait for the cluster; 0: not at all."""
     zone: str | None = None
-    """None: keep the machine's zone; "": remove it."""
+    """None: keep the machine's zone, or that of the machine that it replaces; "": remove it."""
 
 
 class Result(msgspec.Struct, kw_only=True):
@@ -95,6 +96,8 @@ class _Setup:
         else:
             has_both = is_own_address(self._host.address)
             role = moved_role(self._host, request.address, survey, self._nodes, directories, has_both=has_both)
+        if request.zone is not None:  # even an empty one comes before that of a replaced machine
+            role = dataclasses.replace(role, host=msgspec.structs.replace(role.host, zone=request.zone))
         host, problems = role.host, find_problems(role.host, survey)
         if request.dry_run or not problems:
             host = self._enroll(role)
@@ -256,8 +259,6 @@ def _starting_point(request: HostUpRequest) -> tuple[HostRecord, JoinFile | None
         founders = {address: f"etcd-{number}" for number, address in enumerate(join.peers, 1)}
         host = HostRecord(cluster=join.cluster, shards=join.shards, address=request.address, founders=founders)
     _check_same(host, join, request)
-    if request.zone is not None:
-        host = msgspec.structs.replace(host, zone=request.zone)
     return host, join
 
 

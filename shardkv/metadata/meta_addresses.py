@@ -28,9 +28,13 @@ class MetaRegistration:
         self._key = f"{METAS}{name}"
         self._revision: int | None = None
 
-    async def register(self, address: str, *, zone: str = "", etcd_zones: dict[str, str] | None = None) -> None:
+    async def register(
+        self, address: str, *, zone: str = "", etcd_zones: dict[str, str] | None = None, by_host_up: bool = False
+    ) -> None:
         """Register the process; retry until the store is available. Raises StorageError."""
-        document = MetaDocument(address, FEATURES, version=__version__, zone=zone, etcd_zones=etcd_zones or {})
+        document = MetaDocument(
+            address, FEATURES, version=__version__, zone=zone, etcd_zones=etcd_zones or {}, by_host_up=by_host_up
+        )
         put = MetaPut(self._key, encode_document(document))
         backoff = Backoff()
         while self._revision is None:

@@ -22,6 +22,7 @@ _WORDS = {
     "connect": "check the network to {names}",
     "free_disk": "free space on the disk of {names}",
     "wipe_directory": "start {names} on an empty data directory",
+    "replace_machine": "run `shardkv host up ADDRESS --join cluster.join --replace {words}` on an empty machine",
     "correct_clock": "correct the clock of {names}",
     "accept_clock": "run `shardkv cluster recover --accept-clock {words}`",
     "recover": "run `shardkv cluster recover --accept-data-loss {words}`",
@@ -49,7 +50,7 @@ if TYPE_CHECKING:
         "wait", "retry", "start", "restart", "stop", "upgrade", "connect", "free_disk", "wipe_directory",
         "correct_clock", "accept_clock", "recover", "add_node", "remove_node", "forget", "rebalance", "move_shard",
         "set_replicas", "drop_keyspace", "resume_job", "cancel_job", "restore", "rebuild", "restore_lost",
-        "forget_loss", "enable_balance",
+        "forget_loss", "enable_balance", "replace_machine",
     ]  # fmt: skip
 else:
     Action = str  # a program must be able to read the actions of a later version
@@ -63,7 +64,7 @@ class Step(msgspec.Struct, frozen=True, omit_defaults=True):
     action: Action
     """What to do, such as start or rebalance; docs/operations.md lists the actions."""
     names: list[str] = []
-    """The nodes or other processes that it concerns."""
+    """The nodes or other processes that it concerns. For `replace_machine`: the address of the machine."""
     keyspace: str = ""
     """The keyspace that it concerns, if any."""
     shard: int = 0

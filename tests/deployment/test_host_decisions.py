@@ -6,7 +6,9 @@ import contextlib
 import random
 import re
 import socket
+import tomllib
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -14,7 +16,7 @@ from msgspec.structs import replace
 
 from shardkv.control.status.status import Node
 from shardkv.errors import InvalidArgument, UnavailableError
-from shardkv.host import checks
+from shardkv.host import checks, files, helm_hooks, layout
 from shardkv.host.credentials import credentials_for
 from shardkv.host.join_file import new_join_file, parse_peers, read_join_file
 from shardkv.host.layout import HostRecord, parse_host
@@ -47,6 +49,28 @@ def test_what_a_new_machine_becomes():
     assert role_of(new("x")) == Role(new("x"))
     assert role_of(new("e")).host.node == "node-5"
     assert role_of(new("x"), replaces="d") == Role(replace(new("x"), node="node-4"))
+
+
+@pytest.mark.parametrize(("address", "old"), [("x", "b"), ("b", "b"), ("x", "d")])
+def test_a_replacement_takes_the_zone_of_the_lost_machine(address, old):
+    nodes, survey = [replace(node, zone="east") for node in NODES], FounderSurvey([A, B, C], {"a": 0, "c": 0})
+    assert choose_role(new(address), survey, lambda: nodes, set(), old).host.zone == "east"
+    assert choose_role(replace(new(address), zone="west"), survey, lambda: nodes, set(), old).host.zone == "west"
+
+
+def test_only_the_processes_of_the_machine_belong_to_it(monkeypatch, tmp_path):
+    monkeypatch.setattr(layout, "HOST_FILE", str(tmp_path / "host.json"))
+    secret_file = tomllib.loads(files.configuration(new("a")))["cluster"]["secret_file"]
+    assert not layout.belongs_to_host(secret_file)
+    (tmp_path / "host.json").touch()
+    assert layout.belongs_to_host(secret_file) and not layout.belongs_to_host("shardkv-data/secret")
+
+
+def test_the_hook_of_an_upgrade_outlasts_an_outage(monkeypatch):
+    monkeypatch.setattr(helm_hooks, "POLL_INTERVAL_S", 0)
+    admin = Mock(**{"status.side_effect": [UnavailableError("Down."), Mock(processes=[], nodes=[])]})
+    helm_hooks.finish(admin, set(), set())
+    assert admin.status.call_count == 2
 
 
 def test_a_replacement_resumes_after_each_step():

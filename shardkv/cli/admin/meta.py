@@ -102,6 +102,7 @@ def run(store: str | None, data_dir: str | None, **given: Any) -> None:
     """
 
     def create(config: Config, settings: dict[str, Any]) -> Main:
+        from shardkv.host.layout import belongs_to_host
         from shardkv.metadata.service import MetaSettings, run_meta
         from shardkv.metadata.store import parse_store
         from shardkv.names import check_name
@@ -125,6 +126,7 @@ def run(store: str | None, data_dir: str | None, **given: Any) -> None:
             initial=initial,
             lease_s=config.metadata.lease_ms / 1000,
             etcd_zones=config.metadata.etcd_zones,
+            by_host_up=belongs_to_host(cluster.secret_file),
             limits=share_open_files(config.limits)[0],
         )
         return lambda stop: run_meta(options, stop)

@@ -17,6 +17,7 @@ from shardkv.control.status.balance_advice import balance_advice
 from shardkv.control.status.copy_advice import copy_advice
 from shardkv.control.status.disk_advice import disk_advice
 from shardkv.control.status.link_advice import link_advice, unheard_advice
+from shardkv.control.status.machine_advice import peer_replacement, replacement, upgrade_advice
 from shardkv.control.status.repair_advice import repair_advice
 from shardkv.errors import InvalidArgument
 from shardkv.topology.history import OUTDATED_HINT, has_ended
@@ -36,7 +37,7 @@ def advise(
         *_store_advice(store_problem, processes),
         *map(Advice, sorted({process.alarm for process in processes if process.alarm})),
         *_outdated_advice(nodes),
-        *(_process_advice(process) for process in processes if process.problem),
+        *(_process_advice(cluster, process) for process in processes if process.problem),
         *_placement_advice(cluster),
         *_clock_advice(cluster),
         *copy_advice(cluster),
@@ -48,6 +49,7 @@ def advise(
         *repair_advice(cluster),
         *_job_advice(jobs),
         *disk_advice(cluster),
+        *upgrade_advice(nodes, processes),
         *balance_advice(cluster),
     ]
 
@@ -92,15 +94,17 @@ def _store_advice(problem: str, processes: Sequence[Process]) -> list[Advice]:
     ]
 
 
-def _process_advice(process: Process) -> Advice:
+def _process_advice(cluster: ClusterState, process: Process) -> Advice:
     names, silent = [process.name], f"does not answer at {process.address}: "
     start = Step("start", names)
+    replace = peer_replacement(cluster.topology, process.address)
     if process.role == "etcd":
-        return advice(f"Member {process.name} of etcd {silent}", start, f". {process.problem}")
+        lost = (". If its machine is lost, ", replace) if replace else ()
+        return advice(f"Member {process.name} of etcd {silent}", start, lost, f". {process.problem}")
     return advice(
         f"{'Router' if process.role == 'router' else 'Metadata process'} {process.name} {silent}",
         start,
-        (". If it hangs, ", Step("restart", names), ". If it is gone permanently, ", Step("forget", names)),
+        (". If it hangs, ", Step("restart", names), ". If it is gone permanently, ", replace or Step("forget", names)),
         f". {process.problem}",
     )
 
@@ -182,18 +186,22 @@ def _absent_advice(cluster: ClusterState, node: Node) -> Advice:
     names, held = [node.name], [*filter(has_user_data, cluster.topology.shards.held_by(node.name))]
     if any(shard.doubt is not None for shard in held):
         return _doubted_advice(node)
+    replace = replacement(cluster.topology, node.address)
+    removal = peer_replacement(cluster.topology, node.address) or _removal(cluster, node.name)
     if sole := sum(shard.isr == names for shard in held):
         has = f", and has the only copy of {counted(sole, 'shard')}"
-        recover = Step("recover", names, destroys_only_copy=True)
+        recover = Step("recover", names, destroys_only_copy=True, then=replace)
         restore = (", and ", Step("restore_lost"), " if you have a backup.")
         lost = advice(_old_copy_hint(node), "If its data is lost, ", recover, restore)
     elif held:
         has = f", and has a replica of {counted(len(held), 'shard')}"
         wipe = Step("wipe_directory", names, destroys_only_copy=bool(only_copies(cluster, node.name)))
         old_copy = _old_copy_hint(node) if wipe.destroys_only_copy else ""
-        lost = advice(old_copy, "If its data is lost, ", wipe, ", or ", _removal(cluster, node.name), ".")
+        lost = advice(old_copy, "If its data is lost, ", wipe, ", or ", removal, ".")
+        if replace and not wipe.destroys_only_copy:  # an empty directory alone would not start etcd again
+            lost = advice("If its data is lost, ", replace, () if removal == replace else (", or ", removal), ".")
     else:
-        has, lost = "", advice("If it is gone permanently, ", _removal(cluster, node.name), ".")
+        has, lost = "", advice("If it is gone permanently, ", removal, ".")
     found = advice(f"Node {node.name} does not answer{has}. ", _restart_hint(node), lost)
     return Advice(found.text.rstrip(), found.steps)
 

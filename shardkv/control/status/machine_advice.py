@@ -1,0 +1,47 @@
+"""Advice about whole machines: the replacement of one that `host up` has set up, and an unfinished upgrade."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from shardkv.topology.remedies import Advice, Step, advice
+from shardkv.topology.view import Topology
+
+if TYPE_CHECKING:
+    from shardkv.control.status.status import Node, Process
+
+
+def replacement(topology: Topology, address: str) -> Step | None:
+    """Return the step that replaces the machine of a process. None: `host up` has not set up this cluster."""
+    if address and any(meta.by_host_up for meta in topology.metas.values()):
+        return Step("replace_machine", [_machine_of(address)])
+    return None
+
+
+def peer_replacement(topology: Topology, address: str) -> Step | None:
+    """The same, only for a machine with etcd. It cannot be removed, and no other step brings back its member."""
+    peers = {_machine_of(meta.address) for meta in topology.metas.values()}
+    return replacement(topology, address) if _machine_of(address) in peers else None
+
+
+def upgrade_advice(nodes: Sequence[Node], processes: Sequence[Process]) -> Iterator[Advice]:
+    """Name the running processes that have an older version than another one."""
+    versions = {process.name: process.version for process in processes if process.role != "etcd"}
+    versions |= {node.name: node.version for node in nodes}
+    newest = max(versions.values(), key=_numbers_of, default="")
+    if older := [name for name, version in versions.items() if version and version != newest]:
+        yield advice(
+            f"An upgrade to version {newest} is not finished, so automatic balance rests and new features may be off. ",
+            (Step("upgrade", older), ", one at a time; see docs/upgrading.md."),
+        )
+
+
+def _machine_of(address: str) -> str:
+    """Return the host in HOST:PORT, or in the URL of a member of etcd."""
+    return address.rpartition("/")[2].rpartition(":")[0].strip("[]")
+
+
+def _numbers_of(version: str) -> list[int]:
+    return [*map(int, re.findall(r"\d+", version))]
