@@ -28,6 +28,7 @@ from shardkv.transport.server import reply_with
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call, route_of
 from shardkv.wire.messages import ReportRequest
+from shardkv_node.engine.tablets.size import size_of
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.shard_changes.reconciler import Reconciler
 from shardkv_node.shard_changes.request_sample import RequestSample
@@ -162,7 +163,8 @@ class ShardReporter:
     def _measure_size(self, shard: int, tablet: int, stats: _ShardStats) -> None:
         size = self._store.tablets.size(tablet)
         stats.bytes = size.data_bytes
-        stats.stored_bytes = size.stored_bytes + size.data_bytes - size.raw_bytes
+        hidden = self._store.tablets.find(tablet).records
+        stats.stored_bytes = size.disk_bytes + (0 if hidden is None else size_of(hidden).disk_bytes)
         now = monotonic()
         is_large = size.stored_bytes >= MIDDLE_KEY_SHARD_BYTES_MIN
         if is_large and now - stats.middle_at > MIDDLE_KEY_AGE_MAX_S and self._is_range_shard(shard):

@@ -25,7 +25,7 @@ class ShardReport(msgspec.Struct, frozen=True, array_like=True):
     split_obstacle: str = ""
     """Why no token divides them: see `shardkv.control.balance.load_split`."""
     stored_bytes: int | None = None
-    """What a copy of it takes on disk: its tables, and the rows that are not in one yet. 0.4.0 does not send it."""
+    """What a copy of it takes on disk: after compression, and with its hidden rows. 0.4.0 does not send it."""
 
     @property
     def steady_ops_s(self) -> float:

@@ -1,7 +1,8 @@
-"""A disk is full while another node is absent."""
+"""The room that shards take, and a disk that is full while another node is absent."""
 
+from shardkv import Client
 from tests.simulation.balance import SETTINGS
-from tests.simulation.cluster import Shape
+from tests.simulation.cluster import ROUTERS, Shape
 from tests.simulation.scheduler import run
 from tests.simulation.story import FOREVER_S, Story, expect
 
@@ -27,3 +28,17 @@ def full_disk_is_freed_beside_an_absent_node():
 
 def full_disk_is_freed_of_shards_that_lack_a_replica():
     return _frees_a_disk(replicas=3)
+
+
+def shards_report_what_they_take_on_disk():
+    """That is after compression, and with the hidden rows, which a copy carries too."""
+    story = Story(Shape(nodes=1, replicas=1, shards=2))
+    story.clients.stop()
+    with Client(ROUTERS) as db:
+        db.put_many({f"key:{number}": "value" * 1000 for number in range(40)})
+    story.admin.compact()
+    run(3)
+    report = story.cluster.machines["node-1"].process._reporter.report()
+    stored_bytes = sum(shard.stored_bytes for shard in report.shards)
+    expect(report.stored_bytes <= stored_bytes < 20_000, f"The shards take {report.stored_bytes}, not {stored_bytes}.")
+    return story

@@ -42,6 +42,11 @@ class TabletSize(msgspec.Struct, frozen=True):
         overhead = self.memtable_rows * (KEY_OVERHEAD_BYTES + CELL_HEADER_BYTES)
         return self.raw_bytes + max(0, self.memtable_bytes - overhead)
 
+    @property
+    def disk_bytes(self) -> int:
+        """Size on disk once everything is flushed. It assumes that the rows in memtables do not compress."""
+        return self.stored_bytes + self.data_bytes - self.raw_bytes
+
 
 def size_of(tablet: Tablet) -> TabletSize:
     """Return the size of the tablet: tables and memtables."""
