@@ -17,6 +17,8 @@ PAUSE_MAX_S = 0.16
 MARGIN_SHARE = 0.1
 """Share of a request's timeout that is reserved for returning the answer, up to MARGIN_MAX_S."""
 MARGIN_MAX_S = 0.1
+LAST_TRY_S = 0.05
+"""No retry starts this close to the time to answer: a known refusal would turn into an unknown outcome."""
 
 
 class Retry(Enum):
@@ -50,8 +52,9 @@ class Wait:
     __slots__ = ("_answer_by", "_failures", "_park_s", "_until")
 
     def __init__(self, now: float, park_ms: int, answer_by: float | None) -> None:
-        latest = now + park_ms / 1000
-        self._until = latest if answer_by is None else min(latest, answer_by)
+        self._until = now + park_ms / 1000
+        if answer_by is not None:
+            self._until = min(self._until, answer_by - min(LAST_TRY_S, max(0.0, answer_by - now) / 2))
         self._failures = 0
         self._park_s = park_ms / 1000
         self._answer_by = answer_by
