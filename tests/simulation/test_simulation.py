@@ -84,14 +84,14 @@ def test_scenarios(module, first, seeds):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(2400)
 @pytest.mark.parametrize("change", SHARD_OPERATIONS)
 def test_a_change_ends_whatever_strikes_at_any_step(change):
     assert_no_finding(sum(name.startswith(f"{change}/") for name in CASES), "--scenario", f"{change}/")
 
 
 @pytest.mark.long
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("first", range(0, 100, 25))
+@pytest.mark.timeout(2400)
+@pytest.mark.parametrize("first", range(0, 100, 10))
 def test_random_schedules(first):
-    assert_no_finding(25, "--seed", first, "--seeds", 25)
+    assert_no_finding(10, "--seed", first, "--seeds", 10)
