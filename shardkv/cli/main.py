@@ -40,6 +40,7 @@ COMMANDS = {
     "delete-range": ("shardkv.cli.data.ranges:delete_range", "Delete the keys in a range."),
     "watch": ("shardkv.cli.data.watch:watch", "Print the changes of keys as they happen."),
     "lock": ("shardkv.cli.data.lock:lock", "Run a command while holding a lock."),
+    "table": ("shardkv.cli.data.tables.commands:table", "List, query, verify, import and export tables."),
     "queue": ("shardkv.cli.data.queues:queue", "List queues; show, retry and purge dead letters."),
     "ping": ("shardkv.cli.data.key_commands:ping", "Measure the round trip to the router."),
     "import": ("shardkv.cli.data.importing.command:import_command", "Import a JSON, CSV or TSV file."),

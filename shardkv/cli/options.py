@@ -200,6 +200,16 @@ class WordsCommand(click.Command):
             raise click.UsageError(f"{error.format_message()} {hint}", ctx) from None
 
 
+class ListingGroup(click.Group):
+    """A group that runs `list` if no command is named."""
+
+    command_class = WordsCommand
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        is_unnamed = not args or (args[0].startswith("-") and args[0] not in ctx.help_option_names)
+        return super().parse_args(ctx, ["list", *args] if is_unnamed and not ctx.resilient_parsing else args)
+
+
 class Bytes(click.ParamType):  # type: ignore[type-arg]  # generic only in newer versions of click
     """A key or value argument, as bytes. It need not be valid UTF-8."""
 

@@ -13,6 +13,7 @@ Without I/O:
     field_paths   the nested, listed and case-folded fields of indexes
     schema        a checked declaration, and how it compares with the stored definition
     table         `Table`, a program's declaration
+    untyped       a table as its stored definition declares it, for `shardkv table`
     checks        compares a record with the indexes
     queries       the range of a query, and its page tokens
     reports       what `verify` and long operations report

@@ -70,15 +70,15 @@ def export(target: ClientOptions, file: str, *, prefix: bytes | None, snapshot: 
         with open_output(file) as out:
             # The bar could disturb the output of a terminal, or of the next command in a pipe.
             to_file = stat.S_ISREG(os.fstat(out.fileno()).st_mode)
-            with _compressed(out, file) as packed, RowProgress("Exporting", None, visible=to_file) as progress:
+            with compressed(out, file) as packed, RowProgress("Exporting", None, visible=to_file) as progress:
                 rows = (_write_snapshot if snapshot else _write_current)(db, prefix, packed, progress)
-            if not rows and not _is_stream(file) and _has_content(file):
+            if not rows and not is_stream(file) and has_content(file):
                 raise InvalidArgument(
                     f"Nothing to export. {file} is not empty and was not overwritten.",
                     hint="Check --prefix and --keyspace, or delete the file.",
                 )
         if wants_json():
-            click.echo(as_json({"exported": rows}), err=_is_stdout(file))
+            click.echo(as_json({"exported": rows}), err=is_stdout(file))
         else:
             click.echo(f"Exported {counted(rows, 'row')}.", err=True)
         _name_other_keyspaces(db)
@@ -121,28 +121,28 @@ def _name_other_keyspaces(db: Client[bytes]) -> None:
         )
 
 
-def _compressed(out: IO[bytes], file: str) -> AbstractContextManager[IO[bytes]]:
+def compressed(out: IO[bytes], file: str) -> AbstractContextManager[IO[bytes]]:
     if not file.lower().endswith(".gz"):
         return nullcontext(out)
     return io.BufferedWriter(gzip.GzipFile("", "wb", compresslevel=6, fileobj=out, mtime=0))
 
 
-def _has_content(file: str) -> bool:
+def has_content(file: str) -> bool:
     """Whether a regular file exists, and is neither empty nor the compressed form of nothing."""
     with suppress(OSError, EOFError, zlib.error), gzip.open(file) as unpacked:
         return bool(unpacked.read(1))
     return os.path.exists(file) and os.path.getsize(file) > 0
 
 
-def _is_stdout(file: str) -> bool:
+def is_stdout(file: str) -> bool:
     """Whether this is standard output, under any name, such as a link to /dev/stdout."""
     with suppress(OSError):
         return file == "-" or os.path.samestat(os.stat(file), os.fstat(1))
     return False
 
 
-def _is_stream(file: str) -> bool:
-    return _is_stdout(file) or file.startswith(DESCRIPTORS) or (os.path.exists(file) and not os.path.isfile(file))
+def is_stream(file: str) -> bool:
+    return is_stdout(file) or file.startswith(DESCRIPTORS) or (os.path.exists(file) and not os.path.isfile(file))
 
 
 @contextmanager
@@ -154,7 +154,7 @@ def open_output(file: str) -> Iterator[IO[bytes]]:
             yield sys.stdout.buffer
             sys.stdout.buffer.flush()
         else:
-            with open(file, "ab") if _is_stream(file) else _staged(Path(os.path.realpath(file))) as out:
+            with open(file, "ab") if is_stream(file) else _staged(Path(os.path.realpath(file))) as out:
                 yield out
     except OSError as error:
         if file == "-" and isinstance(error, BrokenPipeError):  # as in `export - | head`

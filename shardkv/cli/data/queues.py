@@ -11,7 +11,7 @@ import click
 from shardkv.cli.admin_options import time_text
 from shardkv.cli.options import (
     ClientOptions,
-    WordsCommand,
+    ListingGroup,
     announce,
     as_fields,
     confirm,
@@ -35,17 +35,7 @@ _ids = click.argument("ids", metavar="[ID]...", nargs=-1)
 _all = click.option("--all", "takes_all", is_flag=True, help="All dead letters of the queue.")
 
 
-class _ListingGroup(click.Group):
-    """A group that runs `list` if no command is named."""
-
-    command_class = WordsCommand
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        is_unnamed = not args or (args[0].startswith("-") and args[0] not in ctx.help_option_names)
-        return super().parse_args(ctx, ["list", *args] if is_unnamed and not ctx.resilient_parsing else args)
-
-
-@click.group(cls=_ListingGroup)
+@click.group(cls=ListingGroup)
 def queue() -> None:
     """List queues, and show, retry and purge their dead letters. Without a command, it lists the queues.
 

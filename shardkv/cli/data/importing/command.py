@@ -32,6 +32,7 @@ from shardkv.cli.options import (
 from shardkv.cli.progress import RowProgress, cancel_slow_message, message_when_slow
 from shardkv.cli.terminal import echo
 from shardkv.errors import InvalidArgument, ShardKVError
+from shardkv.server.server_command import combined
 from shardkv.units import counted
 
 BATCH_ROWS = 4_000
@@ -43,6 +44,26 @@ def _delimiter(text: str) -> str:
     if len(text) != 1 or text in '"\r\n':
         raise click.BadParameter("Pass `tab`, or one character other than a quote or a line break.")
     return text
+
+
+reading_options = combined(
+    click.option(
+        "--delimiter", type=_delimiter, metavar="CHAR", help="Column separator, or `tab`.  [default: detected]"
+    ),
+    click.option("--encoding", metavar="NAME", help="Text encoding, such as cp1252.  [default: UTF-8 or UTF-16]"),
+    click.option(
+        "--quotes", type=click.Choice(["csv", "text"]), help="Whether quotes enclose cells or are ordinary text."
+    ),
+    click.option(
+        "--header-line",
+        type=click.IntRange(1, 10**9),
+        metavar="N",
+        help="Line with the column names.  [default: detected]",
+    ),
+    click.option("--skip-spaces", is_flag=True, help="Ignore spaces at the start of a cell, as in `a, b`."),
+    click.option("--keep-headers", is_flag=True, help="Import rows that equal the header; do not skip them."),
+)
+"""How to read a file of columns. `ReadOptions` takes their values."""
 
 
 class _FileOrUrl(click.Path):
@@ -57,14 +78,7 @@ class _FileOrUrl(click.Path):
 @click.option("--format", type=click.Choice(["jsonl", "csv", "tsv"]), help="File format.  [default: detected]")
 @click.option("--key", metavar="COLUMN", help="Column to use as the key, or a template such as '{a}:{b}'.")
 @click.option("--prefix", default="", show_default=False, help="Prefix to add to every key.")
-@click.option("--delimiter", type=_delimiter, metavar="CHAR", help="Column separator, or `tab`.  [default: detected]")
-@click.option("--encoding", metavar="NAME", help="Text encoding, such as cp1252.  [default: UTF-8 or UTF-16]")
-@click.option("--quotes", type=click.Choice(["csv", "text"]), help="Whether quotes enclose cells or are ordinary text.")
-@click.option(
-    "--header-line", type=click.IntRange(1, 10**9), metavar="N", help="Line with the column names.  [default: detected]"
-)
-@click.option("--skip-spaces", is_flag=True, help="Ignore spaces at the start of a cell, as in `a, b`.")
-@click.option("--keep-headers", is_flag=True, help="Import rows that equal the header; do not skip them.")
+@reading_options
 @click.option("--resume", is_flag=True, help="Resume after the last acknowledged row.")
 @click.option("--allow-partial", is_flag=True, help="Succeed even if a Redis may have shown only a part of its keys.")
 @json_option("Print the number of rows as a JSON object.")
@@ -111,7 +125,7 @@ def import_command(
         raise InvalidArgument("The shell reads standard input itself.", hint="Import a file.")
     announce(target, f"Importing {name} into")
     options = ReadOptions(**given)
-    with _open(file) as stream:
+    with open_input(file) as stream:
         reader = ImportReader(stream, name, options)
         if reader.detected:
             echo(f"Detected {reader.detected}.", err=True)
@@ -124,7 +138,7 @@ def import_command(
         click.echo(imported, err=True)
 
 
-def _open(file: str) -> AbstractContextManager[BinaryIO]:
+def open_input(file: str) -> AbstractContextManager[BinaryIO]:
     try:
         return nullcontext(sys.stdin.buffer) if file == "-" else open(file, "rb")
     except OSError as error:

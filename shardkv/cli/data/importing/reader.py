@@ -36,20 +36,26 @@ def format_of_name(name: str) -> str | None:
     return SUFFIXES.get(PurePath(name.lower().removesuffix(".gz")).suffix)
 
 
-class ImportReader:
-    """The rows of a file. After each row, `lines` is at its end. To resume, call `lines.skip` before iterating.
+class ColumnReader:
+    """The `records` of a file: the columns of each, and its text. After each, `lines` is at its end. Raises BadRow.
 
-    Raises BadRow, and InvalidArgument for invalid options.
+    `needed`: columns by which it finds the header. `hint`: for a header that lacks one. `whole`: see `DelimitedFile`.
     """
 
-    def __init__(self, file: BinaryIO, name: str, options: ReadOptions) -> None:
-        self._to_row, needed = (stored_row, ["key", "value"]) if options.key is None else templated(options.key)
-        self._prefix = options.prefix.encode(errors="surrogateescape")
+    def __init__(
+        self,
+        file: BinaryIO,
+        name: str,
+        options: ReadOptions,
+        needed: list[str],
+        *,
+        whole: bool,
+        hint: str | None = None,
+    ) -> None:
         self.lines = lines = Lines(file, name, options.encoding)
-        self._records: Iterable[tuple[Columns, str]]
-        whole = options.key is not None
+        self.records: Iterable[tuple[Columns, str]]
         if header := _header_of(lines, needed, options):
-            self._records = DelimitedFile(
+            self.records = DelimitedFile(
                 lines,
                 header,
                 quotes=options.quotes,
@@ -57,18 +63,34 @@ class ImportReader:
                 skip_spaces=options.skip_spaces,
                 keep_headers=options.keep_headers,
             )
-            self._records.require(needed)
+            self.records.require(needed, hint)
             form = f"columns separated by {DELIMITERS.get(header.delimiter, repr(header.delimiter))}"
         elif lines.ahead.lstrip().startswith(b"["):
-            self._records, form = array_records(lines, start=lines.offset, whole=whole), "a JSON array"
+            self.records, form = array_records(lines, start=lines.offset, whole=whole), "a JSON array"
         else:
-            self._records, form = line_records(lines, whole=whole), "JSON lines"
+            self.records, form = line_records(lines, whole=whole), "JSON lines"
         plain = form == "JSON lines" and not lines.detected and format_of_name(name) in (None, "jsonl")
         self.detected = "" if plain else ", ".join([*lines.detected, form])
         """A description of the file; empty for plain JSON lines."""
 
+    def notes(self) -> list[str]:
+        """Describe what was skipped or interpreted so far."""
+        return self.records.notes() if isinstance(self.records, DelimitedFile) else []
+
+
+class ImportReader(ColumnReader):
+    """The rows of a file. To resume, call `lines.skip` before iterating.
+
+    Raises BadRow, and InvalidArgument for invalid options.
+    """
+
+    def __init__(self, file: BinaryIO, name: str, options: ReadOptions) -> None:
+        self._to_row, needed = (stored_row, ["key", "value"]) if options.key is None else templated(options.key)
+        self._prefix = options.prefix.encode(errors="surrogateescape")
+        super().__init__(file, name, options, needed, whole=options.key is not None)
+
     def __iter__(self) -> Iterator[ImportRow]:
-        for columns, text in self._records:
+        for columns, text in self.records:
             try:
                 row = self._to_row(columns, text)
                 if self._prefix:
@@ -77,10 +99,6 @@ class ImportReader:
             except ValueError as error:
                 raise self.lines.bad(str(error)) from None
             yield row
-
-    def notes(self) -> list[str]:
-        """Describe what was skipped or interpreted so far."""
-        return self._records.notes() if isinstance(self._records, DelimitedFile) else []
 
 
 def _header_of(lines: Lines, needed: list[str], options: ReadOptions) -> HeaderPlace | None:

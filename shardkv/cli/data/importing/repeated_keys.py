@@ -15,6 +15,7 @@ from shardkv.units import counted
 
 KEYS_SHOWN = 5
 KEY_BYTES_SHOWN = 40
+ADVICE = "To keep every row, build the key from more columns, as in --key '{a}:{b}'."
 _REPEATED = """
     SELECT start, min(line), max(line), sum(count(*) - 1) OVER () FROM keys
     GROUP BY hash, start HAVING count(*) > 1 ORDER BY min(line) LIMIT ?
@@ -38,7 +39,7 @@ class RepeatedKeys:
             except sqlite3.Error as error:
                 self._failure = error
 
-    def report(self) -> tuple[int, list[str]]:
+    def report(self, advice: str = ADVICE) -> tuple[int, list[str]]:
         """Return the number of rows that replaced an earlier one, and the lines of a warning."""
         try:
             if self._failure is not None:
@@ -53,7 +54,7 @@ class RepeatedKeys:
         for start, first, last, _ in found:
             key = printable(start[:KEY_BYTES_SHOWN]) + "..." * (len(start) > KEY_BYTES_SHOWN)
             warning.append(f"  {key}: line {last} replaced line {first}")
-        return count, [*warning, "To keep every row, build the key from more columns, as in --key '{a}:{b}'."]
+        return count, [*warning, advice]
 
     def close(self) -> None:
         """Delete the temporary table."""

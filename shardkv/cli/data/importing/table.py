@@ -24,6 +24,7 @@ SLICE_CHARACTERS = 1024 * 1024
 SIZE_HINT = "Shorten it, or look for a quote that is never closed."
 QUOTES_HINT = "If quotes are ordinary text in this file, pass --quotes text."
 SPACES_REMARK = "has a space after each delimiter, which is kept in keys and values. To drop it, pass --skip-spaces."
+KEY_HINT = "Name the key's column with --key. If these are not the columns, use --delimiter or --header-line."
 
 
 class DelimitedFile:
@@ -77,9 +78,9 @@ class DelimitedFile:
             raise self._lines.bad(f"two columns have the name {quoted(first_duplicate(names))}", "Rename one of them.")
         return len(names)
 
-    def require(self, needed: list[str]) -> None:
+    def require(self, needed: list[str], hint: str | None) -> None:
         """Raise BadRow unless the header has these columns."""
-        hint = "Name the key's column with --key. If these are not the columns, use --delimiter or --header-line."
+        hint = hint or KEY_HINT
         if SPACES_REMARK in self._remarks:
             hint = f"If spaces only separate its cells, pass --skip-spaces. {hint}"
         for name in needed:

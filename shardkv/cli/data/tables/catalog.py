@@ -1,0 +1,47 @@
+"""Finds the tables of a keyspace. Nothing lists them, so it looks for the keys of their definitions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from shardkv.errors import InvalidArgument
+from shardkv.tables.definition import TableKeys, parse_definition
+from shardkv.tables.schema import NAME, check_name
+from shardkv.tables.untyped import UntypedTable
+
+if TYPE_CHECKING:
+    from shardkv.client.blocking.client import Client
+
+SCAN_KEYS = 1000
+
+
+def table_names(db: Client[bytes]) -> Iterator[str]:
+    """Yield the names of all tables. It skips the other keys of each prefix, so a large table costs no more."""
+    start = b""
+    while keys := list(db.scan(start, limit=SCAN_KEYS, keys_only=True)):
+        for key in keys:
+            if (name := _prefix_of(key)) and key == TableKeys(name).definition:
+                yield name
+        start = keys[-1] + b"\0"
+        if name := _prefix_of(keys[-1]):
+            own = TableKeys(name)
+            start = own.definition if keys[-1] < own.definition else own.records[1]
+
+
+def _prefix_of(key: bytes) -> str | None:
+    """Return the name of the table that a key could belong to."""
+    name, colon, _ = key.decode(errors="replace").partition(":")
+    return name if colon and NAME.fullmatch(name) else None
+
+
+def stored_table(db: Client[bytes], name: str) -> UntypedTable:
+    """Raises InvalidArgument if there is no such table, and UnsupportedFormat."""
+    key = TableKeys(check_name(name, "a table")).definition
+    data = db.get(key)
+    if data is None:
+        raise InvalidArgument(
+            f"The keyspace {db.keyspace} has no table {name}.",
+            hint="`shardkv table list` shows them. A program creates a table with its first write, or with migrate().",
+        )
+    return UntypedTable(name, parse_definition(data, key))

@@ -1,0 +1,93 @@
+"""Converts the text of a cell or an argument to a value of a field, and checks values of JSON. Pure.
+
+A *kind* is what the stored definition knows of a field's type (`RecordField.kind`).
+"""
+
+from __future__ import annotations
+
+import re
+from datetime import date, datetime
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+import msgspec
+
+_FORMS = {
+    "text": "a text",
+    "integer": "an integer such as -1234",
+    "number": "a number such as -1234.5",
+    "decimal": "a number such as -1234.50",
+    "bool": "true or false",
+    "date": "a date such as 2027-01-31",
+    "datetime": "a time such as 2027-01-31T09:00:00Z",
+    "uuid": "a UUID",
+    "json": "valid JSON",
+}
+KINDS = tuple(_FORMS)
+
+_TYPES: dict[str, Any] = {
+    "text": str,
+    "integer": int,
+    "number": float,
+    "decimal": Decimal,
+    "bool": bool,
+    "date": date,
+    "datetime": datetime,
+    "uuid": UUID,
+    "json": msgspec.Raw,
+}
+_DECODERS = {kind: msgspec.json.Decoder(wanted) for kind, wanted in _TYPES.items()}
+_BOOLS = dict.fromkeys(("true", "yes", "1"), True) | dict.fromkeys(("false", "no", "0"), False)
+_INTEGER = re.compile(r"([+-]?\d+)(?:\.0)?", re.ASCII)
+"""pandas writes 7.0 in a column with gaps. More zeros could be thousands."""
+_NUMBER = re.compile(r"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d{1,3})?", re.ASCII)
+_SWAP_MARKS = str.maketrans(",.", ".,")
+
+
+def value_of(text: str, kind: str, *, decimal_comma: bool = False) -> Any:
+    """Return the value that a text stands for. Raises ValueError with the form that is expected."""
+    if kind == "text":
+        return text
+    text = text.strip()
+    try:
+        if kind in ("integer", "number", "decimal"):
+            return _number_of(text.translate(_SWAP_MARKS) if decimal_comma else text, kind)
+        if kind == "bool":
+            return _BOOLS[text.lower()]
+        if kind == "json":
+            return _DECODERS[kind].decode(text)
+        return msgspec.convert(text, _TYPES[kind])
+    except (ValueError, KeyError, RecursionError, msgspec.DecodeError):
+        form = _FORMS[kind]
+        raise ValueError(form.replace(".", ",") if decimal_comma and "number" in form else form) from None
+
+
+def _number_of(text: str, kind: str) -> int | Decimal:
+    found = (_INTEGER if kind == "integer" else _NUMBER).fullmatch(text)
+    if found is None:
+        raise ValueError(text)
+    return int(found[1]) if kind == "integer" else Decimal(text)
+
+
+def json_of(text: str, kind: str, *, decimal_comma: bool = False) -> msgspec.Raw:
+    """Return the JSON that a record has for a text. Raises ValueError with the form that is expected."""
+    value = value_of(text, kind, decimal_comma=decimal_comma)
+    data = msgspec.Raw(str(value).encode() if kind == "number" else msgspec.json.encode(value))
+    check_json(data, kind)  # a number may be too large
+    return data
+
+
+def check_json(data: msgspec.Raw, kind: str) -> None:
+    """Raise ValueError with the form that is expected, unless a value of JSON has this kind."""
+    try:
+        _DECODERS[kind].decode(data)
+    except msgspec.DecodeError:
+        raise ValueError(_FORMS[kind]) from None
+
+
+def cell_of(data: bytes, kind: str) -> str:
+    """Return the cell for a value of JSON. `kind` may be unknown."""
+    if data == b"null":
+        return ""
+    return msgspec.json.decode(data, type=str) if data.startswith(b'"') and kind != "json" else data.decode()

@@ -1,0 +1,389 @@
+"""The commands of `shardkv table`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from typing import TYPE_CHECKING, Any
+
+import click
+import msgspec
+
+from shardkv.cli.data.export import compressed, has_content, is_stdout, is_stream, open_output
+from shardkv.cli.data.importing.command import open_input, reading_options
+from shardkv.cli.data.importing.reader import ReadOptions, format_of_name
+from shardkv.cli.data.importing.repeated_keys import RepeatedKeys
+from shardkv.cli.data.importing.storing import with_progress
+from shardkv.cli.data.tables.catalog import stored_table, table_names
+from shardkv.cli.data.tables.cells import KINDS, value_of
+from shardkv.cli.data.tables.loading import RecordFile, known_fields
+from shardkv.cli.data.tables.saving import one_line, write_csv, write_lines
+from shardkv.cli.options import (
+    ClientOptions,
+    ListingGroup,
+    announce,
+    as_json,
+    in_shell,
+    json_option,
+    printable,
+    show,
+    wants_json,
+    with_target,
+)
+from shardkv.cli.progress import ProgressBar, RowProgress, cancel_slow_message
+from shardkv.cli.terminal import echo
+from shardkv.errors import InvalidArgument, InvalidRecord, ShardKVError, UnsupportedFormat
+from shardkv.tables.definition import IndexDefinition, KeyField, describe, encode_definition
+from shardkv.tables.table import schema_of
+from shardkv.tables.untyped import UntypedTable
+from shardkv.units import counted
+from shardkv.units import table as aligned
+
+if TYPE_CHECKING:
+    from shardkv.client.blocking.client import Client
+    from shardkv.tables.reports import TableProgress
+
+FAILED = 1
+ROWS_PER_UPDATE = 1000
+
+_values = click.argument("values", metavar="[VALUE]...", nargs=-1)
+_format = click.option(
+    "--format", type=click.Choice(["jsonl", "csv", "tsv"]), help="File format.  [default: by the name of FILE]"
+)
+
+
+@click.group(cls=ListingGroup)
+def table() -> None:
+    """List, query, verify, import and export tables, without the application's types. Without a command, it lists them.
+
+    \b
+    Example:
+      shardkv table
+      shardkv table get orders ann 7
+      shardkv table query orders --index by_state open
+    """
+
+
+@table.command("list", short_help="List the tables with their keys and indexes.")
+@json_option()
+@with_target
+def list_tables(target: ClientOptions) -> None:
+    """List the tables of a keyspace with their formats, keys and indexes.
+
+    \b
+    Example:
+      shardkv table list --json
+    """
+    found: list[dict[str, Any]] = []
+    with target.client() as db:
+        for name in table_names(db):
+            try:
+                definition = stored_table(db, name).definition
+            except (InvalidArgument, UnsupportedFormat) as error:
+                echo(f"Warning: {error}", err=True)
+                continue
+            key = [field.name for field in definition.key]
+            found.append({"name": name, "format": definition.format, "key": key, "indexes": [*definition.indexes]})
+    rows = [(each["name"], str(each["format"]), ", ".join(each["key"]), ", ".join(each["indexes"])) for each in found]
+    show({"tables": found}, aligned(("TABLE", "FORMAT", "KEY", "INDEXES"), rows) if rows else "There are no tables.")
+
+
+@table.command("show", short_help="Show the definition of a table.")
+@click.argument("name")
+@json_option("Print the definition as it is stored.")
+@with_target
+def show_table(target: ClientOptions, name: str) -> None:
+    """Show the key, the indexes and the known fields of a table. A field whose kind ends in `?` may be null.
+
+    \b
+    Example:
+      shardkv table show orders
+    """
+    with target.client() as db:
+        definition = stored_table(db, name).definition
+    lines = [f"Table {name}, format {definition.format}, key {describe(definition.key, tag=definition.tag)}"]
+    if indexes := [(index, _state_of(each), each.describe()) for index, each in definition.indexes.items()]:
+        lines += ["", aligned(("INDEX", "STATE", "FIELDS"), indexes)]
+    fields = [
+        (field, each.kind + "?" * each.nullable, "yes" if each.required else "")
+        for field, each in known_fields(definition, {}).items()
+    ]
+    lines += ["", aligned(("FIELD", "KIND", "REQUIRED"), fields)]
+    show(msgspec.json.decode(encode_definition(definition)), "\n".join(lines))
+
+
+def _state_of(index: IndexDefinition) -> str:
+    return index.state + ", upgrading" * (index.layout in ("both", "moved"))
+
+
+@table.command("get", short_help="Print one record.")
+@click.argument("name")
+@_values
+@json_option("Print the record on one line, instead of indented.")
+@with_target
+def get_record(target: ClientOptions, name: str, values: tuple[str, ...]) -> int:
+    """Print the record whose key has these values, as JSON. Exits with 1 if there is none.
+
+    \b
+    Example:
+      shardkv table get orders ann 7
+    """
+    with target.client() as db:
+        stored = stored_table(db, name)
+        record = db.table(stored).get(*_parsed(values, stored.definition.key))
+    if record is None:
+        echo("There is no such record.", err=True)
+        return FAILED
+    echo((one_line(record) if wants_json() else msgspec.json.format(record)).decode(), json=True)
+    return 0
+
+
+@table.command("query", short_help="Print the records that match values of the key or of an index.")
+@click.argument("name")
+@_values
+@click.option("--index", metavar="NAME", help="Query this index instead of the key.")
+@click.option("--start", metavar="VALUE", help="Only records whose next field is at least this.")
+@click.option("--stop", metavar="VALUE", help="Only records whose next field is less than this.")
+@click.option("--prefix", metavar="TEXT", help="Only records whose next field starts with this.")
+@click.option("--null", metavar="WORD", help="A VALUE that equals this word stands for null.")
+@click.option("--reverse", is_flag=True, help="Start with the last record.")
+@click.option("--limit", type=click.IntRange(min=1), help="Print at most this many records.  [default: all]")
+@click.option("--count", "counts", is_flag=True, help="Print only the number of matches.")
+@json_option("Print the number of --count as a JSON object. Records are always JSON.")
+@with_target
+def query(
+    target: ClientOptions,
+    /,
+    name: str,
+    values: tuple[str, ...],
+    *,
+    index: str | None,
+    null: str | None,
+    reverse: bool,
+    limit: int | None,
+    counts: bool,
+    **bounds: Any,
+) -> int:
+    """Print the records with these values in the leading fields of the key or of an index, as JSON lines.
+
+    Write dates as 2027-01-31, and times as 2027-01-31T09:00:00Z. It warns of a record that is not a JSON object, and
+    then exits with 1.
+
+    \b
+    Example:
+      shardkv table query orders ann --reverse --limit 5
+      shardkv table query orders --index by_state open --start 2027-01-01
+      shardkv table query orders --index invoice --null none none --count
+    """
+    if counts and (reverse or limit):
+        raise click.UsageError("--count counts all matches; omit --reverse and --limit.")
+    invalid: list[InvalidRecord] = []
+    with target.client() as db:
+        stored = stored_table(db, name)
+        reader = db.table(stored) if index is None else db.table(stored).index(index)
+        fields = stored.definition.key if index is None else stored.definition.indexes[index].fields
+        leading = _parsed(values, fields, null)
+        for bound in ("start", "stop"):
+            if bounds[bound] is not None:
+                [bounds[bound]] = _parsed([bounds[bound]], fields[len(values) :])
+        if counts:
+            count = reader.count(*leading, **bounds)
+            show({"count": count}, count)
+            return 0
+        for record in reader.scan(*leading, **bounds, reverse=reverse, limit=limit, on_invalid=invalid.append):
+            cancel_slow_message()
+            echo(one_line(record).decode(), json=True)
+    for error in invalid:
+        echo(f"Warning: {error.message}", err=True)
+    return FAILED if invalid else 0
+
+
+def _parsed(texts: Sequence[str], fields: Sequence[KeyField], null: str | None = None) -> list[Any]:
+    """Convert arguments. Those beyond the fields stay as they are, for the table to refuse."""
+    values: list[Any] = [*texts]
+    for place, (text, field) in enumerate(zip(texts, fields, strict=False)):
+        try:
+            values[place] = None if text == null else value_of(text, field.kind)
+        except ValueError as error:
+            raise InvalidArgument(f"The field {field.describe()} must be {error}, not {text!r:.60}.") from None
+    return values
+
+
+@table.command("verify", short_help="Compare the indexes of a table with its records.")
+@click.argument("name")
+@click.option("--repair", is_flag=True, help="Write missing entries, and delete wrong ones. Records never change.")
+@json_option()
+@with_target
+def verify(target: ClientOptions, name: str, *, repair: bool) -> int:
+    """Compare the indexes of a table with its records, while programs write. Exits with 1 if a problem remains.
+
+    Only `verify` in the application also finds the records that its type rejects, or reads differently.
+
+    \b
+    Example:
+      shardkv table verify orders --repair
+    """
+
+    def on_step(step: TableProgress) -> None:
+        cancel_slow_message()
+        bar.update(step.done, f"{step.done:,} {step.phase}", total=step.total)
+
+    if repair:
+        announce(target, f"Repairing the table {name} in")
+    with target.client() as db, ProgressBar("Verifying", None) as bar:
+        report = db.table(stored_table(db, name)).verify(repair=repair, progress=on_step)
+    problems = [each._asdict() | {"key": printable(each.key)} for each in report.problems]
+    lines = [f"{each['kind']}: {each['key']}: {each['message']}" for each in problems]
+    lines += [f"The index {index} is being changed, and was not checked." for index in report.unchecked]
+    repaired = f", and repaired {report.repaired:,}" if repair else ""
+    lines.append(f"Checked {counted(report.records, 'record')}. Found {counted(report.found, 'problem')}{repaired}.")
+    show(vars(report) | {"ok": report.ok, "problems": problems}, "\n".join(lines))
+    return 0 if report.ok else FAILED
+
+
+def _kinds(ctx: click.Context, param: click.Parameter, given: tuple[str, ...]) -> dict[str, str]:
+    kinds = {}
+    for text in given:
+        name, _, kind = text.rpartition("=")
+        if not name or kind.removesuffix("?") not in KINDS:
+            raise click.BadParameter(f"Pass FIELD=KIND with one of {', '.join(KINDS)}, not {text!r}.")
+        kinds[name] = kind
+    return kinds
+
+
+@table.command("import", short_help="Put the records of a CSV or JSON file into a table.")
+@click.argument("name")
+@click.argument("file", type=click.Path(exists=True, dir_okay=False, allow_dash=True))
+@_format
+@click.option(
+    "--type",
+    "types",
+    metavar="FIELD=KIND",
+    multiple=True,
+    callback=_kinds,
+    help=f"The kind of a field: {', '.join(KINDS)}. Add `?` if it may be null. Repeatable.",
+)
+@click.option("--ignore", "ignored", metavar="COLUMN", multiple=True, help="Skip this column. Repeatable.")
+@click.option("--decimal-comma", is_flag=True, help="Read 1,5 in a cell as one and a half.")
+@reading_options
+@json_option("Print the number of records as a JSON object.")
+@with_target
+def import_records(
+    target: ClientOptions,
+    /,
+    name: str,
+    file: str,
+    *,
+    types: dict[str, str],
+    ignored: tuple[str, ...],
+    decimal_comma: bool,
+    **given: Any,
+) -> None:
+    """Put the records of FILE into an existing table, and update its indexes. Pass `-` to read standard input.
+
+    FILE holds CSV, TSV, JSON lines or a JSON array, and may be compressed with gzip. Each row replaces the whole record
+    with its key. Values must have the kinds that `shardkv table show` lists; the application's validators do not run.
+    An empty cell is null if the field allows that, else an empty text, else the field's default.
+
+    At a row that does not fit, the import stops and names it. Records stored until then stay.
+
+    \b
+    Example:
+      shardkv table import orders orders.csv
+      shardkv table import cities cities.csv --ignore comment --type 'area=number?'
+    """
+    if file == "-" and in_shell():
+        raise InvalidArgument("The shell reads standard input itself.", hint="Import a file.")
+    source = "standard input" if file == "-" else file
+    with target.client() as db, open_input(file) as stream:
+        stored = stored_table(db, name)
+        announce(target, f"Importing {source} into the table {name} of")
+        records = RecordFile(
+            stream, source, stored, ReadOptions(**given), types=types, ignored=ignored, decimal_comma=decimal_comma
+        )
+        if records.reader.detected:
+            echo(f"Detected {records.reader.detected}.", err=True)
+        count, repeated = _load(db, stored, records)
+    if wants_json():
+        click.echo(as_json({"imported": count, "repeated": repeated}))
+    else:
+        echo(f"Imported {counted(count, 'record')}.", err=True)
+
+
+def _load(db: Client[bytes], stored: UntypedTable, records: RecordFile) -> tuple[int, int]:
+    """Return the number of records, and how many of them have replaced an earlier one of the file."""
+
+    def noting_keys() -> Iterator[bytes]:
+        for key, data in records:
+            keys.add([key], [records.reader.lines.number])
+            yield data
+
+    with closing(RepeatedKeys()) as keys, RowProgress("Importing", None) as bar:
+        try:
+            count = db.table(stored).load(noting_keys(), progress=lambda step: bar.show(0, step.done))
+        except ShardKVError as error:
+            loaded = counted(error.detail.get("loaded", 0), "record")
+            raise with_progress(error, f"Stored until then: {loaded}. You can import the whole file again.") from error
+        repeated, warning = keys.report(advice="To keep every row, give each its own key.")
+    for line in (*records.reader.notes(), *warning):
+        echo(line, err=True)
+    return count, repeated
+
+
+@table.command("export", short_help="Write the records of a table to a CSV or JSON lines file.")
+@click.argument("name")
+@click.argument("file", type=click.Path(dir_okay=False, readable=False, writable=True, allow_dash=True))
+@_format
+@json_option("Print the number of records as a JSON object.")
+@with_target
+def export_records(target: ClientOptions, /, name: str, file: str, **given: str | None) -> None:
+    """Write the records of a table to FILE in key order, by default as JSON lines. Pass `-` for standard output.
+
+    JSON lines are exact. In CSV, null, a missing field and an empty text all become an empty cell. Neither has the
+    TTLs or the definition; `shardkv export --prefix NAME:` does. A FILE that ends in .gz is compressed.
+
+    \b
+    Example:
+      shardkv table export orders orders.csv
+      shardkv table export orders - | head
+    """
+    form = given["format"] or format_of_name(file) or "jsonl"
+    with target.client() as db:
+        stored = stored_table(db, name)
+        with open_output(file) as out, RowProgress("Exporting", None, visible=not is_stream(file)) as bar:
+            records = _ExportedRecords(db, stored, bar)
+            with compressed(out, file) as packed:
+                if form == "jsonl":
+                    write_lines(records, packed)
+                else:
+                    write_csv(records, packed, stored.definition.history, "," if form == "csv" else "\t")
+            if not records.count and not is_stream(file) and has_content(file):
+                message = f"The table {name} is empty. {file} is not, and was not overwritten."
+                raise InvalidArgument(message, hint="Check the name and --keyspace, or delete the file.")
+    if records.expiring:
+        echo(f"Warning: the file lacks the TTLs of {counted(records.expiring, 'record')}.", err=True)
+    if wants_json():
+        click.echo(as_json({"exported": records.count}), err=is_stdout(file))
+    else:
+        echo(f"Exported {counted(records.count, 'record')}.", err=True)
+
+
+class _ExportedRecords:
+    """Iterates over the JSON of all records, and counts them. Raises InvalidRecord."""
+
+    def __init__(self, db: Client[bytes], stored: UntypedTable, bar: RowProgress) -> None:
+        self._db = db
+        self._schema = schema_of(stored)
+        self._bar = bar
+        self.count = 0
+        self.expiring = 0
+
+    def __iter__(self) -> Iterator[bytes]:
+        for key, data, ttl_s in self._db.scan(*self._schema.keys.records, with_ttl=True):
+            if (record_id := self._schema.id_in(key)) is not None:
+                if self.count % ROWS_PER_UPDATE == 0:
+                    self._bar.show(0, self.count)
+                self.count += 1
+                self.expiring += ttl_s != math.inf
+                yield self._schema.decode(data, record_id)

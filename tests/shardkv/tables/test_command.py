@@ -1,0 +1,153 @@
+"""`shardkv table`."""
+
+import json
+import re
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime
+from decimal import Decimal
+
+import pytest
+
+from shardkv import Client, Table
+from shardkv.cli.data.tables import catalog
+
+
+@dataclass
+class Item:
+    shop: str
+    id: int
+    price: Decimal
+    name: str = "unnamed"
+    code: str | None = None
+    weight: float = 1.0
+    is_sold: bool = False
+    due: date | None = None
+    at: datetime | None = None
+    tags: list[str] = field(default_factory=list)
+
+
+ITEMS = Table(
+    "items", Item, key=("shop", "id"), indexes={"due": "due", "tag": "casefold(tags[])"}, unique={"code": "code"}
+)
+STORED = [
+    Item(
+        "north", -1, Decimal("0.10"), "", "007", 0.1, True, date(2027, 1, 31), datetime(2027, 1, 1, tzinfo=UTC), ["A"]
+    ),
+    Item("north", 2, Decimal(5), 'Tea, "green"\r\n\x1b ü', tags=["a", "b,c"]),
+    Item("south", 2**70, Decimal("1E+3"), "null", due=date(2027, 2, 1)),
+]
+
+
+@pytest.fixture
+def db(options):
+    with Client(**options, timeout=60) as client:
+        yield client
+
+
+@pytest.fixture
+def items(db):
+    db.table(ITEMS).put_many(STORED)
+    return db.table(ITEMS)
+
+
+@pytest.fixture
+def target(options):
+    return "--router", options["addresses"], "--keyspace", options["keyspace"], "--timeout", "60"
+
+
+@pytest.fixture
+def command(run, target):
+    return lambda *words, **more: run("table", *map(str, words), *target, **more)
+
+
+def ids(done):
+    return [json.loads(line)["id"] for line in done.lines]
+
+
+def test_list_and_show(db, command, monkeypatch):
+    assert command().text == "There are no tables.\n"
+    monkeypatch.setattr(catalog, "SCAN_KEYS", 2)
+    db.put_many(dict.fromkeys(["a", "b", "c:1", "c:2", "c:3", "items0:!a", "x y:!definition", "z:!definition"], "1"))
+    db.table(ITEMS).put_many(STORED)
+    db.table(Table("items0", Item, key="id", initial_format=1)).put(STORED[0])
+    listed = command("--json")
+    assert json.loads(listed.out)["tables"] == [
+        {"name": "items0", "format": 1, "key": ["id"], "indexes": []},
+        {"name": "items", "format": 2, "key": ["shop", "id"], "indexes": ["due", "tag", "code"]},
+    ]
+    assert "z:!definition does not hold" in listed.err
+    shown = command("show", "items").text
+    assert re.search(r"tag +ready +\(casefold\(tags\[\]\): text\)", shown) and re.search(r"code +text\?", shown)
+    assert json.loads(command("show", "items", "--json").out) == json.loads(db.get("items:!definition"))
+    assert "has no table item. `shardkv table list`" in command("show", "item").err
+
+
+def test_get_and_query(run, target, items, command):
+    assert ids(command("get", "items", "north", "-1", "--json")) == [-1]
+    assert [command("get", "items", *key).code for key in (("north", 9), ("north",), ("north", "x"))] == [1, 2, 2]
+    assert ids(command("query", "items", "north", "--reverse", "--limit", 1)) == [2]
+    assert ids(command("query", "items", "--prefix", "no")) == ids(command("query", "items", "--index", "tag", "A"))
+    assert ids(command("query", "items", "--index", "due", "--start", "2027-02-01")) == [2**70]
+    assert command("query", "items", "--index", "code", "--null", "-", "-", "--count").text == "2\n"
+    assert "must be a date such as" in command("query", "items", "--index", "due", "31.1.2027").err
+    assert "It declares: due, tag, code" in command("query", "items", "--index", "size").err
+    assert ids(run("shell", *target, stdin=b"table query items --index code 007\n")) == [-1]
+
+
+def test_verify(db, items, command):
+    assert command("verify", "items").text == "Checked 3 records. Found 0 problems.\n"
+    db.delete("items:!code:007#")
+    found = command("verify", "items", "--json")
+    assert (found.code, [each["kind"] for each in json.loads(found.out)["problems"]]) == (1, ["missing"])
+    assert command("verify", "items", "--repair").code == 0 and items.index("code").get("007") == STORED[0]
+    db.put("items:west#a1#", "[]")
+    assert [command(*words).code for words in (("verify", "items"), ("query", "items"))] == [1, 1]
+
+
+@pytest.mark.parametrize("name", ["items.jsonl", "items.csv.gz"])
+def test_an_export_is_imported(db, items, command, tmp_path, name):
+    db.put("items:1000", "of another program")
+    items.put(STORED[0], ttl=1000)
+    assert "lacks the TTLs of 1 record" in command("export", "items", tmp_path / name).err
+    items.drop()
+    items.migrate()
+    assert "was not overwritten" in command("export", "items", tmp_path / name).err
+    assert json.loads(command("import", "items", tmp_path / name, "--json").out) == {"imported": 3, "repeated": 0}
+    assert list(items.scan()) == STORED and items.verify().ok
+    assert len(json.loads(db.get("items:!definition"))["history"]["types"]) == 1
+
+
+def test_a_file_of_a_spreadsheet(items, command):
+    rows = "Stock\nShop; ID;Price;Weight;Is Sold;Note;\nwest;1;2;;no;;\nwest;1,0;1,50;2,5e1;TRUE;x;\n"
+    done = command("import", "items", "-", "--ignore", "note", "--decimal-comma", stdin=rows.encode("utf-16"))
+    assert "line 4 replaced line 3" in done.err
+    assert items.get("west", 1) == Item("west", 1, Decimal("1.50"), weight=25.0, is_sold=True)
+
+
+def test_a_row_that_does_not_fit_is_named(items, command):
+    for rows, message in {
+        'shop,id,price\nw,1,"1,5"': r'line 2: the field price is "1,5", but must be a number.*--decimal-comma',
+        "shop,id,price\nw,1.000,1": "must be an integer",
+        "shop,id,price,weight\nw,1,1,1e999": "must be a number",
+        "shop,id,price,due\nw,1,1,01/02/2027": "must be a date",
+        "shop,id,price\nw,1,": "no value for the field price",
+        "shop,id,price,colour\nw,1,1,red": 'does not know the field "colour".*--ignore',
+        "shop,price\nw,1": 'no column "id".*each field of the key',
+        "shop,id,price,code\nw,1,1,007": "unique index code.*Stored until then: 0 records",
+        '{"shop": "w", "id": "1", "price": 1}': 'line 1: the field id is "1", but must be an integer',
+        '{"shop": "w", "id": 1, "price": 1, "name": null}': "the field name is null",
+    }.items():
+        done = command("import", "items", "-", stdin=rows.encode())
+        assert done.code and re.search(message, done.err), done.err
+    assert items.count() == len(STORED)
+
+
+def test_a_table_of_0_4_0_needs_the_kinds_of_columns(db, items, command):
+    definition = json.loads(db.get("items:!definition"))
+    del definition["history"]
+    db.put("items:!definition", json.dumps(definition))
+    rows = b"shop,id,price,code\nw,1,2.50,\n"
+    assert '--type "price=KIND"' in command("import", "items", "-", stdin=rows).err
+    assert command("import", "items", "-", "--type", "price=decimal", "--type", "code=text?", stdin=rows).code == 0
+    assert command("import", "items", "-", stdin=b'{"shop": "w", "id": 2, "price": "1"}').code == 0
+    assert list(items.scan("w")) == [Item("w", 1, Decimal("2.50")), Item("w", 2, Decimal(1))]
