@@ -7,6 +7,7 @@ at most `park_ms`, and ends early enough for the client to learn which shard did
 from __future__ import annotations
 
 from enum import Enum, auto
+from math import inf
 
 from shardkv.backoff import backoff_s
 from shardkv.errors import Draining, OutcomeUnknown, RoutingError, ShardKVError, ShardUnavailable, UnavailableError
@@ -49,20 +50,18 @@ def when_to_retry(error: ShardKVError, *, repeatable: bool, may_park: bool) -> R
 class Wait:
     """The time that one request may spend waiting for its shards, starting at `now`."""
 
-    __slots__ = ("_answer_by", "_failures", "_park_s", "_until")
+    __slots__ = ("_failures", "_last_try_at", "_park_s", "_until")
 
     def __init__(self, now: float, park_ms: int, answer_by: float | None) -> None:
-        self._until = now + park_ms / 1000
-        if answer_by is not None:
-            self._until = min(self._until, answer_by - min(LAST_TRY_S, max(0.0, answer_by - now) / 2))
         self._failures = 0
         self._park_s = park_ms / 1000
-        self._answer_by = answer_by
+        self._last_try_at = inf if answer_by is None else answer_by - min(LAST_TRY_S, max(0.0, answer_by - now) / 2)
+        self._until = min(now + self._park_s, self._last_try_at)
 
     def restart(self, now: float) -> None:
         """Start `park_ms` again, since the shards are available. Not without a deadline: it might never end."""
-        if self._answer_by is not None:
-            self._until = min(now + self._park_s, self._answer_by)
+        if self._last_try_at < inf:
+            self._until = min(now + self._park_s, self._last_try_at)
 
     def is_over(self, now: float) -> bool:
         return now >= self._until
