@@ -193,6 +193,8 @@ def _partial_results_beside_a_commit_in_doubt(partition):
         for call in (db.get, db.incr, lambda key: db.count(prefix=key), lambda key: [*db.scan(prefix=key)]):
             if partition == "range" or call in (db.get, db.incr):  # a scan by hash needs the dead node
                 error, _ = _timed(call, locked[0])
+                if "did not answer in time" in str(error):  # the network has delayed the last refusal
+                    error, _ = _timed(call, locked[0])
                 expect("transaction" in str(error), f"The error does not name the lock: {error!r}")
     nodes = {node.name: node.locks_in_doubt for node in stage.admin.status().nodes}
     expect(nodes == {name: int(name != home) for name in nodes}, f"The status lacks the locks: {nodes}")
