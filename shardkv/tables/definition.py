@@ -278,12 +278,12 @@ class TableKeys:
 
         In a unique index, equal values have the same position, unless one is None.
         """
-        prefix = self.index_prefix(name)
-        suffix = untagged(record_id)
-        return [
-            prefix + join_parts(values, tag=index.tag) + (b"" if index.unique and NONE not in values else suffix)
-            for values in product(*parts)
-        ]
+        return [self.position(name, index, values, record_id) for values in product(*parts)]
+
+    def position(self, name: str, index: IndexDefinition, parts: Sequence[str], record_id: bytes) -> bytes:
+        """Return the position for one part of each field."""
+        key = self.index_prefix(name) + join_parts(parts, tag=index.tag)
+        return key if index.unique and NONE not in parts else key + untagged(record_id)
 
     def positions_in(
         self, name: str, index: IndexDefinition, record_id: bytes, document: dict[str, Any]

@@ -15,6 +15,8 @@ from enum import Enum
 from typing import Any, TypeAlias
 from uuid import UUID
 
+import msgspec
+
 from shardkv.errors import InvalidArgument
 
 KeyPart: TypeAlias = str | int | float | Decimal | bytes | UUID | datetime | date | Enum | None
@@ -148,6 +150,9 @@ def _encode_number(number: int | float | Decimal) -> str:
 
 
 def _encode_datetime(moment: datetime) -> str:
+    if moment.tzinfo is UTC and type(moment) is datetime:  # several times as fast as `isoformat`
+        text = msgspec.json.encode(moment)[1:-2].decode()
+        return (text if "." in text else text + ".").ljust(len("2027-01-31T09:00:00.000000"), "0") + "Z"
     if moment.utcoffset() is None:
         return datetime.isoformat(moment, timespec="microseconds")
     try:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import typing
 from collections.abc import Iterator
+from enum import EnumType
 from types import CodeType
 from typing import Any
 
@@ -23,6 +24,7 @@ def reading_of(record_type: Any, field: DeclaredField) -> list[str]:
     found = [f"alias {alias}" for alias in field.aliases]
     if field.is_computed:
         found.append("computed default")
+    found += _enum_fallbacks_in(field.annotation)
     for name in _HOOKS:
         hook = getattr(record_type, name, None)
         if hook is not None and not hook.__module__.startswith("pydantic"):
@@ -33,6 +35,14 @@ def reading_of(record_type: Any, field: DeclaredField) -> list[str]:
         for part in (field.annotation, *record_type.model_fields[field.name].metadata):
             found += _conversions_in(part)
     return found
+
+
+def _enum_fallbacks_in(annotation: Any) -> Iterator[str]:
+    """Yield the `_missing_` of each enum that has its own, and so reads other values as its members."""
+    for argument in typing.get_args(annotation):
+        yield from _enum_fallbacks_in(argument)
+    if isinstance(annotation, EnumType) and (fallback := annotation._missing_).__module__ != "enum":  # type: ignore[attr-defined]
+        yield describe_function(fallback)
 
 
 def _validators_of(model: Any, name: str) -> Iterator[str]:

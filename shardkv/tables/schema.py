@@ -88,6 +88,12 @@ class TableSchema(Generic[Record]):
             indexes=declared,
             stamp=None if initial_format == 1 else "unstored",
         )
+        self._plain_fields = {
+            name: list(zip(index.fields, self.index_names[name], strict=True))
+            for name, index in declared.items()
+            if not index.needs_format_2
+        }
+        """By index without paths: each field with its attribute."""
         self.keys = TableKeys(name)
         for index in tagged:
             self.index(index)
@@ -292,12 +298,11 @@ class TableSchema(Generic[Record]):
         """Return a record's positions in a declared index, as this program sees it. None: the index cannot hold it."""
         index = self.declared.indexes[name]
         try:
-            parts = [
-                [*map(field.part_of, path.values_in(record))]
-                if field.path
-                else [field.part_of(getattr(record, path.steps[0]))]
-                for field, path in zip(index.fields, self._index_paths[name], strict=True)
-            ]
+            if name in self._plain_fields:  # the usual index, which a page asks about for each record
+                values = [field.part_of(getattr(record, each)) for field, each in self._plain_fields[name]]
+                return {self.keys.position(name, index, values, record_id)}
+            paths = zip(index.fields, self._index_paths[name], strict=True)
+            parts = [[*map(field.part_of, path.values_in(record))] for field, path in paths]
         except (InvalidArgument, AttributeError, TypeError):
             return None
         return {*self.keys.positions(name, index, parts, record_id)}

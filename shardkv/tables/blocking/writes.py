@@ -35,8 +35,6 @@ class RecordPut(NamedTuple):
     """`math.inf`: it never expires."""
     keep_ttl: bool
     if_absent: bool
-    positions: dict[str, set[bytes] | None]
-    """By declared index: where the program expects the record."""
     is_migration: bool = False
     drops_unknown: bool = False
 
@@ -61,8 +59,7 @@ def plan_put(
         raise InvalidArgument("A put takes ttl or keep_ttl, not both.")
     data = table.codec.encode(record)
     record_id = table.id_of(record)
-    positions = {name: table.positions_of(name, record, record_id) for name in table.index_names}
-    return RecordPut(record_id, data, ms_to_seconds(to_ttl_ms(ttl)), keep_ttl, if_absent, positions)
+    return RecordPut(record_id, data, ms_to_seconds(to_ttl_ms(ttl)), keep_ttl, if_absent)
 
 
 def entry_ttl(record_ttl_s: float) -> float | None:
@@ -107,16 +104,20 @@ def _put_records(tx: RawTransaction, table: TableSchema[Any], puts: Sequence[Rec
         return
     copy = definition_for_writes(tx, table, puts[0].record_id)
     indexes = copy.definition.maintained()
+    has_unique = any(index.unique for index in indexes.values())
     try:
         changes = _plan_changes(tx, table, copy, puts)
         _require_agreement(tx, table, copy, changes)
-        if len(changes) > 1 and any(index.unique for index in indexes.values()):
+        if len(changes) > 1 and has_unique:
             touched = {
                 entry: name for change in changes for entry, name in (change.old_entries | change.entries).items()
             }
             tx.get_many([entry for entry, name in touched.items() if is_exclusive(indexes[name], entry)])
-        for change in changes:
-            _put_record(tx, table, indexes, change)
+        if all(change.old_data is None and change.put.ttl_s == inf for change in changes) and not has_unique:
+            _insert(tx, table, changes)
+        else:
+            for change in changes:
+                _put_record(tx, table, indexes, change)
     except (InvalidArgument, KeyTooLarge, UniqueViolation):
         tx._check_required()  # the index that refuses the put may have been dropped long ago
         raise
@@ -136,11 +137,15 @@ def _plan_changes(
             for name, index in indexes.items()
             if index.unique
             for put in puts
-            for position in put.positions.get(name) or ()
+            for position in table.keys.positions_if_any(name, index, put.record_id, put.data)
             if is_exclusive(index, position) and len(position) <= limit
         ]
     rows = tx.get_many(needed)  # in one request; the transaction keeps the rows
     lacked = lacked_fields(table, stored)
+    # A record comes back equal. So if its type reads an indexed field as it is stored, the JSON has the same values.
+    compared = {
+        name for name, index in indexes.items() if table.declares(name, index) and table.reading_mark(name, index)
+    }
     changes = []
     latest = None
     for put in puts:
@@ -153,7 +158,7 @@ def _plan_changes(
                 latest = (read_copy(tx._store, table)).definition
             data = _with_later_fields(table, latest or stored, unknown, put, old_data)
         rows[key] = data
-        changes.append(_plan_change(table, indexes, lacked, limit, put, old_data, data))
+        changes.append(_plan_change(table, indexes, lacked, compared, limit, put, old_data, data))
     return changes
 
 
@@ -182,20 +187,22 @@ def _plan_change(
     table: TableSchema[Any],
     indexes: dict[str, IndexDefinition],
     lacked: list[LackedField],
+    compared: set[str],
     key_bytes_max: int,
     put: RecordPut,
     old_data: bytes | None,
     data: bytes,
 ) -> _Change:
-    """Compute the entries of a put, and check them."""
+    """Compute the entries of a put, and check them. `compared`: the indexes whose fields the type may misread."""
     keys = table.keys
+    record = table.decode(data, put.record_id) if compared else None
     document = parse_document(data) if indexes else {}
     require_indexed_fields(table, lacked, put.record_id, document)
-    old_entries = keys.entries_if_any(indexes, put.record_id, old_data)
+    old_entries = {} if old_data is None else keys.entries_if_any(indexes, put.record_id, old_data)
     entries = {}
     for name, index in indexes.items():
         positions = keys.positions_in(name, index, put.record_id, document)
-        if put.positions.get(name) != {*positions} and table.declares(name, index):
+        if name in compared and table.positions_of(name, record, put.record_id) != {*positions}:
             raise TableMismatch(
                 f"{table.label(put.record_id)} would be stored with other values for the index {name} than it has.",
                 detail={"table": table.name, "index": name, "key": keys.prefix + put.record_id},
@@ -228,6 +235,12 @@ def _require_agreement(
             if any(entries[entry] == name for entry in entries.keys() - old_entries) and not is_remedy:
                 require_agreement(tx._store, table, name, copy)
                 break
+
+
+def _insert(tx: RawTransaction, table: TableSchema[Any], changes: list[_Change]) -> None:
+    """Write new records that neither expire nor have unique values. One call costs far less than one for each."""
+    rows = {entry: change.put.record_id for change in changes for entry in change.entries}
+    tx.put_many(rows | {table.keys.prefix + change.put.record_id: change.data for change in changes})
 
 
 def _put_record(

@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import dataclass, field, make_dataclass, replace
+from enum import Enum
 from typing import Annotated, Literal
 from uuid import UUID, uuid4
 
@@ -378,3 +379,20 @@ def test_an_invalid_record_gets_into_a_new_index_and_can_be_repaired(engine, tic
 def test_an_index_that_was_not_added_is_no_bad_input(engine, tickets):
     with pytest.raises(TableMismatch, match="add_index"):
         open_table(engine, Ticket, indexes={"state": "state"}).index("state").page()
+
+
+class Color(Enum):
+    RED = "red"
+
+    @classmethod
+    def _missing_(cls, value):
+        return cls.RED
+
+
+def test_an_enum_that_reads_other_values_is_compared_with_its_index(engine):
+    older, newer = (msgspec.defstruct("Car", [("id", int), ("color", kind)]) for kind in (str, Color | None))
+    engine.table(Table("cars", older, key="id", indexes={"color": "color"})).put(older(1, "crimson"))
+    cars = engine.table(Table("cars", newer, key="id", indexes={"color": "color"}))
+    with pytest.raises(InvalidRecord, match="migrate"):
+        cars.index("color").page(Color.RED)
+    assert cars.migrate() == cars.index("color").count(Color.RED) == 1
