@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+import time
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
@@ -23,6 +24,9 @@ from shardkv.tables.schema import TableSchema
 from shardkv.write_batch import WriteBatch
 
 STAMP_BYTES = 8
+GUARD_KEPT_S = 10.0
+"""How long a client reuses the version of a guard. In one keyspace, any age is safe. But a keyspace that is created
+again repeats versions, and a program that outlives the former one must not follow its table forever."""
 FOREIGN_KEYS_MAX = 1000
 """After so many keys of other programs, a table without a definition is no longer searched for records."""
 
@@ -36,8 +40,9 @@ class DefinitionCopy(NamedTuple):
     """0: it is not stored yet."""
     accepted: WeakSet[TableSchema[Any]]
     """The declarations that were compared with it."""
-    guards: dict[bytes, int]
-    """By key: a version that proves that the indexes are those of this copy. A conflict removes the one it used."""
+    guards: dict[bytes, tuple[int, float]]
+    """By key: a version that proves that the indexes are those of this copy, and when it was read. A conflict removes
+    the one that it has used."""
 
 
 class _Copies(dict[str, DefinitionCopy]):
@@ -104,7 +109,7 @@ async def read_copy(store: AsyncRawStore, table: TableSchema[Any]) -> Definition
     copy = copy_in(store, table)
     if copy is None or (copy.data, copy.version) != row:
         copy = DefinitionCopy(parse_definition(row[0], key), *row, WeakSet(), {})
-    copy.guards[key] = copy.version
+    copy.guards[key] = copy.version, time.monotonic()
     return keep_copy(store, table, copy)
 
 
@@ -208,16 +213,17 @@ async def _guarded_copy(store: AsyncRawStore, table: TableSchema[Any], key: byte
         copy = await stored_copy(store, table)
     while True:
         guard, value = guard_beside(store, table, copy, key)
-        if (version := copy.guards.get(guard)) is not None:
+        version, read_at = copy.guards.get(guard, (0, 0.0))
+        if version and time.monotonic() - read_at < GUARD_KEPT_S:
             return copy, guard, version
         row = None
         with suppress(AuthError):
             row = await store.get(guard, with_version=True)
         if row is not None and row[0] == value:
-            copy.guards[guard] = row[1]
+            copy.guards[guard] = row[1], time.monotonic()
             return copy, guard, row[1]
         latest = await stored_copy(store, table)
-        if latest.version == copy.version:  # the fence is missing, as after an import from an engine
+        if latest.data == copy.data:  # the fence is missing, as after an import from an engine
             return latest, table.keys.definition, latest.version
         copy = latest
 

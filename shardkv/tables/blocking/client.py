@@ -182,7 +182,7 @@ class TableReader(Generic[Record]):
         keys = [prefix + holder for holder in holders.values()]
         guard, value = guard_beside(self._store, self._table, copy, keys[0] if keys else start)
         stored = self._reader.get_many([*keys, guard] if copy.version else keys)
-        if stored.get(guard) != value and (read_copy(self._store, self._table)).version != copy.version:
+        if stored.get(guard) != value and (read_copy(self._store, self._table)).data != copy.data:
             return None
         return [(at, holder, data) for at, holder in holders.items() if (data := stored[prefix + holder]) is not None]
 

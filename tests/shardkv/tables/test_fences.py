@@ -7,7 +7,7 @@ import pytest
 
 from shardkv import Client, KeyTooLarge, Table, TableMismatch
 from shardkv.limits import Limits
-from shardkv.tables.blocking import leases, steps
+from shardkv.tables.blocking import definitions, leases, steps
 from shardkv.tables.fences import all_fences, fence_beside
 from shardkv.topology.tokens import hash_token
 from tests.shardkv.tables.shop import INDEXES, KEY, ORDERS, Order, numbers
@@ -135,6 +135,17 @@ def test_a_client_continues_after_its_table_was_emptied(options, old, new, empty
     old.table(ORDERS).put(Order("ann", 1, "paid"))
     with Client(**options) as later:
         assert numbers(later.table(ORDERS).index("by_state").scan("paid")) == [1]
+
+
+def test_a_guard_is_read_again_in_case_a_new_keyspace_repeats_its_version(old, new, monkeypatch):
+    old.table(BARE).put(Order("ann", 1))
+    new.table(ORDERS).add_index("by_state")
+    guards = definitions.copy_in(old, BARE._schema).guards
+    for key, (_, read_at) in guards.items():
+        guards[key] = new.get(key, with_version=True)[1], read_at
+    monkeypatch.setattr(definitions, "GUARD_KEPT_S", 0)
+    old.table(BARE).put(Order("ann", 1, "paid"))
+    assert numbers(new.table(ORDERS).index("by_state").scan("paid")) == [1]
 
 
 def test_a_table_from_an_engine_works_without_fences_until_its_upgrade(engine, old, new):
