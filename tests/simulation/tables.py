@@ -136,10 +136,12 @@ class TableUsers:
 
         async def read(tx):
             items = await tx.table(table).get_many([(owner, number) for number in range(self._size)])
-            return await tx.table(table).count(owner), [item for item in items.values() if item]
+            query = {"prefix": owner[:2]} if rng.random() < 0.5 else {"start": owner, "stop": owner + "!"}
+            counts = {await tx.table(table).count(owner), await tx.table(table).count(**query)}
+            return counts, [item for item in items.values() if item]
 
-        count, items = await db.transact(read)
-        self.expect(count == len(items), f"A count of {count} differs from {items}.")
+        counts, items = await db.transact(read)
+        self.expect(counts == {len(items)}, f"The counts {counts} differ from {items}.")
 
     async def swap_codes(self, db, table):
         async def swap(tx, keys):

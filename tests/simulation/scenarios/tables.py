@@ -61,6 +61,18 @@ def index_is_added_while_older_code_writes():
     return _play(script, size=8)
 
 
+def a_hundred_programs_add_an_index_at_their_start():
+    async def script(users, table):
+        await table.load([RankedItem("dan", number, "new", None) for number in range(500)])
+        steps = []
+        tables = [Program(is_blocking=False).db.table(users.newer) for _ in range(100)]
+        await asyncio.gather(*(each.add_index("by_rank", progress=steps.append) for each in tables))
+        filled = [step.done for step in steps if step.phase != "waiting"]
+        users.expect(filled == [0, 200, 400, 501], f"The index is filled more than once: {filled}.")
+
+    return _play(script, size=1, has_writers=False)
+
+
 def index_is_added_beside_a_client_of_0_4_0():
     async def script(users, table):
         async def leave_an_entry():
