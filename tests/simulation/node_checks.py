@@ -9,6 +9,7 @@ from shardkv_node.engine import group_writer
 from shardkv_node.engine.group_writer import GroupWriter
 from shardkv_node.engine.rows.columns import expand_u64
 from shardkv_node.engine.transfer import committed
+from shardkv_node.engine.writes.history_rows import shifted_row
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteGroup
 from tests.simulation import scheduler
 
@@ -65,13 +66,19 @@ class NodeChecks:
                 continue
             is_current = shard.node == name and not cluster.was_outdated and not cluster.metadata_lost
             nodes = shard.isr if is_current else [name]
-            values = [*write.values[-1:], *filter(None, (write.hidden or {}).values())]
             must_sync = cluster.shape.durability == "always" or _is_step_of_a_commit(write) or len(nodes) > 1
-            for value in (each[:200] for each in values if must_sync and len(each) >= UNIQUE_BYTES):
-                if lacking := [node for node in nodes if not cluster.machines[node].disk.has_synced(value)]:
-                    scheduler.found(f"{name} acknowledges {write.keys[-1:]} before {lacking} has synced it.")
+            if must_sync and (lacking := [node for node in nodes if not self._has_synced(node, shard, write)]):
+                scheduler.found(f"{name} acknowledges {write.keys[-1:]} before {lacking} has synced it.")
         if group.made and (call := cluster.machines[name].on_acknowledged):
             call()
+
+    def _has_synced(self, node, shard, write):
+        machine = self._cluster.machines[node]
+        replica = machine.process and machine.process._replication.core.node.replicas.get(shard.id)
+        shift_ms = replica.shift_ms if replica and node != shard.node else 0  # the target of a move has its own clock
+        hidden = [shifted_row(key, value, shift_ms) for key, value in (write.hidden or {}).items() if value]
+        values = [each[:200] for each in (*write.values[-1:], *hidden) if len(each) >= UNIQUE_BYTES]
+        return all(map(machine.disk.has_synced, values))
 
 
 def _is_step_of_a_commit(write):
