@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import socket
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
@@ -11,6 +12,7 @@ from contextlib import closing, suppress
 
 from shardkv.backup.cluster import Cluster
 from shardkv.backup.cut import STEP_TIMEOUT_S
+from shardkv.backup.location.s3_settings import read_settings
 from shardkv.client.core.watch_cursor import WatchCursor
 from shardkv.errors import ShardKVError
 from shardkv.topology.documents import ShardDocument
@@ -27,9 +29,11 @@ READER_BYTES = 12
 def reader_of(location: str) -> bytes:
     """Return the name under which the nodes keep changes for a location that has no series to continue.
 
-    It is the same at each start, so that a `follow` that fails again and again leaves only one hold behind.
+    It is the same at each start, so that a `follow` that fails again and again leaves only one hold behind. Two
+    locations must not share it, or each would free what the other has not stored yet.
     """
-    return hashlib.sha256(repr((socket.gethostname(), location)).encode()).digest()[:READER_BYTES]
+    server = read_settings(os.environ).config.get("endpoint") if location.startswith("s3://") else None
+    return hashlib.sha256(repr((socket.gethostname(), server, location)).encode()).digest()[:READER_BYTES]
 
 
 def confirm(cluster: Cluster, topology: Topology, stored: Mapping[str, WatchCursor]) -> None:
