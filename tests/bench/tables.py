@@ -28,7 +28,10 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 
+import msgspec
+
 from shardkv import Client, Table, TableProgress
+from shardkv.tables.table import schema_of
 from tests.bench.postgres import postgres, programs
 from tests.bench.report import machine
 from tests.worlds.cluster import cluster_world
@@ -225,12 +228,25 @@ def migration_bytes(db: Client[bytes], name: str, *, whole: bool) -> int:
     return peak
 
 
+def fill(db: Client[bytes], table: Table[Order], size: int, rng: Random) -> None:
+    """Store the keys that `load` would, with plain writes, which are faster. Nothing else uses the table yet."""
+    schema = schema_of(table)
+    db.table(table).migrate()  # creates it
+    for first in range(0, size, LOADED):
+        rows = {}
+        for order in (new_order(number, rng) for number in range(first, min(first + LOADED, size))):
+            record_id = schema.id_of(order)
+            data = rows[schema.keys.prefix + record_id] = msgspec.json.encode(order)
+            rows |= dict.fromkeys(schema.keys.entries_if_any(schema.declared.indexes, record_id, data), record_id)
+        db.put_many(rows)
+
+
 def growth(db: Client[bytes], options: argparse.Namespace, pids: list[int]) -> dict[str, Any]:
     works = {}
     rng = Random(0)
     for name, size in (("small", options.records), ("large", options.growth)):
         table = db.table(orders_table(name))
-        table.load(new_order(number, rng) for number in range(size))
+        fill(db, orders_table(name), size, rng)
 
         def in_shard(_: int, table: Any = table, size: int = size) -> None:
             table.index("by_customer").page(new_order(rng.randrange(size), rng).customer)
