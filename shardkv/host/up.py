@@ -96,7 +96,7 @@ class _Setup:
         else:
             has_both = is_own_address(self._host.address)
             role = moved_role(self._host, request.address, survey, self._nodes, directories, has_both=has_both)
-        if request.zone is not None:  # even an empty one comes before that of a replaced machine
+        if request.zone == "":  # even that comes before the zone of a replaced machine
             role = dataclasses.replace(role, host=msgspec.structs.replace(role.host, zone=request.zone))
         host, problems = role.host, find_problems(role.host, survey)
         if request.dry_run or not problems:
@@ -259,6 +259,8 @@ def _starting_point(request: HostUpRequest) -> tuple[HostRecord, JoinFile | None
         founders = {address: f"etcd-{number}" for number, address in enumerate(join.peers, 1)}
         host = HostRecord(cluster=join.cluster, shards=join.shards, address=request.address, founders=founders)
     _check_same(host, join, request)
+    if request.zone is not None:
+        host = msgspec.structs.replace(host, zone=request.zone)
     return host, join
 
 
