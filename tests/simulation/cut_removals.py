@@ -40,7 +40,7 @@ CUT_REMOVALS = {
         "holds writes",
         (HeldCut._extend, "claim.is_in_doubt", "False"),
     ),
-    "T27/parked": ("mset_on_slow_replicas", "MSET fails", (Wait.restart, "is not None", "is None")),
+    "T27/parked": ("mset_on_slow_replicas", "MSET fails", (Wait.restart, "< inf", "< 0")),
     "T18/all": ("pin_is_late", TWO, (Snapshots._cut, "await call_all(Op.CUT, raw(plan))", _ONE_BY_ONE)),
     "T18/held": ("pin_is_later_than_the_others_wait", TWO, (HeldCut._time_out, "self.abandon(", f"{_RELEASE}, (")),
     "T18/confirmed": (
