@@ -68,7 +68,7 @@ def test_a_call_that_is_interrupted_anywhere_disturbs_no_other(
     assert steps > 30
     assert db.get_many(router.store) == router.store
     until(lambda: router.connections == 1, what="the end of all connections but one")
-    assert len(db._transport._routers._existing) < 5
+    assert len(db._transport._routers._existing) < 10  # a leak would leave one for most steps
 
 
 @pytest.mark.timeout(30)

@@ -14,16 +14,25 @@ from types import FrameType
 from typing import Any
 
 calls: collections.Counter[str] = collections.Counter()
+timers: list[FrameType] = []
+"""The timer of asyncio that is running. On a busy machine, periodic ones run as often as the operations."""
 
 
 def count(frame: FrameType, event: str, argument: Any) -> None:
-    if event == "call":
+    if timers:
+        if event == "return" and frame is timers[0]:
+            timers.clear()
+    elif event == "call":
         code = frame.f_code
+        if code.co_qualname == "Handle._run" and type(frame.f_locals["self"]).__name__ == "TimerHandle":
+            timers.append(frame)
+            return
         calls[f"{os.path.basename(code.co_filename)}:{code.co_qualname}"] += 1
 
 
 def begin(*_: object) -> None:
     calls.clear()
+    timers.clear()
     sys.setprofile(count)
 
 
