@@ -15,7 +15,7 @@ COPY_BYTES_MIN = 64 * MIB
 
 
 def useful_log_bytes(node: NodeState, store: Store) -> int:
-    """Return the size beyond which the log helps nobody.
+    """Return how much of the log is worth keeping.
 
     Followers keep it too, because one of them may be the primary by the time that an absent replica returns.
     """

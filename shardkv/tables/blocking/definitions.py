@@ -24,7 +24,7 @@ GUARD_KEPT_S = 10.0
 """How long a client reuses the version of a guard. In one keyspace, any age is safe. But a keyspace that is created
 again repeats versions, and a program that outlives the former one must not follow its table forever."""
 FOREIGN_KEYS_MAX = 1000
-"""After so many keys of other programs, a table without a definition is no longer searched for records."""
+"""The search for records of a table without a definition stops after this many keys of other programs."""
 
 log = logging.getLogger("shardkv.tables")
 
