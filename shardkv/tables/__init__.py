@@ -9,6 +9,7 @@ Without I/O:
     readings      what can make a type read a field as something other than its JSON
     history       the record types that have written to a table
     later_fields  keeps the fields that only a later type has
+    former_names  keeps the index of a renamed field complete
     definition    what is stored about a table, and the keys of its records and index entries
     field_paths   the nested, listed and case-folded fields of indexes
     schema        a checked declaration, and how it compares with the stored definition

@@ -34,8 +34,7 @@ def check_record(
     except InvalidRecord as error:
         faults.append(RecordFault("invalid", error, spoils_index=not _has_fields(indexes, data)))
     if record is not None and not table.has_id(record, record_id):
-        error_ = table.invalid(record_id, data, "has key fields that do not match its key", FIX_AND_RESUME)
-        return {}, [RecordFault("invalid", error_)]
+        return {}, [RecordFault("invalid", table.misplaced(record_id, data))]
     entries: dict[bytes, str] = {}
     for name, index in indexes.items():
         try:
@@ -96,6 +95,21 @@ def too_long(table: TableSchema[Any], name: str, record_id: bytes, size: int, li
         f"{table.label(record_id)} needs an entry of {size} bytes in the index {name}; key_bytes_max is {limit}.",
         detail={"table": table.name, "index": name, "key": table.keys.prefix + record_id, "limit": limit},
         hint="Shorten the value, delete the record, or index a hash of the value instead.",
+    )
+
+
+def unindexable_put(
+    table: TableSchema[Any], name: str, index: IndexDefinition, record_id: bytes, error: InvalidArgument
+) -> InvalidArgument:
+    """Return the error for a put whose JSON an index cannot hold. Only for a declared index is that bad input."""
+    problem = f"{table.label(record_id)} has a value that the index {name} cannot hold."
+    detail = {"table": table.name, "index": name, "key": table.keys.prefix + record_id}
+    if table.declares(name, index):
+        return InvalidArgument(f"{problem} {error.message}", detail=detail)
+    return TableMismatch(
+        f"{problem} That index is stored as {index.describe()}.",
+        detail=detail,
+        hint=f"If a field has changed its type, call drop_index({name!r}).",
     )
 
 

@@ -31,6 +31,11 @@ def all_fences(prefix: bytes) -> list[bytes]:
     return [prefix + suffix for suffix in _suffixes()]
 
 
+def fence_prefix(prefix: bytes) -> bytes:
+    """Return what all fences of the table with this prefix start with."""
+    return prefix + b"!fence.{"
+
+
 def fence_beside(prefix: bytes, key: bytes) -> bytes:
     """Return the fence that is most likely in the shard of a key."""
     return prefix + _suffixes()[hash_token(key) >> _SHIFT]

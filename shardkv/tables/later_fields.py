@@ -17,14 +17,14 @@ from shardkv.tables.shapes import JsonShape, ObjectShape
 
 USE_LATER_TYPE = "Write it with the later record type, or remove that type's fields with migrate(drop_unknown=True)."
 
-_EXACT = msgspec.json.Decoder(float_hook=msgspec.Raw)
+EXACT_JSON = msgspec.json.Decoder(float_hook=msgspec.Raw)
 """It keeps every digit of a number."""
 
 
 def unknown_paths(shape: JsonShape, data: bytes) -> set[str]:
     """Return the paths of the fields in a stored value that a shape lacks. The value may be damaged."""
     try:
-        return _unknown_in(shape, _EXACT.decode(data), "")
+        return _unknown_in(shape, EXACT_JSON.decode(data), "")
     except (ValueError, RecursionError, msgspec.DecodeError):
         return set()
 
@@ -51,8 +51,8 @@ class LaterFields:
 
     def merged(self, shape: JsonShape, old_data: bytes, new_data: bytes) -> bytes:
         """Return the new JSON with the kept fields of the old one. Raises TableMismatch."""
-        new = _EXACT.decode(new_data)
-        self._carry(shape, _EXACT.decode(old_data), new, "")
+        new = EXACT_JSON.decode(new_data)
+        self._carry(shape, EXACT_JSON.decode(old_data), new, "")
         return msgspec.json.encode(new)
 
     def _carry(self, shape: JsonShape, old: Any, new: Any, prefix: str) -> None:

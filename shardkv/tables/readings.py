@@ -24,25 +24,28 @@ def reading_of(record_type: Any, field: DeclaredField) -> list[str]:
     found = [f"alias {alias}" for alias in field.aliases]
     if field.is_computed:
         found.append("computed default")
-    found += _enum_fallbacks_in(field.annotation)
     for name in _HOOKS:
         hook = getattr(record_type, name, None)
         if hook is not None and not hook.__module__.startswith("pydantic"):
             found.append(describe_function(hook))
-    if hasattr(record_type, "model_fields"):
+    if getattr(record_type, "__pydantic_custom_init__", False):
+        found.append(describe_function(record_type.__init__))
+    if hasattr(record_type, "__pydantic_decorators__"):
         found += _validators_of(record_type, field.name)
-        found += [name for name in _TEXT_OPTIONS if record_type.model_config.get(f"str_{name}")]
-        for part in (field.annotation, *record_type.model_fields[field.name].metadata):
-            found += _conversions_in(part)
+    config = getattr(record_type, "model_config", None) or getattr(record_type, "__pydantic_config__", {})
+    found += [name for name in _TEXT_OPTIONS if config.get(f"str_{name}")]
+    for part in (field.annotation, *_metadata_of(record_type, field.name)):
+        found += _conversions_in(part)
     return found
 
 
-def _enum_fallbacks_in(annotation: Any) -> Iterator[str]:
-    """Yield the `_missing_` of each enum that has its own, and so reads other values as its members."""
-    for argument in typing.get_args(annotation):
-        yield from _enum_fallbacks_in(argument)
-    if isinstance(annotation, EnumType) and (fallback := annotation._missing_).__module__ != "enum":  # type: ignore[attr-defined]
-        yield describe_function(fallback)
+def _metadata_of(record_type: Any, name: str) -> list[Any]:
+    """Return what `Annotated` adds to a field. Pydantic also applies that in a nested dataclass."""
+    if fields := getattr(record_type, "model_fields", None) or getattr(record_type, "__pydantic_fields__", None):
+        return [*fields[name].metadata]
+    if hasattr(record_type, "__struct_fields__"):  # which no model can contain
+        return []
+    return [typing.get_type_hints(record_type, include_extras=True).get(name)]
 
 
 def _validators_of(model: Any, name: str) -> Iterator[str]:
@@ -54,10 +57,15 @@ def _validators_of(model: Any, name: str) -> Iterator[str]:
 
 
 def _conversions_in(part: Any) -> Iterator[str]:
-    """Yield the conversions of pydantic in an annotation or its metadata."""
+    """Yield the conversions in an annotation or its metadata."""
+    if inner := getattr(part, "__supertype__", getattr(part, "__value__", None)):  # of a NewType, or a `type` statement
+        yield from _conversions_in(inner)
     if arguments := typing.get_args(part):
         for argument in arguments:
             yield from _conversions_in(argument)
+    elif isinstance(part, EnumType):
+        if (fallback := part._missing_).__module__ != "enum":  # type: ignore[attr-defined]
+            yield describe_function(fallback)  # it reads other values as members
     elif hasattr(part, "func"):
         yield describe_function(part.func)
     elif hasattr(part, "__get_pydantic_core_schema__"):  # such as EmailStr

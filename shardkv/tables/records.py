@@ -26,6 +26,12 @@ _PYDANTIC_MARKERS = {"AwareDatetime": datetime, "NaiveDatetime": datetime, "Emai
 """Annotations of pydantic that are not the types of their values."""
 _MSGSPEC_PLACE = re.compile(r"^Object missing required field `(?P<missing>[^`]+)`$| - at `\$\.(?P<at>[^.\[`]+)[^`]*`$")
 
+REPLACE_OR_DELETE = "Replace or delete it."
+_FIT = (
+    "If newer code has written it, update this program. Otherwise give new fields a default, fix the records with "
+    "migrate(repair=...), or replace or delete this one."
+)
+
 
 class RecordField(NamedTuple):
     """A field of a record type."""
@@ -85,7 +91,7 @@ class RecordCodec(Generic[Record]):
             if not _is_same(given, returned):
                 raise InvalidArgument(
                     f"The field {name}.{field} is {given!r:.80}, but would be read back as {returned!r:.80}.",
-                    hint="Give it a value of its declared type.",
+                    hint="Give it a value of its declared type, which its serializers and validators leave as it is.",
                 )
         return data
 
@@ -104,7 +110,9 @@ class RecordCodec(Generic[Record]):
         try:
             return self._decode(data)
         except Exception as error:  # noqa: BLE001 - a validator may raise anything
-            raise InvalidRecord(f"is not a valid {self._type.__name__}: {self._reason(error)}") from None
+            if not _is_json_object(data):
+                raise InvalidRecord("is not a JSON object", hint=REPLACE_OR_DELETE) from None
+            raise InvalidRecord(f"is not a valid {self._type.__name__}: {self._reason(error)}", hint=_FIT) from None
 
     def _reason(self, error: Exception) -> str:
         """Describe an error of decoding. Its own message may quote stored values, so only take the names of fields."""
@@ -123,7 +131,7 @@ class RecordCodec(Generic[Record]):
         original: Any = record
         try:
             if hasattr(original, "model_copy"):
-                changed: Record = original.model_copy(update=changes)
+                changed: Record = self._validated(original.model_copy(update=changes))
             elif isinstance(original, msgspec.Struct):
                 changed = msgspec.structs.replace(original, **changes)  # type: ignore[assignment]
             else:
@@ -131,6 +139,28 @@ class RecordCodec(Generic[Record]):
         except (TypeError, ValueError) as error:
             raise InvalidArgument(f"This {self._type.__name__} has a wrong value: {error!s:.500}.") from None
         return changed
+
+    def _validated(self, model: Any) -> Any:
+        """Run the validators of a pydantic model, which `model_copy` skips, unlike the `replace` of other types.
+
+        A value that comes back equal stays: its validator may undo a serializer, and must not be applied twice.
+        """
+        try:
+            copy = self._decode(self._encode(model))
+            raw = [name for name in self.fields if not _is_same(getattr(model, name), getattr(copy, name))]
+            values = {each.json_name: getattr(model, name) for name, each in self.fields.items()}
+            valid = model.model_validate(values) if raw else model
+        except Exception:  # noqa: BLE001 - a validator may raise anything. `encode` reports the wrong value
+            return model
+        return model.model_copy(update={name: getattr(valid, name) for name in raw})
+
+
+def _is_json_object(data: bytes) -> bool:
+    try:
+        msgspec.json.decode(data, type=dict[str, msgspec.Raw])
+    except (ValueError, RecursionError, msgspec.DecodeError):
+        return False
+    return True
 
 
 def _dump_model(model: Any) -> bytes:

@@ -127,6 +127,11 @@ class TableSchema(Generic[Record]):
         return {name for each in self.shape.objects for name in each.names}
 
     @cached_property
+    def aliases(self) -> set[str]:
+        """The names, at all depths, that the type reads but does not write."""
+        return {alias for known in self.paths.values() for alias in known.aliases}
+
+    @cached_property
     def _readings(self) -> dict[str, list[str]]:
         """By index."""
         own = {field.name: (self.record_type, field) for each in self.shape.objects for field in each.fields.values()}
@@ -258,8 +263,12 @@ class TableSchema(Generic[Record]):
         try:
             return self.codec.decode(data)
         except InvalidRecord as error:
-            hint = "Give new fields a default, fix the records with migrate(repair=...), or replace or delete this one."
-            raise self.invalid(record_id, data, error.message, hint) from None
+            raise self.invalid(record_id, data, error.message, error.hint) from None
+
+    def misplaced(self, record_id: bytes, data: bytes) -> InvalidRecord:
+        """Return the error for a stored record that the type reads with another key."""
+        hint = "Put the record with its new key, and delete this one."
+        return self.invalid(record_id, data, "has key fields that do not match its key", hint)
 
     def invalid(self, record_id: bytes | None, data: bytes, problem: str, hint: str) -> InvalidRecord:
         """Return the error for a stored record. `problem`: the rest of a sentence about it."""

@@ -98,7 +98,7 @@ def fields_by_path(shape: JsonShape) -> dict[str, DeclaredField]:
     return found
 
 
-def _shape_of(annotations: list[Any], known: dict[type, ObjectShape], outer: tuple[Any, ...]) -> JsonShape | None:
+def _shape_of(annotations: list[Any], known: dict[Any, ObjectShape], outer: tuple[Any, ...]) -> JsonShape | None:
     """Return the shape of a value that has one of these annotations; None if it cannot contain an object."""
     shape = JsonShape()
     items: list[Any] = []
@@ -108,10 +108,8 @@ def _shape_of(annotations: list[Any], known: dict[type, ObjectShape], outer: tup
         kind = typing.get_origin(option) or option
         if not isinstance(kind, type):
             continue
-        if kind in known:
-            shape.objects.append(known[kind])
-        elif (fields := declared_fields(kind)) is not None:
-            shape.objects.append(_object_shape(kind, fields, known))
+        if (fields := declared_fields(kind)) is not None:
+            shape.objects.append(known.get(option) or _object_shape(option, fields, known))
         elif issubclass(kind, Mapping):
             values += typing.get_args(option)[1:]
         elif issubclass(kind, Collection):
@@ -121,8 +119,11 @@ def _shape_of(annotations: list[Any], known: dict[type, ObjectShape], outer: tup
     return shape if shape.objects or shape.items or shape.values else None
 
 
-def _object_shape(kind: type, fields: list[DeclaredField], known: dict[type, ObjectShape]) -> ObjectShape:
-    shape = known[kind] = ObjectShape()  # before its fields, which may have this class again
+def _object_shape(annotation: Any, fields: list[DeclaredField], known: dict[Any, ObjectShape]) -> ObjectShape:
+    """`annotation`: a class, with the arguments of a generic one."""
+    kind = typing.get_origin(annotation) or annotation
+    arguments = dict(zip(getattr(kind, "__parameters__", ()), typing.get_args(annotation), strict=False))
+    shape = known[annotation] = ObjectShape()  # before its fields, which may have this class again
     if issubclass(kind, msgspec.Struct) and (tag := kind.__struct_config__.tag_field):
         shape.tags[tag] = [kind.__struct_config__.tag]
         shape.names.add(tag)
@@ -131,9 +132,18 @@ def _object_shape(kind: type, fields: list[DeclaredField], known: dict[type, Obj
         shape.names.update((each.json_name, *each.aliases))
         if typing.get_origin(each.annotation) is Literal:
             shape.tags[each.json_name] = [getattr(one, "value", one) for one in typing.get_args(each.annotation)]
-        if inner := _shape_of([each.annotation], known, ()):
+        if inner := _shape_of([_with_arguments(each.annotation, arguments)], known, ()):
             shape.inner[each.json_name] = inner
     return shape
+
+
+def _with_arguments(annotation: Any, arguments: dict[Any, Any]) -> Any:
+    """Replace the type variables in an annotation."""
+    if isinstance(annotation, typing.TypeVar):
+        return arguments.get(annotation, annotation)
+    if arguments and typing.get_origin(annotation) and (variables := getattr(annotation, "__parameters__", ())):
+        return annotation[tuple(arguments.get(each, each) for each in variables)]
+    return annotation
 
 
 def options_of(annotation: Any) -> Iterator[Any]:

@@ -22,7 +22,7 @@ from shardkv.tables.definition import (
     untagged,
 )
 from shardkv.tables.keys import NONE, decode_key
-from shardkv.tables.records import RecordCodec
+from shardkv.tables.records import REPLACE_OR_DELETE, RecordCodec
 from shardkv.tables.schema import TableSchema
 from shardkv.tables.shapes import JsonShape
 from shardkv.tables.table import Table
@@ -48,7 +48,7 @@ class _JsonCodec:
         try:
             parse_document(data)
         except InvalidArgument:
-            raise InvalidRecord("is not a JSON object") from None
+            raise InvalidRecord("is not a JSON object", hint=REPLACE_OR_DELETE) from None
         return data
 
 

@@ -48,3 +48,19 @@ def test_a_grant_for_one_tenant_reads_its_records(world):
         with pytest.raises(AuthError):
             tenant.table(table).get("bob", 1)
         writer.delete_range(prefix="shared:")
+
+
+def test_a_tenant_reads_its_part_of_an_index(world):
+    prefixes = "tagged:{ann#}", "tagged:!definition", "tagged:!fence.", "tagged:!own:{ann#}"
+    table = Table("tagged", Order, key=KEY, indexes={"own": ("customer", "state")}, tag=True)
+    logins = world.new_user("read", "write", prefix="tagged:"), world.new_user("read", prefix=prefixes[0])
+    with world.admin() as admin:
+        for prefix in prefixes[1:]:
+            admin.grant(logins[1]["user"], "read", prefix=prefix)
+    with Client(world.addresses, **logins[0]) as writer, Client(world.addresses, **logins[1]) as tenant:
+        writer.table(table).put_many([Order("ann", 1), Order("bob", 1)])
+        assert tenant.table(table).index("own").page("ann").items == [Order("ann", 1)]
+        assert tenant.table(table).count("ann") == 1
+        with pytest.raises(AuthError):
+            tenant.table(table).index("own").page("bob")
+        writer.delete_range(prefix="tagged:")

@@ -34,5 +34,10 @@ TABLE_REMOVALS = {
     "table/drop": (OLD_DROPPED, "dropped index", (Upkeep.drop_index, _WAIT, "pass")),
     "table/later-fields": (MIGRATED, "wrong records", (writes._plan_changes, "if latest is None and", "if False and")),
     "table/migrate": (MIGRATED, "wrong records", (bulk.AsyncTableMigration._step, "if stored != state:", "if False:")),
+    "table/former-name": (
+        "field_of_a_unique_index_is_renamed",
+        "hides a record",
+        (writes._plan_changes, "if renamed:", "if False:"),
+    ),
     "table/reading": (VALIDATED, "hides a record", (agreement.is_checked, "if mark is None or", "if True or")),
 }

@@ -63,6 +63,9 @@ async def load_records(
     except ShardKVError as error:
         error.detail["loaded"] = done
         raise
+    except Exception as error:  # of the program's iterator
+        error.add_note(f"The table {table.name} has stored the first {done:,} records of this load.")
+        raise
     return done
 
 
@@ -165,9 +168,13 @@ class AsyncTableMigration(Generic[Record]):
     def _put_for(self, key: bytes, data: bytes) -> RecordPut:
         table = self._table
         record_id = key.removeprefix(table.keys.prefix)
-        record = self._read(record_id, data)
-        if self._function is not None:
-            record = self._function(record)
+        try:
+            record = self._read(record_id, data)
+            if self._function is not None:
+                record = self._function(record)
+        except Exception as error:
+            error.add_note(f"{table.label(record_id)} has stopped the migration. {self._how_to_resume()}")
+            raise
         try:
             put = plan_put(table, record, None, keep_ttl=True)
         except InvalidArgument as error:
@@ -184,6 +191,11 @@ class AsyncTableMigration(Generic[Record]):
             )
         return put._replace(is_migration=True, drops_unknown=self._drop_unknown)
 
+    def _how_to_resume(self) -> str:
+        if self._is_named or self._function is None:
+            return "Call migrate again to resume."
+        return "Earlier records may have changed. Only a function of the same name, or an unchanged lambda, resumes it."
+
     def _read(self, record_id: bytes, data: bytes) -> Record:
         try:
             return self._table.decode(data, record_id)
@@ -197,7 +209,11 @@ class AsyncTableMigration(Generic[Record]):
         repaired = self._repair(document)
         if not isinstance(repaired, dict):
             raise InvalidArgument(f"`repair` must return the new JSON object as a dict, got {type(repaired).__name__}.")
-        return self._table.decode(msgspec.json.encode(repaired), record_id)
+        try:
+            return self._table.decode(msgspec.json.encode(repaired), record_id)
+        except InvalidRecord as error:
+            error.hint = "Correct `repair`, which has returned this."
+            raise
 
 
 def _identity(function: Any) -> str:

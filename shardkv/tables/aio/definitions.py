@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from shardkv.errors import AuthError, ConditionFailed
 from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
 from shardkv.tables.definition import TableDefinition, encode_definition, parse_definition
-from shardkv.tables.fences import all_fences, fence_beside
+from shardkv.tables.fences import all_fences, fence_beside, fence_prefix
 from shardkv.tables.schema import TableSchema
 from shardkv.write_batch import WriteBatch
 
@@ -28,7 +28,7 @@ GUARD_KEPT_S = 10.0
 """How long a client reuses the version of a guard. In one keyspace, any age is safe. But a keyspace that is created
 again repeats versions, and a program that outlives the former one must not follow its table forever."""
 FOREIGN_KEYS_MAX = 1000
-"""The search for records of a table without a definition stops after this many keys of other programs."""
+"""Keys in one read of a search for a table's records, among those of other programs."""
 
 log = logging.getLogger("shardkv.tables")
 
@@ -59,6 +59,14 @@ class _Unlisted(set[tuple[str, str]]):
 
 class _Unreadable(set[str]):
     """The tables whose definition a client has no right to read."""
+
+
+class _Empty(set[str]):
+    """The tables without a definition in which a search has found no record. A reader does not repeat it."""
+
+
+class _Formats(dict[str, int]):
+    """By table: the format of the last stored definition that a client has read."""
 
 
 def copy_in(store: AsyncRawStore, table: TableSchema[Any]) -> DefinitionCopy | None:
@@ -101,7 +109,7 @@ async def read_copy(store: AsyncRawStore, table: TableSchema[Any]) -> Definition
     key = table.keys.definition
     row = await store.get(key, with_version=True)
     if row is None:
-        has_records = await _may_have_records(store, table)
+        has_records = await _has_records(store, table)
         row = await store.get(key, with_version=True) if has_records else None  # the first write may have come between
     if row is None:
         definition = _without_definition(table) if has_records else table.declared
@@ -110,14 +118,25 @@ async def read_copy(store: AsyncRawStore, table: TableSchema[Any]) -> Definition
     if copy is None or (copy.data, copy.version) != row:
         copy = DefinitionCopy(parse_definition(row[0], key), *row, WeakSet(), {})
     copy.guards[key] = copy.version, time.monotonic()
+    store._layers.state(_Formats)[table.name] = copy.definition.format
+    store._layers.state(_Empty).discard(table.name)
     return keep_copy(store, table, copy)
 
 
-async def _may_have_records(store: AsyncRawStore, table: TableSchema[Any]) -> bool:
-    keys = [key async for key in store.scan(*table.keys.records, limit=1, keys_only=True)]
-    if keys and not table.records_among(keys):
-        keys = [key async for key in store.scan(*table.keys.records, limit=FOREIGN_KEYS_MAX, keys_only=True)]
-    return len(keys) == FOREIGN_KEYS_MAX or bool(table.records_among(keys))
+async def _has_records(store: AsyncRawStore, table: TableSchema[Any]) -> bool:
+    """Search past any number of keys of other programs. If that was done before, check only the first key."""
+    empty = store._layers.state(_Empty)
+    start, stop = table.keys.records
+    count = 1
+    while keys := [key async for key in store.scan(start, stop, limit=count, keys_only=True)]:
+        if table.records_among(keys):
+            return True
+        if table.name in empty:
+            break
+        start = keys[-1] + b"\0"
+        count = FOREIGN_KEYS_MAX
+    empty.add(table.name)
+    return False
 
 
 def _without_definition(table: TableSchema[Any]) -> TableDefinition:
@@ -128,18 +147,34 @@ def _without_definition(table: TableSchema[Any]) -> TableDefinition:
 
 async def stored_copy(store: AsyncRawStore, table: TableSchema[Any]) -> DefinitionCopy:
     """Read the definition for a writer. Store it if there is none, and add the program's record type to its history."""
+    store._layers.state(_Empty).discard(table.name)  # ready indexes need proof that there is no record
     while not ((copy := await read_copy(store, table)).version and _is_listed(store, table, copy)):
         history = copy.definition.history.with_type(table.type_mark, table.paths)
         if copy.definition is table.declared:  # the table has no record that the type could misread
             marks = [table.reading_mark(name, index) for name, index in table.declared.indexes.items()]
             history = history.with_checked(filter(None, marks))
+        definition = replace(copy.definition, history=history)
+        if not copy.version and await _had_format_1(store, table, copy):
+            indexes = {name: replace(index, layout="spread") for name, index in definition.indexes.items()}
+            definition = replace(definition, format=1, stamp=None, indexes=indexes)
         try:
-            await replace_definition(store, table, copy, replace(copy.definition, history=history))
+            await replace_definition(store, table, copy, definition)
         except AuthError:
             if not copy.version:
                 raise
             store._layers.state(_Unlisted).add((table.name, table.type_mark))
     return copy
+
+
+async def _had_format_1(store: AsyncRawStore, table: TableSchema[Any], copy: DefinitionCopy) -> bool:
+    """Return whether a table without a definition may be an emptied one that clients of 0.4.0 still use."""
+    if store._layers.is_embedded or any(index.needs_format_2 for index in table.declared.indexes.values()):
+        return False
+    has_records = copy.definition is not table.declared
+    if not has_records and store._layers.state(_Formats).get(table.name) != 1:
+        return False
+    # Writers would continue to trust the fences that are left, and only format 2 replaces them.
+    return not await store.count(prefix=fence_prefix(table.keys.prefix))
 
 
 def _is_listed(store: AsyncRawStore, table: TableSchema[Any], copy: DefinitionCopy) -> bool:
@@ -198,9 +233,10 @@ async def definition_for_writes(tx: AsyncRawTransaction, table: TableSchema[Any]
         tx._layers.state(_Copies)[table.name] = copy
         tx._layers.required_versions[guard] = version
         tx._layers.on_conflict.append(partial(copy.guards.pop, guard, None))
-    elif table not in copy.accepted:
-        table.require_key(copy.definition)
-        if not _is_listed(store, table, copy):  # a second type in one transaction
+    else:  # this may be a second type in one transaction
+        if table not in copy.accepted:
+            table.require_key(copy.definition)
+        if not _is_listed(store, table, copy) and not _is_listed(store, table, copy_in(store, table) or copy):
             await stored_copy(store, table)
     _warn_of_unenforced(store, table, copy.definition)
     return copy

@@ -13,13 +13,15 @@ from msgspec.structs import replace
 
 from shardkv.errors import KeyTooLarge
 from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
-from shardkv.tables.aio.audit import check_entries, check_records, definition_in, indexes_in
+from shardkv.tables.aio.audit import check_entries, check_records, definition_in
 from shardkv.tables.aio.definitions import change_definition, read_copy
 from shardkv.tables.aio.steps import entry_steps, record_steps, to_wait_s, transact_in_parts, wait_for_old_clients
 from shardkv.tables.definition import FORMAT, EntryLayout, IndexDefinition, TableDefinition
 from shardkv.tables.fences import all_fences
 from shardkv.tables.reports import OnProgress
 from shardkv.tables.schema import TableSchema
+from shardkv.tables.table import schema_of
+from shardkv.tables.untyped import UntypedTable
 from shardkv.units import Ttl
 
 
@@ -79,11 +81,15 @@ async def _has_fences(tx: AsyncRawTransaction, table: TableSchema[Any], definiti
 
 
 async def _fill(table: TableSchema[Any], tx: AsyncRawTransaction, keys: list[bytes]) -> None:
-    indexes = await indexes_in(tx, table)
+    definition = await definition_in(tx, table)
+    if definition is None:
+        return
+    untyped = schema_of(UntypedTable(table.name, definition))  # an entry moves, however this program reads its record
+    indexes = definition.indexes
     filled = {name: index for name, index in indexes.items() if index.layout == "both" and index.state != "dropping"}
     # A local entry is longer. No other fault costs a record an entry that it has now.
     await check_records(
-        tx, table, filled, keys, repair=True, is_fatal=lambda fault: isinstance(fault.error, KeyTooLarge)
+        tx, untyped, filled, keys, repair=True, is_fatal=lambda fault: isinstance(fault.error, KeyTooLarge)
     )
 
 

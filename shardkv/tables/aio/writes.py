@@ -15,8 +15,16 @@ from shardkv.errors import ConditionFailed, InvalidArgument, InvalidRecord, KeyT
 from shardkv.layers.aio import AsyncRawTransaction
 from shardkv.tables.aio.agreement import is_checked, require_agreement
 from shardkv.tables.aio.definitions import DefinitionCopy, definition_for_writes, read_copy
-from shardkv.tables.checks import LackedField, is_misread, lacked_fields, require_indexed_fields, too_long
-from shardkv.tables.definition import IndexDefinition, TableDefinition, is_exclusive, parse_document
+from shardkv.tables.checks import (
+    LackedField,
+    is_misread,
+    lacked_fields,
+    require_indexed_fields,
+    too_long,
+    unindexable_put,
+)
+from shardkv.tables.definition import IndexDefinition, KeyField, TableDefinition, is_exclusive, parse_document
+from shardkv.tables.former_names import with_former_names
 from shardkv.tables.later_fields import USE_LATER_TYPE, LaterFields, unknown_paths
 from shardkv.tables.records import Record
 from shardkv.tables.schema import TableSchema
@@ -96,10 +104,9 @@ async def update_record(
         record = table.codec.changed(table.decode(data, record_id), changes)
         put = plan_put(table, record, None, keep_ttl=True)
         if put.record_id != record_id:
-            hint = "Put the record with its new key, and delete this one."
-            raise table.invalid(record_id, data, "has key fields that do not match its key", hint)
+            raise table.misplaced(record_id, data)
         await _put_records(tx, table, [put])
-        return record
+        return table.decode(put.data, record_id)
 
 
 async def _put_records(tx: AsyncRawTransaction, table: TableSchema[Any], puts: Sequence[RecordPut]) -> None:
@@ -149,6 +156,7 @@ async def _plan_changes(
     compared = {
         name for name, index in indexes.items() if table.declares(name, index) and table.reading_mark(name, index)
     }
+    renamed = _renamed_fields(table, indexes)
     changes = []
     latest = None
     for put in puts:
@@ -160,6 +168,8 @@ async def _plan_changes(
             if latest is None and not unknown <= _kept_paths(table, stored):
                 latest = (await read_copy(tx._store, table)).definition
             data = _with_later_fields(table, latest or stored, unknown, put, old_data)
+        if renamed:
+            data = _with_former_names(table, renamed, put.record_id, data)
         rows[key] = data
         changes.append(_plan_change(table, indexes, lacked, compared, limit, put, old_data, data))
     return changes
@@ -186,6 +196,25 @@ def _with_later_fields(
     return data
 
 
+def _renamed_fields(table: TableSchema[Any], indexes: dict[str, IndexDefinition]) -> list[KeyField]:
+    """Return the indexed fields that the type may store under other names."""
+    fields = [field for index in indexes.values() for field in index.fields] if table.aliases else []
+    return [field for field in fields if not table.aliases.isdisjoint((field.name, *field.path))]
+
+
+def _with_former_names(table: TableSchema[Any], renamed: list[KeyField], record_id: bytes, data: bytes) -> bytes:
+    data = with_former_names(table.shape, renamed, data)
+    try:
+        table.decode(data)
+    except InvalidRecord:
+        raise TableMismatch(
+            f"{table.label(record_id)} needs the field {', '.join(sorted({each.describe() for each in renamed}))} for "
+            f"an index, but {table.record_type.__name__} does not allow it beside its new name.",
+            hint="Let the type ignore extra fields, or call drop_index for the indexes of the former name.",
+        ) from None
+    return data
+
+
 def _plan_change(
     table: TableSchema[Any],
     indexes: dict[str, IndexDefinition],
@@ -204,7 +233,10 @@ def _plan_change(
     old_entries = {} if old_data is None else keys.entries_if_any(indexes, put.record_id, old_data)
     entries = {}
     for name, index in indexes.items():
-        positions = keys.positions_in(name, index, put.record_id, document)
+        try:
+            positions = keys.positions_in(name, index, put.record_id, document)
+        except InvalidArgument as error:
+            raise unindexable_put(table, name, index, put.record_id, error) from None
         if name in compared and table.positions_of(name, record, put.record_id) != {*positions}:
             raise TableMismatch(
                 f"{table.label(put.record_id)} would be stored with other values for the index {name} than it has.",

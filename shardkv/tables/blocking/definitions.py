@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from shardkv.errors import AuthError, ConditionFailed
 from shardkv.layers.blocking import RawStore, RawTransaction
 from shardkv.tables.definition import TableDefinition, encode_definition, parse_definition
-from shardkv.tables.fences import all_fences, fence_beside
+from shardkv.tables.fences import all_fences, fence_beside, fence_prefix
 from shardkv.tables.schema import TableSchema
 from shardkv.write_batch import WriteBatch
 
@@ -24,7 +24,7 @@ GUARD_KEPT_S = 10.0
 """How long a client reuses the version of a guard. In one keyspace, any age is safe. But a keyspace that is created
 again repeats versions, and a program that outlives the former one must not follow its table forever."""
 FOREIGN_KEYS_MAX = 1000
-"""The search for records of a table without a definition stops after this many keys of other programs."""
+"""Keys in one read of a search for a table's records, among those of other programs."""
 
 log = logging.getLogger("shardkv.tables")
 
@@ -55,6 +55,14 @@ class _Unlisted(set[tuple[str, str]]):
 
 class _Unreadable(set[str]):
     """The tables whose definition a client has no right to read."""
+
+
+class _Empty(set[str]):
+    """The tables without a definition in which a search has found no record. A reader does not repeat it."""
+
+
+class _Formats(dict[str, int]):
+    """By table: the format of the last stored definition that a client has read."""
 
 
 def copy_in(store: RawStore, table: TableSchema[Any]) -> DefinitionCopy | None:
@@ -97,7 +105,7 @@ def read_copy(store: RawStore, table: TableSchema[Any]) -> DefinitionCopy:
     key = table.keys.definition
     row = store.get(key, with_version=True)
     if row is None:
-        has_records = _may_have_records(store, table)
+        has_records = _has_records(store, table)
         row = store.get(key, with_version=True) if has_records else None  # the first write may have come between
     if row is None:
         definition = _without_definition(table) if has_records else table.declared
@@ -106,14 +114,25 @@ def read_copy(store: RawStore, table: TableSchema[Any]) -> DefinitionCopy:
     if copy is None or (copy.data, copy.version) != row:
         copy = DefinitionCopy(parse_definition(row[0], key), *row, WeakSet(), {})
     copy.guards[key] = copy.version, time.monotonic()
+    store._layers.state(_Formats)[table.name] = copy.definition.format
+    store._layers.state(_Empty).discard(table.name)
     return keep_copy(store, table, copy)
 
 
-def _may_have_records(store: RawStore, table: TableSchema[Any]) -> bool:
-    keys = list(store.scan(*table.keys.records, limit=1, keys_only=True))
-    if keys and not table.records_among(keys):
-        keys = list(store.scan(*table.keys.records, limit=FOREIGN_KEYS_MAX, keys_only=True))
-    return len(keys) == FOREIGN_KEYS_MAX or bool(table.records_among(keys))
+def _has_records(store: RawStore, table: TableSchema[Any]) -> bool:
+    """Search past any number of keys of other programs. If that was done before, check only the first key."""
+    empty = store._layers.state(_Empty)
+    start, stop = table.keys.records
+    count = 1
+    while keys := list(store.scan(start, stop, limit=count, keys_only=True)):
+        if table.records_among(keys):
+            return True
+        if table.name in empty:
+            break
+        start = keys[-1] + b"\0"
+        count = FOREIGN_KEYS_MAX
+    empty.add(table.name)
+    return False
 
 
 def _without_definition(table: TableSchema[Any]) -> TableDefinition:
@@ -124,18 +143,34 @@ def _without_definition(table: TableSchema[Any]) -> TableDefinition:
 
 def stored_copy(store: RawStore, table: TableSchema[Any]) -> DefinitionCopy:
     """Read the definition for a writer. Store it if there is none, and add the program's record type to its history."""
+    store._layers.state(_Empty).discard(table.name)  # ready indexes need proof that there is no record
     while not ((copy := read_copy(store, table)).version and _is_listed(store, table, copy)):
         history = copy.definition.history.with_type(table.type_mark, table.paths)
         if copy.definition is table.declared:  # the table has no record that the type could misread
             marks = [table.reading_mark(name, index) for name, index in table.declared.indexes.items()]
             history = history.with_checked(filter(None, marks))
+        definition = replace(copy.definition, history=history)
+        if not copy.version and _had_format_1(store, table, copy):
+            indexes = {name: replace(index, layout="spread") for name, index in definition.indexes.items()}
+            definition = replace(definition, format=1, stamp=None, indexes=indexes)
         try:
-            replace_definition(store, table, copy, replace(copy.definition, history=history))
+            replace_definition(store, table, copy, definition)
         except AuthError:
             if not copy.version:
                 raise
             store._layers.state(_Unlisted).add((table.name, table.type_mark))
     return copy
+
+
+def _had_format_1(store: RawStore, table: TableSchema[Any], copy: DefinitionCopy) -> bool:
+    """Return whether a table without a definition may be an emptied one that clients of 0.4.0 still use."""
+    if store._layers.is_embedded or any(index.needs_format_2 for index in table.declared.indexes.values()):
+        return False
+    has_records = copy.definition is not table.declared
+    if not has_records and store._layers.state(_Formats).get(table.name) != 1:
+        return False
+    # Writers would continue to trust the fences that are left, and only format 2 replaces them.
+    return not store.count(prefix=fence_prefix(table.keys.prefix))
 
 
 def _is_listed(store: RawStore, table: TableSchema[Any], copy: DefinitionCopy) -> bool:
@@ -192,9 +227,10 @@ def definition_for_writes(tx: RawTransaction, table: TableSchema[Any], record_id
         tx._layers.state(_Copies)[table.name] = copy
         tx._layers.required_versions[guard] = version
         tx._layers.on_conflict.append(partial(copy.guards.pop, guard, None))
-    elif table not in copy.accepted:
-        table.require_key(copy.definition)
-        if not _is_listed(store, table, copy):  # a second type in one transaction
+    else:  # this may be a second type in one transaction
+        if table not in copy.accepted:
+            table.require_key(copy.definition)
+        if not _is_listed(store, table, copy) and not _is_listed(store, table, copy_in(store, table) or copy):
             stored_copy(store, table)
     _warn_of_unenforced(store, table, copy.definition)
     return copy

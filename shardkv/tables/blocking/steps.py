@@ -75,9 +75,13 @@ def transact_in_parts(
     """Run a step for some records, or for parts of them if they have too many entries for one transaction."""
     try:
         return [store.transact(step, keys)]
-    except BatchTooLarge:
+    except BatchTooLarge as error:
         if len(keys) == 1:
-            raise
+            raise BatchTooLarge(
+                f"The record {keys[0].decode(errors='replace')!r:.200} has too many index entries. {error.message}",
+                detail={"key": keys[0]},
+                hint="Call drop_index for the index of its list. Then shorten the list, or delete the record.",
+            ) from None
     half = len(keys) // 2
     return transact_in_parts(store, step, keys[:half]) + transact_in_parts(store, step, keys[half:])
 

@@ -9,13 +9,15 @@ from msgspec.structs import replace
 
 from shardkv.errors import KeyTooLarge
 from shardkv.layers.blocking import RawStore, RawTransaction
-from shardkv.tables.blocking.audit import check_entries, check_records, definition_in, indexes_in
+from shardkv.tables.blocking.audit import check_entries, check_records, definition_in
 from shardkv.tables.blocking.definitions import change_definition, read_copy
 from shardkv.tables.blocking.steps import entry_steps, record_steps, to_wait_s, transact_in_parts, wait_for_old_clients
 from shardkv.tables.definition import FORMAT, EntryLayout, IndexDefinition, TableDefinition
 from shardkv.tables.fences import all_fences
 from shardkv.tables.reports import OnProgress
 from shardkv.tables.schema import TableSchema
+from shardkv.tables.table import schema_of
+from shardkv.tables.untyped import UntypedTable
 from shardkv.units import Ttl
 
 
@@ -71,10 +73,14 @@ def _has_fences(tx: RawTransaction, table: TableSchema[Any], definition: TableDe
 
 
 def _fill(table: TableSchema[Any], tx: RawTransaction, keys: list[bytes]) -> None:
-    indexes = indexes_in(tx, table)
+    definition = definition_in(tx, table)
+    if definition is None:
+        return
+    untyped = schema_of(UntypedTable(table.name, definition))  # an entry moves, however this program reads its record
+    indexes = definition.indexes
     filled = {name: index for name, index in indexes.items() if index.layout == "both" and index.state != "dropping"}
     # A local entry is longer. No other fault costs a record an entry that it has now.
-    check_records(tx, table, filled, keys, repair=True, is_fatal=lambda fault: isinstance(fault.error, KeyTooLarge))
+    check_records(tx, untyped, filled, keys, repair=True, is_fatal=lambda fault: isinstance(fault.error, KeyTooLarge))
 
 
 def _advance(

@@ -3,14 +3,25 @@
 import json
 from dataclasses import dataclass, field, make_dataclass, replace
 from enum import Enum
-from typing import Annotated, Literal
+from typing import Annotated, Generic, Literal, TypeVar
 from uuid import UUID, uuid4
 
 import msgspec
+import pydantic
 import pytest
-from pydantic import AfterValidator, AliasChoices, BaseModel, ConfigDict, Field, field_serializer, field_validator
+from pydantic import (
+    AfterValidator,
+    AliasChoices,
+    BaseModel,
+    ConfigDict,
+    Field,
+    PlainSerializer,
+    field_serializer,
+    field_validator,
+)
+from typing_extensions import TypeAliasType
 
-from shardkv import Client, InvalidRecord, Table, TableMismatch, UniqueViolation
+from shardkv import Client, InvalidArgument, InvalidRecord, Table, TableMismatch, UniqueViolation
 from shardkv.tables.blocking import agreement
 
 
@@ -122,6 +133,38 @@ def test_a_client_that_has_not_seen_the_later_type_yet_keeps_its_fields(options)
         assert new.get(1).coupon == "SALE"
 
 
+def test_a_later_type_that_writes_second_in_a_transaction_enters_the_history(options):
+    def write_both(tx):
+        open_table(tx, Cart).put(Cart(0))
+        tx.table(newer).put(NewCart(1, coupon="SALE"))
+
+    newer = Table("t", NewCart, key="id")
+    with Client(**options, timeout=60) as db:
+        open_table(db, Cart).put(Cart(0))
+        db.table(newer).get(0)
+        db.transact(write_both)
+        open_table(db, Cart).put(Cart(1))
+        assert stored(db)["coupon"] == "SALE"
+
+
+Content = TypeVar("Content")
+
+
+@dataclass
+class Box(Generic[Content]):
+    first: Content
+    others: list[Content]
+
+
+def test_later_fields_in_a_generic_class(engine):
+    older = make_dataclass("Parcel", [("id", int), ("label", Box[str]), ("box", Box[Line])])
+    newer = make_dataclass("Parcel", [("id", int), ("label", Box[str]), ("box", Box[NewLine])])
+    open_table(engine, older).migrate()
+    open_table(engine, newer).put(newer(1, Box("a", []), Box(A, [B])))
+    open_table(engine, older).update(1)
+    assert open_table(engine, newer).get(1).box == Box(A, [B])
+
+
 class Cat(msgspec.Struct, tag="cat"):
     name: str
     mood: Literal["calm", "wild"] = "calm"
@@ -206,6 +249,19 @@ class PostInit:
         self.email = self.email.lower()
 
 
+LoweredText = TypeAliasType("LoweredText", Annotated[str, AfterValidator(str.lower)])
+
+
+class Aliased(BaseModel):
+    id: int
+    email: LoweredText
+
+
+class OwnInit(User):
+    def __init__(self, **fields):
+        super().__init__(**fields | {"email": fields["email"].lower()})
+
+
 class OldUser(BaseModel):
     id: int
     mail: str
@@ -219,7 +275,7 @@ class Renamed(BaseModel):
 UNIQUE = {"unique": {"email": "email"}}
 
 
-@pytest.mark.parametrize("kind", [Validated, Annotation, Configured, PostInit])
+@pytest.mark.parametrize("kind", [Validated, Annotation, Configured, PostInit, Aliased, OwnInit])
 def test_a_new_validator_stops_its_index_until_the_records_are_migrated(engine, kind):
     emails = ["bob@x", "Ann@x", "Cy@x"]
     open_table(engine, User, **UNIQUE).put_many(User(id=number, email=each) for number, each in enumerate(emails))
@@ -239,6 +295,55 @@ def test_a_new_validator_stops_its_index_until_the_records_are_migrated(engine, 
     assert users.index("email").get("ann@x").id == 1 and users.verify().ok
     with pytest.raises(UniqueViolation):
         users.put(kind(id=9, email="ann@x"))
+
+
+@dataclass
+class PlainContact:
+    email: str
+
+
+@dataclass
+class AnnotatedContact:
+    email: Annotated[str, AfterValidator(str.lower)]
+
+
+@pydantic.dataclasses.dataclass
+class ValidatedContact:
+    email: str
+
+    @field_validator("email")
+    @classmethod
+    def lowered(cls, email):
+        return email.lower()
+
+
+@pytest.mark.parametrize("contact", [AnnotatedContact, ValidatedContact])
+def test_a_new_validator_in_a_nested_dataclass_stops_its_index(engine, contact):
+    def open_with(kind):
+        model = pydantic.create_model("Customer", id=(int, ...), contact=(kind, ...))
+        return model, open_table(engine, model, indexes={"email": "contact.email"})
+
+    model, old = open_with(PlainContact)
+    old.put(model(id=1, contact=PlainContact("Ann@x")))
+    with pytest.raises(InvalidRecord, match="migrate"):
+        open_with(contact)[1].index("email").page("ann@x")
+
+
+def test_update_runs_the_validators_and_returns_the_record_as_it_is_read(engine):
+    users = open_table(engine, Validated, **UNIQUE)
+    users.put(Validated(id=1, email="bob@x"))
+    assert users.update(1, email="Ann@x") == users.index("email").get("ann@x") == Validated(id=1, email="ann@x")
+    with pytest.raises(InvalidArgument, match="email"):
+        users.update(1, email=uuid4())
+
+
+def test_update_does_not_apply_a_validator_twice(engine):
+    class Priced(Validated):
+        price: Annotated[float, AfterValidator(lambda cents: cents / 100), PlainSerializer(lambda price: price * 100)]
+
+    users = open_table(engine, Priced)
+    users.put(Priced(id=1, email="bob@x", price=250))
+    assert users.update(1, email="Ann@x").price == 2.5
 
 
 def test_the_records_are_compared_once_and_a_later_difference_is_not_hidden(engine, monkeypatch):
@@ -265,6 +370,45 @@ def test_an_index_on_a_renamed_field_needs_a_migration_and_then_refuses_old_code
         old.put(OldUser(id=1, mail="other@x"))
     with pytest.raises(TableMismatch, match=r"'t:a3#' lacks the field email.*drop_index\('email'\)"):
         old.put(OldUser(id=3, mail="ann@x"))
+
+
+def test_the_index_of_a_former_name_follows_the_renamed_field(engine):
+    old, new = open_table(engine, OldUser, unique={"mail": "mail"}), open_table(engine, Renamed, **UNIQUE)
+    old.put(OldUser(id=1, mail="ann@x"))
+    with pytest.raises(UniqueViolation):
+        new.put(Renamed(id=2, email="ann@x"))
+    assert (new.migrate(), new.migrate()) == (1, 0)
+    new.update(1, email="amy@x")
+    assert old.index("mail").get("amy@x") == OldUser(id=1, mail="amy@x") and new.verify().ok
+    new.add_index("email")
+    new.drop_index("mail")
+    assert (new.migrate(), stored(engine)) == (1, {"id": 1, "email": "amy@x"})
+
+
+def test_an_index_follows_renamed_fields_along_its_path(engine):
+    older = pydantic.create_model("Team", id=(int, ...), users=(list[OldUser], ...))
+    members = list[Renamed], Field(validation_alias=AliasChoices("members", "users"))
+    newer = pydantic.create_model("Team", id=(int, ...), members=members)
+    old = open_table(engine, older, indexes={"mail": "users[].mail"})
+    old.migrate()
+    open_table(engine, newer).put(newer(id=1, members=[Renamed(id=7, email="ann@x")]))
+    assert old.index("mail").count("ann@x") == 1
+
+
+def test_a_type_that_forbids_a_former_name_is_refused_while_that_is_indexed(engine):
+    class Strict(Renamed, extra="forbid"):
+        pass
+
+    open_table(engine, OldUser, unique={"mail": "mail"}).migrate()
+    with pytest.raises(TableMismatch, match=r"'t:a1#'.*drop_index"):
+        open_table(engine, Strict).put(Strict(id=1, email="ann@x"))
+
+
+def test_a_put_that_an_index_of_another_kind_cannot_hold_is_no_bad_input(engine):
+    numbered = make_dataclass("Numbered", [("id", int), ("email", int)])
+    open_table(engine, User, **UNIQUE).migrate()
+    with pytest.raises(TableMismatch, match=r"'t:a1#'.*index email.*drop_index\('email'\)"):
+        open_table(engine, numbered).put(numbered(1, 5))
 
 
 def test_a_computed_default_is_stored_before_it_is_indexed(engine):
@@ -372,6 +516,8 @@ def test_an_invalid_record_gets_into_a_new_index_and_can_be_repaired(engine, tic
         table.index("id").get(2)
     with pytest.raises(InvalidRecord, match=r"migrate\(repair="):
         table.migrate()
+    with pytest.raises(InvalidRecord, match="Correct `repair`"):
+        table.migrate(repair=lambda found: found)
     assert table.migrate(repair=lambda found: found | {"state": "open"}) == 1
     assert table.index("id").get(2) == replace(table.get(1), id=2)
 

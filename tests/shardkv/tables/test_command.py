@@ -7,6 +7,7 @@ from datetime import UTC, date, datetime
 from decimal import Decimal
 
 import pytest
+from pydantic import AliasChoices, Field, create_model
 
 from shardkv import Client, Table
 from shardkv.cli.data.tables import catalog
@@ -90,6 +91,8 @@ def test_get_and_query(run, target, items, command):
     assert ids(command("query", "items", "--index", "due", "--start", "2027-02-01")) == [2**70]
     assert command("query", "items", "--index", "code", "--null", "-", "-", "--count").text == "2\n"
     assert "must be a date such as" in command("query", "items", "--index", "due", "31.1.2027").err
+    assert "takes at most 2 values (shop, id), but got 3" in command("query", "items", "north", 1, 2).err
+    assert "--prefix apply to the field after" in command("query", "items", "north", 1, "--start", 2).err
     assert "It declares: due, tag, code" in command("query", "items", "--index", "size").err
     assert ids(run("shell", *target, stdin=b"table query items --index code 007\n")) == [-1]
 
@@ -117,6 +120,30 @@ def test_an_export_is_imported(db, items, command, tmp_path, name):
     assert len(json.loads(db.get("items:!definition"))["history"]["types"]) == 1
 
 
+@pytest.mark.parametrize("record", ['{"shop":"west","id":1,"price":"1"}', None])
+def test_an_export_warns_of_records_that_csv_would_change(db, items, command, record):
+    assert "Warning" not in command("export", "items", "-", "--format", "csv").err
+    if record is None:
+        items.put(Item("west", 1, Decimal(1), code=""))
+    else:
+        db.put("items:west#a1#", record)
+    assert "an import of this file can change 1 record" in command("export", "items", "-", "--format", "csv").err
+
+
+def test_an_export_skips_a_damaged_record_and_says_so(db, items, command):
+    db.put("items:east#a1#", "not JSON")
+    done = command("export", "items", "-")
+    assert (done.code, len(done.lines)) == (1, len(STORED)) and "'items:east#a1#' is not a JSON object" in done.err
+
+
+def test_an_export_is_imported_during_a_rename(db, command):
+    older = create_model("User", id=(int, ...), name=(str, ...))
+    newer = create_model("User", id=(int, ...), full=(str, Field(validation_alias=AliasChoices("full", "name"))))
+    db.table(Table("users", older, key="id")).put(older(id=1, name="Ann"))
+    db.table(Table("users", newer, key="id")).put(newer(id=2, full="Bob"))
+    assert "Imported 2 records" in command("import", "users", "-", stdin=command("export", "users", "-").out).err
+
+
 def test_a_file_of_a_spreadsheet(items, command):
     rows = "Stock\nShop; ID;Price;Weight;Is Sold;Note;\nwest;1;2;;no;;\nwest;1,0;1,50;2,5e1;TRUE;x;\n"
     done = command("import", "items", "-", "--ignore", "note", "--decimal-comma", stdin=rows.encode("utf-16"))
@@ -132,10 +159,12 @@ def test_a_row_that_does_not_fit_is_named(items, command):
         "shop,id,price,due\nw,1,1,01/02/2027": "must be a date",
         "shop,id,price\nw,1,": "no value for the field price",
         "shop,id,price,colour\nw,1,1,red": 'does not know the field "colour".*--ignore',
+        "shop,id,price,tags.0\nw,1,1,red": "Give all of tags as JSON in one column",
         "shop,price\nw,1": 'no column "id".*each field of the key',
-        "shop,id,price,code\nw,1,1,007": "unique index code.*Stored until then: 0 records",
+        "shop,id,price,code\nw,1,1,007": "unique index code.*Change one of them.*Stored until then: 0 records",
         '{"shop": "w", "id": "1", "price": 1}': 'line 1: the field id is "1", but must be an integer',
         '{"shop": "w", "id": 1, "price": 1, "name": null}': "the field name is null",
+        '{"shop": "w", "id": 1, "price": 1, "tags": [5]}': "line 1: .*tags.* cannot be indexed",
     }.items():
         done = command("import", "items", "-", stdin=rows.encode())
         assert done.code and re.search(message, done.err), done.err

@@ -1,14 +1,14 @@
 """A table of format 1 becomes one of format 2 while it is read and written."""
 
 import json
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import pytest
 
-from shardkv import InvalidArgument, KeyTooLarge, Table, TableMismatch
+from shardkv import Client, InvalidArgument, KeyTooLarge, Table, TableMismatch
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.tables.blocking import steps
-from tests.shardkv.tables.shop import INDEXES, KEY, Order, numbers
+from tests.shardkv.tables.shop import INDEXES, KEY, ORDERS, Order, numbers
 
 FORMAT_1 = Table("orders", Order, key=KEY, indexes=INDEXES, unique={"invoice": "invoice"}, initial_format=1)
 
@@ -89,3 +89,35 @@ def test_format_1_refuses_an_index_that_0_4_0_would_maintain_wrongly(engine, ord
     newer.upgrade()
     newer.add_index("by_name")
     assert newer.index("by_name").count("ANN") == 10
+
+
+def test_an_upgrade_keeps_the_entries_of_a_record_whose_key_is_misread(engine, orders):
+    @dataclass
+    class Shouted(Order):
+        def __post_init__(self):
+            self.customer = self.customer.upper()
+
+    assert engine.table(Table("orders", Shouted, key=KEY, indexes=INDEXES)).upgrade()
+    assert orders.index("by_state").count() == 10
+
+
+@pytest.mark.parametrize("empty", [lambda db: db.delete_range(prefix="orders:"), lambda db: db.table(ORDERS).drop()])
+def test_an_emptied_table_of_format_1_stays_usable_for_clients_of_0_4_0(options, empty):
+    with Client(**options, timeout=60) as db:
+        db.table(FORMAT_1).migrate()
+        empty(db)
+        db.table(ORDERS).put(Order("ann", 1))
+        assert definition(db)["format"] == 1 and db.exists("orders:!invoice:!#ann#a1#")
+        db.table(ORDERS).upgrade(wait=0)
+        empty(db)
+        db.table(ORDERS).put(Order("ann", 1))
+        assert definition(db)["format"] == 2
+
+
+@pytest.mark.parametrize(("table", "number"), [(FORMAT_1, 1), (ORDERS, 2)])
+def test_records_that_have_lost_their_definition_keep_their_format(options, table, number):
+    with Client(**options, timeout=60) as db, Client(**options, timeout=60) as later:
+        db.table(table).put(Order("ann", 1))
+        db.delete("orders:!definition")
+        later.table(ORDERS).put(Order("ann", 2))
+        assert definition(db)["format"] == number

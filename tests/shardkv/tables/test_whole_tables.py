@@ -1,7 +1,7 @@
 """Calls on many records: `load`, `migrate` and `drop`; and tables beside the keys of others."""
 
 import math
-from dataclasses import replace
+from dataclasses import make_dataclass, replace
 
 import pytest
 
@@ -16,7 +16,7 @@ from shardkv import (
     UniqueViolation,
 )
 from shardkv.limits import Limits
-from shardkv.tables.blocking import bulk
+from shardkv.tables.blocking import bulk, definitions
 from tests.shardkv.tables.shop import INDEXES, KEY, ORDERS, Order, numbers
 
 BARE = Table("orders", Order, key=KEY)
@@ -91,6 +91,15 @@ def test_another_function_does_not_resume_a_migration(orders):
     assert states(orders) == {"second"}
 
 
+def test_an_error_of_the_programs_own_code_says_how_far_the_call_came(orders):
+    with pytest.raises(ZeroDivisionError) as caught:
+        orders.migrate(lambda order: replace(order, state=str(1 / (order.number - 5))))
+    assert "'orders:ann#a5#'" in caught.value.__notes__[0]
+    with pytest.raises(ZeroDivisionError) as caught:
+        orders.load(Order("bob", number, str(1 / (number - 5))) for number in range(10))
+    assert "first 4 records" in caught.value.__notes__[0]
+
+
 def test_a_named_migration_runs_once_among_all_callers(orders):
     changed = []
 
@@ -139,6 +148,26 @@ def test_a_table_neither_reads_nor_deletes_the_keys_of_others(engine):
     engine.put("orders:bob#a1#", "looks like a record")
     assert orders.drop() == 1
     assert dict(engine.scan()) == FOREIGN | {b"orders:bob#a1#": b"looks like a record"}
+
+
+def test_a_new_table_beside_many_keys_of_others_has_ready_indexes(engine, monkeypatch):
+    monkeypatch.setattr(definitions, "FOREIGN_KEYS_MAX", 3)
+    engine.put_many({f"orders:{number}": "" for number in range(10)})
+    orders = engine.table(ORDERS)
+    assert orders.index("by_state").page().items == []
+    orders.put(Order("ann", 1))
+    assert numbers(orders.index("by_state").scan()) == [1]
+
+
+def test_a_writer_finds_records_without_a_definition_behind_the_keys_of_others(engine, monkeypatch):
+    monkeypatch.setattr(definitions, "FOREIGN_KEYS_MAX", 3)
+    engine.put_many({f"orders:{number}": "" for number in range(10)})
+    orders = engine.table(ORDERS)
+    assert orders.index("by_state").count() == 0
+    engine.put("orders:ann#a1#", ORDERS._schema.codec.encode(Order("ann", 1)))
+    orders.put(Order("ann", 2))
+    with pytest.raises(InvalidArgument, match="not complete"):
+        orders.index("by_state").page()
 
 
 def test_a_table_named_queue_leaves_the_jobs_alone(engine):
@@ -199,3 +228,13 @@ def test_a_value_that_is_too_long_for_an_index_leaves_its_record_changeable(engi
     assert orders.delete("ann", 2)
     orders.add_index("invoice")
     assert orders.index("invoice").get("A").state == "sent"
+
+
+def test_add_index_names_a_record_with_too_many_items(options):
+    post = make_dataclass("Post", [("id", int), ("tags", list[int])])
+    with Client(**options, timeout=60, limits=Limits(operations_max=70)) as db:
+        db.table(Table("posts", post, key="id")).put_many([post(1, [1]), post(2, [*range(100)])])
+        posts = db.table(Table("posts", post, key="id", indexes={"tag": "tags[]"}))
+        with pytest.raises(BatchTooLarge, match=r"'posts:a2#'.*drop_index"):
+            posts.add_index("tag")
+        assert posts.drop_index("tag") and posts.delete(2)

@@ -4,6 +4,8 @@ import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from pydantic import AliasChoices, BaseModel, Field
+
 from shardkv import InvalidRecord, Table, TableMismatch, UniqueViolation, errors
 from tests.simulation import scheduler
 from tests.simulation.cluster import Shape
@@ -264,3 +266,21 @@ def index_is_read_with_a_new_validator():
         users.expect(found is not None, "The index hides a record.")
 
     return _play(script, size=5)
+
+
+class _RenamedItem(BaseModel):
+    owner: str
+    number: int
+    state: str
+    voucher: str | None = Field(validation_alias=AliasChoices("voucher", "code"))
+
+
+def field_of_a_unique_index_is_renamed():
+    async def script(users, table):
+        db = users.programs[2].db
+        await db.table(users.older).put(Item("dan", 0, "new", "z"))
+        renamed = db.table(Table("items", _RenamedItem, **users.declared | {"unique": {}}))
+        await renamed.migrate()
+        users.expect(await db.table(users.older).index("code").get("z"), "The index hides a record.")
+
+    return _play(script, size=1, has_writers=False)

@@ -33,7 +33,7 @@ from shardkv.cli.options import (
 )
 from shardkv.cli.progress import ProgressBar, RowProgress, cancel_slow_message
 from shardkv.cli.terminal import echo
-from shardkv.errors import InvalidArgument, InvalidRecord, ShardKVError, UnsupportedFormat
+from shardkv.errors import InvalidArgument, InvalidRecord, ShardKVError, UniqueViolation, UnsupportedFormat
 from shardkv.tables.definition import IndexDefinition, KeyField, describe, encode_definition
 from shardkv.tables.table import schema_of
 from shardkv.tables.untyped import UntypedTable
@@ -183,6 +183,15 @@ def query(
         stored = stored_table(db, name)
         reader = db.table(stored) if index is None else db.table(stored).index(index)
         fields = stored.definition.key if index is None else stored.definition.indexes[index].fields
+        if len(values) > len(fields):
+            names = ", ".join(field.describe() for field in fields)
+            raise click.UsageError(
+                f"This query takes at most {counted(len(fields), 'value')} ({names}), but got {len(values)}."
+            )
+        if len(values) == len(fields) and any(bound is not None for bound in bounds.values()):
+            raise click.UsageError(
+                "--start, --stop and --prefix apply to the field after the values, and none is left."
+            )
         leading = _parsed(values, fields, null)
         for bound in ("start", "stop"):
             if bounds[bound] is not None:
@@ -323,6 +332,8 @@ def _load(db: Client[bytes], stored: UntypedTable, records: RecordFile) -> tuple
         try:
             count = db.table(stored).load(noting_keys(), progress=lambda step: bar.show(0, step.done))
         except ShardKVError as error:
+            if isinstance(error, UniqueViolation):
+                error.hint = "Change one of them, in the file or in the table."
             loaded = counted(error.detail.get("loaded", 0), "record")
             raise with_progress(error, f"Stored until then: {loaded}. You can import the whole file again.") from error
         repeated, warning = keys.report(advice="To keep every row, give each its own key.")
@@ -337,11 +348,12 @@ def _load(db: Client[bytes], stored: UntypedTable, records: RecordFile) -> tuple
 @_format
 @json_option("Print the number of records as a JSON object.")
 @with_target
-def export_records(target: ClientOptions, /, name: str, file: str, **given: str | None) -> None:
+def export_records(target: ClientOptions, /, name: str, file: str, **given: str | None) -> int:
     """Write the records of a table to FILE in key order, by default as JSON lines. Pass `-` for standard output.
 
     JSON lines are exact. In CSV, null, a missing field and an empty text all become an empty cell. Neither has the
-    TTLs or the definition; `shardkv export --prefix NAME:` does. A FILE that ends in .gz is compressed.
+    TTLs or the definition; `shardkv export --prefix NAME:` does. A FILE that ends in .gz is compressed. It skips
+    a record that is not a JSON object with a warning, and then exits with 1.
 
     \b
     Example:
@@ -349,6 +361,7 @@ def export_records(target: ClientOptions, /, name: str, file: str, **given: str 
       shardkv table export orders - | head
     """
     form = given["format"] or format_of_name(file) or "jsonl"
+    inexact = 0
     with target.client() as db:
         stored = stored_table(db, name)
         with open_output(file) as out, RowProgress("Exporting", None, visible=not is_stream(file)) as bar:
@@ -357,20 +370,27 @@ def export_records(target: ClientOptions, /, name: str, file: str, **given: str 
                 if form == "jsonl":
                     write_lines(records, packed)
                 else:
-                    write_csv(records, packed, stored.definition.history, "," if form == "csv" else "\t")
+                    inexact = write_csv(records, packed, stored.definition.history, "," if form == "csv" else "\t")
             if not records.count and not is_stream(file) and has_content(file):
                 message = f"The table {name} is empty. {file} is not, and was not overwritten."
                 raise InvalidArgument(message, hint="Check the name and --keyspace, or delete the file.")
     if records.expiring:
         echo(f"Warning: the file lacks the TTLs of {counted(records.expiring, 'record')}.", err=True)
+    if inexact:
+        echo(
+            f"Warning: an import of this file can change {counted(inexact, 'record')}, because a missing field and an "
+            "empty text look like null. Export JSON lines to keep them apart.",
+            err=True,
+        )
     if wants_json():
         click.echo(as_json({"exported": records.count}), err=is_stdout(file))
     else:
         echo(f"Exported {counted(records.count, 'record')}.", err=True)
+    return FAILED if records.skipped else 0
 
 
 class _ExportedRecords:
-    """Iterates over the JSON of all records, and counts them. Raises InvalidRecord."""
+    """Iterates over the JSON of all records, and counts them."""
 
     def __init__(self, db: Client[bytes], stored: UntypedTable, bar: RowProgress) -> None:
         self._db = db
@@ -378,12 +398,19 @@ class _ExportedRecords:
         self._bar = bar
         self.count = 0
         self.expiring = 0
+        self.skipped = 0
 
     def __iter__(self) -> Iterator[bytes]:
         for key, data, ttl_s in self._db.scan(*self._schema.keys.records, with_ttl=True):
             if (record_id := self._schema.id_in(key)) is not None:
                 if self.count % ROWS_PER_UPDATE == 0:
                     self._bar.show(0, self.count)
+                try:
+                    record = self._schema.decode(data, record_id)
+                except InvalidRecord as error:
+                    echo(f"Warning: {error.message}", err=True)
+                    self.skipped += 1
+                    continue
                 self.count += 1
                 self.expiring += ttl_s != math.inf
-                yield self._schema.decode(data, record_id)
+                yield record

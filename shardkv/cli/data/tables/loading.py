@@ -13,7 +13,7 @@ from shardkv.cli.data.importing.reader import ColumnReader, ReadOptions
 from shardkv.cli.data.importing.rows import Columns, folded, quoted
 from shardkv.cli.data.tables.cells import KINDS, check_json, json_of
 from shardkv.errors import InvalidArgument
-from shardkv.tables.definition import TableDefinition
+from shardkv.tables.definition import TableDefinition, parse_document
 from shardkv.tables.history import KnownField
 from shardkv.tables.table import schema_of
 from shardkv.tables.untyped import UntypedTable
@@ -60,6 +60,8 @@ class RecordFile:
     ) -> None:
         self._schema = schema_of(table)
         self._fields = known_fields(table.definition, types)
+        indexes = table.definition.maintained().values()
+        self._indexed_paths = [field for index in indexes for field in index.fields if field.path]
         self._has_history = bool(table.definition.history.types)
         self._ignored = {*map(folded, ignored)}
         self._decimal_comma = decimal_comma
@@ -72,9 +74,16 @@ class RecordFile:
             data = msgspec.json.encode(self._document(columns))
             try:
                 record_id = self._schema.id_of(data)
+                self._check_paths(data)
             except InvalidArgument as error:
                 raise self.reader.lines.bad(error.message.rstrip(".")) from None
             yield self._schema.keys.prefix + record_id, data
+
+    def _check_paths(self, data: bytes) -> None:
+        """Check the indexed values inside fields of JSON. The put does too, but cannot name the line."""
+        document = parse_document(data) if self._indexed_paths else {}
+        for field in self._indexed_paths:
+            field.parts_in(document)
 
     def _document(self, columns: Columns) -> dict[str, msgspec.Raw]:
         document = {}
@@ -89,7 +98,7 @@ class RecordFile:
             if name is not None and (value := self._value(name, cell)) is not None:
                 document[name] = value
         for name, field in self._fields.items():
-            if field.required and name not in document:
+            if field.required and document.keys().isdisjoint((name, *field.aliases)):
                 hint = "Give it a value. The table's record type has no default for it."
                 raise self.reader.lines.bad(f"it has no value for the field {name}", hint)
         return document
@@ -106,8 +115,11 @@ class RecordFile:
             return similar[0]
         if not is_text and not self._has_history:  # JSON has kinds of its own
             return column
+        problem = f"the table does not know the field {quoted(column)}"
+        if (parent := column.partition(".")[0]) in self._fields:
+            raise self.reader.lines.bad(problem, f"Give all of {parent} as JSON in one column, or pass --ignore.")
         raise self.reader.lines.bad(
-            f"the table does not know the field {quoted(column)}",
+            problem,
             f"`shardkv table show` lists its fields. Rename it, pass --ignore {quoted(column)}, "
             f"or pass --type {quoted(column + '=KIND')} with one of "
             f"{', '.join(KINDS)}.",

@@ -29,9 +29,13 @@ def write_lines(records: Iterable[bytes], out: IO[bytes]) -> None:
         out.write(escaped_bytes(line, json=True) if on_terminal else line)
 
 
-def write_csv(records: Iterable[bytes], out: IO[bytes], history: TypeHistory, delimiter: str) -> None:
-    """Write a column for each field that any record has. Only the last record shows which these are."""
+def write_csv(records: Iterable[bytes], out: IO[bytes], history: TypeHistory, delimiter: str) -> int:
+    """Write a column for each field that any record has. Only the last record shows which these are.
+
+    Returns the number of records with an empty cell that an import may read as something else.
+    """
     kinds: dict[str, str] = {}
+    inexact = 0
     with tempfile.TemporaryFile() as spool:
         for record in records:
             for name in _FIELDS.decode(record):
@@ -41,10 +45,13 @@ def write_csv(records: Iterable[bytes], out: IO[bytes], history: TypeHistory, de
         spool.seek(0)
         if kinds:
             _write_row(out, kinds, delimiter)
+        nullable = [name for name in kinds if history.known(name).nullable]
         for fields in map(_FIELDS.decode, spool):
+            inexact += len(fields) < len(kinds) or any(bytes(fields[name]) == b'""' for name in nullable)
             _write_row(
                 out, (cell_of(bytes(fields.get(name, b"null")), kind) for name, kind in kinds.items()), delimiter
             )
+    return inexact
 
 
 def _write_row(out: IO[bytes], cells: Iterable[str], delimiter: str) -> None:
