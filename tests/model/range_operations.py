@@ -4,6 +4,7 @@ import copy
 import time
 from contextlib import suppress
 
+from shardkv import Overloaded
 from shardkv.errors import OutcomeUnknown, SnapshotLost
 from shardkv.topology.tokens import hash_token
 from shardkv.wire.checks import next_prefix
@@ -122,11 +123,22 @@ def delete_range__limited(c):
         c.wrote(key, None)
 
 
+def _take_snapshot(c, options):
+    """On a slow machine, the snapshots of all callers together can pause a node for longer than it allows."""
+    while True:
+        try:
+            return c.call("snapshot", **options)
+        except Overloaded as error:
+            if "for a tenth of the time" not in error.message:
+                raise
+            time.sleep(error.detail["retry_after_ms"] / 1000)
+
+
 @operation
 def snapshot(c):
     """A fault may end the snapshot of a cluster."""
     options = c.maybe(start=c.prefix, stop=next_prefix(c.prefix), prefix=c.prefix, keep=600) if c.partition else {}
-    with suppress(*() if c.calm else [SnapshotLost]), c.inside(c.call("snapshot", **options)) as view:
+    with suppress(*() if c.calm else [SnapshotLost]), c.inside(_take_snapshot(c, options)) as view:
         earlier = copy.copy(c)
         earlier.db, earlier.rows = view, copy.deepcopy(c.rows)
         earlier.check_ttl = lambda key, seconds: None  # its clock stands still

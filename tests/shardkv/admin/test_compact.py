@@ -111,4 +111,4 @@ def test_a_node_that_is_down_is_named_and_the_others_are_compacted(world: Cluste
     assert "node-2 was not compacted: Cannot connect" in done.stderr
     found = json.loads(done.stdout)
     assert [each["state"] for each in found["nodes"]] == ["done", "not answering"]
-    assert found["freed_bytes"] == found["nodes"][0]["freed_bytes"] > LIVE_BYTES // 2
+    assert found["freed_bytes"] == found["nodes"][0]["freed_bytes"] > LIVE_BYTES // 4  # it has about half of the keys

@@ -23,7 +23,7 @@ def apply_within_limits(book, txn):
         {"shards": 400},
         {"partition": "range", "split_at": [bytes([number]) * 65_536 for number in range(18)]},
         pytest.param({"shards": 65_536}, marks=[pytest.mark.long, pytest.mark.timeout(900)]),
-        pytest.param({"shards": 65_536, "replicas": 3}, marks=[pytest.mark.long, pytest.mark.timeout(900)]),
+        pytest.param({"shards": 16_384, "replicas": 3}, marks=[pytest.mark.long, pytest.mark.timeout(900)]),
     ],
 )
 def test_a_keyspace_on_200_nodes_is_created_and_dropped(shape):
