@@ -22,6 +22,8 @@ from shardkv.wire.checks import check_keys
 from shardkv.wire.frames import Call, Read, Request, Write, route_of, shard_of
 from shardkv.wire.hello import login_required, password_needs_tls, tls_required
 from shardkv.wire.messages import AccessState, Login, Op, ScanRequest
+from shardkv.wire.moves import is_move, move_of
+from shardkv.wire.spans import next_prefix
 from shardkv.wire.transactions import ClaimRequest, check_claim, check_commit, is_commit
 from shardkv.wire.watch import WatchRequest
 
@@ -180,6 +182,9 @@ class Guard:
                     check_keys(request.keys, self._server.limits)
                 for keyspace in self._keyspaces(connection, request, request.routes, rights):
                     rights.check_keys(right, keyspace, request.keys)
+                    if isinstance(request, Write) and is_move(request):
+                        prefix = move_of(request).prefix
+                        rights.check_range(right, keyspace, prefix, next_prefix(prefix))
         elif rights is not _ALL and request.op in _OPERATIONS:  # no service has a handler for another number
             self._check_call(connection, request, rights)
 

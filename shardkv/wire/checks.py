@@ -15,6 +15,7 @@ from shardkv.limits import Limits
 from shardkv.units import LEAST, MOST, TTL_MS_MAX, in_range, parse_number
 from shardkv.wire.frames import KEEP_TTL, SESSION_ID_BYTES, Read, Write
 from shardkv.wire.messages import Kind
+from shardkv.wire.moves import is_move, move_of
 from shardkv.wire.spans import next_prefix as next_prefix
 from shardkv.write_batch import Text, pack_text
 
@@ -120,6 +121,11 @@ def _check_ids(write: Write, count: int) -> None:
 def _check_columns(write: Write, count: int) -> None:
     """Check the columns that only some writes use: kinds other than puts, TTLs, and expected versions."""
     kinds, expected = write.kinds, write.expected
+    if isinstance(kinds, bytes) and is_move(write):
+        move_of(write)
+        if kinds.count(DELETE) < len(kinds) - 1:
+            raise InvalidArgument("The rows that follow a move must be deletes.")
+        kinds = bytes((PUT,)) + kinds[1:]  # like a put, it has a value, and may have a TTL
     if isinstance(kinds, int):
         kinds = bytes((kinds if 0 < kinds < 256 else 0,)) * count
     if kinds.strip(_KINDS):

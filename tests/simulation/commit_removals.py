@@ -84,7 +84,7 @@ COMMIT_REMOVALS = {
     "T4/in-flight": ("put_is_in_flight_when_a_part_is_checked", "is lost", _returns(ClaimTable._wait_for_group, None)),
     "T5/reads": (BETWEEN, "A get misses", _returns(LockWait.locked_rows, {})),
     "T5/scans": (BETWEEN, "A scan misses", _returns(LockWait.for_range, None)),
-    "T5/counts": (BETWEEN, "count or delete misses", (RangeSteps._page, "if tablet in claims.queues:", "if False:")),
+    "T5/counts": (BETWEEN, "count or delete misses", (RangeSteps.page, "if tablet in claims.queues:", "if False:")),
     "T5/later": (
         "lease_expires_while_a_read_waits",
         "can starve",

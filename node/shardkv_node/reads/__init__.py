@@ -3,6 +3,7 @@
     row_reads   builds the answer from the store
     read_gate   holds the answer until it is safe to send
     long_calls  runs scans, counts and deletes of ranges in short steps, between other requests
+    mover       reads the first rows of a range, and has them written under other keys
 
 Before these, ../service.py checks the route, and waits for the locks of transactions.
 

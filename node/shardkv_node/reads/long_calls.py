@@ -93,15 +93,25 @@ class LongCalls:
         else:
             asyncio.get_running_loop().call_soon(self._step, waiting)
 
-    def _step(self, waiting: _Waiting | None = None) -> None:
-        loop = asyncio.get_running_loop()
-        started_at = loop.time()
-        connection, request_id, call, caller = waiting or self._calls.pop()
-        has_more = not connection.closed and _run_step(connection, request_id, call, self._on_error)
+    def run(self, connection: ServerConnection, request_id: int, call: Stepped, *, caller: int) -> None:
+        """Like `start`, for a call that usually has only one short step. That runs now, like a read or write."""
+        has_more = _run_step(connection, request_id, call, self._on_error)
+        self._continue((connection, request_id, call, caller), has_more=has_more)
+
+    def _continue(self, waiting: _Waiting, *, has_more: asyncio.Future[None] | bool) -> None:
+        connection, request_id, call, caller = waiting
         if isinstance(has_more, asyncio.Future):
             has_more.add_done_callback(lambda _: self.start(connection, request_id, call, caller=caller))
         elif has_more:
             self.start(connection, request_id, call, caller=caller)
+
+    def _step(self, waiting: _Waiting | None = None) -> None:
+        loop = asyncio.get_running_loop()
+        started_at = loop.time()
+        waiting = waiting or self._calls.pop()
+        connection, request_id, call, _ = waiting
+        has_more = not connection.closed and _run_step(connection, request_id, call, self._on_error)
+        self._continue(waiting, has_more=has_more)
         if not self._calls.callers:
             self._is_running = False
             return
@@ -174,7 +184,7 @@ class RangeSteps:
         total, frontier = 0, request_args.start
         skipping = PartialWait(self._committer.claims, deadline) if request_args.partial else None
         for step in range(1, COUNT_STEPS + 1):
-            page = yield from self._page(request.route, frontier, request_args.stop, STEP_ROWS, deadline, skipping)
+            page = yield from self.page(request.route, frontier, request_args.stop, STEP_ROWS, deadline, skipping)
             total += len(page.keys)
             if page.frontier is None or step == COUNT_STEPS:
                 problems = [] if skipping is None else skipping.problems
@@ -200,7 +210,7 @@ class RangeSteps:
     ) -> Stepped:
         """Delete the keys of one step, in an atomic write."""
         limit = STEP_ROWS if request_args.limit is None else min(request_args.limit, STEP_ROWS)
-        page = yield from self._page(request.route, request_args.start, request_args.stop, limit, deadline)
+        page = yield from self.page(request.route, request_args.start, request_args.stop, limit, deadline)
         if not page.keys and not (request_args.session and request_args.again):
             self._reveal(connection, request, deadline, DeleteRangeReply(0, page.frontier))
             return
@@ -215,7 +225,7 @@ class RangeSteps:
         except ShardKVError as error:
             raise to_reported_error(error) from None
 
-    def _page(
+    def page(
         self,
         route: int | None,
         start: bytes,
@@ -223,8 +233,13 @@ class RangeSteps:
         limit: int,
         deadline: float | None,
         skipping: PartialWait | None = None,
+        *,
+        has_rows: bool = False,
     ) -> Generator[asyncio.Future[None] | None, None, ScanPage]:
-        """Return the next keys, after as many steps as that takes. Raises the error if the shard is not served."""
+        """Return the next keys, after as many steps as that takes. Raises the error if the shard is not served.
+
+        `has_rows`: return their values and versions too.
+        """
         claims = self._committer.claims
         wait: LockWait | None = None
         while True:
@@ -232,7 +247,14 @@ class RangeSteps:
             if self._store.ready_to_scan([tablet]):
                 shards = [self._topology().shards.get(shard_of(route or 0))]
                 page = self._store.scan_page(
-                    [tablet], start, stop, limit=limit, bytes_max=STEP_BYTES, keys_only=True, shards=shards
+                    [tablet],
+                    start,
+                    stop,
+                    limit=limit,
+                    bytes_max=STEP_BYTES,
+                    keys_only=not has_rows,
+                    with_versions=has_rows,
+                    shards=shards,
                 )
                 if self._gate.is_too_early([tablet]):
                     lock = self._gate.later([tablet])

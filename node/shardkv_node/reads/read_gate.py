@@ -20,10 +20,10 @@ from shardkv.errors import ShardFenced
 from shardkv.limits import Limits
 from shardkv.transport.loop import tick_of
 from shardkv.transport.server_connection import Incoming
-from shardkv.wire.frames import Answer, Values
+from shardkv.wire.frames import Answer, Values, Written
 from shardkv_node.writes.committer import Committer
 
-_Held = tuple[Incoming, Answer | Values, int, set[int]]
+_Held = tuple[Incoming, Answer | Values | Written, int, set[int]]
 """A request, its reply, the size of the values in that, and its replicated tablets."""
 _tablets_of = itemgetter(3)
 
@@ -86,11 +86,18 @@ class ReadGate:
         else:
             self._send(incoming, reply, size, tablets)
 
+    def answer_write(self, incoming: Incoming, reply: Written, tablets: Collection[int]) -> None:
+        """Answer a write that has only read, and found nothing to change. Requires the same as `answer_call`."""
+        if self._is_leased(tablets):
+            incoming[0].answer(reply)
+        else:
+            self._send(incoming, reply, 0, tablets)
+
     def _is_leased(self, tablets: Collection[int]) -> bool:
         replicated = self._committer.replicated.intersection(tablets)
         return bool(replicated) and self._committer.replicas.is_leased(replicated)
 
-    def _send(self, incoming: Incoming, reply: Answer | Values, size: int, tablets: Collection[int]) -> None:
+    def _send(self, incoming: Incoming, reply: Answer | Values | Written, size: int, tablets: Collection[int]) -> None:
         replicated = self._committer.replicated.intersection(tablets)
         if not replicated:
             incoming[0].answer(reply)

@@ -28,8 +28,9 @@ from shardkv.transactions.buffered_write import BufferedWrite
 from shardkv.units import Ttl, Ttls, format_number, ms_to_seconds, to_ttl_ms
 from shardkv.value_codec import CheckedCodec, Item
 from shardkv.wire.checks import check_bounded, check_keys, check_limit, check_values, to_amount, to_bounds, to_version
-from shardkv.wire.frames import WANT_EXISTED, WANT_NO_VALUES, WANT_TTLS, WANT_VERSIONS, Read, Write
+from shardkv.wire.frames import WANT_EXISTED, WANT_NO_VALUES, WANT_TTLS, WANT_VERSIONS, Read, Write, encode
 from shardkv.wire.messages import NOTHING, Kind, Op, ShardProblem, decode_any
+from shardkv.wire.moves import MOVE, Move
 from shardkv.write_batch import Text, WriteBatch, pack_text, ttl_column
 
 REQUEST_OPERATIONS = 1_000
@@ -132,6 +133,19 @@ def pop(key: Text, limits: Limits) -> WriteCall:
     keys = [pack_text(key, "key")]
     check_keys(keys, limits)
     return WriteCall(_write(POP, keys, [b""]))
+
+
+def move(key: bytes, rows: Move, ttl_s: float | None, deletes: Mapping[bytes, int | None]) -> WriteCall:
+    """Build the call of a MOVE, for `popped`. `deletes`: other keys to delete, and the versions that they must have."""
+    count = len(deletes)
+    write = _write(
+        bytes((MOVE,)) + bytes((DELETE,)) * count,
+        [key, *deletes],
+        [encode(rows)] + [b""] * count,
+        ttl_ms=[to_ttl_ms(ttl_s)] + [0] * count,
+        expected=[None, *deletes.values()],
+    )
+    return WriteCall(write)
 
 
 def incr(key: Text, by: int, limits: Limits, *, ttl: Ttl | None = None, ttl_if_new: Ttl | None = None) -> WriteCall:
