@@ -40,6 +40,8 @@ class StoreContext(_StateKeeper):
     """No other process uses its keys, and a call costs no round trip."""
     can_watch: bool = False
     """It has the `watch` of a client."""
+    can_move: bool = False
+    """It has the `_move` of a client."""
     takes_timeouts: bool = False
     """Its calls take `timeout`."""
     orders_lock_waiters: bool = False

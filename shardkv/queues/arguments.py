@@ -5,20 +5,24 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterable, Mapping
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 from msgspec import Struct
 
 from shardkv.backoff import backoff_s
 from shardkv.errors import InvalidArgument
-from shardkv.queues.format import ID_LENGTH
+from shardkv.queues.format import ID_LENGTH, JobHeader
 from shardkv.units import Ttl, to_seconds
 
 DEFAULT_LEASE_S = 30.0
+DEFAULT_GRACE_S = 25.0
+"""Less than the 30 seconds after which Kubernetes kills a process that it has told to stop."""
+CONCURRENCY_MAX = 10_000
 JOBS_PER_WRITE_MAX = 1000
-"""A take has four operations for each job, a finish four, and a request at most 10,000."""
+"""A change has up to five operations for each job, and a request at most 10,000."""
 SECONDS_MAX = 100 * 365 * 86400
-ERROR_LENGTH_MAX = 4000
+SUSPECT_AFTER_LEASES = 2
+"""A job whose lease has ended this often runs alone. Once is no sign: any restart of a worker can cause that."""
 JITTER = 0.25
 """A backoff is up to this much longer, so that jobs that have failed together do not return together."""
 
@@ -31,6 +35,24 @@ class WantedJobs(Struct, frozen=True, gc=False):
     count: int
     wait_s: float
     lease_s: float
+    has_company: bool = False
+    """Whether the worker runs other jobs beside these. It then isolates a suspect itself."""
+
+
+class StopFlag(Protocol):
+    """An event of `threading`, `asyncio` or `multiprocessing`."""
+
+    def is_set(self) -> bool: ...
+
+
+class WorkOptions(Struct, frozen=True):
+    """The arguments of `work`."""
+
+    concurrency: int
+    time_limit_s: float
+    lease_s: float
+    stop: StopFlag | None
+    grace_s: float
 
 
 class RetryPolicy(NamedTuple):
@@ -39,6 +61,15 @@ class RetryPolicy(NamedTuple):
     max_attempts: int | None
     backoff_s: float
     backoff_max_s: float
+    max_interruptions: int = 0
+
+    def excuses(self, header: JobHeader) -> bool:
+        """Return whether one more interruption of this job uses no attempt."""
+        return header.interruptions < self.max_interruptions
+
+    def suspects(self, header: JobHeader) -> bool:
+        """Return whether this job may be one that kills its workers. Only if it runs alone can that be known."""
+        return header.ended_leases >= SUSPECT_AFTER_LEASES and self.max_interruptions > 0
 
     def is_exhausted(self, attempts: int) -> bool:
         return self.max_attempts is not None and attempts >= self.max_attempts
@@ -49,11 +80,12 @@ class RetryPolicy(NamedTuple):
         return backoff_s(attempts - 1, initial_s=initial_s, max_s=self.backoff_max_s)
 
 
-def to_policy(max_attempts: int | None, backoff: Ttl, backoff_max: Ttl) -> RetryPolicy:
+def to_policy(max_attempts: int | None, backoff: Ttl, backoff_max: Ttl, max_interruptions: int) -> RetryPolicy:
     return RetryPolicy(
         max_attempts=None if max_attempts is None else to_integer(max_attempts, "max_attempts", least=1),
         backoff_s=to_duration_s(backoff, "backoff"),
         backoff_max_s=to_duration_s(backoff_max, "backoff_max"),
+        max_interruptions=to_integer(max_interruptions, "max_interruptions", least=0),
     )
 
 
@@ -89,6 +121,20 @@ def to_wanted(count: int, *, wait: Ttl | None, lease: Ttl) -> WantedJobs:
     )
 
 
+def to_work_options(
+    concurrency: int, *, time_limit: Ttl | None, lease: Ttl, stop: StopFlag | None, grace: Ttl
+) -> WorkOptions:
+    if stop is not None and not callable(getattr(stop, "is_set", None)):
+        raise InvalidArgument(f"`stop` must be an event with the method is_set, not {type(stop).__name__}.")
+    return WorkOptions(
+        concurrency=to_integer(concurrency, "concurrency", least=1, most=CONCURRENCY_MAX),
+        time_limit_s=math.inf if time_limit is None else to_duration_s(time_limit, "time_limit", least=0.001),
+        lease_s=to_lease_s(lease),
+        stop=stop,
+        grace_s=to_duration_s(grace, "grace", most=math.inf),
+    )
+
+
 def to_list(elements: Iterable[Element], what: str) -> list[Element]:
     """Copy to a list. A string or a dict is refused: it is one payload or id, and iterating over it is a mistake."""
     if isinstance(elements, str | bytes | bytearray | memoryview | Mapping) or not isinstance(elements, Iterable):
@@ -96,20 +142,15 @@ def to_list(elements: Iterable[Element], what: str) -> list[Element]:
     return list(elements)
 
 
+def to_cursor(cursor: str) -> bytes:
+    if not isinstance(cursor, str) or not re.fullmatch("(wait|run|dead):[0-9a-z:]{1,100}", cursor):
+        raise InvalidArgument(
+            f"{cursor!r:.60} is not the cursor of a job.", hint="Take it from the last job of a page."
+        )
+    return cursor.encode()
+
+
 def to_id(id: str) -> bytes:
     if not isinstance(id, str) or not re.fullmatch(f"[0-9a-f]{{{ID_LENGTH}}}", id):
         raise InvalidArgument(f"{id!r:.60} is not the id of a job, which has {ID_LENGTH} hex digits.")
     return id.encode()
-
-
-def to_error_text(error: BaseException | str) -> str:
-    """Return the text of a dead letter. That of an exception has its message first, then the end of its traceback."""
-    import traceback  # here, because it takes long to load
-
-    if isinstance(error, BaseException):
-        summary = "".join(traceback.format_exception_only(error))[: ERROR_LENGTH_MAX // 2].rstrip()
-        frames = "".join(traceback.format_tb(error.__traceback__))[-ERROR_LENGTH_MAX // 2 + 1 :]
-        error = f"{summary}\n{frames}".rstrip()
-    elif not isinstance(error, str):
-        raise InvalidArgument(f"The error of a job must be an exception or a string, not {type(error).__name__}.")
-    return error.encode(errors="backslashreplace").decode()[:ERROR_LENGTH_MAX]

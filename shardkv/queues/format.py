@@ -1,4 +1,4 @@
-"""The stored format of a queue, number 1. Pure.
+"""The stored format of a queue, number 2. Pure.
 
 Each key of a queue starts with `queue:{NAME}:`, so all are in one shard of a hash keyspace, and one grant covers them.
 
@@ -7,45 +7,58 @@ Each key of a queue starts with `queue:{NAME}:`, so all are in one shard of a ha
     run:TOKEN:ID                job     taken by a worker
     lease:TOKEN:ID              empty   the lease of that worker, with a TTL
     dead:ID                     job     a dead letter
-    payload:ID                  bytes   a payload that is too large to move with its job
+    payload:ID                  bytes   a payload that is too large to move with its job, or that of a unique job
+    unique:DIGEST               ID      the last job that was put with a unique key
+    period:NAME                 TIME    the last period of a schedule that was handled
+    move                                never exists: it is the row of each MOVE
 
     NAME    the name in UTF-8, percent-encoded except for letters, digits and `_.-~@/`
     RANK    255 minus the priority: 2 hex digits
     TIME    microseconds since 1970, by the writer's clock: 14 hex digits
-    ID      the TIME of the put, and 10 random hex digits
-    TOKEN   16 random hex digits, new for each take
+    ID      the TIME at which the job first becomes ready, and 10 random hex digits
+    TOKEN   `s` (solo) or `t` (together with other jobs of its worker), and 16 random hex digits, new for each take
+    DIGEST  the first 32 hex digits of the SHA-256 of the unique key in UTF-8
     job     a JSON array with the fields of `JobHeader`, a line feed, and the payload unless it is separate
 
 For example, `queue:{mail}:wait:now:ff:06651728988000:066517289880003f9a01c2d7` may have the value
 
-    [1,"json",0,0,1800000000000000,false,""]
+    [1,"json",0,0,1800000000000000,false,"",0,0,""]
     {"to":"ann"}
 
 Invariant: a job has exactly one of the keys that are marked `job`, from its put until it is finished or purged.
 
-Ready jobs have their own range so that no clock can hide them. The delayed ones follow directly, so one scan finds both
-the ready jobs and the next due time, and one watch covers both. The lease is a separate key so that the node's clock
-ends it, and so that a renewal leaves the job's version alone.
+Ready jobs have their own range so that no clock can hide them. A delayed job that is due joins them before the next
+take. One watch covers both ranges. The lease is a separate key so that the node's clock ends it, and so that a renewal
+leaves the job's version alone. The node takes a job without changing its value, so that does not count the attempt yet.
+
+Format 1, of 0.4.0, has neither `unique:` nor `period:`, nor the last three fields of the header. Its TOKEN has no
+letter, its running jobs count their attempt, and its ID starts with the TIME of the put. Programs of both formats can
+share a queue, so the first field of a header is still 1. Those of format 1 drop the new fields when they rewrite a job,
+and leave its `unique:` key behind. That is why only `payload:ID`, which they delete, proves that a unique job exists.
 """
 
 from __future__ import annotations
 
+import hashlib
 import re
 from urllib.parse import quote, unquote
 
 import msgspec
+from msgspec.structs import replace
 
 from shardkv.errors import InvalidArgument, UnsupportedFormat
 from shardkv.write_batch import pack_text
 
 FORMAT = 1
-"""Never renumber. Fields that older readers may drop go to the end of `JobHeader`; other changes need a number."""
+"""The oldest format whose programs can handle a job. Fields that they may drop go to the end of `JobHeader`."""
 ALL_QUEUES = b"queue:{"
 NAME_LENGTH_MAX = 255
 PRIORITY_MAX = 255
 ID_LENGTH = 24
+TIME_LENGTH = 14
+SOLO, TOGETHER = b"s", b"t"
 
-_QUEUE_KEY = re.compile(rb"(queue:\{([\w.~@/%-]+)\}:)(?:wait|run|lease|dead|payload):")
+_QUEUE_KEY = re.compile(rb"(queue:\{([\w.~@/%-]+)\}:)(?:wait|run|lease|dead|payload|(unique|period)):")
 _WAITING_KEY = re.compile(
     rb"(?:now:([0-9a-f]{2}):([0-9a-f]{14})|until:([0-9a-f]{14}):([0-9a-f]{2})):[0-9a-f]{24}",
 )
@@ -59,13 +72,19 @@ class JobHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Of the payload: "bytes", "text" or "json"."""
     priority: int
     attempts: int
-    """Takes so far, without those that were released."""
+    """Takes so far, without those that were released or interrupted."""
     since_us: int
     """When it became ready, will become ready, or died. A running job keeps the time at which it became ready."""
     is_separate: bool
     """Whether the payload has its own key."""
     error: str
     """Of a dead letter."""
+    interruptions: int = 0
+    """Takes that have ended without a fault of the job, and without a release."""
+    ended_leases: int = 0
+    """Those of them whose lease has ended, while its worker had other jobs too."""
+    unique: str = ""
+    """The key with which it was put, if any."""
 
 
 class StoredJob(msgspec.Struct, gc=False):
@@ -83,12 +102,8 @@ class QueueKeys:
     """The keys of one queue. Its attributes are their prefixes. Raises InvalidArgument for a bad name."""
 
     def __init__(self, name: str) -> None:
-        if not isinstance(name, str) or not 0 < len(name) <= NAME_LENGTH_MAX:
-            raise InvalidArgument(
-                f"The name of a queue must be a string of 1 to {NAME_LENGTH_MAX} characters, not {name!r:.60}."
-            )
         self.name = name
-        prefix = b"%s%s}:" % (ALL_QUEUES, quote(pack_text(name, "queue name"), safe="@/").encode())
+        self.prefix = prefix = b"%s%s}:" % (ALL_QUEUES, _quoted(pack_name(name, "name of a queue", "queue name")))
         self.waiting = prefix + b"wait:"
         self.ready = self.waiting + b"now:"
         self.delayed = self.waiting + b"until:"
@@ -96,6 +111,7 @@ class QueueKeys:
         self.leases = prefix + b"lease:"
         self.dead = prefix + b"dead:"
         self.payloads = prefix + b"payload:"
+        self.move = prefix + b"move"
 
     def ready_key(self, header: JobHeader, id: bytes) -> bytes:
         return b"%s%02x:%014x:%s" % (self.ready, PRIORITY_MAX - header.priority, header.since_us, id)
@@ -108,6 +124,32 @@ class QueueKeys:
 
     def lease_key(self, running_key: bytes) -> bytes:
         return self.leases + running_key[len(self.running) :]
+
+    def unique_key(self, unique: str) -> bytes:
+        digest = hashlib.sha256(pack_name(unique, "unique key of a job", "unique key")).hexdigest()[:32]
+        return b"%sunique:%s" % (self.prefix, digest.encode())
+
+    def period_key(self, name: str) -> bytes:
+        return b"%speriod:%s" % (self.prefix, _quoted(name.encode()))
+
+    def first_keys(self, id: bytes) -> list[bytes]:
+        """Return the keys that a job can have while it waits for its first attempt. Its id lacks only the rank."""
+        time = id[:TIME_LENGTH]
+        ranks = [b"%02x" % rank for rank in range(PRIORITY_MAX + 1)]
+        ready = [b"%s%s:%s:%s" % (self.ready, rank, time, id) for rank in ranks]
+        return ready + [b"%s%s:%s:%s" % (self.delayed, time, rank, id) for rank in ranks]
+
+    def company_of(self, key: bytes) -> bytes | None:
+        """Return SOLO or TOGETHER for the key of a running job. None for other jobs, and for a take of format 1."""
+        letter = key[len(self.running) : len(self.running) + 1]
+        return letter if letter in (SOLO, TOGETHER) and key.startswith(self.running) else None
+
+    def read(self, key: bytes, value: bytes, version: int) -> StoredJob:
+        """Parse a row, and count the attempt of a running job. Raises UnsupportedFormat."""
+        job = decode_job(key, value, version)
+        if self.company_of(key) is not None:
+            job.header = replace(job.header, attempts=job.header.attempts + 1)
+        return job
 
     def first_not_due(self, now_us: int) -> bytes:
         """Return the bound between the delayed jobs that are due and the others."""
@@ -125,9 +167,30 @@ class QueueKeys:
         return int(found[1] or found[4], 16), int(found[2] or found[3], 16)
 
 
-def new_id(now_us: int, random_bytes: bytes) -> bytes:
+def pack_name(name: str, what: str, short_what: str) -> bytes:
+    """Check a name and return it in UTF-8. Raises InvalidArgument."""
+    if not isinstance(name, str) or not 0 < len(name) <= NAME_LENGTH_MAX:
+        raise InvalidArgument(f"The {what} must be a string of 1 to {NAME_LENGTH_MAX} characters, not {name!r:.60}.")
+    return pack_text(name, short_what)
+
+
+def _quoted(name: bytes) -> bytes:
+    return quote(name, safe="@/").encode()
+
+
+def new_id(ready_us: int, random_bytes: bytes) -> bytes:
     """Return the id of a job. Requires 5 random bytes."""
-    return b"%014x%s" % (now_us, random_bytes.hex().encode())
+    return b"%014x%s" % (ready_us, random_bytes.hex().encode())
+
+
+def new_token(random_bytes: bytes, *, is_solo: bool) -> bytes:
+    """Return the token of a take. Requires 8 random bytes."""
+    return (SOLO if is_solo else TOGETHER) + random_bytes.hex().encode()
+
+
+def prefix_of(key: bytes) -> bytes:
+    """Return the `prefix` of the queue that has `key`, if any has it."""
+    return key[: key.find(b"}") + len(b"}:")]
 
 
 def queue_of(key: bytes) -> tuple[str | None, bytes]:
@@ -135,6 +198,8 @@ def queue_of(key: bytes) -> tuple[str | None, bytes]:
     found = _QUEUE_KEY.match(key)
     if found is None:
         return None, key + b"\0"
+    if found[3]:  # these alone do not make a queue
+        return None, found[0][:-1] + b";"
     name = unquote(found[2].decode())
     is_canonical = len(name) <= NAME_LENGTH_MAX and QueueKeys(name).dead.startswith(found[1])
     return name if is_canonical else None, found[1][:-1] + b";"
@@ -160,9 +225,24 @@ def decode_job(key: bytes, value: bytes, version: int) -> StoredJob:
     return StoredJob(key, version, header, inline, key[-ID_LENGTH:])
 
 
+def decode_period(key: bytes, value: bytes) -> int:
+    """Parse the row of a schedule. Raises UnsupportedFormat."""
+    if not re.fullmatch(rb"[0-9a-f]{14}", value):
+        raise _unsupported(key, "period")
+    return int(value, 16)
+
+
+def encode_period(time_us: int) -> bytes:
+    return b"%014x" % time_us
+
+
 def _not_a_job(key: bytes) -> UnsupportedFormat:
+    return _unsupported(key, "job")
+
+
+def _unsupported(key: bytes, what: str) -> UnsupportedFormat:
     return UnsupportedFormat(
-        f"The key {key.decode(errors='backslashreplace')!r} holds no job in format {FORMAT}.",
+        f"The key {key.decode(errors='backslashreplace')!r} holds no {what} in format 1 or 2.",
         detail={"key": key},
         hint="If a newer shardkv wrote it, upgrade this program. Otherwise, delete the key.",
     )

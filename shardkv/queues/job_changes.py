@@ -1,4 +1,4 @@
-"""Each change of a job, as rows to write and the versions that they require. Pure.
+"""Each change of a job, as rows to write and the versions that they require, or as a MOVE. Pure.
 
 Invariant: every change of an existing job requires the version of its key. A change that moves the job deletes that key
 and creates the next one in the same atomic write. So of two rival changes one fails, and an unknown outcome leaves the
@@ -13,10 +13,22 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from shardkv.queues.arguments import JOBS_PER_WRITE_MAX, RetryPolicy, to_delay_s, to_integer
-from shardkv.queues.format import FORMAT, PRIORITY_MAX, JobHeader, QueueKeys, StoredJob, encode_job, new_id
+from shardkv.queues.format import (
+    FORMAT,
+    ID_LENGTH,
+    PRIORITY_MAX,
+    TIME_LENGTH,
+    TOGETHER,
+    JobHeader,
+    QueueKeys,
+    StoredJob,
+    encode_job,
+    new_id,
+)
 from shardkv.queues.payloads import encode_payload
 from shardkv.units import Ttl
 from shardkv.value_codec import CheckedCodec
+from shardkv.wire.moves import Move
 
 INLINE_BYTES_MAX = 2048
 """A larger payload gets its own key. That costs a take one more read, but the payload is written only once."""
@@ -32,8 +44,8 @@ class JobChange(Struct, gc=False):
     """What it requires; 0: the key is absent."""
     deletes: Sequence[bytes] = ()
     puts: Sequence[tuple[bytes, bytes]] = ()
-    lease: tuple[bytes, float] | None = None
-    """The key of a lease to write, and its TTL."""
+    leases: Sequence[tuple[bytes, float]] = ()
+    """The keys of leases to write, and their TTLs."""
 
 
 def put_jobs(
@@ -45,28 +57,32 @@ def put_jobs(
     priority: int,
     now_us: int,
     random_bytes: bytes,
+    unique: str = "",
 ) -> dict[str, JobChange]:
     """Return the changes that create jobs, by id. Their times are a microsecond apart, which keeps their order."""
     delay_us = round(to_delay_s(delay) * 1e6)
     priority = to_integer(priority, "priority", least=0, most=PRIORITY_MAX)
     key_of = keys.delayed_key if delay_us else keys.ready_key
     changes = {}
-    for put_at_us, payload in enumerate(payloads, now_us):
+    for ready_us, payload in enumerate(payloads, now_us + delay_us):
         kind, data = encode_payload(payload, codec)
-        id = new_id(put_at_us, random_bytes)
-        is_separate = len(data) > INLINE_BYTES_MAX
+        id = new_id(ready_us, random_bytes)
+        is_separate = len(data) > INLINE_BYTES_MAX or bool(unique)
         header = JobHeader(
             format=FORMAT,
             kind=kind,
             priority=priority,
             attempts=0,
-            since_us=put_at_us + delay_us,
+            since_us=ready_us,
             is_separate=is_separate,
             error="",
+            unique=unique,
         )
         puts = [(key_of(header, id), encode_job(header, b"" if is_separate else data))]
         if is_separate:
             puts.append((keys.payloads + id, data))
+        if unique:
+            puts.append((keys.unique_key(unique), id))
         changes[id.decode()] = JobChange(versions={}, puts=puts)
     return changes
 
@@ -86,35 +102,74 @@ def in_writes(changes: Iterable[JobChange]) -> Iterator[list[JobChange]]:
         yield group
 
 
-def take(keys: QueueKeys, job: StoredJob, token: bytes, lease_s: float) -> tuple[JobChange, StoredJob]:
-    """Lease a waiting job. Also returns the running job, which lacks its version."""
-    header = replace(job.header, attempts=job.header.attempts + 1)
-    key = keys.running_key(token, job.id)
-    change = JobChange(
-        versions={job.key: job.version},
-        deletes=[job.key],
-        puts=[(key, encode_job(header, job.inline))],
-        lease=(keys.lease_key(key), lease_s),
+def take(keys: QueueKeys, count: int, token: bytes, now_us: int) -> Move:
+    """Lease the first ready jobs, unless a delayed job is due: that might belong before them."""
+    return Move(
+        prefix=keys.prefix,
+        start=keys.ready,
+        stop=keys.after_rank(PRIORITY_MAX),
+        limit=count,
+        parts=[(-ID_LENGTH, None)],
+        target=keys.running_key(token, b""),
+        marks=keys.lease_key(keys.running_key(token, b"")),
+        peek=(keys.delayed, keys.delayed + b"~"),
+        barrier=keys.first_not_due(now_us),
     )
-    return change, StoredJob(key, 0, header, job.inline, job.id)
+
+
+def make_ready(keys: QueueKeys, now_us: int) -> Move:
+    """Move the first delayed jobs that are due to their places among the ready ones: swap their TIME and RANK."""
+    time_at = len(keys.delayed)
+    rank_at = time_at + TIME_LENGTH + len(b":")
+    id_at = rank_at + len(b"ff:")
+    return Move(
+        prefix=keys.prefix,
+        start=keys.delayed,
+        stop=keys.first_not_due(now_us),
+        limit=JOBS_PER_WRITE_MAX,
+        parts=[(rank_at, id_at), (time_at, rank_at), (id_at, None)],
+        target=keys.ready,
+    )
+
+
+def isolate(keys: QueueKeys, job: StoredJob, token: bytes, lease_s: float) -> tuple[JobChange, bytes]:
+    """Give a running job the token of a solo take. Also returns its new key."""
+    key = keys.running_key(token, job.id)
+    change = _move(keys, job, key, replace(job.header, attempts=job.header.attempts - 1))
+    change.leases = [(keys.lease_key(key), lease_s)]
+    return change, key
 
 
 def extend(keys: QueueKeys, job: StoredJob, lease_s: float) -> JobChange:
     """Renew the lease of a running job, also if it has just ended: the job's key shows that no other worker has it."""
-    return JobChange(versions={job.key: job.version}, lease=(keys.lease_key(job.key), lease_s))
+    return JobChange(versions={job.key: job.version}, leases=[(keys.lease_key(job.key), lease_s)])
 
 
 def remove(keys: QueueKeys, job: StoredJob) -> JobChange:
-    """Finish or purge a job."""
+    """Finish, cancel or purge a job."""
     deletes = _own_keys(keys, job)
     if job.header.is_separate:
         deletes.append(keys.payloads + job.id)
+    if job.header.unique:
+        deletes.append(keys.unique_key(job.header.unique))
     return JobChange(versions={job.key: job.version}, deletes=deletes)
+
+
+def removals(keys: QueueKeys, jobs: Sequence[StoredJob]) -> dict[bytes, int | None]:
+    """Finish jobs in a MOVE. Returns the keys to delete, and the versions that they must have."""
+    deletes: dict[bytes, int | None] = {key: None for job in jobs for key in remove(keys, job).deletes}
+    return deletes | {job.key: job.version for job in jobs}
 
 
 def release(keys: QueueKeys, job: StoredJob, delay_s: float, now_us: int) -> JobChange:
     """Return a running job, and do not count its attempt."""
     return _wait_again(keys, job, replace(job.header, attempts=job.header.attempts - 1), delay_s, now_us)
+
+
+def interrupt(keys: QueueKeys, job: StoredJob) -> JobChange:
+    """Return a running job that was interrupted through no fault of its own, and do not count its attempt."""
+    header = replace(job.header, attempts=job.header.attempts - 1, interruptions=job.header.interruptions + 1)
+    return _wait_again(keys, job, header, 0, 0)
 
 
 def retry(keys: QueueKeys, job: StoredJob, delay_s: float, now_us: int) -> JobChange:
@@ -129,12 +184,15 @@ def bury(keys: QueueKeys, job: StoredJob, error: str, now_us: int) -> JobChange:
 
 def revive(keys: QueueKeys, job: StoredJob, now_us: int) -> JobChange:
     """Make a dead letter ready, with all its attempts."""
-    return _wait_again(keys, job, replace(job.header, attempts=0, since_us=now_us, error=""), 0, now_us)
+    header = replace(job.header, attempts=0, since_us=now_us, error="", interruptions=0, ended_leases=0)
+    return _wait_again(keys, job, header, 0, now_us)
 
 
 def reclaim(keys: QueueKeys, job: StoredJob, policy: RetryPolicy, now_us: int) -> JobChange:
     """Take a running job from its worker, if the node finds that the lease has ended."""
-    if policy.is_exhausted(job.header.attempts):
+    if keys.company_of(job.key) == TOGETHER and policy.excuses(job.header):
+        change = interrupt(keys, replace(job, header=replace(job.header, ended_leases=job.header.ended_leases + 1)))
+    elif policy.is_exhausted(job.header.attempts):
         change = bury(keys, job, LEASE_ENDED, now_us)
     else:
         change = _wait_again(keys, job, job.header, 0, now_us)

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any, Generic, NamedTuple, cast
+from typing import Any, Generic, Literal, NamedTuple, cast
 
 from typing_extensions import TypeVar
 
-from shardkv.queues.format import StoredJob
+from shardkv.errors import InvalidArgument
+from shardkv.queues.format import QueueKeys, StoredJob
 from shardkv.queues.payloads import StoredPayload, decode_payload
 from shardkv.value_codec import CheckedCodec
 
 Payload = TypeVar("Payload", default=Any)
+JobState = Literal["ready", "delayed", "running", "dead"]
 
 
 class QueueCounts(NamedTuple):
@@ -30,6 +32,46 @@ class QueueCounts(NamedTuple):
     """The longest time in seconds that a job has been waiting for a worker; 0 if none is."""
 
 
+class JobInfo(Generic[Payload]):
+    """A job as `find` or `jobs` has seen it. The caller does not hold it."""
+
+    def __init__(
+        self,
+        keys: QueueKeys,
+        job: StoredJob,
+        state: JobState,
+        *,
+        payload: StoredPayload | None = None,
+        codec: CheckedCodec | None = None,
+    ) -> None:
+        self.id = job.id.decode()
+        self.state = state
+        """As in `QueueCounts`."""
+        self.priority = job.header.priority
+        self.attempts = job.header.attempts
+        """The attempts that it has used, including one that is running."""
+        self.since = job.header.since_us / 1e6
+        """When it became ready, will become ready, or died, in seconds since 1970."""
+        self.error = job.header.error
+        """The last error of a dead letter. Empty for other jobs."""
+        self.unique = job.header.unique or None
+        """The key with which it was put."""
+        self.cursor = job.key.removeprefix(keys.prefix).decode(errors="replace")
+        """Pass this to `jobs` as `after`, to list the jobs that follow."""
+        self._payload = payload
+        self._codec = codec
+
+    @property
+    def payload(self) -> Payload:
+        """What was put. Raises InvalidArgument if it cannot be decoded, or if the job comes from a listing."""
+        if self._payload is None:
+            raise InvalidArgument("A listing of jobs has no payloads.", hint="Call find(job.id) for this job.")
+        return cast(Payload, decode_payload(self._payload, self._codec))
+
+    def __repr__(self) -> str:
+        return f"<JobInfo {self.id}: {self.state}>"
+
+
 class DeadLetter(Generic[Payload]):
     """A job that has used up its attempts."""
 
@@ -37,7 +79,7 @@ class DeadLetter(Generic[Payload]):
         self.id = job.id.decode()
         self.attempts = job.header.attempts
         self.error = job.header.error
-        """The last error. For an exception: its type and message, and the traceback from the next line on."""
+        """The last error. For an exception: its type and message, then its traceback, then its causes."""
         self.died_at = job.header.since_us / 1e6
         """In seconds since 1970."""
         self._payload = payload

@@ -13,7 +13,7 @@ from shardkv.layers.blocking import RawStore, RawTransaction
 from shardkv.layers.contexts import AttemptContext
 from shardkv.layers.views import copy_with
 from shardkv.locks.lock import Lock
-from shardkv.queues.blocking.queue import TransactionQueue
+from shardkv.queues.blocking.transaction import TransactionQueue
 from shardkv.queues.reports import Payload
 from shardkv.tables.blocking.client import TransactionTable
 from shardkv.tables.records import Record

@@ -30,11 +30,11 @@ class Program:
     def start(self, coroutine):
         """Run a coroutine as a new caller. Returns its future."""
         if self.is_blocking:
-            return scheduler.current().run_in_executor(None, _drive, coroutine)
+            return scheduler.current().run_in_executor(None, drive, coroutine)
         return asyncio.ensure_future(coroutine)
 
 
-def _drive(coroutine):
+def drive(coroutine):
     """Run a coroutine in this thread, and return its result."""
     try:
         while True:
@@ -68,7 +68,7 @@ class _Blocking:
         return call
 
     async def transact(self, function, *arguments, **options):
-        return self._target.transact(lambda tx: _drive(function(_Blocking(tx), *arguments)), **options)
+        return self._target.transact(lambda tx: drive(function(_Blocking(tx), *arguments)), **options)
 
     async def __aenter__(self):
         return _Blocking(self._target.__enter__())

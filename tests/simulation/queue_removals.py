@@ -1,17 +1,48 @@
 """The rules of job queues, each as the arguments of a `Removal`."""
 
 from shardkv.queues import job_changes
-from shardkv.queues.aio.queue import AsyncTransactionQueue
-from shardkv.queues.blocking.queue import TransactionQueue
+from shardkv.queues.aio.moves import AsyncQueueMover
+from shardkv.queues.aio.store import AsyncQueueStore
+from shardkv.queues.aio.transaction import AsyncTransactionQueue
+from shardkv.queues.blocking.moves import QueueMover
+from shardkv.queues.blocking.store import QueueStore
+from shardkv.queues.blocking.transaction import TransactionQueue
+from shardkv_node.reads.mover import Mover
 
 SCENARIO = "workers_share_a_queue"
+RIVALS = "rivals_take_jobs_while_replies_are_lost"
+SPANNING = "workers_share_a_queue_that_spans_shards"
 _VERSIONS = "versions={job.key: job.version}"
 _TRANSACTIONS = AsyncTransactionQueue.finish.__wrapped__, TransactionQueue.finish
 _UNDECORATED = _TRANSACTIONS[0], "@must_be_awaited", ""
 """Or the new code would be that of the decorator."""
 
 QUEUE_REMOVALS = {
-    "queue/take": (SCENARIO, "two holders", (job_changes.take, _VERSIONS, "versions={}")),
+    "M1": (
+        RIVALS,
+        "both taken and cancelled",
+        (Mover._write_of, "conditions += zip(old_keys, choice.versions, strict=True)", ""),
+    ),
+    "M2": (RIVALS, "out of order", (Mover._write_of, "sorted(choice.rivals)", "()")),
+    "M3": (RIVALS, "not handed out", (Mover._write_of, "write.is_whole = True", "pass")),
+    "M3/id": (RIVALS, "not handed out", (Mover._write_of, "write.token = frame.sessions, frame.numbers", "pass")),
+    "M4": (SPANNING, "Jobs are stuck", (Mover.handle, "self._require_one_shard(move, shard_of(route))", "pass")),
+    "queue/imitation": (
+        SPANNING,
+        "two holders",
+        *((each._write, " | versions", "") for each in (AsyncQueueMover, QueueMover)),
+    ),
+    "queue/due": (RIVALS, "not handed out", (job_changes.take, "barrier=keys.first_not_due(now_us),", "")),
+    "queue/unique": (
+        RIVALS,
+        "two jobs",
+        *((each.put_unique, "change.versions[key] = 0", "pass") for each in (AsyncQueueStore, QueueStore)),
+    ),
+    "queue/period": (
+        RIVALS,
+        "two jobs",
+        *((each.put_periodic, "versions={key: row[1]}", "versions={}") for each in (AsyncQueueStore, QueueStore)),
+    ),
     "queue/finish": (SCENARIO, "late worker", (job_changes.remove, _VERSIONS, "versions={}")),
     "queue/extend": (SCENARIO, "late worker", (job_changes.extend, _VERSIONS, "versions={}")),
     "queue/move": (SCENARIO, "late worker", (job_changes._move, _VERSIONS, "versions={}")),
@@ -20,7 +51,7 @@ QUEUE_REMOVALS = {
         "is lost",
         (job_changes._move, "puts=[(key, encode_job(header, job.inline))]", "puts=[]"),
     ),
-    "queue/lease": (SCENARIO, "two holders", (job_changes.take, "lease_key(key), lease_s", "lease_key(key), 0.001")),
+    "queue/lease": (SCENARIO, "two holders", (Mover._write_of, "time_ms() + ttl_ms", "time_ms() + 1")),
     "queue/transaction": (
         SCENARIO,
         "late worker",

@@ -1,37 +1,30 @@
 """`QueueUsers`: a producer and workers of one queue, and the checks that no job is lost, finished twice or held twice.
 
 A job's payload starts with its number. A transaction that puts or finishes it also writes a key with that number, which
-tells its outcome at the end.
+tells its outcome at the end. One worker writes format 1, and one runs `work`. queue_rounds.py checks the order.
 """
 
 import asyncio
-import inspect
 from collections import Counter
 from contextlib import suppress
 from itertools import count
+from types import SimpleNamespace
 
-from shardkv import LeaseLost, OutcomeUnknown
+from shardkv import LeaseLost, OutcomeUnknown, TryAgain
 from shardkv.queues.format import QueueKeys, decode_job
 from tests.simulation import scheduler
-from tests.simulation.programs import Program
+from tests.simulation.programs import Program, drive
+from tests.simulation.queue_format_1 import OldWorker
+from tests.simulation.queue_rounds import Rounds, result_of, unwrapped
 from tests.simulation.scheduler import note, rng
 
 NAME = "jobs"
 KEYS = QueueKeys(NAME)
-SPLIT_KEY = KEYS.running + b"8"
+SPLIT_KEY = KEYS.running + b"t"
 """A bound of range shards that makes most changes of a job span two."""
 PUT, FINISHED = b"j-put:", b"j-finished:"
 LEASE_S = 0.4
 WORKERS = 3
-
-
-async def _result(call):
-    """Lets the same code use the blocking and the asyncio queue."""
-    return await call if inspect.isawaitable(call) else call
-
-
-def _unwrapped(target):
-    return getattr(target, "_target", target)
 
 
 def _payload(number):
@@ -40,6 +33,11 @@ def _payload(number):
 
 def _number(payload):
     return int(payload.split()[0])
+
+
+async def _finish(tx, job):
+    await result_of(unwrapped(tx).queue(NAME).finish(job))
+    tx.add(FINISHED + b"%d" % _number(job.payload))
 
 
 class QueueUsers:
@@ -51,6 +49,8 @@ class QueueUsers:
         self._started_at = scheduler.peek()
         self._numbers = count()
         self._put, self._maybe_put = set(), set()
+        self._ids = {}
+        """The number of each job that was put outside of a transaction, by its id."""
         self._finished, self._maybe_finished = Counter(), set()
         """By calls outside of transactions."""
         self._holders = {}
@@ -62,6 +62,10 @@ class QueueUsers:
             loop = scheduler.Loop(f"worker-{number}")
             loop.clock.offset_s = [0, 3600, -3600][number]
             self._tasks.append(loop.create_task(self._run(self._work, callers=rng.choice([1, 2]))))
+        self._tasks.append(scheduler.Loop("old-worker").create_task(self._run(self._work_in_format_1, slowness=3)))
+        self._tasks.append(scheduler.Loop("managed-worker").create_task(self._run_work()))
+        rounds = Rounds(story, self._expect, timeout_s)
+        self._tasks.append(scheduler.Loop("rounds").create_task(rounds.run(is_over, 3 * pause_s)))
 
     def _expect(self, condition, finding):
         history = self._story.cluster.history
@@ -69,14 +73,14 @@ class QueueUsers:
         if not condition:
             history.suspect(finding, since=self._started_at)
 
-    async def _run(self, step, callers=1):
+    async def _run(self, step, callers=1, slowness=1):
         program = Program(is_blocking=rng.random() < 0.5, timeout=self._timeout_s)
-        queue = _unwrapped(program.db).queue(NAME, max_attempts=3, backoff=0.05)
+        queue = unwrapped(program.db).queue(NAME, max_attempts=3, backoff=0.05)
 
         async def repeat():
             while not self._is_over():
                 await self._story.clients.attempt(step(program.db, queue), what=f"a queue's {step.__name__[1:]}")
-                await asyncio.sleep(rng.expovariate(1 / self._pause_s))
+                await asyncio.sleep(rng.expovariate(1 / self._pause_s / slowness))
 
         await asyncio.gather(*(program.start(repeat()) for _ in range(callers)))
 
@@ -85,21 +89,77 @@ class QueueUsers:
         options = {"delay": rng.choice([0, 0, 0.1]), "priority": rng.choice([0, 0, 5])}
 
         async def put(tx):
-            _unwrapped(tx).queue(NAME).put_many(map(_payload, numbers), **options)
+            unwrapped(tx).queue(NAME).put_many(map(_payload, numbers), **options)
             tx.put_many({PUT + b"%d" % number: b"" for number in numbers})
 
         if rng.random() < 0.3:
             await db.transact(put)
         else:
             self._maybe_put.update(numbers)
-            await _result(queue.put_many(map(_payload, numbers), **options))
+            if len(numbers) == 1 and rng.random() < 0.5:
+                ids = [await result_of(queue.put(_payload(numbers[0]), unique=str(numbers[0]), **options))]
+            else:
+                ids = await result_of(queue.put_many(map(_payload, numbers), **options))
+            self._ids.update(zip(ids, numbers, strict=True))
         self._put.update(numbers)
+        if self._ids and rng.random() < 0.15:
+            await self._cancel(queue, rng.choice(list(self._ids)[-6:]))
         if rng.random() < 0.2:
-            await _result(queue.retry_dead())
+            await result_of(queue.retry_dead())
+
+    async def _cancel(self, queue, id):
+        """A job that was cancelled counts as finished."""
+        try:
+            is_cancelled = await result_of(queue.cancel(id))
+        except OutcomeUnknown:
+            self._maybe_finished.add(self._ids[id])
+            raise
+        self._finished[self._ids[id]] += is_cancelled
+
+    async def _work_in_format_1(self, db, queue):
+        worker = OldWorker(db, KEYS)
+        await worker.sweep()
+        if (job := await worker.take(LEASE_S)) is None or rng.random() < 0.1:  # or it dies
+            return
+        if (payload := await worker.payload_of(job)) is None or rng.random() < 0.3:
+            await worker.fail(job)
+            return
+        try:
+            is_finished = await worker.finish(job)
+        except OutcomeUnknown:
+            self._maybe_finished.add(_number(payload))
+            raise
+        self._finished[_number(payload)] += is_finished
+
+    async def _run_work(self):
+        """Let `work` run a handler that finishes its job in a transaction, fails, or exceeds its time limit."""
+        program = Program(is_blocking=rng.random() < 0.5, timeout=self._timeout_s)
+        queue = unwrapped(program.db).queue(NAME, max_attempts=3, backoff=0.05)
+
+        async def handle(job):
+            await asyncio.sleep(rng.expovariate(1 / self._pause_s / 4))
+            if job._payload.data is not None:
+                with suppress(LeaseLost, TryAgain, OutcomeUnknown):
+                    await program.db.transact(_finish, job)
+            await result_of(job.release())  # after a commit, this finds that the job is no longer held
+
+        async def handle_quietly(job):
+            with suppress(LeaseLost, TryAgain, OutcomeUnknown):
+                await handle(job)
+            if job._state == "held":  # or `work` would finish it, unknown to the checks
+                raise OutcomeUnknown("The job was not ended.")
+
+        async def work():
+            handler = (lambda job: drive(handle_quietly(job))) if program.is_blocking else handle_quietly
+            stop = SimpleNamespace(is_set=self._is_over)
+            options = {"concurrency": 2, "time_limit": 8 * self._pause_s, "lease": LEASE_S, "grace": 0.1}
+            await result_of(queue.work(handler, stop=stop, **options))
+
+        await program.start(work())
 
     async def _work(self, db, queue):
         started_at = scheduler.peek()
-        jobs = await _result(queue.take_many(rng.choice([1, 1, 3]), wait=rng.choice([0, 0.5]), lease=LEASE_S))
+        jobs = await result_of(queue.take_many(rng.choice([1, 1, 3]), wait=rng.choice([0, 0.5]), lease=LEASE_S))
         jobs = [job for job in jobs if self._on_taken(job, started_at)]
         for job in jobs:
             if rng.random() < 0.1:
@@ -108,7 +168,7 @@ class QueueUsers:
             was_overtaken = job in self._overtaken
             with suppress(LeaseLost):
                 if rng.random() < 0.2:
-                    await _result(job.extend())
+                    await result_of(job.extend())
                     self._expect(not was_overtaken, f"A late worker has extended {job}.")
                 if rng.random() < 0.95:  # or its worker dies
                     await rng.choice(ways)(db, queue, job)
@@ -137,7 +197,7 @@ class QueueUsers:
     async def _finishing(self, job, call):
         number = self._on_ending(job)
         try:
-            await _result(call())
+            await result_of(call())
         except OutcomeUnknown:
             self._maybe_finished.add(number)
             raise
@@ -151,33 +211,29 @@ class QueueUsers:
 
         async def finish_and_take():
             self._maybe_finished.add(_number(job.payload))  # an error may come after the finish
-            taken.extend(await _result(queue.take_many(1, lease=LEASE_S, finish=[job])))
+            taken.extend(await result_of(queue.take_many(1, lease=LEASE_S, finish=[job])))
 
         await self._finishing(job, finish_and_take)
         if taken and self._on_taken(taken[0], started_at):
             await self._finishing(taken[0], taken[0].finish)
 
     async def _finish_in_transaction(self, db, queue, job):
-        async def finish(tx):
-            await _result(_unwrapped(tx).queue(NAME).finish(job))
-            tx.add(FINISHED + b"%d" % number)
-
-        number = self._on_ending(job)
-        await db.transact(finish)
+        self._on_ending(job)
+        await db.transact(_finish, job)
 
     async def _finish_in_block(self, db, queue, job):
         enter, leave = (getattr(job, f"__{name}__", None) or getattr(job, f"__a{name}__") for name in ("enter", "exit"))
-        await _result(enter())
+        await result_of(enter())
         await asyncio.sleep(rng.uniform(0, 2) * LEASE_S)
         await self._finishing(job, lambda: leave(None, None, None))
 
     async def _fail(self, db, queue, job):
         self._on_ending(job)
-        await _result(job.fail("failed", retry=rng.random() < 0.7))
+        await result_of(job.fail("failed", retry=rng.random() < 0.7))
 
     async def _release(self, db, queue, job):
         self._on_ending(job)
-        await _result(job.release(delay=rng.choice([0, 0.1])))
+        await result_of(job.release(delay=rng.choice([0, 0.1])))
 
     async def check(self):
         """Requires: `is_over` returns true, and the cluster is ready."""
@@ -191,7 +247,7 @@ class QueueUsers:
 
     async def _check(self, db):
         async def read(tx):
-            return {key: value for prefix in ("j-", "queue:") async for key, value in tx.scan(prefix=prefix)}
+            return {key: value for prefix in ("j-", KEYS.prefix) async for key, value in tx.scan(prefix=prefix)}
 
         rows, stored, payload_keys = await db.transact(read), Counter(), set()
         for key, value in rows.items():

@@ -1,25 +1,26 @@
-"""`AsyncQueueJob`, a job that a worker has taken, and `AsyncJobKeeper`, which renews leases in the background."""
+"""`AsyncQueueJob`, a job that a worker has taken, and `AsyncQueueWorkers`, which the jobs of a queue share."""
 
 from __future__ import annotations
 
 import logging
-import math
 import os
 import random
-import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Generic, Literal, Self
-from weakref import WeakKeyDictionary
 
-from shardkv.errors import ClientClosed, LeaseLost, ShardKVError, StoreClosed
+from shardkv.errors import InvalidArgument, LeaseLost, ShardKVError
+from shardkv.layers.aio import AsyncRawStore
 from shardkv.queues import job_changes
-from shardkv.queues.aio.background import AsyncWakeup, current_owner, spawn
+from shardkv.queues.aio.background import current_owner
+from shardkv.queues.aio.keeper import AsyncJobBatch, AsyncJobKeeper, batches_of
+from shardkv.queues.aio.listener import AsyncQueueListeners
 from shardkv.queues.aio.store import AsyncQueueStore, wall_us
 from shardkv.queues.aio.taker import AsyncQueueTaker
-from shardkv.queues.arguments import RetryPolicy, to_delay_s, to_error_text, to_lease_s
-from shardkv.queues.format import StoredJob
+from shardkv.queues.arguments import RetryPolicy, to_delay_s, to_lease_s
+from shardkv.queues.failures import to_error_text
+from shardkv.queues.format import TIME_LENGTH, QueueKeys, StoredJob, new_token
 from shardkv.queues.job_changes import JobChange
 from shardkv.queues.payloads import StoredPayload, decode_payload
 from shardkv.queues.reports import Payload
@@ -28,9 +29,6 @@ from shardkv.value_codec import CheckedCodec
 
 RENEW_AFTER = 1 / 3
 """The part of a lease after which it is renewed."""
-RENEW_EARLY = 1 / 6
-"""The part of a lease by which its renewal may come early, to share a write with others."""
-RENEW_RETRY_S = 0.1
 
 log = logging.getLogger("shardkv.queues")
 
@@ -42,7 +40,8 @@ class AsyncQueueJob(Generic[Payload]):
             send(job.payload)
 
     The block renews the lease while it runs. It finishes the job at its end, or calls `fail` after an exception, which
-    then passes through. Every method raises LeaseLost once the job has gone back to the queue.
+    then passes through. After a cancellation, Ctrl-C or `sys.exit`, the job returns to its place, and its attempt does
+    not count. Every method raises LeaseLost once the job has gone back to the queue.
     """
 
     def __init__(
@@ -59,8 +58,8 @@ class AsyncQueueJob(Generic[Payload]):
         self.id = stored.id.decode()
         self.queue = workers.store.keys.name
         """The name of its queue."""
-        self.attempt = stored.header.attempts
-        """1 for the first."""
+        self.attempt = stored.header.attempts + stored.header.ended_leases
+        """1 for the first. Every lease that has ended raises it, also one that did not count toward `max_attempts`."""
         self.priority = stored.header.priority
         self._stored = stored
         self._payload = payload
@@ -72,6 +71,7 @@ class AsyncQueueJob(Generic[Payload]):
         self._lease_s = lease_s
         self._held_until = leased_at + lease_s
         self._state: Literal["held", "ended", "lost"] = "held"
+        self._batch: AsyncJobBatch | None = None
         self._is_in_transaction = False
         """Whether a transaction has tried to finish it. Only the job's key shows whether that has committed."""
         self._block_pid = 0
@@ -83,6 +83,16 @@ class AsyncQueueJob(Generic[Payload]):
         self._decoded = self._decoded or [decode_payload(self._payload, self._codec)]
         return self._decoded[0]
 
+    @property
+    def interruptions(self) -> int:
+        """How often it has returned without using an attempt, because its worker was stopped or has died."""
+        return self._stored.header.interruptions
+
+    @property
+    def scheduled_at(self) -> float:
+        """When it first became ready, in seconds since 1970. For a periodic job, that is the start of its period."""
+        return int(self.id[:TIME_LENGTH], 16) / 1e6
+
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.id} of {self.queue!r}, attempt {self.attempt}: {self._state}>"
 
@@ -93,8 +103,9 @@ class AsyncQueueJob(Generic[Payload]):
     async def fail(self, error: BaseException | str, *, retry: bool = True) -> None:
         """Retry the job after its backoff. After its last attempt, or without `retry`, it becomes a dead letter."""
         text = to_error_text(error)
-        if retry and not self._policy.is_exhausted(self.attempt):
-            pause_s = self._policy.pause_s(self.attempt, random.random())
+        attempts = self._stored.header.attempts
+        if retry and not self._policy.is_exhausted(attempts):
+            pause_s = self._policy.pause_s(attempts, random.random())
             await self._end(job_changes.retry(self._keys, self._stored, pause_s, wall_us()))
         else:
             await self._end(job_changes.bury(self._keys, self._stored, text, wall_us()))
@@ -107,7 +118,7 @@ class AsyncQueueJob(Generic[Payload]):
         """Hold the job for `lease` seconds from now. Default: the length of its last lease."""
         self._lease_s = self._lease_s if lease is None else to_lease_s(lease)
         self._require_held()
-        await self._workers.keeper.renew([self])
+        await self._workers.keeper.renew([self], batches_of([self]))
         self._require_held()
         self._workers.keeper.reschedule(self)
 
@@ -137,9 +148,31 @@ class AsyncQueueJob(Generic[Payload]):
                 await self.finish()
             return
         try:
-            await self.fail(error)
+            await (self.fail(error) if isinstance(error, Exception) else self._interrupt(error))
         except ShardKVError as problem:  # it must not hide the block's error, and the job returns after its lease
             log.warning("job_failure_not_stored queue=%r job=%s reason=%s", self.queue, self.id, problem)
+
+    async def _interrupt(self, reason: BaseException | str) -> None:
+        """Return the job without using its attempt. If that happens too often, it counts as a failure."""
+        if self._policy.excuses(self._stored.header):
+            await self._end(job_changes.interrupt(self._keys, self._stored))
+        else:
+            await self.fail(reason)
+
+    async def _isolate(self) -> None:
+        """Record that its worker runs no other job, so that the end of its lease uses an attempt."""
+        self._workers.keeper.discard([self])
+        leased_at = time.monotonic()
+        token = new_token(os.urandom(8), is_solo=True)
+        change, key = job_changes.isolate(self._keys, self._stored, token, self._lease_s)
+        await self._workers.store.try_apply([change])
+        found = await self._workers.store.jobs_at([key])
+        if not found:
+            self._state = "lost"
+            raise self._not_held()
+        self._stored = found[0]
+        self._held_until = leased_at + self._lease_s
+        self._state = "held"  # a renewal that was in flight may have missed the old key
 
     @property
     def _renew_at(self) -> float:
@@ -164,85 +197,13 @@ class AsyncQueueJob(Generic[Payload]):
         return LeaseLost(message, detail={"ids": [self.id]}, hint=hint)
 
 
-class AsyncJobKeeper:
-    """Renews the leases of kept jobs, many in one write. Its thread or task runs only while there are any."""
-
-    def __init__(self, store: AsyncQueueStore) -> None:
-        self._store = store
-        self._jobs: WeakKeyDictionary[AsyncQueueJob[Any], None] = WeakKeyDictionary()
-        self._mutex = threading.Lock()
-        self._wakeup = AsyncWakeup()
-        self._wakes_at: float | None = None
-        """None: it is not running."""
-
-    def add(self, job: AsyncQueueJob[Any]) -> None:
-        with self._mutex:
-            self._jobs[job] = None
-            if self._wakes_at is None:
-                spawn(self._run, "shardkv-queue-leases")
-                self._wakes_at = -math.inf
-        self.reschedule(job)
-
-    def reschedule(self, job: AsyncQueueJob[Any]) -> None:
-        with self._mutex:
-            if self._wakes_at is not None and job._renew_at < self._wakes_at:
-                self._wakeup.set()
-
-    def discard(self, job: AsyncQueueJob[Any]) -> None:
-        if job not in self._jobs:
-            return
-        with self._mutex:
-            self._jobs.pop(job, None)
-        if not self._jobs:  # asyncio only
-            self._wakeup.set()  # asyncio only
-
-    async def renew(self, jobs: Sequence[AsyncQueueJob[Any]]) -> None:
-        """Extend the leases, and mark the jobs that are lost."""
-        started_at, leases_s = time.monotonic(), [job._lease_s for job in jobs]
-        pairs = list(zip(jobs, leases_s, strict=True))
-        changes = [job_changes.extend(self._store.keys, job._stored, lease_s) for job, lease_s in pairs]
-        outdated = await self._store.apply_each(changes)
-        for job, lease_s in pairs:
-            if job._stored.key not in outdated:
-                job._held_until = started_at + lease_s
-            elif job._state == "held":
-                job._state = "lost"
-                self.discard(job)
-
-    async def _run(self) -> None:
-        try:
-            while await self._renew_due():
-                await self._wakeup.wait((self._wakes_at or 0) - time.monotonic())
-        except BaseException as error:
-            self._wakes_at = None
-            if not isinstance(error, ClientClosed | StoreClosed):
-                raise
-
-    async def _renew_due(self) -> bool:
-        """Renew the leases that are due, and plan the next round. Returns whether there is one."""
-        now, not_before = time.monotonic(), -math.inf
-        with self._mutex:
-            due = [job for job in self._jobs if job._renew_at - job._lease_s * RENEW_EARLY <= now]
-        try:
-            await self.renew(due)
-        except (ClientClosed, StoreClosed):
-            raise
-        except ShardKVError as problem:
-            log.warning("leases_not_renewed queue=%r jobs=%d reason=%s", self._store.keys.name, len(due), problem)
-            not_before = time.monotonic() + RENEW_RETRY_S
-        with self._mutex:
-            self._wakeup.clear()
-            first = min((job._renew_at for job in self._jobs), default=None)
-            self._wakes_at = None if first is None else max(first, not_before)
-        return first is not None
-
-
 class AsyncQueueWorkers:
     """What the workers of one queue share, if they use one client in one process and event loop."""
 
-    def __init__(self, store: AsyncQueueStore, owner: object) -> None:
+    def __init__(self, store: AsyncQueueStore, owner: object, listeners: AsyncQueueListeners) -> None:
         self.store = store
         self.owner = owner
+        self.listeners = listeners
         self.taker = AsyncQueueTaker(store, holder=self)
         self._keepers: dict[int, AsyncJobKeeper] = {}
 
@@ -257,11 +218,9 @@ class AsyncQueueWorkers:
 
         After any other error, the leases are no longer renewed, so the jobs return unless the caller tries again.
         """
-        held = {}
-        for job, change in zip(jobs, changes, strict=True):
-            self.keeper.discard(job)
-            if job._state == "held":
-                held[job] = change
+        batches = batches_of(jobs)
+        self.keeper.discard(jobs)
+        held = {job: change for job, change in zip(jobs, changes, strict=True) if job._state == "held"}
         outdated = await self.store.apply_each(list(held.values()))
         for job in held:
             job._state = "lost" if job._stored.key in outdated else "ended"
@@ -269,3 +228,19 @@ class AsyncQueueWorkers:
             error = missed[0]._not_held()
             error.detail["ids"] = [job.id for job in missed]
             raise error
+        await self.on_progress(batches)
+
+    async def on_progress(self, batches: Sequence[AsyncJobBatch]) -> None:
+        """Renew the rest of these batches if that is due: their worker has just shown that it is alive."""
+        now = time.monotonic()
+        if due := [batch for batch in batches if batch.renew_at <= now]:
+            await self.keeper.try_renew([], due)
+
+
+def require_job_of(db: AsyncRawStore, keys: QueueKeys, job: AsyncQueueJob[Any]) -> None:
+    if not isinstance(job, AsyncQueueJob):
+        raise InvalidArgument(f"Expected a job, got {type(job).__name__}.", hint="Pass what take() has returned.")
+    if job.queue != keys.name:
+        raise InvalidArgument(f"The job {job.id} belongs to the queue {job.queue!r}, not to {keys.name!r}.")
+    if getattr(job._workers.store.db, "keyspace", None) != getattr(db, "keyspace", None):
+        raise InvalidArgument(f"The job {job.id} was taken from another keyspace.", hint="Use the client that took it.")

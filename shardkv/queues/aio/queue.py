@@ -1,35 +1,44 @@
-"""`AsyncQueue` and `AsyncTransactionQueue`: what `db.queue(name)` and `tx.queue(name)` return."""
+"""`AsyncQueue`: what `db.queue(name)` returns."""
 
 from __future__ import annotations
 
-import os
-import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Generic
+from contextlib import suppress
+from typing import Any, Generic, get_args
 from weakref import WeakValueDictionary
 
-from shardkv.errors import InvalidArgument, ShardKVError
-from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
-from shardkv.layers.coroutines import must_be_awaited
+from shardkv.errors import ConditionFailed, InvalidArgument, ShardKVError
+from shardkv.layers.aio import AsyncRawStore
 from shardkv.queues import job_changes
-from shardkv.queues.aio.background import AsyncWakeup, current_owner
-from shardkv.queues.aio.job import AsyncQueueJob, AsyncQueueWorkers
-from shardkv.queues.aio.store import AsyncQueueStore, wall_us
+from shardkv.queues.aio.background import current_owner
+from shardkv.queues.aio.job import AsyncQueueJob, AsyncQueueWorkers, require_job_of
+from shardkv.queues.aio.keeper import AsyncJobBatch, batches_of
+from shardkv.queues.aio.listener import AsyncQueueListeners
+from shardkv.queues.aio.lookups import AsyncQueueLookups
+from shardkv.queues.aio.sources import AsyncQueueSources, take_first
+from shardkv.queues.aio.store import AsyncQueueStore, new_jobs, wall_us
+from shardkv.queues.aio.worker import AsyncQueueWorker
 from shardkv.queues.arguments import (
+    DEFAULT_GRACE_S,
     DEFAULT_LEASE_S,
     JOBS_PER_WRITE_MAX,
+    StopFlag,
     WantedJobs,
+    to_cursor,
     to_id,
     to_integer,
     to_list,
     to_policy,
     to_wanted,
+    to_work_options,
 )
 from shardkv.queues.format import QueueKeys, StoredJob
 from shardkv.queues.job_changes import JobChange
-from shardkv.queues.reports import DeadLetter, Payload, QueueCounts
+from shardkv.queues.payloads import encode_payload
+from shardkv.queues.periodic import Periodic
+from shardkv.queues.reports import DeadLetter, JobInfo, JobState, Payload, QueueCounts
 from shardkv.units import Ttl
-from shardkv.value_codec import CheckedCodec, Codec, CodecName, to_codec
+from shardkv.value_codec import Codec, CodecName, to_codec
 
 OnProgress = Callable[[int], object]
 """Gets the number of jobs so far, after each write."""
@@ -37,6 +46,10 @@ OnProgress = Callable[[int], object]
 
 class _SharedWorkers(WeakValueDictionary[object, AsyncQueueWorkers]):
     """The workers of a client's queues, by their owner and the name of the queue."""
+
+
+class _SharedListeners(WeakValueDictionary[object, AsyncQueueListeners]):
+    """The listeners of a client, by their owner."""
 
 
 class AsyncQueue(Generic[Payload]):
@@ -51,33 +64,44 @@ class AsyncQueue(Generic[Payload]):
         backoff: Ttl,
         backoff_max: Ttl,
         codec: CodecName | Codec[Any] | None,
+        max_interruptions: int = 10,
     ) -> None:
         self._keys = QueueKeys(name)
         self.name = name
         self._store = AsyncQueueStore(db, self._keys)
-        self._policy = to_policy(max_attempts, backoff, backoff_max)
+        self._policy = to_policy(max_attempts, backoff, backoff_max, max_interruptions)
         self._codec = to_codec(codec)
+        self._lookups = AsyncQueueLookups(self._store)
         self._known_workers: AsyncQueueWorkers | None = None
+        self._known_sources: AsyncQueueSources[Payload] | None = None
+        """The last long list of queues in which it was."""
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}>"
 
     # Producers
 
-    async def put(self, payload: Payload, *, delay: Ttl = 0, priority: int = 0) -> str:
+    async def put(self, payload: Payload, *, delay: Ttl = 0, priority: int = 0, unique: str | None = None) -> str:
         """Add a job, and return its id. The payload is bytes, a string, a JSON value, or what the codec takes.
 
         `delay`: the job becomes ready after this many seconds. `priority`: from 0 to 255; higher ones are taken first.
-        After OutcomeUnknown, the job was added once or not at all.
+        `unique`: if a job with this key exists in any state, return its id and add none. After OutcomeUnknown, the job
+        was added once or not at all; with `unique`, you can then repeat the call.
         """
-        return (await self.put_many([payload], delay=delay, priority=priority))[0]
+        if unique is None:
+            return (await self.put_many([payload], delay=delay, priority=priority))[0]
+        self._keys.unique_key(unique)  # refuses an empty one, which would mean none below
+        changes = new_jobs(self._keys, [payload], self._codec, delay=delay, priority=priority, unique=unique)
+        id = await self._store.put_unique(*changes.popitem(), unique)
+        self._workers().taker.on_new_jobs()
+        return id
 
     async def put_many(self, payloads: Iterable[Payload], *, delay: Ttl = 0, priority: int = 0) -> list[str]:
         """Add a job for each payload, in order, and return their ids. See `put`.
 
         Not atomic. If it fails, the error's `detail["ids"]` has the ids of the first jobs, which were certainly added.
         """
-        changes = _new_jobs(self._keys, payloads, self._codec, delay=delay, priority=priority)
+        changes = new_jobs(self._keys, payloads, self._codec, delay=delay, priority=priority)
         ids, added = list(changes), 0
         for group in job_changes.in_writes(changes.values()):
             try:
@@ -89,6 +113,19 @@ class AsyncQueue(Generic[Payload]):
             self._workers().taker.on_new_jobs()
         return ids
 
+    async def put_periodic(self, periodic: Periodic) -> float:
+        """Add the job of the current period, unless any caller has. Returns the seconds until the next period.
+
+        `work` calls this for you. The first call for a name only starts the schedule.
+        """
+        self._check_periodic(periodic)
+        return await self._store.put_periodic(periodic, self._codec)
+
+    def _check_periodic(self, periodic: Periodic) -> None:
+        if not isinstance(periodic, Periodic):
+            raise InvalidArgument(f"Expected a Periodic, got {type(periodic).__name__}.")
+        encode_payload(periodic.payload, self._codec)
+
     # Workers
 
     async def take(
@@ -97,9 +134,8 @@ class AsyncQueue(Generic[Payload]):
         """Take the next ready job, or return None.
 
         `wait`: sleep for up to this many seconds until there is one; None: without a limit. `lease`: the job goes back
-        to the queue unless it is finished or extended within this many seconds. That also happens to a job that a
-        failed or cancelled call has taken. `finish`: first finish this job, in the same write if one is ready. If that
-        raises LeaseLost, nothing is taken.
+        to the queue unless it is finished or extended within this many seconds. `finish`: first finish this job, in
+        the same write, unless you have already ended it. If that raises LeaseLost, nothing is taken.
         """
         jobs = await self.take_many(1, wait=wait, lease=lease, finish=[] if finish is None else [finish])
         return jobs[0] if jobs else None
@@ -112,25 +148,31 @@ class AsyncQueue(Generic[Payload]):
         lease: Ttl = DEFAULT_LEASE_S,
         finish: Iterable[AsyncQueueJob[Any]] = (),
     ) -> list[AsyncQueueJob[Payload]]:
-        """Take up to `count` ready jobs in one write, at most 1,000. It waits only for the first; see `take`."""
+        """Take up to `count` ready jobs in one write, at most 1,000. It waits only for the first; see `take`.
+
+        While you keep, extend or end jobs of the batch, the leases of its other jobs are renewed.
+        """
         wanted = to_wanted(count, wait=wait, lease=lease)
-        if done := self._own_jobs(finish):
+        if done := [job for job in self._own_jobs(finish) if job._state != "ended"]:
             workers = self._workers()
-            can_share = all(job._workers is workers and job._state == "held" for job in done)
-            if can_share and len(done) <= JOBS_PER_WRITE_MAX and (jobs := await self._take_now(wanted, finish=done)):
-                return jobs
+            if len(done) <= JOBS_PER_WRITE_MAX and all(
+                job._workers is workers and job._state == "held" for job in done
+            ):
+                batches = batches_of(done)
+                workers.keeper.discard(done)
+                await workers.on_progress(batches)
+                with suppress(ConditionFailed):  # `finish_many` finds out which jobs are lost
+                    jobs = await self._take_now(wanted, finish=done)
+                    return await take_first([self], wanted) if wanted.wait_s and not jobs else jobs
             await self.finish_many(done)
-        return await _take_first([self], wanted)
+        return await take_first([self], wanted)
 
     @staticmethod
     async def take_any(
         queues: Iterable[AsyncQueue[Payload]], count: int = 1, *, wait: Ttl | None = 0, lease: Ttl = DEFAULT_LEASE_S
     ) -> list[AsyncQueueJob[Payload]]:
         """Take up to `count` jobs from the first of `queues` that has any, with one wait for all. See `take`."""
-        sources = to_list(queues, "queues")
-        if not sources or not all(isinstance(queue, AsyncQueue) for queue in sources):
-            raise InvalidArgument("take_any needs at least one queue.", hint="Pass a list of what db.queue() returns.")
-        return await _take_first(sources, to_wanted(count, wait=wait, lease=lease))
+        return await take_first(_to_queues(queues, "take_any"), to_wanted(count, wait=wait, lease=lease))
 
     async def finish_many(self, jobs: Iterable[AsyncQueueJob[Any]]) -> None:
         """Finish jobs of this queue, up to 1,000 in one write.
@@ -147,47 +189,140 @@ class AsyncQueue(Generic[Payload]):
         listed = to_list(jobs, "jobs")
         for job in listed:
             if not (isinstance(job, AsyncQueueJob) and job._workers is self._known_workers):
-                _require_job_of(self._store.db, self._keys, job)
+                require_job_of(self._store.db, self._keys, job)
         return listed
 
     async def _take_now(
         self, wanted: WantedJobs, *, finish: Sequence[AsyncQueueJob[Any]] = ()
     ) -> list[AsyncQueueJob[Payload]]:
-        """Take jobs without waiting. Those in `finish` are finished if it returns any."""
-        workers, policy, lease_s = self._workers(), self._policy, wanted.lease_s
-        for done in finish:
-            workers.keeper.discard(done)
-        jobs, leased_at = await workers.taker.take(wanted, policy, along=[self._remove(job._stored) for job in finish])
-        for done in finish if jobs else ():
-            done._state = "ended"
-        return [
-            AsyncQueueJob(job, payload, workers, policy=policy, codec=self._codec, lease_s=lease_s, leased_at=leased_at)
-            for job, payload in zip(jobs, await self._store.payloads_of(jobs), strict=True)
+        """Take jobs without waiting, and finish those in `finish`. Raises ConditionFailed if one of those is lost."""
+
+        def on_finished() -> None:
+            for job in finish:
+                job._state = "ended"
+
+        workers = self._workers()
+        policy = self._policy
+        deletes = job_changes.removals(self._keys, [job._stored for job in finish])
+        take = await workers.taker.take(wanted, policy, deletes=deletes, on_deleted=on_finished)
+        jobs: list[AsyncQueueJob[Payload]] = [
+            AsyncQueueJob(
+                job,
+                payload,
+                workers,
+                policy=policy,
+                codec=self._codec,
+                lease_s=wanted.lease_s,
+                leased_at=take.leased_at,
+            )
+            for job, payload in zip(take.jobs, take.payloads, strict=True)
         ]
+        if len(jobs) > 1:
+            AsyncJobBatch(jobs)
+        return jobs
 
     def _workers(self) -> AsyncQueueWorkers:
         """Return what this object shares with the client's other objects of the same queue."""
         workers, owner = self._known_workers, current_owner()
         if workers is None or workers.owner != owner:
-            shared = self._store.db._layers.state(_SharedWorkers)
-            workers = shared.get((owner, self.name)) or AsyncQueueWorkers(self._store, owner)
+            db = self._store.db
+            listeners = db._layers.state(_SharedListeners).setdefault(owner, AsyncQueueListeners(db))
+            shared = db._layers.state(_SharedWorkers)
+            workers = shared.get((owner, self.name)) or AsyncQueueWorkers(self._store, owner, listeners)
             workers = self._known_workers = shared.setdefault((owner, self.name), workers)
         return workers
+
+    async def work(
+        self,
+        handler: Callable[[AsyncQueueJob[Payload]], object],
+        *,
+        concurrency: int = 1,
+        time_limit: Ttl | None = None,
+        lease: Ttl = DEFAULT_LEASE_S,
+        periodic: Iterable[Periodic] = (),
+        stop: StopFlag | None = None,
+        grace: Ttl = DEFAULT_GRACE_S,
+    ) -> None:
+        """Call `handler(job)` for each job, until it is told to stop. It continues through outages.
+
+        A job is finished when its handler returns, and fails if that raises an exception or runs for longer than
+        `time_limit` seconds. `concurrency`: the number of jobs at a time. `lease`: how soon the jobs return if this
+        process dies. `periodic`: also put these jobs, each once in a period among all workers.
+
+        It stops when `stop`, an event, is set; without one, on SIGTERM. It then takes no more jobs, and waits up to
+        `grace` seconds for the handlers. The jobs that are left return to the queue, and use no attempt.
+        """
+        options = to_work_options(concurrency, time_limit=time_limit, lease=lease, stop=stop, grace=grace)
+        schedules = to_list(periodic, "Periodic objects")
+        for schedule in schedules:
+            self._check_periodic(schedule)
+        if len({schedule.name for schedule in schedules}) < len(schedules):
+            raise InvalidArgument("Two periodic jobs have the same name.", hint="Give each its own.")
+        await AsyncQueueWorker([self], handler, options, schedules).run()
+
+    @staticmethod
+    async def work_any(
+        queues: Iterable[AsyncQueue[Payload]],
+        handler: Callable[[AsyncQueueJob[Payload]], object],
+        *,
+        concurrency: int = 1,
+        time_limit: Ttl | None = None,
+        lease: Ttl = DEFAULT_LEASE_S,
+        stop: StopFlag | None = None,
+        grace: Ttl = DEFAULT_GRACE_S,
+    ) -> None:
+        """Like `work`, but take each job from the first of `queues` that has one."""
+        options = to_work_options(concurrency, time_limit=time_limit, lease=lease, stop=stop, grace=grace)
+        await AsyncQueueWorker(_to_queues(queues, "work_any"), handler, options, []).run()
 
     # Operators
 
     async def counts(self) -> QueueCounts:
         """Count the jobs in each state. It takes longer the more there are."""
-        return await self._store.counts()
+        return await self._lookups.counts()
+
+    async def find(self, id: str) -> JobInfo[Payload] | None:
+        """Return the job with this id, in any state. None: it is finished or cancelled, or has never existed.
+
+        For such an id, and for a job that waits for a retry, it reads the keys of all waiting jobs.
+        """
+        found = await self._lookups.find(to_id(id))
+        if found is None:
+            return None
+        job, state = found
+        (payload,) = await self._store.payloads_of([job])
+        return JobInfo(self._keys, job, state, payload=payload, codec=self._codec)
+
+    async def cancel(self, id: str, *, running: bool = False) -> bool:
+        """Delete the job with this id, unless it is running. Returns whether it did. It costs as much as `find`.
+
+        `running`: delete a running job too. Its worker then gets LeaseLost, and cannot finish it in a transaction.
+        """
+        return await self._lookups.cancel(to_id(id), running=running)
+
+    async def jobs(self, state: JobState, *, limit: int = 100, after: str | None = None) -> list[JobInfo[Payload]]:
+        """Return the first `limit` jobs that are "ready", "delayed", "running" or "dead", without their payloads.
+
+        `after`: continue after the job with this `cursor`.
+        """
+        if state not in get_args(JobState):
+            raise InvalidArgument(f"The state of a job is ready, delayed, running or dead, not {state!r:.60}.")
+        start = self._keys.prefix + (b"" if after is None else to_cursor(after) + b"\0")
+        jobs = await self._lookups.page(state, start=start, limit=to_integer(limit, "limit", least=1))
+        return [JobInfo(self._keys, job, state) for job in jobs]
 
     async def purge(self, *, on_progress: OnProgress | None = None) -> int:
+        """The same as `purge_waiting`."""
+        return await self.purge_waiting(on_progress=on_progress)
+
+    async def purge_waiting(self, *, on_progress: OnProgress | None = None) -> int:
         """Delete the ready and delayed jobs, and return their number. Jobs that were taken stay. Not atomic."""
         return await self._store.change_all(self._keys.waiting, self._remove, on_progress)
 
     async def dead_letters(
         self, ids: Iterable[str] | None = None, *, limit: int = 100, after: str | None = None
     ) -> list[DeadLetter[Payload]]:
-        """Return the dead letters with these ids, or the first `limit` in the order of their puts.
+        """Return the dead letters with these ids, or the first `limit` in the order in which they first became ready.
 
         `after`: continue after the one with this id.
         """
@@ -224,84 +359,9 @@ class AsyncQueue(Generic[Payload]):
         return job_changes.remove(self._keys, job)
 
 
-class AsyncTransactionQueue(Generic[Payload]):
-    """A queue inside a transaction. Its changes are applied if the transaction commits."""
-
-    _accessor = "queue"  # asyncio only
-
-    def __init__(self, tx: AsyncRawTransaction, name: str, *, codec: CodecName | Codec[Any] | None) -> None:
-        self._keys = QueueKeys(name)
-        self.name = name
-        self._tx = tx
-        self._codec = to_codec(codec)
-
-    def put(self, payload: Payload, *, delay: Ttl = 0, priority: int = 0) -> str:
-        """Buffer a new job, and return its id. It takes the arguments of the client's queue; `delay` starts now."""
-        return self.put_many([payload], delay=delay, priority=priority)[0]
-
-    def put_many(self, payloads: Iterable[Payload], *, delay: Ttl = 0, priority: int = 0) -> list[str]:
-        """Buffer a job for each payload, and return their ids."""
-        changes = _new_jobs(self._keys, payloads, self._codec, delay=delay, priority=priority)
-        self._tx.put_many(dict(put for change in changes.values() for put in change.puts))
-        return list(changes)
-
-    @must_be_awaited  # asyncio only
-    async def finish(self, job: AsyncQueueJob[Any]) -> None:
-        """Finish a job with the commit. Of all transactions that finish one job, at most one commits.
-
-        Raises LeaseLost if the job has gone back to its queue, or is finished. Let that error end the transaction.
-        """
-        _require_job_of(self._tx._store, self._keys, job)
-        if await self._tx.get(job._stored.key) is None:
-            raise job._not_held()
-        self._tx.delete(*job_changes.remove(self._keys, job._stored).deletes)
-        job._is_in_transaction = True
-
-
-async def _take_first(queues: list[AsyncQueue[Payload]], wanted: WantedJobs) -> list[AsyncQueueJob[Payload]]:
-    deadline = time.monotonic() + wanted.wait_s
-    for queue in queues:
-        if jobs := await queue._take_now(wanted):
-            return jobs
-    return await _take_when_ready(queues, wanted, deadline) if wanted.wait_s else []
-
-
-async def _take_when_ready(
-    queues: list[AsyncQueue[Payload]], wanted: WantedJobs, deadline: float
-) -> list[AsyncQueueJob[Payload]]:
-    """Stand in the line of each queue, and look whenever it is this worker's turn."""
-    wakeup = AsyncWakeup()
-    takers = {queue._workers().taker: queue for queue in queues}
-    try:
-        for taker in takers:
-            taker.join(wakeup)
-        while time.monotonic() < deadline:
-            wakeup.clear()
-            await wakeup.wait(min(deadline, *(taker.turn_at(wakeup) for taker in takers)) - time.monotonic())
-            for taker, queue in takers.items():
-                if taker.turn_at(wakeup) <= time.monotonic():
-                    if jobs := await queue._take_now(wanted):
-                        return jobs
-                    taker.on_outrun()
-        return []
-    finally:
-        for taker in takers:
-            taker.leave(wakeup)
-
-
-def _new_jobs(
-    keys: QueueKeys, payloads: Iterable[object], codec: CheckedCodec | None, *, delay: Ttl, priority: int
-) -> dict[str, JobChange]:
-    listed = to_list(payloads, "payloads")
-    return job_changes.put_jobs(
-        keys, listed, codec, delay=delay, priority=priority, now_us=wall_us(), random_bytes=os.urandom(5)
-    )
-
-
-def _require_job_of(db: AsyncRawStore, keys: QueueKeys, job: AsyncQueueJob[Any]) -> None:
-    if not isinstance(job, AsyncQueueJob):
-        raise InvalidArgument(f"Expected a job, got {type(job).__name__}.", hint="Pass what take() has returned.")
-    if job.queue != keys.name:
-        raise InvalidArgument(f"The job {job.id} belongs to the queue {job.queue!r}, not to {keys.name!r}.")
-    if getattr(job._workers.store.db, "keyspace", None) != getattr(db, "keyspace", None):
-        raise InvalidArgument(f"The job {job.id} was taken from another keyspace.", hint="Use the client that took it.")
+def _to_queues(queues: Iterable[AsyncQueue[Payload]], call: str) -> list[AsyncQueue[Payload]]:
+    listed = to_list(queues, "queues")
+    kinds = set(map(type, listed))  # without a Python loop, since there may be thousands
+    if not kinds or not all(issubclass(kind, AsyncQueue) for kind in kinds):
+        raise InvalidArgument(f"{call} needs at least one queue.", hint="Pass a list of what db.queue() returns.")
+    return listed

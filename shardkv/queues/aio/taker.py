@@ -1,259 +1,245 @@
-"""`AsyncQueueTaker`: takes the jobs of one queue for all workers of a client, and wakes those that are idle.
+"""`AsyncQueueTaker`: takes the jobs of one queue for all workers of a client, and reclaims those of dead workers.
 
-Idle workers stand in a line, and only the first one looks for jobs. One listener, a thread or a task, watches the
-waiting jobs for all of them. It outlives the last wait by a few seconds, so that a loop of short waits needs one watch.
-
-Invariant: the listener reports news after each start of a watch, so no job falls between a look and the watch.
+Invariant: whenever a job may be ready, `wake_at` has passed, provided that a listener reports the queue's news.
 """
 
 from __future__ import annotations
 
-import asyncio
-import logging
 import math
 import os
-import random
 import threading
 import time
-from collections.abc import Sequence
-from typing import Any, cast
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+from weakref import WeakKeyDictionary
 
-from shardkv.errors import ClientClosed, ConditionFailed, CursorExpired, ShardKVError
-from shardkv.layers.aio import AsyncRawClient
+from shardkv.errors import OutcomeUnknown, ShardKVError, UnsupportedFormat
 from shardkv.queues import job_changes
-from shardkv.queues.aio.background import AsyncWakeup, new_turn_lock, spawn
+from shardkv.queues.aio.background import AsyncWakeup, spawn
+from shardkv.queues.aio.moves import AsyncQueueMover, Deletes
 from shardkv.queues.aio.store import AsyncQueueStore, wall_us
 from shardkv.queues.arguments import JOBS_PER_WRITE_MAX, RetryPolicy, WantedJobs
-from shardkv.queues.format import StoredJob, decode_job
+from shardkv.queues.format import StoredJob, new_token
 from shardkv.queues.job_changes import JobChange
-from shardkv.queues.outlook import Outlook, WaitingRow
+from shardkv.queues.outlook import Outlook
+from shardkv.queues.payloads import StoredPayload
+from shardkv.wire.moves import Move, Moved
 
-LINGER_S = 5.0
-WATCH_KEEP_S = 10
-WATCH_TIMEOUT_S = 2.0
-POLL_INTERVAL_S = 0.25
-"""While a client has no watch."""
-POLLS_BEFORE_WATCH = 20
-ENGINE_POLL_INTERVAL_S = 0.05
 SWEEP_AGAIN_S = 0.05
 """After another worker has changed one of the jobs whose lease had ended."""
+GIVE_BACK_WAIT_S = 1.0
+"""How long a cancelled take waits for the return of its jobs."""
+
+
+class AsyncQueueTake(NamedTuple):
+    """The jobs of one take."""
+
+    jobs: Sequence[StoredJob] = ()
+    payloads: Sequence[StoredPayload] = ()
+    leased_at: float = 0.0
+    """The time from which their leases count."""
 
 
 class AsyncQueueTaker:
     def __init__(self, store: AsyncQueueStore, *, holder: object) -> None:
-        self._store = store
+        self.store = store
         self._holder = holder
-        """The client finds this object through a weak reference to its holder, for as long as the listener runs."""
+        """The client finds this object through a weak reference to its holder, for as long as a listener uses it."""
+        self._mover = AsyncQueueMover(store)
         self._outlook = Outlook(store.keys)
-        self._turn = new_turn_lock()
-        """Held during a look, so that workers share its result."""
-        self._look_error: ShardKVError | None = None
-        self._claimed: dict[bytes, int] = {}
-        """The key and version of each job that a worker is about to take."""
         self._mutex = threading.Lock()
-        """Guards the outlook and the line. It is never held during a request."""
-        self._line: list[AsyncWakeup] = []
-        self._left_at = -math.inf
-        self._is_listening = False
+        """Guards the outlook and the followers. It is never held during a request."""
+        self._followers: WeakKeyDictionary[object, Callable[..., None]] = WeakKeyDictionary()
+        self._expects_suspect = False
+        """Whether the next job is probably one that must be taken alone."""
 
     # Taking
 
     async def take(
-        self, wanted: WantedJobs, policy: RetryPolicy, *, along: Sequence[JobChange]
-    ) -> tuple[list[StoredJob], float]:
-        """Lease jobs, without waiting. Also returns the time from which their leases count.
+        self, wanted: WantedJobs, policy: RetryPolicy, *, deletes: Deletes, on_deleted: Callable[[], None]
+    ) -> AsyncQueueTake:
+        """Lease jobs, without waiting.
 
-        `along`: changes for the same write, which is then tried only once. They are applied if it returns jobs.
+        `deletes`: for the same write. If one has another version, it raises ConditionFailed, and takes nothing.
         """
-        lease_s = wanted.lease_s
+        has_swept = await self._sweep_if_due(policy, is_last_chance=False)
+        take = await self._look(wanted, policy, deletes, on_deleted)
+        if not (take.jobs or wanted.wait_s or has_swept):
+            await self._sweep_if_due(policy, is_last_chance=True)
+            if self.wake_at <= time.monotonic():
+                take = await self._look(wanted, policy, {}, on_deleted)
+        return take
+
+    async def _look(
+        self, wanted: WantedJobs, policy: RetryPolicy, deletes: Deletes, on_deleted: Callable[[], None]
+    ) -> AsyncQueueTake:
+        keys = self.store.keys
+        now_us = wall_us()  # once, or a steady stream of delayed jobs could bar this take forever
+        again_at = -math.inf  # after an error, the next in line must not rely on this look
+        with self._mutex:
+            look = self._outlook.start_look()
         try:
-            while rows := await self._choose(wanted.count, policy, is_last_chance=not (wanted.wait_s or along)):
-                leased_at = time.monotonic()
-                if jobs := await self._lease(rows, lease_s, along):
-                    with self._mutex:
-                        self._outlook.on_taken(leased_at + lease_s)
-                    return jobs, leased_at
-                if along:
+            while True:
+                count = 1 if self._expects_suspect else wanted.count
+                token = new_token(os.urandom(8), is_solo=count == 1 and not wanted.has_company)
+                move = job_changes.take(keys, count, token, now_us)
+                take, moved = await self._lease(move, wanted, policy, deletes, on_deleted)
+                deletes = {}
+                has_more = moved.has_more or len(take.jobs) < len(moved.keys)
+                if take.jobs or not (has_more or move.is_barred_by(moved.peeked)):
                     break
-        except BaseException:
-            self.on_new_jobs()  # the next in line must not rely on this look
-            raise
+                if moved.peeked is not None and move.is_barred_by(moved.peeked):
+                    keys.place_of(moved.peeked)  # a foreign key is reported before a move changes it
+                    await self._mover.move(job_changes.make_ready(keys, now_us), None, {})
+            if not has_more:
+                again_at = self._due_at(moved.peeked)
+            return take
         finally:
-            self._wake_first()
-        return [], 0
-
-    async def _choose(self, count: int, policy: RetryPolicy, *, is_last_chance: bool) -> list[WaitingRow]:
-        earlier_error = self._look_error
-        async with self._turn:
-            if self._look_error is not None and self._look_error is not earlier_error:
-                raise self._look_error  # or each worker would wait for a timeout of its own, one after the other
-            try:
-                has_swept = await self._sweep_if_due(policy, is_last_chance=False)
-                rows = await self._look(count)
-                if not rows and is_last_chance and not has_swept:
-                    await self._sweep_if_due(policy, is_last_chance=True)
-                    rows = await self._look(count) if self._outlook.wake_at <= time.monotonic() else []
-            except ShardKVError as error:
-                self._look_error = error
-                raise
-            self._claimed.update((key, version) for key, _, version in rows)
-            return rows
-
-    async def _look(self, count: int) -> list[WaitingRow]:
-        db, keys = self._store.db, self._store.keys
-        with self._mutex:
-            if rows := self._outlook.candidates(count, time.monotonic()):
-                return rows
-            claimed = self._claimed.copy()
-            limit = self._outlook.start_look(count, time.monotonic()) + len(claimed)
-        rows = [row async for row in db.scan(prefix=keys.waiting, limit=limit, with_version=True)]
-        now_us = wall_us()
-        if len(rows) == limit and rows[-1][0] < keys.delayed:  # a backlog must not hide the delayed jobs that are due
-            due = db.scan(keys.delayed, keys.first_not_due(now_us), prefix=keys.waiting, limit=limit, with_version=True)
-            rows += [row async for row in due]
-        if claimed:
-            rows = [row for row in rows if claimed.get(row[0]) != row[2]]
-        with self._mutex:
-            return self._outlook.end_look(rows, count, now=time.monotonic(), now_us=now_us, chance=random.random())
-
-    async def _lease(self, rows: list[WaitingRow], lease_s: float, along: Sequence[JobChange]) -> list[StoredJob]:
-        """Return the running jobs; none after a collision."""
-        store, token = self._store, os.urandom(8).hex().encode()
-        try:
-            takes = [job_changes.take(store.keys, decode_job(*row), token, lease_s) for row in rows]
-            version = await store.apply([*along, *(change for change, _ in takes)])
-        except ConditionFailed:
             with self._mutex:
-                self._outlook.on_collision()
-            return []
-        finally:
-            for key, _, _ in rows:
-                self._claimed.pop(key, None)
-        if version is None:
-            return await store.jobs_at([job.key for _, job in takes])
-        for _, job in takes:
-            job.version = version
-        return [job for _, job in takes]
+                self._outlook.end_look(look, again_at)
+            self._report()
+
+    def _due_at(self, delayed_key: bytes | None) -> float:
+        if delayed_key is None:
+            return math.inf
+        return self._outlook.due_at(delayed_key, now=time.monotonic(), now_us=wall_us())
+
+    async def _lease(
+        self, move: Move, wanted: WantedJobs, policy: RetryPolicy, deletes: Deletes, on_deleted: Callable[[], None]
+    ) -> tuple[AsyncQueueTake, Moved]:
+        """Send one take. If the caller will not get its jobs, they are given back."""
+        leased_at = time.monotonic()
+        moved = None
+        try:
+            moved = await self._mover.move(move, wanted.lease_s, deletes)
+            on_deleted()
+            jobs = await self._jobs_of(move, moved)
+            if jobs and wanted.count > 1:
+                jobs = await self._before_suspects(jobs, policy, is_solo=move.limit == 1)
+            take = AsyncQueueTake(jobs, await self.store.payloads_of(jobs), leased_at)
+        except UnsupportedFormat:
+            raise
+        except ShardKVError as error:
+            if moved is not None or isinstance(error, OutcomeUnknown):
+                self._give_back(move)
+            raise
+        except (Exception, GeneratorExit):
+            raise
+        except BaseException:  # a cancellation or Ctrl-C, after which the program may soon close its client
+            await self._give_back(move).wait(GIVE_BACK_WAIT_S)
+            raise
+        if jobs:
+            with self._mutex:
+                self._outlook.on_taken(leased_at + wanted.lease_s)
+        return take, moved
+
+    async def _jobs_of(self, move: Move, moved: Moved) -> list[StoredJob]:
+        """Return the running jobs of a take, in order. Raises UnsupportedFormat, after it has undone the take."""
+        keys = self.store.keys
+        if moved.is_repeat:
+            jobs = await self.store.jobs(move.target, start=move.target, limit=move.limit)
+            return sorted(jobs, key=lambda job: keys.ready_key(job.header, job.id))
+        running_keys = [move.target + name for name in move.names_of(moved.keys)]
+        try:
+            return [keys.read(key, value, moved.version) for key, value in zip(running_keys, moved.values, strict=True)]
+        except UnsupportedFormat:
+            undo = JobChange(
+                versions=dict.fromkeys(running_keys, moved.version),
+                deletes=[*running_keys, *map(keys.lease_key, running_keys)],
+                puts=list(zip(moved.keys, moved.values, strict=True)),
+            )
+        await self.store.apply_each([undo])
+        return [keys.read(key, value, 0) for key, value in undo.puts]  # which raises the error with the old key
+
+    async def _before_suspects(self, jobs: list[StoredJob], policy: RetryPolicy, *, is_solo: bool) -> list[StoredJob]:
+        """Return the jobs before the first one that must be taken alone, and release the others."""
+        first = next((at for at, job in enumerate(jobs) if policy.suspects(job.header)), None)
+        self._expects_suspect = first is not None
+        if first is None or is_solo:
+            return jobs
+        await self._release(jobs[first:])
+        return jobs[:first]
+
+    def _give_back(self, move: Move) -> AsyncWakeup:
+        """Release the jobs that a failed take may have leased, in the background. Returns an event for its end."""
+        done = AsyncWakeup()
+
+        async def give_back() -> None:
+            try:
+                with suppress(ShardKVError):  # then they return when their leases end
+                    await self.store.db.delete(self.store.keys.move)  # waits for a MOVE that the node has queued
+                    await self._release(await self.store.jobs(move.target, start=move.target, limit=move.limit))
+            finally:
+                done.set()
+
+        spawn(give_back, "shardkv-queue-release")
+        return done
+
+    async def _release(self, jobs: Sequence[StoredJob]) -> None:
+        await self.store.apply_each([job_changes.release(self.store.keys, job, 0, 0) for job in jobs])
+        self.on_new_jobs()
+
+    # Sweeps
 
     async def _sweep_if_due(self, policy: RetryPolicy, *, is_last_chance: bool) -> bool:
         with self._mutex:
-            if not self._outlook.is_sweep_due(time.monotonic(), is_last_chance=is_last_chance):
+            if not self._outlook.start_sweep(time.monotonic(), is_last_chance=is_last_chance):
                 return False
-            self._outlook.start_sweep()
         running, next_end_s = 0, 0.0
         try:
             running, next_end_s = await self._sweep(policy)
         finally:
             with self._mutex:
                 self._outlook.end_sweep(running, next_end_s, time.monotonic())
+            self._report()
         return True
 
     async def _sweep(self, policy: RetryPolicy) -> tuple[int, float]:
         """Reclaim the jobs without a lease. Returns the number of running jobs, and the time until a lease ends."""
-        store, keys = self._store, self._store.keys
-        running = [key async for key in store.db.scan(prefix=keys.running, keys_only=True)]
-        if not running:
-            return 0, math.inf
-        ttls = {key: ttl async for key, _, ttl in store.db.scan(prefix=keys.leases, with_ttl=True)}
-        ended = [key for key in running if keys.lease_key(key) not in ttls]
-        next_end_s = 0.0 if len(ended) > JOBS_PER_WRITE_MAX else min(ttls.values(), default=math.inf)
-        if jobs := await store.jobs_at(ended[:JOBS_PER_WRITE_MAX], are_close=True):
-            try:
-                await store.apply([job_changes.reclaim(keys, job, policy, wall_us()) for job in jobs])
-            except ConditionFailed:
+        store = self.store
+        leases_s = await store.leases_s()
+        ended = [key for key, left_s in leases_s.items() if left_s is None]
+        next_end_s = min((left_s for left_s in leases_s.values() if left_s is not None), default=math.inf)
+        for first in range(0, len(ended), JOBS_PER_WRITE_MAX):
+            jobs = await store.jobs_at(ended[first : first + JOBS_PER_WRITE_MAX], are_close=True)
+            if not await store.try_apply([job_changes.reclaim(store.keys, job, policy, wall_us()) for job in jobs]):
                 next_end_s = SWEEP_AGAIN_S
             self.on_new_jobs()
-        return len(ttls), next_end_s
+        return len(leases_s) - len(ended), next_end_s
 
-    # The line of idle workers
+    # News
 
-    def join(self, wakeup: AsyncWakeup) -> None:
+    @property
+    def wake_at(self) -> float:
+        """When an idle worker should look."""
+        return self._outlook.wake_at
+
+    def add_follower(self, follower: object, on_news: Callable[..., None]) -> None:
+        """Call `on_news(follower, self)` whenever `wake_at` may have changed, for as long as the follower exists."""
         with self._mutex:
-            self._line.append(wakeup)
-            if not self._is_listening:
-                spawn(self._listen, "shardkv-queue-watch")
-                self._is_listening = True
-
-    def leave(self, wakeup: AsyncWakeup) -> None:
-        with self._mutex:
-            if wakeup in self._line:
-                self._line.remove(wakeup)
-            self._left_at = time.monotonic()
-        self._wake_first()
-
-    def turn_at(self, wakeup: AsyncWakeup) -> float:
-        """Return when this worker should look."""
-        with self._mutex:
-            return self._outlook.wake_at if self._line[0] is wakeup else math.inf
-
-    def on_outrun(self) -> None:
-        with self._mutex:
-            self._outlook.on_outrun()
+            self._followers[follower] = on_news
+        on_news(follower, self)
 
     def on_new_jobs(self) -> None:
         with self._mutex:
             self._outlook.on_new_jobs()
-        self._wake_first()
+        self._report()
 
-    def _wake_first(self) -> None:
-        for wakeup in self._line[:1]:
-            wakeup.set()
-
-    # The listener
-
-    async def _listen(self) -> None:
-        try:
-            while not self._stop_if_unused():
-                if self._store.db._layers.is_embedded:
-                    await self._poll(ENGINE_POLL_INTERVAL_S)
-                elif not await self._watch():
-                    for _ in range(POLLS_BEFORE_WATCH):
-                        await self._poll(POLL_INTERVAL_S)
-        except BaseException as error:
-            self._is_listening = False
-            self.on_new_jobs()
-            if not isinstance(error, ClientClosed):
-                raise
-
-    def _stop_if_unused(self) -> bool:
-        with self._mutex:
-            self._is_listening = self._is_used()
-            return not self._is_listening
-
-    def _is_used(self) -> bool:
-        return bool(self._line) or time.monotonic() < self._left_at + LINGER_S
-
-    async def _poll(self, after_s: float) -> None:
-        """Make the first idle worker look, because anything may have happened."""
-        await asyncio.sleep(after_s)
-        with self._mutex:
-            self._outlook.on_unknown_news(time.monotonic())
-        self._wake_first()
-
-    async def _watch(self) -> bool:
-        """Report the news of one watch, while it is used. Returns false if the cluster refuses a watch."""
-        keys, client = self._store.keys, cast(AsyncRawClient, self._store.db)
-        try:
-            watch = await client.watch(prefix=keys.waiting, keys_only=True, keep=WATCH_KEEP_S, timeout=WATCH_TIMEOUT_S)
-            async with watch:
-                await self._poll(0)
-                while self._is_used():
-                    events = await watch.poll(LINGER_S)
-                    if events and self._outlook.hesitation_s:
-                        await asyncio.sleep(self._outlook.hesitation_s * random.random())
-                        events += await watch.poll(0)
-                    self._on_events(events)
-        except CursorExpired:
-            pass
-        except ClientClosed:
-            raise
-        except ShardKVError as problem:
-            logging.getLogger("shardkv.queues").warning("queue_not_watched queue=%r reason=%s", keys.name, problem)
-            return False
-        return True
-
-    def _on_events(self, events: Sequence[Any]) -> None:
-        is_waiting = {event.key: event.kind == "put" for event in events}
+    def on_changes(self, is_waiting: dict[bytes, bool]) -> None:
         with self._mutex:
             self._outlook.on_changes(is_waiting, now=time.monotonic(), now_us=wall_us())
-        self._wake_first()
+        self._report()
+
+    def on_unknown_news(self) -> None:
+        with self._mutex:
+            self._outlook.on_unknown_news(time.monotonic())
+        self._report()
+
+    def _report(self) -> None:
+        if not self._followers:
+            return
+        with self._mutex:
+            followers = list(self._followers.items())
+        for follower, on_news in followers:
+            on_news(follower, self)

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from shardkv.errors import ConditionFailed, InvalidArgument
-from shardkv.layers.blocking import RawStore
-from shardkv.queues.arguments import JOBS_PER_WRITE_MAX
-from shardkv.queues.format import ALL_QUEUES, QueueKeys, StoredJob, decode_job, queue_of
-from shardkv.queues.job_changes import JobChange, in_writes
+from shardkv.layers.blocking import RawReader, RawStore
+from shardkv.queues.arguments import JOBS_PER_WRITE_MAX, to_list
+from shardkv.queues.format import ALL_QUEUES, QueueKeys, StoredJob, decode_period, encode_period, queue_of
+from shardkv.queues.job_changes import JobChange, in_writes, put_jobs
 from shardkv.queues.payloads import StoredPayload
-from shardkv.queues.reports import QueueCounts
+from shardkv.queues.periodic import Periodic
+from shardkv.units import Ttl
+from shardkv.value_codec import CheckedCodec
 from shardkv.write_batch import WriteBatch
 
 
@@ -27,6 +30,27 @@ def names_of_queues(db: RawStore) -> list[str]:
         if name is not None:
             names.append(name)
     return sorted(names)
+
+
+def new_jobs(
+    keys: QueueKeys,
+    payloads: Iterable[object],
+    codec: CheckedCodec | None,
+    *,
+    delay: Ttl,
+    priority: int,
+    unique: str = "",
+) -> dict[str, JobChange]:
+    """Return the changes that create jobs now, by id."""
+    listed = to_list(payloads, "payloads")
+    return put_jobs(
+        keys, listed, codec, delay=delay, priority=priority, unique=unique, now_us=wall_us(), random_bytes=os.urandom(5)
+    )
+
+
+def has_unique_job(db: RawReader, keys: QueueKeys, id: bytes) -> bool:
+    """Return whether the job that a unique key names still exists. Asking for a TTL does not load its payload."""
+    return db.ttl(keys.payloads + id) is not None
 
 
 class QueueStore:
@@ -45,8 +69,8 @@ class QueueStore:
                 batch.delete(key)
             for key, value in change.puts:
                 batch.put(key, value)
-            if change.lease is not None:
-                leases.setdefault(change.lease[1], []).append(change.lease[0])
+            for key, lease_s in change.leases:
+                leases.setdefault(lease_s, []).append(key)
         for lease_s, keys in leases.items():
             batch.put_many(keys, [b""] * len(keys), ttl=lease_s)
         if not versions:  # a plain write across shards could then store a job without its payload
@@ -57,6 +81,15 @@ class QueueStore:
             if "shards" not in error.detail:
                 raise
         return self.db.write(batch, if_versions=versions, atomic=True)  # a range keyspace has split the queue
+
+    def try_apply(self, changes: Sequence[JobChange]) -> bool:
+        """Apply all changes, or return false if a condition does not hold."""
+        try:
+            if changes:
+                self.apply(changes)
+        except ConditionFailed:
+            return False
+        return True
 
     def apply_each(self, changes: Sequence[JobChange]) -> set[bytes]:
         """Apply the changes whose conditions hold. Returns the keys that had another version."""
@@ -92,15 +125,16 @@ class QueueStore:
                 break
         return total
 
-    def jobs(self, prefix: bytes, *, start: bytes, limit: int) -> list[StoredJob]:
-        return [decode_job(*row) for row in self.db.scan(start, prefix=prefix, limit=limit, with_version=True)]
+    def jobs(self, prefix: bytes, *, start: bytes, limit: int, stop: bytes | None = None) -> list[StoredJob]:
+        rows = self.db.scan(start, stop, prefix=prefix, limit=limit, with_version=True)
+        return [self.keys.read(*row) for row in rows]
 
     def jobs_at(self, keys: Sequence[bytes], *, are_close: bool = False) -> list[StoredJob]:
         """Return the jobs of the keys that exist. `are_close`: few others are between them, so one scan is cheaper."""
         if keys and are_close:
             wanted, rows = set(keys), self.db.scan(min(keys), max(keys) + b"\0", with_version=True)
-            return [decode_job(*row) for row in rows if row[0] in wanted]
-        return [decode_job(key, *row) for key in keys if (row := self.db.get(key, with_version=True))]
+            return [self.keys.read(*row) for row in rows if row[0] in wanted]
+        return [self.keys.read(key, *row) for key in keys if (row := self.db.get(key, with_version=True))]
 
     def payloads_of(self, jobs: Sequence[StoredJob]) -> list[StoredPayload]:
         prefix = self.keys.payloads
@@ -111,27 +145,53 @@ class QueueStore:
             for job in jobs
         ]
 
-    def counts(self) -> QueueCounts:
-        db, keys, now_us = self.db, self.keys, wall_us()
-        bound = keys.first_not_due(now_us)
-        taken = db.count(prefix=keys.running)
-        running = min(taken, db.count(prefix=keys.leases))
-        return QueueCounts(
-            name=keys.name,
-            ready=db.count(keys.waiting, bound) + taken - running,
-            delayed=db.count(bound, prefix=keys.waiting),
-            running=running,
-            dead=db.count(prefix=keys.dead),
-            oldest_wait=(now_us - self._oldest_us(now_us)) / 1e6,
-        )
+    def leases_s(self) -> dict[bytes, float | None]:
+        """Return the key of each running job in order, with the time that its lease has left. None: it has ended."""
+        keys = self.keys
+        running = list(self.db.scan(prefix=keys.running, keys_only=True))
+        if not running:
+            return {}
+        ttls = {key: ttl for key, _, ttl in self.db.scan(prefix=keys.leases, with_ttl=True)}
+        return {key: ttls.get(keys.lease_key(key)) for key in running}
 
-    def _oldest_us(self, now_us: int) -> int:
-        """Return the earliest time of a waiting job: that of the first in each rank, or of the first delayed one."""
-        keys, oldest_us, start = self.keys, now_us, self.keys.waiting
-        while found := list(self.db.scan(start, prefix=keys.waiting, limit=1, keys_only=True)):
-            rank, since_us = keys.place_of(found[0])
-            oldest_us = min(oldest_us, since_us)
-            if found[0].startswith(keys.delayed):
-                break
-            start = keys.after_rank(rank)
-        return oldest_us
+    def put_unique(self, id: str, change: JobChange, unique: str) -> str:
+        """Add a new job, unless one with its unique key exists. Returns the id of the one or the other."""
+        key = self.keys.unique_key(unique)
+        change.versions[key] = 0
+        while not self.try_apply([change]):
+            last_id, change.versions[key] = self.db.get(key, with_version=True) or (None, 0)
+            if last_id is not None and has_unique_job(self.db, self.keys, last_id):
+                return last_id.decode()
+        return id
+
+    def put_periodic(self, periodic: Periodic, codec: CheckedCodec | None) -> float:
+        """Add the jobs that are due, unless another caller has. Returns the time until the next period.
+
+        The row of the schedule only grows, in the write that adds the job. So no period gets two.
+        """
+        key = self.keys.period_key(periodic.name)
+        while True:
+            now_us = wall_us()
+            row = self.db.get(key, with_version=True)
+            if row is None:  # a new schedule owes no job for the periods before it
+                change = JobChange(versions={key: 0}, puts=[(key, encode_period(now_us))])
+            elif due := periodic._due(decode_period(key, row[0]), now_us):
+                change = JobChange(versions={key: row[1]})
+                change.puts = [(key, encode_period(due[0])), *self._rows_of_period(periodic, codec, due[0])]
+            else:
+                return (periodic._next_after(now_us) - now_us) / 1e6
+            self.try_apply([change])
+
+    def _rows_of_period(
+        self, periodic: Periodic, codec: CheckedCodec | None, start_us: int
+    ) -> Sequence[tuple[bytes, bytes]]:
+        (change,) = put_jobs(
+            self.keys,
+            [periodic.payload],
+            codec,
+            delay=0,
+            priority=periodic.priority,
+            now_us=start_us,
+            random_bytes=os.urandom(5),
+        ).values()
+        return change.puts

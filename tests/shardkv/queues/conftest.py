@@ -23,10 +23,12 @@ def connect(shared_cluster, keyspace):
         client.close()
 
 
+@pytest.fixture
+def engine(tmp_path):
+    with Engine.open(tmp_path / "store", durability="os", workers=0) as engine:
+        yield engine
+
+
 @pytest.fixture(params=["client", "engine"])
-def db(request, tmp_path):
-    if request.param == "client":
-        yield request.getfixturevalue("connect")()
-    else:
-        with Engine.open(tmp_path / "store", durability="os", workers=0) as engine:
-            yield engine
+def db(request):
+    return request.getfixturevalue("connect")() if request.param == "client" else request.getfixturevalue("engine")

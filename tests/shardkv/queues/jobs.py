@@ -1,7 +1,22 @@
 """What the tests of queues and of workers share."""
 
+from collections import Counter
+from functools import partial
+
 WAIT_S = 30
 LARGE = b"x" * 5000
+
+
+def count_calls(db, *names):
+    calls = Counter()
+
+    def counted(name, call, *arguments, **options):
+        calls[name] += 1
+        return call(*arguments, **options)
+
+    for name in names:
+        setattr(db, name, partial(counted, name, getattr(db, name)))
+    return calls
 
 
 def numbers(queue):

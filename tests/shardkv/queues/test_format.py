@@ -1,4 +1,4 @@
-"""The stored format, and the pure rules. Never change golden_v1.jsonl: it is what programs have stored."""
+"""The stored format, and the pure rules. Never change the golden copies: they are what programs have stored."""
 
 import json
 import math
@@ -7,13 +7,23 @@ from pathlib import Path
 
 import pytest
 
-from shardkv import UnsupportedFormat
+from shardkv import Periodic, UnsupportedFormat
 from shardkv.queues import format, job_changes
 from shardkv.queues.arguments import RetryPolicy
-from shardkv.queues.format import QueueKeys, decode_job, encode_job, queue_of
+from shardkv.queues.format import QueueKeys, decode_job, encode_job, new_token, queue_of
 from shardkv.queues.outlook import Outlook
 
-GOLDEN = [json.loads(line) for line in Path(__file__).with_name("golden_v1.jsonl").read_text("utf-8").splitlines()]
+
+def golden(number):
+    lines = Path(__file__).with_name(f"golden_v{number}.jsonl").read_text("utf-8").splitlines()
+    return [json.loads(line) for line in lines]
+
+
+def load(db, number):
+    for row in golden(number):
+        db.put(row["key"], row["value"], ttl=3600 if "expires_at_ms" in row else None)
+
+
 KEYS = QueueKeys("mail")
 NOW_US = 1_800_000_000_000_000
 
@@ -24,12 +34,27 @@ def new_rows(payloads, *, delay=0, priority=0):
     return [(*change.puts[0], 1) for change in job_changes.put_jobs(KEYS, payloads, None, **options).values()]
 
 
-def test_the_golden_copy_still_works(db):
-    for row in GOLDEN:
-        db.put(row["key"], row["value"], ttl=3600 if "expires_at_ms" in row else None)
+def test_the_golden_copy_of_format_2_still_works(db):
+    load(db, 2)
+    queue = db.queue("mail")
+    assert (db.queue_names(), queue.counts()[1:5]) == (["mail"], (3, 0, 1, 0))
+    assert queue.put("again", unique="order 7") == "05af3107a40001aaaaaaaaaa"
+    assert queue.find("05af3107a40002aaaaaaaaaa").attempts == 1
+    queue.put_periodic(Periodic("daily é", "report", every=86400))
+    assert [(job.payload, job.attempt, job.interruptions) for job in queue.take_many(9)] == [
+        ("unique", 2, 3),
+        ("died alone", 2, 0),
+        ("died in a batch", 2, 1),
+        ("report", 1, 0),
+    ]
+
+
+def test_the_golden_copy_of_format_1_still_works(db):
+    load(db, 1)
     assert db.queue_names() == ["mail {é}"]
     queue = db.queue("mail {é}")
     assert queue.counts()[1:5] == (4, 1, 1, 1)
+    assert queue.find("05af3107a40006aaaaaaaaaa").payload == "in 2100"
     assert [(job.payload, job.attempt, job.priority) for job in queue.take_many(9)] == [
         (b"a separate payload", 1, 7),
         ({"to": "ann"}, 1, 0),
@@ -42,12 +67,12 @@ def test_the_golden_copy_still_works(db):
 
 
 def test_jobs_are_written_as_in_the_golden_copy_and_the_specification():
-    keys = QueueKeys("mail {é}")
-    for key, value in ((row["key"].encode(), row["value"].encode()) for row in GOLDEN if row["value"].startswith("[")):
+    rows = [(row["key"].encode(), row["value"].encode()) for row in golden(2) if row["value"].startswith("[")]
+    for key, value in rows:
         job = decode_job(key, value, 1)
         assert encode_job(job.header, job.inline) == value
-        places = keys.ready_key(job.header, job.id), keys.delayed_key(job.header, job.id), keys.dead + job.id
-        assert key in (*places, keys.running_key(b"0123456789abcdef", job.id))
+        tokens = [new_token(bytes.fromhex("0123456789abcdef"), is_solo=is_solo) for is_solo in (True, False)]
+        assert key in (KEYS.ready_key(job.header, job.id), *(KEYS.running_key(token, job.id) for token in tokens))
     ((key, value, _),) = new_rows([{"to": "ann"}])
     assert f"`{key.decode()}`" in format.__doc__
     assert value.decode().replace("\n", "\n    ") in format.__doc__
@@ -93,26 +118,23 @@ def test_the_backoff_doubles_up_to_its_limit():
     assert policy.pause_s(3, 0.5) == 4.5
 
 
-def look(outlook, rows, *, now=0.0, chance=0.99):
-    limit = outlook.start_look(1, now)
-    return outlook.end_look(rows[:limit], 1, now=now, now_us=NOW_US + 10**6, chance=chance)
-
-
-def test_rivals_spread_out_within_the_top_priority_and_return_to_the_first_job():
-    outlook, rows = Outlook(KEYS), new_rows(range(5), priority=1) + new_rows(range(100))
-    assert look(outlook, rows) == rows[:1]
-    for _ in range(5):
-        outlook.on_collision()
-    assert look(outlook, rows) == rows[4:5]
-    assert [look(outlook, rows, now=second) for second in range(20)][-1] == rows[:1]
-
-
 def test_an_idle_worker_wakes_only_for_a_due_time_or_a_lease():
     outlook, ((key, _, _),) = Outlook(KEYS), new_rows(["later"], delay=61)
-    outlook.start_sweep()
+    assert outlook.start_sweep(0, is_last_chance=False)
     outlook.end_sweep(0, math.inf, 0)
-    assert (look(outlook, []), outlook.wake_at) == ([], math.inf)
+    outlook.end_look(outlook.start_look(), math.inf)
+    assert outlook.wake_at == math.inf
     outlook.on_changes({key: True}, now=0, now_us=NOW_US)
     assert outlook.wake_at == 61
     outlook.on_changes({key: False}, now=5, now_us=NOW_US)
     assert outlook.wake_at == 6
+
+
+def test_a_look_does_not_undo_the_news_that_arrive_during_it():
+    outlook = Outlook(KEYS)
+    outlook.on_new_jobs(1)
+    look = outlook.start_look()
+    assert outlook.wake_at == 1
+    outlook.on_new_jobs(7)
+    outlook.end_look(look, math.inf)
+    assert outlook.wake_at == 7

@@ -68,6 +68,12 @@ def test_names_do_not_meet(db):
         (lambda db: db.queue("q").take_many(1001), "count"),
         (lambda db: db.queue("q").finish_many(["id"]), "Expected a job"),
         (lambda db: db.queue("q").retry_dead(["7"]), "not the id"),
+        (lambda db: db.queue("q", max_interruptions=-1), "max_interruptions"),
+        (lambda db: db.queue("q").put(1, unique=""), "unique key"),
+        (lambda db: db.queue("q").put(1, unique=7), "unique key"),
+        (lambda db: db.queue("q").cancel("7"), "not the id"),
+        (lambda db: db.queue("q").jobs("waiting"), "ready, delayed"),
+        (lambda db: db.queue("q").jobs("dead", after="7"), "cursor"),
         (lambda db: Queue.take_any(["q"]), "db.queue"),
     ],
 )
@@ -108,6 +114,15 @@ def test_a_backlog_does_not_hide_a_delayed_job(db):
     queue.put("due", delay=1e-6)
     queue.put_many(range(100))
     assert queue.take().payload == "due"
+
+
+def test_due_jobs_compete_by_priority_however_many_were_due_before(db, monkeypatch):
+    monkeypatch.setattr(job_changes, "JOBS_PER_WRITE_MAX", 4)
+    queue = db.queue("q")
+    queue.put_many(["digest"] * 10, delay=1e-6)
+    queue.put_many(["newsletter"] * 3, priority=5)
+    queue.put("reset", delay=1e-6, priority=255)
+    assert [queue.take().payload for _ in range(5)] == ["reset", *["newsletter"] * 3, "digest"]
 
 
 def test_a_late_worker_can_do_nothing_with_its_job(db):

@@ -6,31 +6,18 @@ import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 
 import pytest
 
-from shardkv import Admin, AsyncClient, AsyncQueue, ClientClosed, InvalidArgument, LeaseLost, Overloaded
-from tests.shardkv.queues.jobs import LARGE, WAIT_S, end_leases, numbers
+from shardkv import Admin, AsyncClient, AsyncQueue, ClientClosed, InvalidArgument, LeaseLost, Overloaded, Queue
+from tests.shardkv.queues.jobs import LARGE, WAIT_S, count_calls, end_leases, numbers
 from tests.worlds.waiting import until
 
 HOUR_US = 3600 * 10**6
 
 
-def count_calls(db, *names):
-    calls = Counter()
-
-    def counted(name, call, *arguments, **options):
-        calls[name] += 1
-        return call(*arguments, **options)
-
-    for name in names:
-        setattr(db, name, partial(counted, name, getattr(db, name)))
-    return calls
-
-
 def shift_clock(monkeypatch, offset_us):
-    for module in ("job", "queue", "store", "taker"):
+    for module in ("job", "lookups", "queue", "store", "taker"):
         monkeypatch.setattr(f"shardkv.queues.blocking.{module}.wall_us", lambda: time.time_ns() // 1000 + offset_us)
 
 
@@ -88,27 +75,24 @@ def test_the_oldest_wait_covers_all_priorities_and_due_jobs(connect, monkeypatch
 def test_a_busy_worker_needs_two_requests_for_a_job(connect):
     db = connect()
     db.queue("q").put_many(range(64))
-    calls = count_calls(db, "scan", "write", "get", "get_many", "watch")
+    calls = count_calls(db, "_move", "scan", "write", "get", "get_many", "watch")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("shardkv.queues.outlook.CANDIDATES_FRESH_S", 600)
         patch.setattr("shardkv.queues.outlook.SWEEP_INTERVAL_S", 600)
         queue = db.queue("q")
         for _ in range(64):
             with queue.take(lease=600):
                 pass
-    assert calls.keys() == {"write", "scan"}
-    assert calls["write"] == 128
-    assert calls["scan"] < 16
+    assert calls == {"_move": 64, "write": 64, "scan": 1}
 
 
 def test_a_take_finishes_the_last_job_in_the_same_write(connect):
     db = connect()
     queue = db.queue("q")
     queue.put_many(range(6))
-    calls, job, taken = count_calls(db, "write"), None, []
+    calls, job, taken = count_calls(db, "_move", "write"), None, []
     while job := queue.take(finish=job):
         taken.append(job.payload)
-    assert (taken, calls["write"], db.count()) == ([*range(6)], 7, 0)
+    assert (taken, calls, db.count()) == ([*range(6)], {"_move": 7}, 0)
 
 
 def test_a_take_that_cannot_finish_its_job_takes_nothing(connect):
@@ -126,11 +110,11 @@ def test_a_take_that_cannot_finish_its_job_takes_nothing(connect):
 @pytest.mark.long
 def test_idle_workers_share_a_watch_and_send_nothing(connect):
     db = connect()
-    calls = count_calls(db, "scan", "write", "watch")
+    calls = count_calls(db, "_move", "scan", "write", "watch")
     connect().queue("q").put("later", delay=3000)
     with ThreadPoolExecutor(5) as pool:
         takes = [pool.submit(db.queue("q").take, wait=None) for _ in range(5)]
-        until(lambda: len(db.queue("q")._workers().taker._line) == 5 and calls["watch"])
+        until(lambda: calls["_move"] > 5 and calls["watch"])
         time.sleep(3)  # past the sweep that follows the start of a watch
         before = calls.copy()
         time.sleep(3)
@@ -142,10 +126,10 @@ def test_idle_workers_share_a_watch_and_send_nothing(connect):
 @pytest.mark.parametrize("delay", [0, 0.05])
 def test_the_put_of_another_client_wakes_a_worker(connect, delay):
     db = connect()
-    calls = count_calls(db, "scan")
+    calls = count_calls(db, "_move")
     with ThreadPoolExecutor() as pool:
         take = pool.submit(db.queue("q").take, wait=None)
-        until(lambda: calls["scan"] >= 3)  # a sweep, a look, and another after the start of its watch
+        until(lambda: db._transport.watches and calls["_move"] >= 2)
         connect().queue("q").put("job", delay=delay)
         assert take.result(WAIT_S).payload == "job"
 
@@ -156,9 +140,50 @@ def test_a_worker_without_a_watch_polls(connect, caplog):
 
     db = connect()
     db.watch = refuse
-    threading.Timer(0.05, connect().queue("q").put, ["job"]).start()
-    assert db.queue("q").take(wait=WAIT_S).payload == "job"
-    assert "queue_not_watched" in caplog.text
+    with ThreadPoolExecutor() as pool:
+        take = pool.submit(db.queue("q").take, wait=WAIT_S)
+        until(lambda: "queue_not_watched" in caplog.text)
+        connect().queue("q").put("job")
+        assert take.result().payload == "job"
+
+
+def test_empty_queues_cost_a_waiting_worker_no_requests_and_no_threads(connect):
+    db, producer = connect(), connect()
+    queues = [db.queue(f"tenant-{number}") for number in range(300)]
+    calls = count_calls(db, "_move", "scan", "watch")
+    for number in 299, 7:
+        producer.queue(f"tenant-{number}").put("early")
+    assert [Queue.take_any(queues, wait=WAIT_S)[0].queue for _ in range(2)] == ["tenant-7", "tenant-299"]
+    with ThreadPoolExecutor() as pool:
+        for number in 150, 0:
+            take = pool.submit(Queue.take_any, queues, wait=WAIT_S)
+            until(lambda: db._transport.watches)
+            producer.queue(f"tenant-{number}").put("late", delay=number / 3000)
+            assert take.result()[0].queue == f"tenant-{number}"
+    assert calls["watch"] == 1 and calls.total() < 100
+
+
+def test_workers_of_many_single_queues_share_a_watch(connect):
+    db = connect()
+    with ThreadPoolExecutor(12) as pool:
+        takes = [pool.submit(db.queue(name).take, wait=WAIT_S) for name in "abcdefghijkl"]
+        until(lambda: len(db._transport.watches) >= 5)
+        connect().transact(lambda tx: [tx.queue(name).put(name) for name in "abcdefghijkl"])
+        assert "".join(take.result().payload for take in takes) == "abcdefghijkl"
+    assert len(db._transport.watches) <= 5
+
+
+def test_a_cluster_that_refuses_the_move_is_served_without_it(connect):
+    def refuse(*arguments):
+        refusals.append(1)
+        raise InvalidArgument("A write has an operation of an unknown kind.")
+
+    db, refusals = connect(), []
+    db._move = refuse
+    db.queue("q").put("late", delay=1e-6)
+    db.queue("q").put("urgent", delay=1e-6, priority=1)
+    queue = db.queue("q")
+    assert [queue.take().payload, queue.take().payload, queue.take(), len(refusals)] == ["urgent", "late", None, 1]
 
 
 def test_closing_the_client_ends_every_wait(connect):
@@ -221,7 +246,7 @@ def test_a_queue_works_across_the_shards_of_a_range_keyspace(shared_cluster):
     with Admin(shared_cluster.address) as admin:
         admin.create_keyspace("split-queue", partition="range", split_at=["queue:{q}:m", "queue:{q}:s"])
     with shared_cluster.client(keyspace="split-queue", timeout=60) as db:
-        queue = db.queue("q", max_attempts=2)
+        queue = db.queue("q", max_attempts=1)
         queue.put_many([LARGE, "small"])
         late = queue.take_many(2, lease=0.02)
         until(lambda: queue.counts().running == 0)

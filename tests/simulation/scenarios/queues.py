@@ -1,10 +1,11 @@
 """The users of a queue."""
 
-from tests.simulation import scheduler
+from tests.simulation import network, scheduler
 from tests.simulation.cluster import Shape
 from tests.simulation.load import Load
+from tests.simulation.queue_rounds import Rounds
 from tests.simulation.queues import SPLIT_KEY
-from tests.simulation.story import Story
+from tests.simulation.story import Story, expect
 
 
 def _use_a_queue(shape):
@@ -15,6 +16,22 @@ def _use_a_queue(shape):
         scheduler.run(2.5)
         story.faults.strike(fault, story.replicas_of_first_shard()[0], 0.5)
     scheduler.run(2.5)
+    return story
+
+
+def rivals_take_jobs_while_replies_are_lost():
+    story = Story(Shape(shards=1))
+    story.clients.stop()
+    story.cluster.is_strict = False
+    rounds = Rounds(story, expect, timeout_s=5)
+    is_over = False
+    task = scheduler.Loop("rounds").create_task(rounds.run(lambda: is_over, 0.001))
+    scheduler.run(2)
+    network.lost_replies.update(dict.fromkeys(story.cluster.nodes, 0.15))
+    scheduler.run(10)
+    network.lost_replies.clear()
+    is_over = True
+    story.wait(task.done)
     return story
 
 

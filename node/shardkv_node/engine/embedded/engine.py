@@ -364,10 +364,19 @@ class Engine(EngineReader[Value], Generic[Value, In]):
         max_attempts: int | None = 5,
         backoff: Ttl = 1,
         backoff_max: Ttl = 3600,
+        max_interruptions: int = 10,
         codec: CodecName | Codec[Payload] | None = None,
     ) -> Queue[Payload]:
         """Return a queue of jobs for the threads of this program, kept in the store; see `shardkv.Client.queue`."""
-        return Queue(self._raw, name, max_attempts=max_attempts, backoff=backoff, backoff_max=backoff_max, codec=codec)
+        return Queue(
+            self._raw,
+            name,
+            max_attempts=max_attempts,
+            backoff=backoff,
+            backoff_max=backoff_max,
+            max_interruptions=max_interruptions,
+            codec=codec,
+        )
 
     def queue_names(self) -> list[str]:
         """Return the names of the queues that have jobs or dead letters."""

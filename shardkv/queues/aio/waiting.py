@@ -1,0 +1,85 @@
+"""`AsyncQueueLine`: the idle workers of a process that wait for the same queues. Only the first one is woken.
+
+Its work depends on the number of queues that may have jobs, not on the number of all.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Mapping
+
+from shardkv.queues.aio.background import AsyncWakeup
+from shardkv.queues.aio.listener import AsyncQueueListener, AsyncQueueListeners
+from shardkv.queues.aio.taker import AsyncQueueTaker
+
+LINGER_S = 5.0
+"""How long the listeners outlive the last wait, so that a loop of short waits needs one watch."""
+
+
+class AsyncQueueLine:
+    def __init__(self, takers: Mapping[AsyncQueueTaker, AsyncQueueListeners]) -> None:
+        """`takers`: each with the listeners of its client."""
+        self._takers: dict[AsyncQueueListeners, list[AsyncQueueTaker]] = defaultdict(list)
+        self._listeners: list[AsyncQueueListener] = []
+        self._mutex = threading.Lock()
+        self._wakeups: list[AsyncWakeup] = []
+        self._left_at = -math.inf
+        self._wake_at: dict[AsyncQueueTaker, float] = {}
+        """Only of the takers that have such a time."""
+        for taker, listeners in takers.items():
+            self._takers[listeners].append(taker)
+            taker.add_follower(self, AsyncQueueLine._on_news)
+
+    def join(self, wakeup: AsyncWakeup) -> None:
+        with self._mutex:
+            self._wakeups.append(wakeup)
+
+    def leave(self, wakeup: AsyncWakeup) -> None:
+        with self._mutex:
+            self._left_at = time.monotonic()
+            if wakeup in self._wakeups:
+                self._wakeups.remove(wakeup)
+            self._wake_first()
+
+    def is_waiting(self) -> bool:
+        return bool(self._wakeups) or time.monotonic() < self._left_at + LINGER_S
+
+    def wake(self) -> None:
+        with self._mutex:
+            self._wake_first()
+
+    async def listen(self) -> None:
+        """Make sure that the takers get their news. Requires: the caller has joined."""
+        if self._listeners and all(listener.serves(self) for listener in self._listeners):
+            return
+        serving = []
+        for listeners, takers in self._takers.items():
+            serving += await listeners.serve(self, takers)
+        self._listeners = serving
+
+    def due(self) -> set[AsyncQueueTaker]:
+        """Return the takers whose queues may have a job now."""
+        now = time.monotonic()
+        with self._mutex:
+            return {taker for taker, wake_at in self._wake_at.items() if wake_at <= now}
+
+    def turn_at(self, wakeup: AsyncWakeup) -> float:
+        """Return when this worker should look."""
+        with self._mutex:
+            return min(self._wake_at.values(), default=math.inf) if self._wakeups[0] is wakeup else math.inf
+
+    def _on_news(self, taker: AsyncQueueTaker) -> None:
+        with self._mutex:
+            earlier = self._wake_at.pop(taker, math.inf)
+            wake_at = taker.wake_at
+            if wake_at < math.inf:
+                self._wake_at[taker] = wake_at
+            if wake_at < earlier:
+                self._wake_first()
+
+    def _wake_first(self) -> None:
+        for wakeup in self._wakeups[:1]:
+            wakeup.set()

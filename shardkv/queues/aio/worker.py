@@ -1,0 +1,302 @@
+"""`AsyncQueueWorker`: the loop behind `work`.
+
+Each *runner*, a thread or a task, takes one job at a time and calls the handler. The caller of `work` supervises them:
+it sends no request, so it notices time limits and the stop also during an outage.
+
+A thread cannot be stopped. So the supervisor *abandons* a runner whose job must end: it ends the job itself, and starts
+another runner. A task is also cancelled.
+
+Invariant: a job that was taken is ended by one party: by its runner, unless the supervisor has abandoned that first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import math
+import threading
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import nullcontext
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from shardkv.errors import InvalidArgument, LeaseLost, OutcomeUnknown, TryAgain
+from shardkv.queues.aio.background import AsyncWakeup, spawn
+from shardkv.queues.aio.job import AsyncQueueJob
+from shardkv.queues.aio.sources import take_first
+from shardkv.queues.arguments import StopFlag, WantedJobs, WorkOptions
+from shardkv.queues.periodic import Periodic
+from shardkv.queues.termination import termination
+
+if TYPE_CHECKING:
+    from shardkv.queues.aio.queue import AsyncQueue
+
+CHECK_INTERVAL_S = 0.1
+"""Between two checks of the stop flag and of the time limits."""
+OUTAGE_PAUSE_S = 0.5
+LAST_WRITES_S = 3.0
+"""How long `work` waits, after the grace period, until its last jobs are back in their queues."""
+CLOCK_CHECK_S = 60.0
+"""The longest sleep before a period. The wall clock may be set, or the machine suspended."""
+STOPPED = "The worker was stopped before the job was finished."
+
+Result = TypeVar("Result")
+
+log = logging.getLogger("shardkv.queues")
+
+
+class AsyncQueueRunner:
+    def __init__(self) -> None:
+        self.wakeup = AsyncWakeup()
+        self.job: AsyncQueueJob[Any] | None = None
+        """The job whose handler is running."""
+        self.deadline = math.inf
+        self.is_abandoned = False
+        self.task: asyncio.Task[Any] | None = None  # asyncio only
+
+
+class AsyncQueueWorker:
+    def __init__(
+        self,
+        queues: list[AsyncQueue[Any]],
+        handler: Callable[[AsyncQueueJob[Any]], object],
+        options: WorkOptions,
+        schedules: Sequence[Periodic],
+    ) -> None:
+        if not callable(handler):
+            raise InvalidArgument(f"The handler of jobs must be a function, not {type(handler).__name__}.")
+        # Client: if inspect.iscoroutinefunction(handler):
+        # Client:     raise _needs_asyncio()
+        self._queues = queues
+        self._handler = handler
+        self._options = options
+        self._schedules = schedules
+        self._wanted = WantedJobs(count=1, wait_s=math.inf, lease_s=options.lease_s, has_company=True)
+        self._mutex = threading.Lock()
+        self._runners: list[AsyncQueueRunner] = []
+        """Those that have not returned, including abandoned ones."""
+        self._isolated: AsyncQueueRunner | None = None
+        """The runner whose job must run alone, because it may be one that kills its workers."""
+        self._other_work = 0
+        """The number of other threads or tasks that have not returned."""
+        self._supervisor = AsyncWakeup()
+        self._scheduler = AsyncWakeup()
+        self._is_stopping = False
+        self._gives_up_at = math.inf
+        self._error: BaseException | None = None
+
+    # The supervisor
+
+    async def run(self) -> None:
+        stop = self._options.stop
+        with termination() if stop is None else nullcontext(stop) as flag:
+            try:
+                if self._schedules:
+                    self._start(self._put_periodic)
+                try:
+                    await self._supervise(flag)
+                except (KeyboardInterrupt, SystemExit):  # a second one ends the grace period
+                    await self._finish_running()
+                    raise
+                await self._finish_running()
+            finally:
+                await self._return_running()
+        if self._error is not None:
+            raise self._error
+
+    async def _supervise(self, stop: StopFlag) -> None:
+        concurrency = self._options.concurrency
+        while not stop.is_set() and self._error is None:
+            self._supervisor.clear()
+            self._abandon_overdue()
+            active = sum(not runner.is_abandoned for runner in self._runners[:])
+            # Handlers that never return must not fill the process.
+            for _ in range(min(concurrency - active, 2 * concurrency - len(self._runners))):
+                self._runners.append(runner := AsyncQueueRunner())
+                spawn(partial(self._run_jobs, runner), "shardkv-queue-worker")
+            await self._supervisor.wait(CHECK_INTERVAL_S)
+
+    def _abandon_overdue(self) -> None:
+        now = time.monotonic()
+        for runner in self._runners[:]:
+            if runner.deadline <= now and (job := self._abandon(runner)) is not None:
+                error = TimeoutError(f"The job has exceeded its time limit of {self._options.time_limit_s:g} s.")
+                log.error("job_timed_out queue=%r job=%s attempt=%d", job.queue, job.id, job.attempt)
+                self._start(partial(self._end, job, partial(job.fail, error)))
+
+    def _abandon(self, runner: AsyncQueueRunner) -> AsyncQueueJob[Any] | None:
+        """Take over the job of a runner, if its handler is still running."""
+        with self._mutex:
+            job = runner.job
+            if job is None:
+                return None
+            runner.job = None
+            runner.is_abandoned = True
+        if runner.task is not None:  # asyncio only
+            runner.task.cancel()  # asyncio only
+        self._end_isolation(runner)
+        return job
+
+    def _stop_taking(self) -> None:
+        self._is_stopping = True
+        self._scheduler.set()
+        for runner in self._runners[:]:
+            runner.wakeup.set()
+
+    async def _finish_running(self) -> None:
+        self._stop_taking()
+        deadline = time.monotonic() + self._options.grace_s
+        while any(not runner.is_abandoned for runner in self._runners[:]) and time.monotonic() < deadline:
+            self._supervisor.clear()
+            self._abandon_overdue()
+            await self._supervisor.wait(min(CHECK_INTERVAL_S, deadline - time.monotonic()))
+
+    async def _return_running(self) -> None:
+        self._stop_taking()
+        self._gives_up_at = time.monotonic() + LAST_WRITES_S
+        for runner in self._runners[:]:
+            if (job := self._abandon(runner)) is not None:
+                self._start(partial(self._end, job, partial(job._interrupt, STOPPED)))
+        while self._has_work() and time.monotonic() < self._gives_up_at:
+            self._supervisor.clear()
+            await self._supervisor.wait(CHECK_INTERVAL_S)
+
+    def _has_work(self) -> bool:
+        runners = self._runners[:]
+        # Client: runners = [runner for runner in runners if not runner.is_abandoned]
+        return bool(runners or self._other_work)
+
+    def _start(self, work: Callable[[], Awaitable[None]]) -> None:
+        async def run() -> None:
+            try:
+                await work()
+            except Exception as error:  # noqa: BLE001 - `run` raises it
+                self._error = self._error or error
+            finally:
+                with self._mutex:
+                    self._other_work -= 1
+                self._supervisor.set()
+
+        with self._mutex:
+            self._other_work += 1
+        spawn(run, "shardkv-queue-worker")
+
+    # Runners
+
+    async def _run_jobs(self, runner: AsyncQueueRunner) -> None:
+        runner.task = asyncio.current_task()  # asyncio only
+        take = partial(take_first, self._queues, self._wanted, runner.wakeup, lambda: self._is_stopping)
+        try:
+            while not (self._is_stopping or runner.is_abandoned):
+                if self._isolated is not None:
+                    await asyncio.sleep(CHECK_INTERVAL_S)
+                    continue
+                for job in await self._through_outages(take, "take", lambda: self._is_stopping) or ():
+                    await self._run_job(runner, job)
+        except Exception as error:  # noqa: BLE001 - `run` raises it
+            self._error = self._error or error
+        finally:
+            self._runners.remove(runner)
+            self._supervisor.set()
+
+    async def _run_job(self, runner: AsyncQueueRunner, job: AsyncQueueJob[Any]) -> None:
+        try:
+            job.keep()
+            if job._policy.suspects(job._stored.header):
+                await self._isolate(runner, job)
+            ending = await self._handle(runner, job) if self._admit(runner, job) else job.release
+            if ending is not None:
+                await self._end(job, ending)
+        except (LeaseLost, TryAgain, OutcomeUnknown) as problem:  # the job returns after its lease
+            log.warning("job_not_started queue=%r job=%s reason=%s", job.queue, job.id, problem)
+        finally:
+            self._end_isolation(runner)
+
+    async def _isolate(self, runner: AsyncQueueRunner, job: AsyncQueueJob[Any]) -> None:
+        """Wait until no other job runs. If the worker then dies, this job is to blame."""
+        with self._mutex:
+            self._isolated = self._isolated or runner
+        while self._isolated is runner and not self._is_stopping:
+            if all(each.job is None for each in self._runners[:]):
+                await job._isolate()
+                job.keep()
+                return
+            await asyncio.sleep(CHECK_INTERVAL_S)
+
+    def _end_isolation(self, runner: AsyncQueueRunner) -> None:
+        with self._mutex:
+            if self._isolated is runner:
+                self._isolated = None
+
+    def _admit(self, runner: AsyncQueueRunner, job: AsyncQueueJob[Any]) -> bool:
+        """Make a job that of its runner, unless the worker is stopping or another job must run alone."""
+        with self._mutex:
+            may_run = self._isolated is (runner if job._policy.suspects(job._stored.header) else None)
+            if self._is_stopping or not may_run:
+                return False
+            runner.deadline = time.monotonic() + self._options.time_limit_s
+            runner.job = job
+            return True
+
+    async def _handle(self, runner: AsyncQueueRunner, job: AsyncQueueJob[Any]) -> Callable[[], Awaitable[None]] | None:
+        """Call the handler. Returns the call that ends the job, or None if the supervisor has taken it over."""
+        ending: Callable[[], Awaitable[None]] = job.finish
+        try:
+            result = self._handler(job)
+            if inspect.isawaitable(result):
+                await result  # asyncio only
+                # Client: raise _needs_asyncio()
+        except GeneratorExit:
+            raise
+        except Exception as error:
+            if not runner.is_abandoned:
+                log.exception("job_failed queue=%r job=%s attempt=%d", job.queue, job.id, job.attempt)
+            ending = partial(job.fail, error)
+        except BaseException as error:  # noqa: BLE001 - such as a cancellation, or `sys.exit` in the handler
+            if isinstance(error, KeyboardInterrupt | SystemExit):
+                self._error = self._error or error
+            ending = partial(job._interrupt, error)
+        with self._mutex:
+            runner.job = None
+            runner.deadline = math.inf
+            return None if runner.is_abandoned else ending
+
+    async def _end(self, job: AsyncQueueJob[Any], ending: Callable[[], Awaitable[None]]) -> None:
+        try:
+            if job._state != "ended":  # or the handler has done so
+                await self._through_outages(ending, "end", lambda: time.monotonic() >= self._gives_up_at)
+        except LeaseLost as problem:
+            if not job._is_in_transaction:
+                log.warning("job_not_held queue=%r job=%s reason=%s", job.queue, job.id, problem)
+
+    async def _through_outages(
+        self, call: Callable[[], Awaitable[Result]], action: str, gives_up: Callable[[], bool]
+    ) -> Result | None:
+        while True:
+            try:
+                return await call()
+            except (TryAgain, OutcomeUnknown) as problem:
+                log.warning("queue_unavailable queue=%r action=%s reason=%s", self._queues[0].name, action, problem)
+            if gives_up():
+                return None
+            await asyncio.sleep(OUTAGE_PAUSE_S)
+            if gives_up():
+                return None
+
+    # Periodic jobs
+
+    async def _put_periodic(self) -> None:
+        due_at = dict.fromkeys(self._schedules, -math.inf)
+        while not self._is_stopping:
+            for schedule in self._schedules:
+                if due_at[schedule] <= time.monotonic():
+                    put = partial(self._queues[0].put_periodic, schedule)
+                    wait_s = await self._through_outages(put, "schedule", lambda: self._is_stopping)
+                    due_at[schedule] = time.monotonic() + min(wait_s or 0, CLOCK_CHECK_S)
+            await self._scheduler.wait(min(due_at.values()) - time.monotonic())
+
+
+# Client: def _needs_asyncio() -> InvalidArgument:
+# Client:     return InvalidArgument("The handler of jobs must be awaited.", hint="Use the asyncio client for it.")

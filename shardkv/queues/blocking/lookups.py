@@ -1,0 +1,100 @@
+"""Generated from queues/aio/lookups.py by `python -m tests.make_client`: change that file."""
+
+from __future__ import annotations
+
+from shardkv.queues import job_changes
+from shardkv.queues.blocking.store import QueueStore, wall_us
+from shardkv.queues.format import StoredJob
+from shardkv.queues.reports import JobState, QueueCounts
+
+
+class QueueLookups:
+    def __init__(self, store: QueueStore) -> None:
+        self._store = store
+        self._db = store.db
+        self._keys = store.keys
+
+    def find(self, id: bytes) -> tuple[StoredJob, JobState] | None:
+        while (key := self._key_of(id)) is not None:
+            for job in self._store.jobs_at([key]):  # none if it has just changed its state
+                return job, self._state_of(key)
+        return None
+
+    def _key_of(self, id: bytes) -> bytes | None:
+        """Return the key of a job. No index is kept, which would cost every job two more rows.
+
+        The places are tried in the order in which a job passes them, so that one change of its state cannot hide it.
+        """
+        keys = self._keys
+        for key, value in (self._db.get_many([*keys.first_keys(id), keys.dead + id])).items():
+            if value is not None:
+                return key
+        for prefix in keys.running, keys.delayed, keys.ready, keys.running, keys.dead + id:
+            for key in self._db.scan(prefix=prefix, keys_only=True):
+                if key.endswith(id):
+                    return key
+        return None
+
+    def _state_of(self, key: bytes) -> JobState:
+        keys = self._keys
+        if key.startswith(keys.running):
+            return "ready" if self._db.ttl(keys.lease_key(key)) is None else "running"
+        if key.startswith(keys.dead):
+            return "dead"
+        return "ready" if key < keys.first_not_due(wall_us()) else "delayed"
+
+    def cancel(self, id: bytes, *, running: bool) -> bool:
+        while found := self.find(id):
+            job, state = found
+            if state == "running" and not running:
+                return False
+            change = job_changes.remove(self._keys, job)
+            if job.key.startswith(self._keys.running) and not running:
+                change.versions[self._keys.lease_key(job.key)] = 0  # a late worker may still renew it
+            if self._store.try_apply([change]):
+                return True
+        return False
+
+    def page(self, state: JobState, *, start: bytes, limit: int) -> list[StoredJob]:
+        """Return the first jobs in a state whose keys are at or above `start`."""
+        store, keys = self._store, self._keys
+        not_due = keys.first_not_due(wall_us())
+        if state == "dead":
+            return store.jobs(keys.dead, start=start, limit=limit)
+        if state == "delayed":
+            return store.jobs(keys.delayed, start=max(start, not_due), limit=limit)
+        jobs = []
+        if start < keys.waiting:  # running jobs sort before waiting ones
+            leases_s = store.leases_s()
+            wanted = [
+                key for key, left_s in leases_s.items() if key >= start and (left_s is None) == (state == "ready")
+            ]
+            jobs = store.jobs_at(wanted[:limit], are_close=True)
+        if state == "ready" and len(jobs) < limit and start < not_due:
+            jobs += store.jobs(keys.waiting, start=start, stop=not_due, limit=limit - len(jobs))
+        return jobs
+
+    def counts(self) -> QueueCounts:
+        db, keys, now_us = self._db, self._keys, wall_us()
+        bound = keys.first_not_due(now_us)
+        taken = db.count(prefix=keys.running)
+        running = min(taken, db.count(prefix=keys.leases))
+        return QueueCounts(
+            name=keys.name,
+            ready=db.count(keys.waiting, bound) + taken - running,
+            delayed=db.count(bound, prefix=keys.waiting),
+            running=running,
+            dead=db.count(prefix=keys.dead),
+            oldest_wait=(now_us - self._oldest_us(now_us)) / 1e6,
+        )
+
+    def _oldest_us(self, now_us: int) -> int:
+        """Return the earliest time of a waiting job: that of the first in each rank, or of the first delayed one."""
+        keys, oldest_us, start = self._keys, now_us, self._keys.waiting
+        while found := list(self._db.scan(start, prefix=keys.waiting, limit=1, keys_only=True)):
+            rank, since_us = keys.place_of(found[0])
+            oldest_us = min(oldest_us, since_us)
+            if found[0].startswith(keys.delayed):
+                break
+            start = keys.after_rank(rank)
+        return oldest_us

@@ -1,0 +1,88 @@
+"""One job for each period."""
+
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime
+
+import pytest
+
+from shardkv import InvalidArgument, Periodic
+
+
+@pytest.fixture
+def set_clock(monkeypatch):
+    def set_clock(seconds):
+        monkeypatch.setattr("shardkv.queues.blocking.store.wall_us", lambda: round(seconds * 1e6))
+
+    return set_clock
+
+
+def periods(queue):
+    return [job.scheduled_at for job in queue.take_many(1000)]
+
+
+def test_many_workers_put_one_job_for_each_period(connect, set_clock):
+    queues = [connect().queue("q") for _ in range(4)]
+    periodic = Periodic("tick", {"task": "tick"}, every=60, priority=3)
+    with ThreadPoolExecutor(4) as pool:
+        for now in 6010, 6059, 6060, 6070, 6125, 6070, 6130:  # once, the clock is set back
+            set_clock(now)
+            assert set(pool.map(lambda queue: queue.put_periodic(periodic), queues)) == {60 - now % 60}
+    jobs = queues[0].take_many(9)
+    assert [job.scheduled_at for job in jobs] == [6060, 6120]
+    assert (jobs[0].payload, jobs[0].priority) == ({"task": "tick"}, 3)
+
+
+@pytest.mark.parametrize(("catch_up", "expected"), [(1, [9]), (3, [7, 8, 9]), (100, [*range(2, 10)])])
+def test_missed_periods_get_as_many_jobs_as_were_asked_for(engine, set_clock, catch_up, expected):
+    queue = engine.queue("q")
+    for now in 1.5, 9.5:
+        set_clock(now * 3600)
+        queue.put_periodic(Periodic("hourly", cron="0 * * * *", catch_up=catch_up))
+    assert periods(queue) == [hour * 3600 for hour in expected]
+    engine.delete_range(prefix="queue:{q}:l")
+    engine.delete_range(prefix="queue:{q}:r")
+    assert engine.queue_names() == []
+
+
+@pytest.mark.parametrize(
+    "expected",
+    [
+        ["2027-03-27T02:30+01:00", "2027-03-28T03:00+02:00", "2027-03-29T02:30+02:00"],
+        ["2027-10-30T02:30+02:00", "2027-10-31T02:30+02:00", "2027-11-01T02:30+01:00"],
+    ],
+)
+def test_a_daily_job_runs_once_on_the_days_when_clocks_change(engine, set_clock, expected):
+    queue = engine.queue("q")
+    periodic = Periodic("nightly", cron="30 2 * * *", timezone="Europe/Berlin")
+    times = [datetime.fromisoformat(text).timestamp() for text in expected]
+    for now in range(int(times[0]) - 600, int(times[-1]) + 1200, 1200):
+        set_clock(now)
+        assert queue.put_periodic(periodic) > 0
+    assert periods(queue) == times
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({}, "either"),
+        ({"every": 5, "cron": "* * * * *"}, "either"),
+        ({"every": 0}, "`every`"),
+        ({"every": 5, "timezone": "UTC"}, "only to `cron`"),
+        ({"cron": "61 * * * *"}, "bad minute"),
+        ({"cron": "daily"}, "number of fields"),
+        ({"cron": 5}, "string"),
+        ({"cron": "* * * * *", "timezone": "Mars/Base"}, "no time zone"),
+        ({"cron": "* * * * *", "timezone": "../etc"}, "no time zone"),
+        ({"every": 5, "catch_up": 0}, "catch_up"),
+    ],
+)
+def test_a_bad_schedule_is_refused_at_once(options, message):
+    with pytest.raises(InvalidArgument, match=message):
+        Periodic("job", **options)
+
+
+def test_cron_names_its_extra(monkeypatch):
+    monkeypatch.setitem(sys.modules, "cronsim", None)
+    with pytest.raises(InvalidArgument, match="extra `cron`"):
+        Periodic("job", cron="* * * * *")

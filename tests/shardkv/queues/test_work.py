@@ -1,0 +1,230 @@
+"""`work`: the loop that runs a handler for each job."""
+
+import asyncio
+import signal
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import pytest
+
+from shardkv import AsyncClient, AuthError, InvalidArgument, LeaseLost, Periodic, Queue, RouterUnavailable
+from shardkv.queues.arguments import to_work_options
+from shardkv.queues.blocking.worker import QueueWorker
+from tests.shardkv.queues.jobs import WAIT_S, end_leases, numbers
+from tests.worlds.waiting import until
+
+
+@pytest.fixture(autouse=True)
+def short_pauses(monkeypatch):
+    for twin in "aio", "blocking":
+        monkeypatch.setattr(f"shardkv.queues.{twin}.worker.CHECK_INTERVAL_S", 0.005)
+        monkeypatch.setattr(f"shardkv.queues.{twin}.worker.OUTAGE_PAUSE_S", 0.005)
+
+
+@contextmanager
+def working(work, *arguments, **options):
+    stop = threading.Event()
+    with ThreadPoolExecutor() as pool:
+        worker = pool.submit(work, *arguments, stop=stop, **options)
+        try:
+            yield stop
+        finally:
+            stop.set()
+        worker.result()
+
+
+def test_jobs_run_side_by_side_and_end_as_their_handler_does(db, caplog):
+    queue = db.queue("q", max_attempts=1)
+    together = threading.Barrier(4)
+
+    def handle(job):
+        together.wait(WAIT_S)
+        if job.payload == "raise":
+            raise KeyError("broken")
+        if job.payload == "release":
+            job.release(delay=3000)
+        if job.payload == "commit":
+            db.transact(lambda tx: tx.queue("q").finish(job))
+
+    with working(queue.work, handle, concurrency=4):
+        queue.put_many(["return", "raise", "release", "commit"])
+        until(lambda: numbers(queue) == (0, 1, 0, 1))
+    assert queue.dead_letters()[0].error.startswith("KeyError: 'broken'")
+    assert [record.getMessage().split()[0] for record in caplog.records] == ["job_failed"]
+
+
+def test_a_stop_waits_for_the_running_job_and_takes_no_other(engine):
+    queue = engine.queue("q")
+    queue.put_many(range(3))
+    stop = threading.Event()
+
+    def handle(job):
+        stop.set()
+        until(lambda: worker._is_stopping)
+
+    worker = QueueWorker([queue], handle, to_work_options(1, time_limit=None, lease=30, stop=stop, grace=WAIT_S), [])
+    worker.run()
+    assert [(job.payload, job.interruptions) for job in queue.take_many(9)] == [(1, 0), (2, 0)]
+
+
+def test_a_job_that_outlasts_the_grace_period_returns_with_its_attempt(engine):
+    queue = engine.queue("q", max_attempts=1)
+    queue.put("job")
+    stop, done = threading.Event(), threading.Event()
+    queue.work(lambda job: stop.set() or done.wait(WAIT_S), stop=stop, grace=0.01)
+    job = queue.take()
+    done.set()
+    assert (job.attempt, job.interruptions) == (1, 1)
+
+
+def test_a_job_fails_at_its_time_limit_and_the_next_one_runs(engine):
+    queue = engine.queue("q", max_attempts=1)
+    queue.put_many(["stuck", "next"])
+    jobs, free = [], threading.Event()
+
+    def handle(job):
+        jobs.append(job)
+        if job.payload == "stuck":
+            free.wait(WAIT_S)
+
+    with working(queue.work, handle, time_limit=0.05):
+        until(lambda: len(jobs) == 2 and queue.dead_letters())
+    free.set()
+    assert queue.dead_letters()[0].error == "TimeoutError: The job has exceeded its time limit of 0.05 s."
+    with pytest.raises(LeaseLost):
+        engine.transact(lambda tx: tx.queue("q").finish(jobs[0]))
+
+
+def test_a_worker_continues_through_an_outage_and_ends_on_a_lasting_error(connect):
+    db = connect()
+    queue, runs = db.queue("q"), []
+    queue.put("job")
+
+    def fail_twice(name):
+        errors = [RouterUnavailable("Down.")] * 2
+
+        def call(*arguments, **options):
+            if len(errors) == 1:
+                delattr(db, name)
+            raise errors.pop()
+
+        setattr(db, name, call)
+
+    def refuse(*arguments):
+        raise AuthError("No longer allowed.")
+
+    def handle(job):
+        runs.append(job.attempt)
+        fail_twice("write")
+        db._move = refuse
+
+    fail_twice("_move")
+    with pytest.raises(AuthError):
+        queue.work(handle, stop=threading.Event())
+    assert (runs, db.count()) == ([1], 0)
+
+
+def test_a_job_that_may_kill_its_worker_runs_alone_and_can_then_be_blamed(engine):
+    queue = engine.queue("q")
+    id = queue.put("suspect")
+    for _ in range(2):
+        assert queue.take_many(2)
+        end_leases(engine)
+    suspect = queue.take(lease=600)
+    running, company, tokens = set(), {}, {}
+
+    def handle(job):
+        running.add(job.payload)
+        if job.payload == "long":
+            suspect.release()
+            until(lambda: (found := queue.find(id)) is None or found.state == "running")
+        company[job.payload] = set(running)
+        tokens[job.payload] = job._stored.key.split(b":")[3][:1]
+        running.remove(job.payload)
+
+    with working(queue.work, handle, concurrency=3):
+        queue.put("long")
+        until(lambda: len(company) == 2)
+    assert (company, tokens) == ({"long": {"long"}, "suspect": {"suspect"}}, {"long": b"t", "suspect": b"s"})
+
+
+def test_workers_put_their_periodic_jobs_and_serve_several_queues(engine):
+    queues, seen = [engine.queue("q"), engine.queue("other")], []
+    periodic = [Periodic("tick", "tick", every=0.02)]
+    with working(queues[0].work, seen.append, periodic=periodic), working(Queue.work_any, queues, seen.append):
+        queues[1].put("other")
+        until(lambda: len(seen) > 4 and "other" in [job.payload for job in seen[:]])
+    ticks = [job.scheduled_at for job in seen if job.payload == "tick"]
+    assert len(set(ticks)) == len(ticks) > 3
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ({"handler": None}, "must be a function"),
+        ({"handler": asyncio.sleep}, "asyncio client"),
+        ({"concurrency": 0}, "concurrency"),
+        ({"time_limit": 0}, "time_limit"),
+        ({"stop": True}, "is_set"),
+        ({"periodic": ["daily"]}, "Expected a Periodic"),
+        ({"periodic": [Periodic("a", {1}, every=1)]}, "pass a codec"),
+        ({"periodic": [Periodic("a", every=1), Periodic("a", every=2)]}, "same name"),
+    ],
+)
+def test_bad_arguments_are_refused_before_a_job_is_taken(engine, arguments, message):
+    with pytest.raises(InvalidArgument, match=message):
+        engine.queue("q").work(**{"handler": print} | arguments)
+
+
+async def test_tasks_are_cancelled_at_their_time_limit_and_with_their_worker(shared_cluster, keyspace, connect):
+    async with AsyncClient(shared_cluster.address, keyspace=keyspace, timeout=60) as db:
+        queue, started, cancelled = db.queue("q", max_attempts=1), asyncio.Queue(), asyncio.Queue()
+
+        async def handle(job):
+            started.put_nowait(job.payload)
+            try:
+                await asyncio.sleep(WAIT_S)
+            finally:
+                cancelled.put_nowait(job.payload)
+
+        stop = asyncio.Event()
+        await queue.put("slow")
+        worker = asyncio.create_task(queue.work(handle, time_limit=0.01, stop=stop))
+        assert (await started.get(), await cancelled.get()) == ("slow", "slow")
+        stop.set()
+        await worker
+
+        await queue.put("interrupted")
+        worker = asyncio.create_task(queue.work(handle, concurrency=2))
+        await started.get()
+        worker.cancel()
+        await asyncio.wait([worker])
+        assert worker.cancelled() and cancelled.get_nowait() == "interrupted"
+        job = await queue.take(wait=WAIT_S)
+        assert (job.attempt, [dead.payload for dead in await queue.dead_letters()]) == (1, ["slow"])
+        assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+
+
+SIGNALLED = """
+import os, sys, time
+from shardkv import Client
+
+def handle(job):
+    os.kill(os.getpid(), int(sys.argv[3]))
+    time.sleep(1)
+
+Client(sys.argv[1], keyspace=sys.argv[2], timeout=60).queue("q").work(handle)
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 0), (signal.SIGINT, -signal.SIGINT)])
+def test_a_signal_lets_the_running_job_finish(shared_cluster, keyspace, connect, number, status):
+    queue = connect().queue("q")
+    queue.put_many(range(2))
+    command = [sys.executable, "-c", SIGNALLED, shared_cluster.address, keyspace, str(int(number))]
+    ended = subprocess.run(command, capture_output=True, preexec_fn=lambda: signal.signal(number, signal.SIG_DFL))
+    assert (ended.returncode, numbers(queue)) == (status, (1, 0, 0, 0))
