@@ -23,10 +23,7 @@ from typing_extensions import TypeAliasType
 
 from shardkv import Client, InvalidArgument, InvalidRecord, Table, TableMismatch, UniqueViolation
 from shardkv.tables.blocking import agreement
-
-
-def open_table(db, record_type, **declared):
-    return db.table(Table("t", record_type, key="id", **declared))
+from tests.shardkv.tables.users import UNIQUE, User, Validated, open_table
 
 
 def stored(db, number=1):
@@ -219,18 +216,6 @@ def test_a_type_that_forbids_unknown_fields_does_not_store_what_it_cannot_read(e
 # Indexes, as the program reads the records
 
 
-class User(BaseModel):
-    id: int
-    email: str
-
-
-class Validated(User):
-    @field_validator("email")
-    @classmethod
-    def lowered(cls, email):
-        return email.lower()
-
-
 class Annotation(BaseModel):
     id: int
     email: Annotated[str, AfterValidator(str.lower)] | None
@@ -270,9 +255,6 @@ class OldUser(BaseModel):
 class Renamed(BaseModel):
     id: int
     email: str = Field(validation_alias=AliasChoices("email", "mail"))
-
-
-UNIQUE = {"unique": {"email": "email"}}
 
 
 @pytest.mark.parametrize("kind", [Validated, Annotation, Configured, PostInit, Aliased, OwnInit])

@@ -8,7 +8,7 @@ import pytest
 from shardkv import InvalidRecord, Table, UniqueViolation
 from shardkv.tables.blocking import leases, steps, upkeep
 from tests.shardkv.tables.shop import INDEXES, KEY, ORDERS, Order
-from tests.shardkv.tables.test_changed_types import UNIQUE, User, Validated, open_table
+from tests.shardkv.tables.users import UNIQUE, User, Validated, open_table
 
 BARE = Table("orders", Order, key=KEY)
 

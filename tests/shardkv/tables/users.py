@@ -1,0 +1,27 @@
+"""A small table of users, for the tests of changed record types."""
+
+from pydantic import (
+    BaseModel,
+    field_validator,
+)
+
+from shardkv import Table
+
+
+def open_table(db, record_type, **declared):
+    return db.table(Table("t", record_type, key="id", **declared))
+
+
+class User(BaseModel):
+    id: int
+    email: str
+
+
+class Validated(User):
+    @field_validator("email")
+    @classmethod
+    def lowered(cls, email):
+        return email.lower()
+
+
+UNIQUE = {"unique": {"email": "email"}}
