@@ -10,6 +10,7 @@ import gzip
 import io
 import math
 import os
+import re
 import shutil
 import stat
 import sys
@@ -29,6 +30,7 @@ from shardkv.cli.terminal import echo, escaped_bytes
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.platform.data_directory import sync_directory
 from shardkv.platform.system import sync_file
+from shardkv.queues.format import ALL_QUEUES
 from shardkv.units import counted
 
 if TYPE_CHECKING:
@@ -44,6 +46,10 @@ OTHER_FORMATS = {
 }
 DESCRIPTORS = ("/dev/stdout", "/dev/stderr", "/dev/fd/", "/proc/self/fd/")
 """Names of files that the shell has opened. Replacing such a file would undo a `>>`."""
+MOVING_KEY = re.compile(
+    rb"(?P<queue>%s[^}]+\}:(?:wait|run|lease|dead|payload):)|[^!]+:![^:]+:.*#" % re.escape(ALL_QUEUES)
+)
+"""A key of a job, or an entry of a table's index. A change moves these, so a scan can see them twice or never."""
 
 
 @click.command()
@@ -66,12 +72,17 @@ def export(target: ClientOptions, file: str, *, prefix: bytes | None, snapshot: 
     """
     if (suffix := Path(file.lower().removesuffix(".gz")).suffix) in OTHER_FORMATS:
         echo(f"Warning: {file} will contain JSON lines, not what {suffix} suggests. Use .jsonl or .jsonl.gz.", err=True)
+    moving: set[str] = set()
     with target.client() as db:
         with open_output(file) as out:
             # The bar could disturb the output of a terminal, or of the next command in a pipe.
             to_file = stat.S_ISREG(os.fstat(out.fileno()).st_mode)
             with compressed(out, file) as packed, RowProgress("Exporting", None, visible=to_file) as progress:
-                rows = (_write_snapshot if snapshot else _write_current)(db, prefix, packed, progress)
+                if snapshot:
+                    rows = _write_snapshot(db, prefix, packed, progress)
+                else:
+                    scan = _noting_moving_keys(db.scan(prefix=prefix, with_ttl=True), moving)
+                    rows = _write_rows(scan, time.time, packed, progress)
             if not rows and not is_stream(file) and has_content(file):
                 raise InvalidArgument(
                     f"Nothing to export. {file} is not empty and was not overwritten.",
@@ -81,11 +92,23 @@ def export(target: ClientOptions, file: str, *, prefix: bytes | None, snapshot: 
             click.echo(as_json({"exported": rows}), err=is_stdout(file))
         else:
             click.echo(f"Exported {counted(rows, 'row')}.", err=True)
+        if moving:
+            echo(
+                f"Warning: this export has {' and '.join(sorted(moving))}. If they were in use, it may have some twice"
+                " or miss some. Pass --snapshot to export one moment.",
+                err=True,
+            )
         _name_other_keyspaces(db)
 
 
-def _write_current(db: Client[bytes], prefix: bytes | None, out: IO[bytes], progress: RowProgress) -> int:
-    return _write_rows(db.scan(prefix=prefix, with_ttl=True), time.time, out, progress)
+def _noting_moving_keys(
+    scan: Iterable[tuple[bytes, bytes, float]], kinds: set[str]
+) -> Iterator[tuple[bytes, bytes, float]]:
+    """Yield the rows, and add to `kinds` what their moving keys belong to."""
+    for row in scan:
+        if found := MOVING_KEY.match(row[0]):
+            kinds.add("jobs of queues" if found["queue"] else "entries of table indexes")
+        yield row
 
 
 def _write_snapshot(db: Client[bytes], prefix: bytes | None, out: IO[bytes], progress: RowProgress) -> int:
