@@ -1,11 +1,11 @@
 """A small shop: products and orders in tables, shipping through a queue, and a live feed. See README.md."""
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from decimal import Decimal
+from functools import partial
 from typing import Annotated, Literal
 
 from fastapi import FastAPI, HTTPException, Query, Request, WebSocket
@@ -87,25 +87,15 @@ async def ship(tx: AsyncTransaction, job: AsyncQueueJob) -> None:
     await tx.queue("shipping").finish(job)
 
 
-async def work(db: AsyncClient) -> None:
-    while True:
-        try:
-            if job := await db.queue("shipping").take(wait=None):
-                async with job:
-                    await db.transact(ship, job)
-        except Exception:  # the queue retries the job
-            logging.exception("Shipping failed")
-            await asyncio.sleep(1)
-
-
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     async with AsyncClient() as db:  # SHARDKV_ROUTER, else ./shardkv-data, else 127.0.0.1:7400
         app.state.db = db
-        worker = asyncio.create_task(work(db))
+        app.state.stop = stop = asyncio.Event()
+        worker = asyncio.create_task(db.queue("shipping").work(partial(db.transact, ship), stop=stop))
         yield
-        worker.cancel()
-        await asyncio.wait([worker])
+        stop.set()  # the worker finishes the job that it has
+        await worker
 
 
 app = FastAPI(lifespan=lifespan)

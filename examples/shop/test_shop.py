@@ -1,10 +1,11 @@
 """The shop on a real cluster. The fixture `shardkv_cluster` comes with shardkv."""
 
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from fastapi.testclient import TestClient
-from shop import Product, app
+from shop import ORDERS, Product, app, ship
 
 from shardkv import InvalidRecord, Table, UniqueViolation
 
@@ -29,6 +30,23 @@ def test_an_order_is_shipped_and_shows_in_the_feed_of_its_customer(web):
         assert [feed.receive_json()["state"] for _ in range(2)] == ["open", "shipped"]
     assert [order["customer"] for order in web.get("/orders?state=shipped").json()["items"]] == ["ann"]
     assert web.get("/orders?state=open").json() == {"items": [], "next": None}
+
+
+def test_a_shutdown_waits_for_the_order_that_is_being_shipped(shardkv_cluster, monkeypatch):
+    started = threading.Event()
+
+    async def ship_during_the_shutdown(tx, job):
+        started.set()
+        await app.state.stop.wait()
+        await ship(tx, job)
+
+    monkeypatch.setattr("shop.ship", ship_during_the_shutdown)
+    monkeypatch.setenv("SHARDKV_ROUTER", f"shardkv://{shardkv_cluster.address}/{shardkv_cluster.keyspace}")
+    with TestClient(app) as web:
+        web.put("/products", json=TEA).raise_for_status()
+        buy(web, "ann").raise_for_status()
+        assert started.wait(30)
+    assert shardkv_cluster.client().table(ORDERS).get("ann", 1).state == "shipped"
 
 
 def test_racing_customers_get_no_more_than_the_stock(web):
