@@ -41,7 +41,7 @@ COMMANDS = {
     "watch": ("shardkv.cli.data.watch:watch", "Print the changes of keys as they happen."),
     "lock": ("shardkv.cli.data.lock:lock", "Run a command while holding a lock."),
     "table": ("shardkv.cli.data.tables.commands:table", "List, query, verify, import and export tables."),
-    "queue": ("shardkv.cli.data.queues:queue", "List queues; show, retry and purge dead letters."),
+    "queue": ("shardkv.cli.data.queues:queue", "List queues; put, find and cancel jobs; retry dead letters."),
     "ping": ("shardkv.cli.data.key_commands:ping", "Measure the round trip to the router."),
     "import": ("shardkv.cli.data.importing.command:import_command", "Import a JSON, CSV or TSV file."),
     "export": ("shardkv.cli.data.export:export", "Export a keyspace to a JSONL file."),

@@ -23,9 +23,9 @@ def escaped_bytes(data: bytes, *, json: bool = False) -> bytes:
     return escaped(data.decode(errors="backslashreplace"), json=json).encode()
 
 
-def echo(text: str, *, err: bool = False, json: bool = False) -> None:
-    """Print a line, escaped if it goes to a terminal."""
+def echo(text: str, *, err: bool = False, json: bool = False, nl: bool = True) -> None:
+    """Print a line, escaped if it goes to a terminal. `nl`: end it with a newline."""
     stream = sys.stderr if err else sys.stdout
     if stream is not None and stream.isatty():
         text = escaped(text, json=json)
-    click.echo(text, err=err, color=True)  # without `color`, click removes escape sequences from piped text
+    click.echo(text, err=err, nl=nl, color=True)  # without `color`, click removes escape sequences from piped text

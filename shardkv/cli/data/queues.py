@@ -1,35 +1,47 @@
-"""`shardkv queue`: list queues, and show, retry and purge their dead letters."""
+"""`shardkv queue`: list queues, put, inspect and cancel jobs, and handle dead letters."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 import click
+import msgspec
 
 from shardkv.cli.admin_options import time_text
 from shardkv.cli.options import (
+    VALUE,
     ClientOptions,
     ListingGroup,
+    WordsCommand,
     announce,
     as_fields,
+    as_json,
     confirm,
     json_option,
     printable,
     show,
+    wants_json,
     with_target,
     yes_option,
 )
 from shardkv.cli.progress import RowProgress, cancel_slow_message
 from shardkv.cli.terminal import echo
+from shardkv.errors import InvalidArgument
+from shardkv.queues.arguments import to_id
+from shardkv.queues.format import PRIORITY_MAX
 from shardkv.units import counted, table
 
 if TYPE_CHECKING:
-    from shardkv.queues.reports import DeadLetter
+    from shardkv.queues.blocking.queue import Queue
+    from shardkv.queues.payloads import StoredPayload
+    from shardkv.queues.reports import DeadLetter, JobInfo, JobState
 
 NOT_FOUND = 1
 CELL_LENGTH_MAX = 60
+LETTERS_PER_PAGE = 4
+"""Dead letters that `show` loads at a time. Each payload may have 16 MiB."""
 
 _ids = click.argument("ids", metavar="[ID]...", nargs=-1)
 _all = click.option("--all", "takes_all", is_flag=True, help="All dead letters of the queue.")
@@ -37,11 +49,12 @@ _all = click.option("--all", "takes_all", is_flag=True, help="All dead letters o
 
 @click.group(cls=ListingGroup)
 def queue() -> None:
-    """List queues, and show, retry and purge their dead letters. Without a command, it lists the queues.
+    """List queues, put, inspect and cancel jobs, and handle dead letters. Without a command, it lists the queues.
 
     \b
     Example:
       shardkv queue
+      shardkv queue put mail hello
       shardkv queue show mail
       shardkv queue retry mail --all
     """
@@ -74,6 +87,134 @@ def list_queues(target: ClientOptions, names: tuple[str, ...]) -> None:
     show({"queues": [each._asdict() for each in queues]}, text if rows else "No queue has jobs.")
 
 
+@queue.command("put", short_help="Add a job.")
+@click.argument("name")
+@click.argument("payload", type=VALUE)
+@click.option(
+    "--kind",
+    type=click.Choice(["text", "json", "bytes"]),
+    default="text",
+    help="What the worker gets: a string, the parsed JSON value, or bytes.",
+)
+@click.option("--delay", type=float, default=0, metavar="SECONDS", help="Make the job ready after this many seconds.")
+@click.option("--priority", type=click.IntRange(0, PRIORITY_MAX), default=0, help="Higher ones are taken first.")
+@click.option("--unique", metavar="KEY", help="If a job with this key exists, print its id and add none.")
+@json_option("Print the id as a JSON object.")
+@with_target
+def put(
+    target: ClientOptions, name: str, payload: bytes, *, kind: str, delay: float, priority: int, unique: str | None
+) -> None:
+    """Add a job, and print its id. If PAYLOAD is `-`, it is read from standard input.
+
+    \b
+    Example:
+      shardkv queue put mail hello --delay 60
+      shardkv queue put mail '{"to": "ann"}' --kind json --unique ann
+      shardkv queue put thumbnails - --kind bytes < photo.jpg
+    """
+    value = _parse_payload(payload, kind)
+    with target.client() as db:
+        id = db.queue(name).put(value, delay=delay, priority=priority, unique=unique)
+    show({"id": id}, id)
+
+
+@queue.command("jobs", short_help="List the jobs in one state.")
+@click.argument("name")
+@click.option(
+    "--state", type=click.Choice(["ready", "delayed", "running", "dead"]), default="ready", help="Which jobs to list."
+)
+@click.option("--limit", type=click.IntRange(min=1), default=100, help="List at most this many.")
+@click.option("--after", metavar="CURSOR", help="Continue a listing, with the cursor from its end.")
+@json_option()
+@with_target
+def list_jobs(target: ClientOptions, name: str, *, state: JobState, limit: int, after: str | None) -> None:
+    """List the jobs of a queue that are in one state, without their payloads.
+
+    SINCE is when a job became ready, will become ready, or died.
+
+    \b
+    Example:
+      shardkv queue jobs mail --state delayed --limit 10
+    """
+    with target.client() as db:
+        found = db.queue(name).jobs(state, limit=limit + 1, after=after)
+    jobs = found[:limit]
+    cursor = jobs[-1].cursor if len(found) > limit else None
+    text = table(("ID", "SINCE", "PRIORITY", "ATTEMPTS", "UNIQUE", "ERROR"), [_job_as_row(job) for job in jobs])
+    if not jobs:
+        text = f"The queue {name!r} has no {'more ' * bool(after)}{state} jobs."
+    elif cursor:
+        text += f"\nThere are more: pass --after {cursor}"
+    show({"jobs": [_job_as_fields(job) for job in jobs], "next": cursor}, text)
+
+
+@queue.command("find", short_help="Show a job in any state.")
+@click.argument("name")
+@click.argument("id")
+@json_option()
+@with_target
+def find(target: ClientOptions, name: str, id: str) -> int:
+    """Show the job with this id, in any state, with its whole payload.
+
+    Exits with 1 if there is none, such as after the job was finished or cancelled.
+
+    \b
+    Example:
+      shardkv queue find mail 066517289880003f9a01c2d7
+    """
+    with target.client() as db:
+        job = db.queue(name).find(id)
+    if job is None:
+        show({"job": None})
+        echo(f"The queue {name!r} has no job {id}.", err=True)
+        return NOT_FOUND
+    assert job._payload is not None
+    if wants_json():
+        show({"job": _job_as_fields(job) | _payload_as_fields(job._payload)})
+    else:
+        echo(_job_in_full(job, job._payload))
+    return 0
+
+
+@queue.command("cancel", short_help="Delete jobs by their ids.")
+@click.argument("name")
+@click.argument("ids", metavar="ID...", nargs=-1, required=True)
+@click.option(
+    "--running", is_flag=True, help="Delete running jobs too. Their workers continue, but cannot finish them."
+)
+@json_option()
+@with_target
+def cancel(target: ClientOptions, name: str, ids: tuple[str, ...], *, running: bool) -> int:
+    """Delete the jobs with these ids, unless they are running.
+
+    Exits with 1 if one of them was not cancelled.
+
+    \b
+    Example:
+      shardkv queue cancel mail 066517289880003f9a01c2d7
+    """
+    wanted = _checked_ids(ids)
+    kept: list[str] = []
+    missing: list[str] = []
+    with target.client() as db:
+        jobs = db.queue(name)
+        announce(target, f"Cancelling {counted(len(wanted), 'job')} of the queue {name!r} in")
+        for id in wanted:
+            if jobs.cancel(id, running=running):
+                continue
+            if running or jobs.find(id) is None:
+                missing.append(id)
+            else:
+                kept.append(id)
+    count = len(wanted) - len(kept) - len(missing)
+    show({"cancelled": count, "running": kept, "not_found": missing}, f"Cancelled {counted(count, 'job')}.")
+    for id in kept:
+        echo(f"The job {id} is running. Pass --running to cancel it anyway.", err=True)
+    for id in missing:
+        echo(f"The queue {name!r} has no job {id}.", err=True)
+    return NOT_FOUND if kept or missing else 0
+
+
 @queue.command("show", short_help="Show the dead letters of a queue.")
 @click.argument("name")
 @_ids
@@ -91,18 +232,63 @@ def show_dead(target: ClientOptions, name: str, ids: tuple[str, ...], limit: int
       shardkv queue show mail --limit 10
     """
     with target.client() as db:
-        found = db.queue(name).dead_letters(ids or None, limit=limit + 1, after=after)
-    letters = found if ids else found[:limit]
-    next_after = letters[-1].id if len(letters) < len(found) else None
-    if not letters:
-        text = f"The queue {name!r} has no {'such ' * bool(ids)}dead letters."
-    elif ids:
-        text = "\n\n".join(map(_in_full, letters))
-    else:
-        text = table(("ID", "DIED", "ATTEMPTS", "PAYLOAD", "ERROR"), [_as_row(each) for each in letters])
-        text += f"\nThere are more: pass --after {next_after}" if next_after else ""
-    show({"dead_letters": [_as_fields(each) for each in letters], "next": next_after}, text)
-    return _exit_code(ids, len(letters))
+        letters = _LetterPages(db.queue(name), _checked_ids(ids), limit=limit, after=after)
+        if wants_json():
+            _print_as_json(letters)
+        elif ids:
+            for letter in letters:
+                echo("\n" * (letters.count > 1) + _in_full(letter))
+        elif rows := [_as_row(letter) for letter in letters]:
+            echo(table(("ID", "DIED", "ATTEMPTS", "PAYLOAD", "ERROR"), rows))
+    if not letters.count and not wants_json():
+        echo(f"The queue {name!r} has no {'such ' * bool(ids)}dead letters.")
+    if letters.next_after and not wants_json():
+        echo(f"There are more: pass --after {letters.next_after}")
+    return _exit_code(ids, letters.count)
+
+
+class _LetterPages:
+    """The dead letters of `show`, loaded a few at a time. Iterate once, and keep none."""
+
+    def __init__(self, jobs: Queue[Any], ids: list[str], *, limit: int, after: str | None) -> None:
+        self._jobs = jobs
+        self._ids = ids
+        self._limit = limit
+        self._after = after
+        self.count = 0
+        """The letters that were yielded so far."""
+        self.next_after: str | None = None
+        """After the iteration: the id of its last letter, if more follow."""
+
+    def __iter__(self) -> Iterator[DeadLetter]:
+        for page in self._pages_by_id() if self._ids else self._pages_in_order():
+            cancel_slow_message()
+            for letter in page:
+                self.count += 1
+                yield letter
+
+    def _pages_by_id(self) -> Iterator[list[DeadLetter]]:
+        for start in range(0, len(self._ids), LETTERS_PER_PAGE):
+            yield self._jobs.dead_letters(self._ids[start : start + LETTERS_PER_PAGE])
+
+    def _pages_in_order(self) -> Iterator[list[DeadLetter]]:
+        after = self._after
+        while self.count < self._limit:
+            page = self._jobs.dead_letters(limit=min(LETTERS_PER_PAGE, self._limit - self.count), after=after)
+            if not page:
+                return
+            after = page[-1].id
+            yield page
+        if self._jobs.dead_letters(limit=1, after=after):
+            self.next_after = after
+
+
+def _print_as_json(letters: _LetterPages) -> None:
+    """Print one JSON object in pieces, since all payloads together may not fit into memory."""
+    opening = '{"dead_letters":['  # printed late, so that a failure of the first request prints nothing
+    for letter in letters:
+        echo((opening if letters.count == 1 else ",") + as_json(_as_fields(letter)), json=True, nl=False)
+    echo(("" if letters.count else opening) + f'],"next":{as_json(letters.next_after)}}}')
 
 
 @queue.command("retry", short_help="Make dead letters ready again.")
@@ -128,21 +314,21 @@ def retry(target: ClientOptions, name: str, ids: tuple[str, ...], *, takes_all: 
     return _exit_code(ids, count)
 
 
-@queue.command("purge", short_help="Delete dead letters.")
+@queue.command("purge-dead", short_help="Delete dead letters.")
 @click.argument("name")
 @_ids
 @_all
 @yes_option
 @json_option()
 @with_target
-def purge(target: ClientOptions, name: str, ids: tuple[str, ...], *, takes_all: bool, yes: bool) -> int:
+def purge_dead(target: ClientOptions, name: str, ids: tuple[str, ...], *, takes_all: bool, yes: bool) -> int:
     """Delete dead letters. All other jobs stay.
 
     Exits with 1 if one of the ids is no dead letter.
 
     \b
     Example:
-      shardkv queue purge mail --all --yes
+      shardkv queue purge-dead mail --all --yes
     """
     _require_choice(ids, takes_all=takes_all)
     with target.client() as db:
@@ -152,6 +338,60 @@ def purge(target: ClientOptions, name: str, ids: tuple[str, ...], *, takes_all: 
         count = _with_progress("Purging", jobs.purge_dead, ids)
     show({"purged": count}, f"Purged {counted(count, 'dead letter')}.")
     return _exit_code(ids, count)
+
+
+queue.add_command(
+    WordsCommand(
+        "purge",
+        callback=purge_dead.callback,
+        params=purge_dead.params,
+        short_help="The same as purge-dead.",
+        help="""Delete dead letters, like `purge-dead`. The method `purge` in Python is `purge-waiting` instead.
+
+        \b
+        Example:
+          shardkv queue purge mail --all --yes
+        """,
+    )
+)
+
+
+@queue.command("purge-waiting", short_help="Delete the ready and delayed jobs.")
+@click.argument("name")
+@yes_option
+@json_option()
+@with_target
+def purge_waiting(target: ClientOptions, name: str, *, yes: bool) -> None:
+    """Delete all ready and delayed jobs. Dead letters stay, and so do jobs that a worker has taken.
+
+    \b
+    Example:
+      shardkv queue purge-waiting mail --yes
+    """
+    with target.client() as db:
+        jobs = db.queue(name)
+        confirm(f"This deletes all ready and delayed jobs of the queue {name!r} in {target}.", yes=yes)
+        with RowProgress("Purging", None) as progress:
+            count = jobs.purge_waiting(on_progress=lambda done: progress.show(0, done))
+    show({"purged": count}, f"Purged {counted(count, 'waiting job')}.")
+
+
+def _parse_payload(data: bytes, kind: str) -> object:
+    if kind == "bytes":
+        return data
+    try:
+        return msgspec.json.decode(data) if kind == "json" else data.decode()
+    except UnicodeDecodeError:
+        raise InvalidArgument("The payload is not UTF-8.", hint="Pass --kind bytes for binary data.") from None
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise InvalidArgument(
+            f"Cannot parse the payload: {error}.", hint="Pass one JSON value, or leave out --kind json."
+        ) from None
+
+
+def _checked_ids(ids: tuple[str, ...]) -> list[str]:
+    """Return each id once. A malformed one raises InvalidArgument here, before anything is changed or printed."""
+    return [to_id(id).decode() for id in dict.fromkeys(ids)]
 
 
 def _require_choice(ids: tuple[str, ...], *, takes_all: bool) -> None:
@@ -172,35 +412,80 @@ def _exit_code(ids: tuple[str, ...], found: int) -> int:
     return NOT_FOUND
 
 
-def _died_at(letter: DeadLetter) -> str:
-    return datetime.fromtimestamp(letter.died_at, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+def _utc(seconds: float) -> str:
+    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def _payload_as_fields(payload: StoredPayload) -> dict[str, Any]:
+    """The payload is its stored text, since only the program may know its codec."""
+    value = {} if payload.data is None else as_fields(b"", payload.data)
+    fields = {name.replace("value", "payload"): text for name, text in value.items() if name != "key"}
+    return {"payload_kind": payload.kind} | fields
+
+
+def _cell(data: bytes) -> str:
+    text = printable(data[: 4 * CELL_LENGTH_MAX + 1])
+    return text if len(text) <= CELL_LENGTH_MAX else text[: CELL_LENGTH_MAX - 3] + "..."
+
+
+def _error_cell(error: str) -> str:
+    return _cell(error.partition("\n")[0].encode())
+
+
+def _error_in_full(error: str) -> str:
+    return "\n          ".join(printable(line.encode()) for line in error.split("\n"))
+
+
+def _job_as_fields(job: JobInfo) -> dict[str, Any]:
+    return {
+        "id": job.id,
+        "state": job.state,
+        "since": _utc(job.since),
+        "priority": job.priority,
+        "attempts": job.attempts,
+        "unique": job.unique,
+        "error": job.error,
+    }
+
+
+def _job_as_row(job: JobInfo) -> tuple[str, ...]:
+    unique = _cell((job.unique or "").encode())
+    return job.id, _utc(job.since), str(job.priority), str(job.attempts), unique, _error_cell(job.error)
+
+
+def _job_in_full(job: JobInfo, payload: StoredPayload) -> str:
+    lines = [
+        f"id        {job.id}",
+        f"state     {job.state}",
+        f"since     {_utc(job.since)}",
+        f"priority  {job.priority}",
+        f"attempts  {job.attempts}",
+    ]
+    if job.unique:
+        lines.append(f"unique    {printable(job.unique.encode())}")
+    lines.append(f"payload   {printable(payload.data or b'')}")
+    if job.error:
+        lines.append(f"error     {_error_in_full(job.error)}")
+    return "\n".join(lines)
 
 
 def _as_fields(letter: DeadLetter) -> dict[str, Any]:
-    """The payload is its stored text, since only the program may know its codec."""
-    kind, data = letter._payload.kind, letter._payload.data
-    fields = {"id": letter.id, "died_at": _died_at(letter), "attempts": letter.attempts, "error": letter.error}
-    value = {} if data is None else as_fields(b"", data)
-    payload = {name.replace("value", "payload"): text for name, text in value.items() if name != "key"}
-    return fields | {"payload_kind": kind} | payload
+    fields = {"id": letter.id, "died_at": _utc(letter.died_at), "attempts": letter.attempts, "error": letter.error}
+    return fields | _payload_as_fields(letter._payload)
 
 
 def _as_row(letter: DeadLetter) -> tuple[str, ...]:
-    def cell(data: bytes) -> str:
-        text = printable(data[: 4 * CELL_LENGTH_MAX + 1])
-        return text if len(text) <= CELL_LENGTH_MAX else text[: CELL_LENGTH_MAX - 3] + "..."
-
-    first_line = letter.error.partition("\n")[0].encode()
-    return letter.id, _died_at(letter), str(letter.attempts), cell(letter._payload.data or b""), cell(first_line)
+    payload = _cell(letter._payload.data or b"")
+    return letter.id, _utc(letter.died_at), str(letter.attempts), payload, _error_cell(letter.error)
 
 
 def _in_full(letter: DeadLetter) -> str:
     return "\n".join(
         [
             f"id        {letter.id}",
-            f"died      {_died_at(letter)}",
+            f"died      {_utc(letter.died_at)}",
             f"attempts  {letter.attempts}",
             f"payload   {printable(letter._payload.data or b'')}",
-            "error     " + "\n          ".join(printable(line.encode()) for line in letter.error.split("\n")),
+            f"error     {_error_in_full(letter.error)}",
         ]
     )
