@@ -12,13 +12,13 @@ import statistics
 import time
 from contextlib import ExitStack
 
-from shardkv import Client
+from shardkv import Client, Queue
 from tests.bench import cluster_servers, postgres
 from tests.bench.replica_worlds import TIMEOUT_S, cluster, nodes_cpu_s, scratch, show
 from tests.bench.report import LESS, RATE, WITHIN, heading, machine, machine_lines
 
 ROUNDS = 3
-WORKS = [(1, 1, 1000, 0.6), (8, 1, 3000, 0.6), (1, 50, 15_000, 1.0), (8, 50, 30_000, 1.0)]
+WORKS = [(1, 1, 1000, 0.45), (8, 1, 3000, 0.35), (1, 50, 15_000, 0.75), (8, 50, 30_000, 0.7)]
 """Workers, jobs at a time, jobs, and the target against Redis."""
 BACKLOG = 1_000_000
 TAKES = 200
@@ -150,10 +150,10 @@ def peers(scale):
 
 
 def _take_ms(db, name):
-    """Return the median time of a take that finds nothing prepared by an earlier one."""
+    """Return the median time of a take."""
     queue, times = db.queue(name), []
     for payload in _payloads(TAKES):
-        queue.put(payload)  # which also makes the next take scan
+        queue.put(payload)
         started_at = time.perf_counter()
         job = queue.take()
         times.append(time.perf_counter() - started_at)
@@ -203,7 +203,29 @@ def idle(scale):
                 process.kill()
 
 
-PARTS = {part.__name__: part for part in (peers, backlog, idle)}
+def _job_cpu_ms(world, queues):
+    """Return the CPU time of the worker and the nodes for a job in the last of these queues."""
+    Queue.take_any(queues, wait=2)  # starts the watch
+    queues[-1].put_many(_payloads(TAKES))
+    before_s = time.process_time() + nodes_cpu_s(world)
+    for _ in range(TAKES):
+        Queue.take_any(queues, wait=TIMEOUT_S)[0].finish()
+    return 1000 * (time.process_time() + nodes_cpu_s(world) - before_s) / TAKES
+
+
+def empty(scale):
+    """The CPU time of a job beside 1,000 empty queues, against three."""
+    with cluster(replicas=1) as (world, _):
+
+        def measure(count):
+            with world.client(timeout=TIMEOUT_S) as db:
+                return _job_cpu_ms(world, [db.queue(f"{count}-{number}") for number in range(count + 1)])
+
+        rounds = [[measure(1000), measure(3)] for _ in range(ROUNDS)]
+        show("ms of CPU for a job beside 1,000 empty queues, against 3", LESS, 1.5, *zip(*rounds, strict=True))
+
+
+PARTS = {part.__name__: part for part in (peers, backlog, idle, empty)}
 
 
 def main():

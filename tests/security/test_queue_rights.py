@@ -23,7 +23,10 @@ def test_a_move_needs_the_right_to_write_its_whole_prefix(world, direct):
 
 def test_a_worker_that_may_use_only_its_own_queues_waits_for_many(world):
     names = [f"own-{number}" for number in range(6)]
-    login = world.new_user("read", "write", prefix=[f"queue:{{{name}}}:" for name in names])
+    login = world.new_user()
+    with world.admin() as admin:
+        for name in names:
+            admin.grant(login["user"], "write", prefix=f"queue:{{{name}}}:")
     with Client(world.addresses, **login) as db, Client(world.addresses, **login) as producer:
         with ThreadPoolExecutor() as pool:
             take = pool.submit(Queue.take_any, [db.queue(name) for name in names], wait=60)
