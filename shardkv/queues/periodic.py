@@ -17,6 +17,13 @@ from shardkv.units import Ttl
 
 CATCH_UP_MAX = 100
 _SECOND_US = 1_000_000
+_NICKNAMES = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+}
 
 
 class Periodic:
@@ -92,7 +99,7 @@ def _moments_of(expression: str, start: datetime) -> Iterator[datetime]:
     if not isinstance(expression, str):
         raise InvalidArgument(f"`cron` must be a string, not {type(expression).__name__}.")
     try:
-        return CronSim(expression, start)
+        return CronSim(_NICKNAMES.get(expression, expression), start)
     except CronSimError as error:
         raise InvalidArgument(
             f"The cron expression {expression!r:.100} is not valid: {str(error).lower()}.",

@@ -16,7 +16,7 @@ from shardkv.queues.aio.keeper import AsyncJobBatch, batches_of
 from shardkv.queues.aio.listener import AsyncQueueListeners
 from shardkv.queues.aio.lookups import AsyncQueueLookups
 from shardkv.queues.aio.sources import AsyncQueueSources, take_first
-from shardkv.queues.aio.store import AsyncQueueStore, new_jobs, wall_us
+from shardkv.queues.aio.store import AsyncQueueStore, has_unique_job, new_jobs, wall_us
 from shardkv.queues.aio.worker import AsyncQueueWorker
 from shardkv.queues.arguments import (
     DEFAULT_GRACE_S,
@@ -293,6 +293,11 @@ class AsyncQueue(Generic[Payload]):
         (payload,) = await self._store.payloads_of([job])
         return JobInfo(self._keys, job, state, payload=payload, codec=self._codec)
 
+    async def id_of(self, unique: str) -> str | None:
+        """Return the id of the job that was put with this unique key, if it still exists."""
+        id = await self._store.db.get(self._keys.unique_key(unique))
+        return id.decode() if id is not None and await has_unique_job(self._store.db, self._keys, id) else None
+
     async def cancel(self, id: str, *, running: bool = False) -> bool:
         """Delete the job with this id, unless it is running. Returns whether it did. It costs as much as `find`.
 
@@ -363,5 +368,7 @@ def _to_queues(queues: Iterable[AsyncQueue[Payload]], call: str) -> list[AsyncQu
     listed = to_list(queues, "queues")
     kinds = set(map(type, listed))  # without a Python loop, since there may be thousands
     if not kinds or not all(issubclass(kind, AsyncQueue) for kind in kinds):
-        raise InvalidArgument(f"{call} needs at least one queue.", hint="Pass a list of what db.queue() returns.")
+        raise InvalidArgument(
+            f"{call} needs a list of one or more queues.", hint="Pass a list of what db.queue() returns."
+        )
     return listed

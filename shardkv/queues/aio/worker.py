@@ -67,6 +67,8 @@ class AsyncQueueWorker:
     ) -> None:
         if not callable(handler):
             raise InvalidArgument(f"The handler of jobs must be a function, not {type(handler).__name__}.")
+        if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+            raise InvalidArgument("The handler of jobs is a generator, so a call would not run it.")
         # Client: if inspect.iscoroutinefunction(handler):
         # Client:     raise _needs_asyncio()
         self._queues = queues
@@ -85,6 +87,7 @@ class AsyncQueueWorker:
         self._scheduler = AsyncWakeup()
         self._is_stopping = False
         self._gives_up_at = math.inf
+        self._has_warned = False  # asyncio only
         self._error: BaseException | None = None
 
     # The supervisor
@@ -108,6 +111,7 @@ class AsyncQueueWorker:
 
     async def _supervise(self, stop: StopFlag) -> None:
         concurrency = self._options.concurrency
+        was_stuck = False
         while not stop.is_set() and self._error is None:
             self._supervisor.clear()
             self._abandon_overdue()
@@ -116,6 +120,11 @@ class AsyncQueueWorker:
             for _ in range(min(concurrency - active, 2 * concurrency - len(self._runners))):
                 self._runners.append(runner := AsyncQueueRunner())
                 spawn(partial(self._run_jobs, runner), "shardkv-queue-worker")
+            is_stuck = all(runner.is_abandoned for runner in self._runners[:]) and bool(self._runners)
+            if is_stuck and not was_stuck:
+                reason = "All its handlers have exceeded their time limit, and it takes no job until one returns."
+                log.error("worker_stuck queue=%r reason=%r", self._queues[0].name, reason)
+            was_stuck = is_stuck
             await self._supervisor.wait(CHECK_INTERVAL_S)
 
     def _abandon_overdue(self) -> None:
@@ -148,6 +157,7 @@ class AsyncQueueWorker:
     async def _finish_running(self) -> None:
         self._stop_taking()
         deadline = time.monotonic() + self._options.grace_s
+        log.info("worker_stopping queue=%r grace_s=%g", self._queues[0].name, self._options.grace_s)
         while any(not runner.is_abandoned for runner in self._runners[:]) and time.monotonic() < deadline:
             self._supervisor.clear()
             self._abandon_overdue()
@@ -248,10 +258,13 @@ class AsyncQueueWorker:
             if inspect.isawaitable(result):
                 await result  # asyncio only
                 # Client: raise _needs_asyncio()
+            elif not self._has_warned:  # asyncio only
+                self._has_warned = True  # asyncio only
+                log.warning("handler_blocks_the_event_loop queue=%r hint='Use async def.'", job.queue)  # asyncio only
         except GeneratorExit:
             raise
         except Exception as error:
-            if not runner.is_abandoned:
+            if not runner.is_abandoned and job._state != "lost":
                 log.exception("job_failed queue=%r job=%s attempt=%d", job.queue, job.id, job.attempt)
             ending = partial(job.fail, error)
         except BaseException as error:  # noqa: BLE001 - such as a cancellation, or `sys.exit` in the handler

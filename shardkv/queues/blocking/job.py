@@ -190,7 +190,8 @@ class QueueJob(Generic[Payload]):
     def _not_held(self) -> LeaseLost:
         if self._state == "ended":
             return self._lost("is over: this worker has already finished, failed or released the job", hint="")
-        return self._lost("is lost. The job has gone back to its queue, or an earlier call has ended it")
+        what = "is lost. The job has gone back to its queue, or was cancelled, or an earlier call has ended it"
+        return self._lost(what, hint="If its lease has ended, use a longer one, or work inside `with job:`.")
 
     def _lost(self, what: str, hint: str = "Use a longer lease, or work inside `with job:`.") -> LeaseLost:
         message = f"The lease of job {self.id} in queue {self.queue!r} {what}."

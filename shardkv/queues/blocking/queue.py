@@ -30,7 +30,7 @@ from shardkv.queues.blocking.keeper import JobBatch, batches_of
 from shardkv.queues.blocking.listener import QueueListeners
 from shardkv.queues.blocking.lookups import QueueLookups
 from shardkv.queues.blocking.sources import QueueSources, take_first
-from shardkv.queues.blocking.store import QueueStore, new_jobs, wall_us
+from shardkv.queues.blocking.store import QueueStore, has_unique_job, new_jobs, wall_us
 from shardkv.queues.blocking.worker import QueueWorker
 from shardkv.queues.format import QueueKeys, StoredJob
 from shardkv.queues.job_changes import JobChange
@@ -291,6 +291,11 @@ class Queue(Generic[Payload]):
         (payload,) = self._store.payloads_of([job])
         return JobInfo(self._keys, job, state, payload=payload, codec=self._codec)
 
+    def id_of(self, unique: str) -> str | None:
+        """Return the id of the job that was put with this unique key, if it still exists."""
+        id = self._store.db.get(self._keys.unique_key(unique))
+        return id.decode() if id is not None and has_unique_job(self._store.db, self._keys, id) else None
+
     def cancel(self, id: str, *, running: bool = False) -> bool:
         """Delete the job with this id, unless it is running. Returns whether it did. It costs as much as `find`.
 
@@ -361,5 +366,7 @@ def _to_queues(queues: Iterable[Queue[Payload]], call: str) -> list[Queue[Payloa
     listed = to_list(queues, "queues")
     kinds = set(map(type, listed))  # without a Python loop, since there may be thousands
     if not kinds or not all(issubclass(kind, Queue) for kind in kinds):
-        raise InvalidArgument(f"{call} needs at least one queue.", hint="Pass a list of what db.queue() returns.")
+        raise InvalidArgument(
+            f"{call} needs a list of one or more queues.", hint="Pass a list of what db.queue() returns."
+        )
     return listed

@@ -80,11 +80,12 @@ def test_a_unique_key_adds_no_second_job_while_the_first_exists(db):
         in_transaction = db.transact(lambda tx: tx.queue("q").put_unique("again", unique="order 7"))
         return {in_transaction, queue.put("again", unique="order 7")}
 
-    assert put_again() == {id}
+    assert put_again() == {id} == {queue.id_of("order 7")}
     job = queue.take()
     assert (job.payload, put_again(), queue.find(id).unique) == ("first", {id}, "order 7")
     job.fail("no")
     assert (put_again(), queue.purge_dead()) == ({id}, 1)
+    assert queue.id_of("order 7") is None
     (second,) = put_again()
     with queue.take() as job:
         assert job.id == second != id

@@ -38,7 +38,7 @@ def test_missed_periods_get_as_many_jobs_as_were_asked_for(engine, set_clock, ca
     queue = engine.queue("q")
     for now in 1.5, 9.5:
         set_clock(now * 3600)
-        queue.put_periodic(Periodic("hourly", cron="0 * * * *", catch_up=catch_up))
+        queue.put_periodic(Periodic("hourly", cron="@hourly", catch_up=catch_up))
     assert periods(queue) == [hour * 3600 for hour in expected]
     engine.delete_range(prefix="queue:{q}:l")
     engine.delete_range(prefix="queue:{q}:r")

@@ -98,6 +98,17 @@ def test_a_job_fails_at_its_time_limit_and_the_next_one_runs(engine):
         engine.transact(lambda tx: tx.queue("q").finish(jobs[0]))
 
 
+def test_a_worker_whose_threads_all_hang_says_so_and_recovers(engine, caplog):
+    queue = engine.queue("q", max_attempts=1)
+    queue.put_many(range(3))
+    free = threading.Event()
+    with working(queue.work, lambda job: free.wait(WAIT_S), time_limit=0.01):
+        until(lambda: "worker_stuck" in caplog.text)
+        assert queue.counts().ready == 1
+        free.set()
+        until(lambda: not queue.counts().ready)
+
+
 def test_a_worker_continues_through_an_outage_and_ends_on_a_lasting_error(connect):
     db = connect()
     queue, runs = db.queue("q"), []
@@ -166,6 +177,7 @@ def test_workers_put_their_periodic_jobs_and_serve_several_queues(engine):
     [
         ({"handler": None}, "must be a function"),
         ({"handler": asyncio.sleep}, "asyncio client"),
+        ({"handler": lambda job: (yield)}, "generator"),
         ({"concurrency": 0}, "concurrency"),
         ({"time_limit": 0}, "time_limit"),
         ({"stop": True}, "is_set"),
