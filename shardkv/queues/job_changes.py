@@ -132,10 +132,11 @@ def make_ready(keys: QueueKeys, now_us: int) -> Move:
     )
 
 
-def isolate(keys: QueueKeys, job: StoredJob, token: bytes, lease_s: float) -> tuple[JobChange, bytes]:
-    """Give a running job the token of a solo take. Also returns its new key."""
+def retake(keys: QueueKeys, job: StoredJob, token: bytes, lease_s: float) -> tuple[JobChange, bytes]:
+    """Give a running job another token. Also returns its new key."""
     key = keys.running_key(token, job.id)
-    change = _move(keys, job, key, replace(job.header, attempts=job.header.attempts - 1))
+    is_counted_by_readers = keys.company_of(key) is not None
+    change = _move(keys, job, key, replace(job.header, attempts=job.header.attempts - is_counted_by_readers))
     change.leases = [(keys.lease_key(key), lease_s)]
     return change, key
 

@@ -1,11 +1,14 @@
-"""Turns SIGTERM into a request to stop, for as long as a `work` of the main thread runs."""
+"""Turns SIGTERM into a request to stop while a `work` of the main thread runs, and ends children of its handlers."""
 
 from __future__ import annotations
 
+import os
 import signal
+import sys
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from typing import NoReturn
 
 
 class _Termination:
@@ -20,6 +23,26 @@ class _Termination:
 
     def __call__(self, number: int, frame: object) -> None:
         self._is_set = True
+
+
+def _restore_in_child() -> None:
+    """Let a forked child die of SIGTERM, since nothing reads the flag there."""
+    if isinstance(signal.getsignal(signal.SIGTERM), _Termination):
+        with suppress(ValueError):  # an interpreter in which the forking thread does not become the main one
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_restore_in_child)
+
+
+def exit_child(error: BaseException | None) -> NoReturn:
+    """End a forked child that has left the handler of a job, with the status that this exception would cause."""
+    code = error.code if isinstance(error, SystemExit) else error
+    with suppress(OSError, ValueError, AttributeError):
+        sys.stdout.flush()
+        sys.stderr.flush()
+    os._exit(code if isinstance(code, int) else int(code is not None))
 
 
 @contextmanager

@@ -5,7 +5,7 @@ So the engine, the replicas and watches see only puts and deletes. The rules are
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -42,8 +42,8 @@ class _Choice:
     moved: Moved
     versions: list[int] = field(default_factory=list)
     size: int = 0
-    rivals: set[bytes] = field(default_factory=set)
-    """The first key of each move in progress whose rows it has skipped."""
+    skipped: list[bytes] = field(default_factory=list)
+    """The keys that it has left to moves in progress."""
 
 
 class Mover:
@@ -70,8 +70,8 @@ class Mover:
         self._gate = gate
         self._topology = topology
         self._bytes_max = min(MOVED_BYTES_MAX, limits.values_bytes_max // 2)
-        self._chosen: dict[_Scope, dict[bytes, bytes]] = {}
-        """The keys that writes in progress move, each with the first key of its write."""
+        self._chosen: dict[_Scope, set[bytes]] = {}
+        """The keys that writes in progress move."""
 
     def handle(self, incoming: Incoming, frame: Write) -> None:
         """Start a move. Requires: the frame was checked, and its rows have one route."""
@@ -112,23 +112,23 @@ class Mover:
         while start is not None:
             limit = move.limit - len(moved.keys) + len(self._chosen.get(scope, ()))
             page = yield from self._ranges.page(route, start, move.stop, limit, deadline, has_rows=True)
-            self._choose(choice, page, move.limit, self._chosen.get(scope, {}))
+            self._choose(choice, page, move.limit, self._chosen.get(scope, ()))
             start = None if moved.has_more else page.frontier
             if start is not None:
                 yield None
 
         # A retry is always written, so that an earlier copy which is still in flight finds its record (M3).
-        if moved.keys or choice.rivals or frame.again or len(frame.keys) > 1 or frame.expected != [None]:
+        if moved.keys or choice.skipped or frame.again or len(frame.keys) > 1 or frame.expected != [None]:
             self._submit(incoming, frame, self._write_of(frame, move, choice, tablet), choice, scope)
         else:
             self._gate.answer_write(incoming, _written(frame, moved), [tablet])
 
-    def _choose(self, choice: _Choice, page: ScanPage, limit: int, chosen: dict[bytes, bytes]) -> None:
+    def _choose(self, choice: _Choice, page: ScanPage, limit: int, chosen: Collection[bytes]) -> None:
         """Add the rows of a page that no other move has chosen, up to the limits."""
         moved = choice.moved
         for key, value, version in zip(page.keys, page.values, page.versions or (), strict=True):
             if key in chosen:
-                choice.rivals.add(chosen[key])
+                choice.skipped.append(key)
                 continue
             choice.size += len(key) + len(value)
             if choice.size > self._bytes_max and moved.keys:
@@ -166,7 +166,7 @@ class Mover:
         given = zip(frame.keys, frame.expected or (), strict=True)
         conditions = [(key, version) for key, version in given if version is not None]
         conditions += zip(old_keys, choice.versions, strict=True)  # M1
-        conditions += [(key, 0) for key in sorted(choice.rivals)]  # M2
+        conditions += [(key, 0) for key in choice.skipped]  # M2
         write.conditions = conditions
         if isinstance(frame.sessions, bytes) and isinstance(frame.numbers, int):
             write.token = frame.sessions, frame.numbers
@@ -182,12 +182,11 @@ class Mover:
         except ShardKVError as error:
             raise to_reported_error(error) from None
         if keys := choice.moved.keys:
-            self._chosen.setdefault(scope, {}).update(dict.fromkeys(keys, keys[0]))
+            self._chosen.setdefault(scope, set()).update(keys)
 
     def _answer(self, incoming: Incoming, frame: Write, moved: Moved, scope: _Scope, write: WriteRequest) -> None:
-        chosen = self._chosen.get(scope, {})
-        for key in moved.keys:
-            chosen.pop(key, None)
+        chosen = self._chosen.get(scope, set())
+        chosen.difference_update(moved.keys)
         if not chosen:
             self._chosen.pop(scope, None)
         if write.error is not None:

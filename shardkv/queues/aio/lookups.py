@@ -17,7 +17,10 @@ class AsyncQueueLookups:
     async def find(self, id: bytes) -> tuple[StoredJob, JobState] | None:
         while (key := await self._key_of(id)) is not None:
             for job in await self._store.jobs_at([key]):  # none if it has just changed its state
-                return job, await self._state_of(key)
+                state = await self._state_of(key)
+                # A running job also lacks its lease if it has just ended.
+                if state != "ready" or not key.startswith(self._keys.running) or await self._db.ttl(key) is not None:
+                    return job, state
         return None
 
     async def _key_of(self, id: bytes) -> bytes | None:

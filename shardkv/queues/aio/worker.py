@@ -15,6 +15,7 @@ import asyncio
 import inspect
 import logging
 import math
+import os
 import threading
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -28,7 +29,7 @@ from shardkv.queues.aio.job import AsyncQueueJob
 from shardkv.queues.aio.sources import take_first
 from shardkv.queues.arguments import StopFlag, WantedJobs, WorkOptions
 from shardkv.queues.periodic import Periodic
-from shardkv.queues.termination import termination
+from shardkv.queues.termination import exit_child, termination
 
 if TYPE_CHECKING:
     from shardkv.queues.aio.queue import AsyncQueue
@@ -76,6 +77,7 @@ class AsyncQueueWorker:
         self._options = options
         self._schedules = schedules
         self._wanted = WantedJobs(count=1, wait_s=math.inf, lease_s=options.lease_s, has_company=True)
+        self._pid = os.getpid()
         self._mutex = threading.Lock()
         self._runners: list[AsyncQueueRunner] = []
         """Those that have not returned, including abandoned ones."""
@@ -212,11 +214,17 @@ class AsyncQueueWorker:
             self._supervisor.set()
 
     async def _run_job(self, runner: AsyncQueueRunner, job: AsyncQueueJob[Any]) -> None:
+        ending: Callable[[], Awaitable[None]] | None
         try:
+            if time.monotonic() >= job._renew_at:  # the process was paused, so another worker may have the job
+                await job.extend()
             job.keep()
-            if job._policy.suspects(job._stored.header):
-                await self._isolate(runner, job)
-            ending = await self._handle(runner, job) if self._admit(runner, job) else job.release
+            is_suspect = job._policy.suspects(job._stored.header)
+            if is_suspect and not await self._isolate(runner, job):
+                self._end_isolation(runner)
+                ending = partial(job.release, delay=0 if self._is_stopping else self._options.lease_s)
+            else:
+                ending = await self._handle(runner, job) if self._admit(runner, job) else job.release
             if ending is not None:
                 await self._end(job, ending)
         except (LeaseLost, TryAgain, OutcomeUnknown) as problem:  # the job returns after its lease
@@ -224,16 +232,22 @@ class AsyncQueueWorker:
         finally:
             self._end_isolation(runner)
 
-    async def _isolate(self, runner: AsyncQueueRunner, job: AsyncQueueJob[Any]) -> None:
-        """Wait until no other job runs. If the worker then dies, this job is to blame."""
+    async def _isolate(self, runner: AsyncQueueRunner, job: AsyncQueueJob[Any]) -> bool:
+        """Wait until no other job runs. If the worker then dies, this job is to blame.
+
+        Returns false if that takes longer than a lease, so that a long job does not keep all other runners idle.
+        """
+        log.info("job_runs_alone queue=%r job=%s", job.queue, job.id)
+        deadline = time.monotonic() + self._options.lease_s
         with self._mutex:
             self._isolated = self._isolated or runner
-        while self._isolated is runner and not self._is_stopping:
+        while self._isolated is runner and not self._is_stopping and time.monotonic() < deadline:
             if all(each.job is None for each in self._runners[:]):
                 await job._isolate()
                 job.keep()
-                return
+                return True
             await asyncio.sleep(CHECK_INTERVAL_S)
+        return False
 
     def _end_isolation(self, runner: AsyncQueueRunner) -> None:
         with self._mutex:
@@ -243,8 +257,7 @@ class AsyncQueueWorker:
     def _admit(self, runner: AsyncQueueRunner, job: AsyncQueueJob[Any]) -> bool:
         """Make a job that of its runner, unless the worker is stopping or another job must run alone."""
         with self._mutex:
-            may_run = self._isolated is (runner if job._policy.suspects(job._stored.header) else None)
-            if self._is_stopping or not may_run:
+            if self._is_stopping or self._isolated not in (None, runner):
                 return False
             runner.deadline = time.monotonic() + self._options.time_limit_s
             runner.job = job
@@ -253,11 +266,14 @@ class AsyncQueueWorker:
     async def _handle(self, runner: AsyncQueueRunner, job: AsyncQueueJob[Any]) -> Callable[[], Awaitable[None]] | None:
         """Call the handler. Returns the call that ends the job, or None if the supervisor has taken it over."""
         ending: Callable[[], Awaitable[None]] = job.finish
+        raised: BaseException | None = None
         try:
             result = self._handler(job)
             if inspect.isawaitable(result):
                 await result  # asyncio only
-                # Client: raise _needs_asyncio()
+                # Client: self._error = self._error or _needs_asyncio()
+                # Client: self._is_stopping = True
+                # Client: ending = job.release
             elif not self._has_warned:  # asyncio only
                 self._has_warned = True  # asyncio only
                 log.warning("handler_blocks_the_event_loop queue=%r hint='Use async def.'", job.queue)  # asyncio only
@@ -266,11 +282,16 @@ class AsyncQueueWorker:
         except Exception as error:
             if not runner.is_abandoned and job._state != "lost":
                 log.exception("job_failed queue=%r job=%s attempt=%d", job.queue, job.id, job.attempt)
+            raised = error
             ending = partial(job.fail, error)
         except BaseException as error:  # noqa: BLE001 - such as a cancellation, or `sys.exit` in the handler
             if isinstance(error, KeyboardInterrupt | SystemExit):
                 self._error = self._error or error
+                self._is_stopping = True
+            raised = error
             ending = partial(job._interrupt, error)
+        if os.getpid() != self._pid:  # a child that the handler has forked must neither end the job nor take others
+            exit_child(raised)
         with self._mutex:
             runner.job = None
             runner.deadline = math.inf

@@ -164,7 +164,7 @@ class QueueJob(Generic[Payload]):
         self._workers.keeper.discard([self])
         leased_at = time.monotonic()
         token = new_token(os.urandom(8), is_solo=True)
-        change, key = job_changes.isolate(self._keys, self._stored, token, self._lease_s)
+        change, key = job_changes.retake(self._keys, self._stored, token, self._lease_s)
         self._workers.store.try_apply([change])
         found = self._workers.store.jobs_at([key])
         if not found:

@@ -98,9 +98,10 @@ class JobKeeper:
         for job, lease_s in leases_s.items():
             if job._stored.key not in outdated:
                 job._held_until = started_at + lease_s
-            elif job._state == "held":
+                continue
+            if job._state == "held":
                 job._state = "lost"
-                self.discard([job])
+            self.discard([job])
         for batch in batches:
             batch.on_renewed()
 

@@ -17,7 +17,10 @@ class QueueLookups:
     def find(self, id: bytes) -> tuple[StoredJob, JobState] | None:
         while (key := self._key_of(id)) is not None:
             for job in self._store.jobs_at([key]):  # none if it has just changed its state
-                return job, self._state_of(key)
+                state = self._state_of(key)
+                # A running job also lacks its lease if it has just ended.
+                if state != "ready" or not key.startswith(self._keys.running) or self._db.ttl(key) is not None:
+                    return job, state
         return None
 
     def _key_of(self, id: bytes) -> bytes | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -16,6 +17,10 @@ from shardkv.queues.periodic import Periodic
 from shardkv.units import Ttl
 from shardkv.value_codec import CheckedCodec
 from shardkv.write_batch import WriteBatch
+
+CLOCK_AHEAD_S = 600
+
+log = logging.getLogger("shardkv.queues")
 
 
 def wall_us() -> int:
@@ -179,6 +184,9 @@ class QueueStore:
                 change = JobChange(versions={key: row[1]})
                 change.puts = [(key, encode_period(due[0])), *self._rows_of_period(periodic, codec, due[0])]
             else:
+                if (ahead_s := (decode_period(key, row[0]) - now_us) / 1e6) > CLOCK_AHEAD_S:
+                    hint = "A worker's clock was ahead. Delete this key to restart the schedule."
+                    log.warning("schedule_is_ahead key=%r seconds=%d hint=%r", key, ahead_s, hint)
                 return (periodic._next_after(now_us) - now_us) / 1e6
             self.try_apply([change])
 

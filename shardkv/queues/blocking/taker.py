@@ -114,6 +114,8 @@ class QueueTaker:
             jobs = self._jobs_of(move, moved)
             if jobs and wanted.count > 1:
                 jobs = self._before_suspects(jobs, policy, is_solo=move.limit == 1)
+            if jobs and not policy.max_interruptions:
+                jobs = self._count_attempts(jobs, wanted.lease_s)
             take = QueueTake(jobs, self.store.payloads_of(jobs), leased_at)
         except UnsupportedFormat:
             raise
@@ -157,6 +159,14 @@ class QueueTaker:
             return jobs
         self._release(jobs[first:])
         return jobs[:first]
+
+    def _count_attempts(self, jobs: list[StoredJob], lease_s: float) -> list[StoredJob]:
+        """Store running jobs in format 1, so that their attempts count even if a worker of 0.4.0 reclaims them."""
+        token = os.urandom(8).hex().encode()
+        retakes = [job_changes.retake(self.store.keys, job, token, lease_s) for job in jobs]
+        self.store.apply_each([change for change, _ in retakes])
+        found = {job.key: job for job in self.store.jobs_at([key for _, key in retakes], are_close=True)}
+        return [found[key] for _, key in retakes if key in found]
 
     def _give_back(self, move: Move) -> Wakeup:
         """Release the jobs that a failed take may have leased, in the background. Returns an event for its end."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 import math
+import os
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -18,7 +19,7 @@ from shardkv.queues.blocking.background import Wakeup, spawn
 from shardkv.queues.blocking.job import QueueJob
 from shardkv.queues.blocking.sources import take_first
 from shardkv.queues.periodic import Periodic
-from shardkv.queues.termination import termination
+from shardkv.queues.termination import exit_child, termination
 
 if TYPE_CHECKING:
     from shardkv.queues.blocking.queue import Queue
@@ -65,6 +66,7 @@ class QueueWorker:
         self._options = options
         self._schedules = schedules
         self._wanted = WantedJobs(count=1, wait_s=math.inf, lease_s=options.lease_s, has_company=True)
+        self._pid = os.getpid()
         self._mutex = threading.Lock()
         self._runners: list[QueueRunner] = []
         """Those that have not returned, including abandoned ones."""
@@ -197,11 +199,17 @@ class QueueWorker:
             self._supervisor.set()
 
     def _run_job(self, runner: QueueRunner, job: QueueJob[Any]) -> None:
+        ending: Callable[[], None] | None
         try:
+            if time.monotonic() >= job._renew_at:  # the process was paused, so another worker may have the job
+                job.extend()
             job.keep()
-            if job._policy.suspects(job._stored.header):
-                self._isolate(runner, job)
-            ending = self._handle(runner, job) if self._admit(runner, job) else job.release
+            is_suspect = job._policy.suspects(job._stored.header)
+            if is_suspect and not self._isolate(runner, job):
+                self._end_isolation(runner)
+                ending = partial(job.release, delay=0 if self._is_stopping else self._options.lease_s)
+            else:
+                ending = self._handle(runner, job) if self._admit(runner, job) else job.release
             if ending is not None:
                 self._end(job, ending)
         except (LeaseLost, TryAgain, OutcomeUnknown) as problem:  # the job returns after its lease
@@ -209,16 +217,22 @@ class QueueWorker:
         finally:
             self._end_isolation(runner)
 
-    def _isolate(self, runner: QueueRunner, job: QueueJob[Any]) -> None:
-        """Wait until no other job runs. If the worker then dies, this job is to blame."""
+    def _isolate(self, runner: QueueRunner, job: QueueJob[Any]) -> bool:
+        """Wait until no other job runs. If the worker then dies, this job is to blame.
+
+        Returns false if that takes longer than a lease, so that a long job does not keep all other runners idle.
+        """
+        log.info("job_runs_alone queue=%r job=%s", job.queue, job.id)
+        deadline = time.monotonic() + self._options.lease_s
         with self._mutex:
             self._isolated = self._isolated or runner
-        while self._isolated is runner and not self._is_stopping:
+        while self._isolated is runner and not self._is_stopping and time.monotonic() < deadline:
             if all(each.job is None for each in self._runners[:]):
                 job._isolate()
                 job.keep()
-                return
+                return True
             time.sleep(CHECK_INTERVAL_S)
+        return False
 
     def _end_isolation(self, runner: QueueRunner) -> None:
         with self._mutex:
@@ -228,8 +242,7 @@ class QueueWorker:
     def _admit(self, runner: QueueRunner, job: QueueJob[Any]) -> bool:
         """Make a job that of its runner, unless the worker is stopping or another job must run alone."""
         with self._mutex:
-            may_run = self._isolated is (runner if job._policy.suspects(job._stored.header) else None)
-            if self._is_stopping or not may_run:
+            if self._is_stopping or self._isolated not in (None, runner):
                 return False
             runner.deadline = time.monotonic() + self._options.time_limit_s
             runner.job = job
@@ -238,20 +251,28 @@ class QueueWorker:
     def _handle(self, runner: QueueRunner, job: QueueJob[Any]) -> Callable[[], None] | None:
         """Call the handler. Returns the call that ends the job, or None if the supervisor has taken it over."""
         ending: Callable[[], None] = job.finish
+        raised: BaseException | None = None
         try:
             result = self._handler(job)
             if inspect.isawaitable(result):
-                raise _needs_asyncio()
+                self._error = self._error or _needs_asyncio()
+                self._is_stopping = True
+                ending = job.release
         except GeneratorExit:
             raise
         except Exception as error:
             if not runner.is_abandoned and job._state != "lost":
                 log.exception("job_failed queue=%r job=%s attempt=%d", job.queue, job.id, job.attempt)
+            raised = error
             ending = partial(job.fail, error)
         except BaseException as error:  # noqa: BLE001 - such as a cancellation, or `sys.exit` in the handler
             if isinstance(error, KeyboardInterrupt | SystemExit):
                 self._error = self._error or error
+                self._is_stopping = True
+            raised = error
             ending = partial(job._interrupt, error)
+        if os.getpid() != self._pid:  # a child that the handler has forked must neither end the job nor take others
+            exit_child(raised)
         with self._mutex:
             runner.job = None
             runner.deadline = math.inf

@@ -6,6 +6,7 @@ import pytest
 
 from shardkv import AsyncClient, OutcomeUnknown
 from shardkv.queues.failures import CHAIN_LENGTH_MAX, to_error_text
+from shardkv.queues.format import decode_job
 from tests.shardkv.queues.jobs import WAIT_S, end_leases, numbers
 from tests.worlds.waiting import until
 
@@ -34,7 +35,10 @@ def test_without_interruptions_every_take_uses_an_attempt(engine):
     queue.put_many(range(3))
     with pytest.raises(KeyboardInterrupt), queue.take():
         raise KeyboardInterrupt
-    queue.take_many(2)
+    jobs = queue.take_many(2)
+    assert [(job.payload, job.attempt) for job in jobs] == [(1, 1), (2, 1)]
+    stored = [decode_job(*row) for row in engine.scan(prefix="queue:{q}:run:", with_version=True)]
+    assert [job.header.attempts for job in stored] == [1, 1]  # as a worker of 0.4.0 reads them
     end_leases(engine)
     assert (queue.take(), numbers(queue)) == (None, (0, 0, 0, 3))
 

@@ -82,6 +82,13 @@ def test_a_bad_schedule_is_refused_at_once(options, message):
         Periodic("job", **options)
 
 
+def test_a_schedule_that_a_wrong_clock_has_advanced_says_what_to_delete(engine, set_clock, caplog):
+    for now in 10**6, 0:
+        set_clock(now)
+        engine.queue("q").put_periodic(Periodic("tick", every=60))
+    assert "schedule_is_ahead key=b'queue:{q}:period:tick'" in caplog.text
+
+
 def test_cron_names_its_extra(monkeypatch):
     monkeypatch.setitem(sys.modules, "cronsim", None)
     with pytest.raises(InvalidArgument, match="extra `cron`"):

@@ -1,6 +1,7 @@
 """`work`: the loop that runs a handler for each job."""
 
 import asyncio
+import os
 import signal
 import subprocess
 import sys
@@ -160,6 +161,55 @@ def test_a_job_that_may_kill_its_worker_runs_alone_and_can_then_be_blamed(engine
         queue.put("long")
         until(lambda: len(company) == 2)
     assert (company, tokens) == ({"long": {"long"}, "suspect": {"suspect"}}, {"long": b"t", "suspect": b"s"})
+
+
+def test_a_long_job_does_not_keep_the_others_waiting_for_a_suspect(engine):
+    queue = engine.queue("q")
+    id = queue.put("suspect")
+    for _ in range(2):
+        assert queue.take_many(2)
+        end_leases(engine)
+    suspect, seen = queue.take(lease=600), threading.Event()
+
+    def handle(job):
+        if job.payload == "long" and not seen.is_set():
+            suspect.release()
+            until(lambda: queue.find(id).state != "ready")
+            queue.put("other")
+            seen.wait(WAIT_S)
+        elif job.payload == "other":
+            seen.set()
+
+    with working(queue.work, handle, concurrency=2, lease=0.5):
+        queue.put("long")
+        assert seen.wait(WAIT_S / 2)
+
+
+def test_a_handler_that_returns_a_coroutine_stops_a_blocking_worker_and_fails_no_job(engine):
+    queue = engine.queue("q", max_attempts=1)
+    queue.put_many(range(3))
+    coroutine = asyncio.sleep(0)
+    with pytest.raises(InvalidArgument, match="asyncio client"):
+        queue.work(lambda job: coroutine, stop=threading.Event())
+    coroutine.close()
+    assert numbers(queue) == (3, 0, 0, 0)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_the_children_of_a_handler_leave_its_job_alone_and_die_of_sigterm(connect):
+    queue, seen = connect().queue("q"), []
+    queue.put("job")
+
+    def handle(job):
+        for leave in lambda: sys.exit(7), lambda: signal.raise_signal(signal.SIGTERM):
+            if (pid := os.fork()) == 0:
+                return leave()
+            seen.append(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+        job.extend()
+        return signal.getsignal(signal.SIGTERM)(signal.SIGTERM, None)
+
+    queue.work(handle)
+    assert (seen, numbers(queue)) == ([7, -signal.SIGTERM], (0, 0, 0, 0))
 
 
 def test_workers_put_their_periodic_jobs_and_serve_several_queues(engine):
