@@ -2,7 +2,7 @@
 
 import copy
 import time
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 
 from shardkv import Overloaded
 from shardkv.errors import OutcomeUnknown, SnapshotLost
@@ -123,22 +123,26 @@ def delete_range__limited(c):
         c.wrote(key, None)
 
 
-def _take_snapshot(c, options):
+@contextmanager
+def _inside_snapshot(c, options):
     """On a slow machine, the snapshots of all callers together can pause a node for longer than it allows."""
-    while True:
-        try:
-            return c.call("snapshot", **options)
-        except Overloaded as error:
-            if "for a tenth of the time" not in error.message:
-                raise
-            time.sleep(error.detail["retry_after_ms"] / 1000)
+    with ExitStack() as stack:
+        while True:
+            try:
+                view = stack.enter_context(c.inside(c.call("snapshot", **options)))
+                break
+            except Overloaded as error:
+                if "for a tenth of the time" not in error.message:
+                    raise
+                time.sleep(error.detail["retry_after_ms"] / 1000)
+        yield view
 
 
 @operation
 def snapshot(c):
     """A fault may end the snapshot of a cluster."""
     options = c.maybe(start=c.prefix, stop=next_prefix(c.prefix), prefix=c.prefix, keep=600) if c.partition else {}
-    with suppress(*() if c.calm else [SnapshotLost]), c.inside(_take_snapshot(c, options)) as view:
+    with suppress(*() if c.calm else [SnapshotLost]), _inside_snapshot(c, options) as view:
         earlier = copy.copy(c)
         earlier.db, earlier.rows = view, copy.deepcopy(c.rows)
         earlier.check_ttl = lambda key, seconds: None  # its clock stands still
