@@ -148,6 +148,30 @@ groups:
           summary: "A job has been waiting for half an hour."
           description: "`shardkv job list` says what it waits for."
 
+      - alert: ShardkvQueueBacklog
+        expr: max by (job, keyspace, queue) (shardkv_queue_oldest_wait_seconds) > 600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A job in {{ or $labels.queue `a queue` }} of keyspace {{ $labels.keyspace }} has waited for {{ $value | humanizeDuration }}."
+          description: "Its workers are down, or too few. `shardkv queue list --keyspace {{ $labels.keyspace }}` shows each queue."
+
+      - alert: ShardkvDeadLetters
+        expr: max by (job, keyspace, queue) (shardkv_queue_jobs{state="dead"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "There are dead letters in {{ or $labels.queue `a queue` }} of keyspace {{ $labels.keyspace }}."
+          description: "`shardkv queue show` prints their errors. Then retry or purge them; see docs/queues.md."
+
+      - alert: ShardkvQueuesNotCounted
+        expr: max by (job) (shardkv_queue_survey_failed) > 0 or max by (job) (shardkv_queue_survey_capped) > 0
+        for: 15m
+        labels: {severity: info}
+        annotations:
+          summary: "Some queues may not be counted, so their alerts cannot fire."
+          description: "The card Queues on the status page says why. docs/monitoring.md has the limits."
+
       - alert: ShardkvBackupOld
         expr: min by (job) (shardkv_last_backup_age_seconds) > 26 * 3600
         labels: {severity: warning}

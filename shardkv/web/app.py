@@ -15,11 +15,14 @@ from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.routing import Route
 
 from shardkv.errors import InvalidArgument
+from shardkv.security.access import OPEN_RIGHTS, Rights
 from shardkv.transport.address import is_socket, parse_address
-from shardkv.web.collector import Collector
+from shardkv.web.collector import ClusterSample, Collector
 from shardkv.web.exposition import exposition
 from shardkv.web.login import WebLogin
 from shardkv.web.overview import overview
+from shardkv.web.queue_figures import QueueSample, as_seen_with
+from shardkv.web.queue_survey import QueueSurveyor
 
 HEADERS = {
     "Content-Security-Policy": "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
@@ -32,17 +35,22 @@ METRICS_TYPE = "text/plain; version=0.0.4"
 Endpoint = Callable[[Request], Awaitable[Response]]
 
 
-def create_app(collector: Collector, login: WebLogin, *, any_host: bool) -> Starlette:
+def create_app(collector: Collector, surveyor: QueueSurveyor, login: WebLogin, *, any_host: bool) -> Starlette:
     """Create the application. `any_host`: also answer requests that name this server by a DNS name."""
+
+    def queues(request: Request, snapshot: ClusterSample) -> QueueSample | None:
+        sample = surveyor.latest(snapshot)
+        return None if sample is None else as_seen_with(request.state.rights, sample)
 
     async def metrics(request: Request) -> Response:
         snapshot, addresses = await collector.snapshot(), None
         if request.query_params.get("local") in ("1", "true"):
             addresses = await asyncio.to_thread(local_addresses, [each.address for each in snapshot.processes])
-        return Response(exposition(snapshot, addresses), media_type=METRICS_TYPE)
+        return Response(exposition(snapshot, addresses, queues(request, snapshot)), media_type=METRICS_TYPE)
 
     async def page_data(request: Request) -> Response:
-        return Response(overview(await collector.snapshot()), media_type="application/json")
+        snapshot = await collector.snapshot()
+        return Response(overview(snapshot, queues(request, snapshot)), media_type="application/json")
 
     async def ready(request: Request) -> Response:
         return JSONResponse({"pid": os.getpid()})
@@ -65,6 +73,7 @@ def _static(content: bytes, media_type: str) -> Endpoint:
 def _with_login(endpoint: Endpoint, login: WebLogin) -> Endpoint:
     async def with_login(request: Request) -> Response:
         if not login.required:
+            request.state.rights = Rights(everywhere=OPEN_RIGHTS)
             response = await endpoint(request)
             if not login.required:  # this may have been the first contact with the cluster
                 return response

@@ -1,7 +1,7 @@
 """A snapshot as Prometheus metrics. docs/monitoring.md lists them; a name or label is never changed once released.
 
-Invariants: a silent process has `shardkv_up 0` and no other series. No label names a shard, a key or a user, so the
-number of series does not grow with the data.
+Invariants: a silent process has `shardkv_up 0` and no other series. No label names a shard, a key or a user, and
+the survey of the queues has a limit, so the number of series is bounded whatever the data.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from shardkv.metrics import BOUNDS_S, Histogram, ProcessMetrics
 from shardkv.topology.documents import JobState
 from shardkv.web.collector import ClusterSample
 from shardkv.web.health import shard_states
+from shardkv.web.queue_figures import QueueSample
 
 Labels = dict[str, str]
 
@@ -103,7 +104,7 @@ class _Families(Collector):
         return self._families.values()
 
 
-def exposition(snapshot: ClusterSample, addresses: set[str] | None = None) -> bytes:
+def exposition(snapshot: ClusterSample, addresses: set[str] | None = None, queues: QueueSample | None = None) -> bytes:
     """Return the metrics in the text format. `addresses`: of the processes to include; None: all."""
     out, status = _Families(), None if snapshot.problem else snapshot.status
     is_reached = status is not None and not status.store_problem
@@ -124,6 +125,8 @@ def exposition(snapshot: ClusterSample, addresses: set[str] | None = None) -> by
             out.add("node_data_bytes", "Keys and values in all its copies, before compression.", labels, node.bytes)
     if status is not None:
         _add_cluster(out, snapshot, status)
+    if queues is not None:
+        _add_queues(out, queues, snapshot.at_ms)
     registry = CollectorRegistry()
     registry.register(out)
     return generate_latest(registry)
@@ -166,6 +169,22 @@ def _add_details(out: _Families, labels: Labels, details: Mapping[str, Any]) -> 
         for unit in ("seconds", "batches"):
             worst = max((lag[unit] for lag in details["replication"]["lag"]), default=0)
             out.add(f"replica_lag_{unit}", "Lag of the follower that is furthest behind this primary.", labels, worst)
+
+
+def _add_queues(out: _Families, queues: QueueSample, now_ms: int) -> None:
+    out.add("queue_survey_age_seconds", "Age of the figures of the queues.", {}, queues.age_s(now_ms))
+    out.add("queue_survey_capped", "1 if a limit ended the search for queues.", {}, queues.is_capped)
+    out.add("queue_survey_failed", "1 if a keyspace or a queue could not be read.", {}, bool(queues.problem))
+    for row in queues.rows:
+        labels = {"keyspace": row.keyspace, "queue": row.name}
+        figures = row.figures
+        out.add("queue_up", "1 if the queue could be read.", labels, figures is not None)
+        if figures is None:
+            continue
+        for state, figure in ("ready", figures.ready), ("running", figures.running), ("dead", figures.dead):
+            out.add("queue_jobs", "Jobs of the queue.", {**labels, "state": state}, figure.value)
+        out.add("queue_oldest_wait_seconds", "Longest wait of a job for a worker.", labels, figures.oldest_wait.value)
+        out.add("queue_capped", "1 if a figure of the queue is only a lower bound.", labels, figures.is_capped)
 
 
 def _add_cluster(out: _Families, snapshot: ClusterSample, status: Status) -> None:

@@ -41,12 +41,13 @@ class WebLogin:
         return self._required
 
     async def refusal(self, request: Request) -> Response | None:
-        """Return the response that refuses a request; None: it is allowed."""
+        """Return the response that refuses a request; None: it is allowed, and `request.state.rights` is set."""
         host = request.client.host if request.client else ""
         try:
             users, login = await self._current_users(), _login_of(request)
             user = users.get(login.user if login else ANONYMOUS) or UserDocument("")
-            may_monitor = "monitor" in Rights(user.name, user.grants).everywhere
+            rights = Rights(user.name, user.grants)
+            may_monitor = "monitor" in rights.everywhere
             if (login or not may_monitor) and request.scope["scheme"] != "https" and not is_loopback(host):
                 return PlainTextResponse("A login from another machine needs TLS; see docs/security.md.\n", 403)
             if login is not None:
@@ -56,6 +57,7 @@ class WebLogin:
         except UnavailableError as error:
             return PlainTextResponse(f"{error}\n", 503)
         if may_monitor:
+            request.state.rights = rights
             return None
         return PlainTextResponse("Log in as a user with the right 'monitor'.\n", 403 if login else 401, CHALLENGE)
 

@@ -13,13 +13,14 @@ from shardkv.topology.documents import TopologyBound
 from shardkv.transport.meter import CONFLICTS
 from shardkv.web.collector import ClusterSample, ProcessState
 from shardkv.web.health import health_of, shard_states, slow_nodes_of
+from shardkv.web.queue_figures import STALE_AFTER_S, QueueSample
 
 DISK_USE = ("disk_data_bytes", "disk_log_bytes", "disk_history_bytes")
 SLOW_REQUESTS_SHOWN = 50
 BOUND_BYTES_SHOWN = 80
 
 
-def overview(snapshot: ClusterSample) -> bytes:
+def overview(snapshot: ClusterSample, queues: QueueSample | None = None) -> bytes:
     status, states, slow = snapshot.status, shard_states(snapshot), slow_nodes_of(snapshot)
     requests = [
         msgspec.structs.replace(request, error="") if request.error in CONFLICTS else request
@@ -38,6 +39,7 @@ def overview(snapshot: ClusterSample) -> bytes:
             "processes": [_process(process, slow) for process in snapshot.processes],
             "shards": [_shard(shard, states[shard.id]) for shard in snapshot.shards],
             "jobs": [_job(job) for job in status.jobs] if status else [],
+            "queues": queues and _queues(queues, snapshot.at_ms),
             "slow": nlargest(SLOW_REQUESTS_SHOWN, requests, key=lambda request: request.at_ms),
             "causes": CAUSES,
         }
@@ -75,6 +77,16 @@ def _bound(bound: TopologyBound) -> str:
         return f"{bound:016x}"
     text = bound[:BOUND_BYTES_SHOWN].decode(errors="backslashreplace") + "…" * (len(bound) > BOUND_BYTES_SHOWN)
     return "".join(letter if letter.isprintable() else ascii(letter)[1:-1] for letter in text)
+
+
+def _queues(queues: QueueSample, now_ms: int) -> dict[str, Any]:
+    return {
+        "rows": [vars(row) | {"is_capped": row.figures and row.figures.is_capped} for row in queues.rows],
+        "age_s": queues.age_s(now_ms),
+        "is_stale": queues.age_s(now_ms) > STALE_AFTER_S,
+        "is_capped": queues.is_capped,
+        "problem": queues.problem,
+    }
 
 
 def _job(job: Job) -> dict[str, Any]:

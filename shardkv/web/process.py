@@ -22,6 +22,7 @@ from shardkv.web.app import create_app
 from shardkv.web.collector import Collector
 from shardkv.web.connections import WebConnections
 from shardkv.web.login import WebLogin
+from shardkv.web.queue_survey import QueueSurveyor
 
 log = logging.getLogger(__name__)
 
@@ -64,9 +65,11 @@ class WebProcess:
     async def run(self, stop: asyncio.Event) -> int:
         """Serve until `stop` is set, and return the exit code."""
         collector = Collector(self._addresses, self._me)
+        surveyor = QueueSurveyor(self._me)
+        login = WebLogin(collector, required=self._requires_users)
         server = _Server(
             uvicorn.Config(
-                create_app(collector, WebLogin(collector, required=self._requires_users), any_host=self._any_host),
+                create_app(collector, surveyor, login, any_host=self._any_host),
                 log_config=None,
                 log_level="error",
                 access_log=False,
@@ -85,5 +88,6 @@ class WebProcess:
             server.should_exit = True
             await serving
         finally:
+            await surveyor.close()
             await collector.close()
         return EXIT_OK

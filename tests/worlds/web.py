@@ -18,6 +18,9 @@ from shardkv.wire.messages import MetaPut, MetaTxn, Op
 from tests.worlds.cluster import cluster_world
 from tests.worlds.ports import free_port
 
+ODD_QUEUE = '<img src=x onerror=console.log(1)>"}\n\x1b\\'
+ODD_QUEUE_SHOWN = r'<img src=x onerror=console.log(1)>"}\n\x1b\\'
+
 
 class Web:
     """A client of the web process on a port of this machine."""

@@ -46,6 +46,9 @@ function update(node, model) {
 
 export const swatch = (color) => h("span", { class: "swatch", style: `background: ${color}` });
 
+/** Messages of the cluster put commands in backticks. */
+export const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
+
 /** A table. Each column is [title, classes, function from a row to its cell]. */
 export function table(columns, rows) {
   const cells = (row) => columns.map(([, classes, cell]) => h("td", { class: classes }, cell(row)));

@@ -4,6 +4,7 @@ import { showCharts } from "./charts.js";
 import { byId, render } from "./dom.js";
 import { clock } from "./format.js";
 import { showHealth, showPanels } from "./panels.js";
+import { showQueues } from "./queues.js";
 import { showShards } from "./shards.js";
 
 const POLL_MS = 2000;
@@ -28,6 +29,7 @@ function show(cluster) {
   render(byId("cluster"), cluster.cluster_id && `cluster ${cluster.cluster_id.slice(0, 8)}`);
   showLive("ok", "Live");
   showPanels(cluster);
+  showQueues(cluster);
   showCharts(cluster);
   showShards(cluster);
 }

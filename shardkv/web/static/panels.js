@@ -1,6 +1,6 @@
 // The verdict, the headline figures, jobs, transactions, processes, zones and slow requests.
 
-import { byId, h, render, swatch, table } from "./dom.js";
+import { byId, h, render, swatch, table, withCode } from "./dom.js";
 import { clock, counted, latency, percent, period, rate, size, sum } from "./format.js";
 
 const OLD_LOCK_MS = 2000;
@@ -13,9 +13,6 @@ const ZONE_LOSSES = {
   "unknown": ["warn", "Not known whether the loss of a zone is survived"],
   "not survived": ["warn", "The loss of one zone can cause an outage"],
 };
-
-/** Messages of the cluster put commands in backticks. */
-const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
 
 export function showHealth({ level, title, findings }, notes = []) {
   document.title = `${title} · shardkv`;

@@ -7,7 +7,7 @@ import pytest
 from shardkv import Admin
 from tests.worlds.cluster import frozen
 from tests.worlds.waiting import until
-from tests.worlds.web import mostly_frozen, repeating, shards_of
+from tests.worlds.web import ODD_QUEUE_SHOWN, mostly_frozen, repeating, shards_of
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(not shutil.which("chromium"), reason="chromium is not installed")]
 
@@ -83,6 +83,21 @@ def test_keys_stay_text(world, page):
     page.select_option("#keyspace", "odd")
     shows(page, "#shard", markup + r"\xff\x1b")
     assert (page.locator(".tile").count(), page.locator("main img").count()) == (2, 0)
+
+
+def test_it_shows_queues_and_says_what_it_does_not_know(world, page):
+    shows(page, "#queues", f"{ODD_QUEUE_SHOWN}\tdefault\t1\t0\t0\t")
+    assert page.locator("main img").count() == 0
+    overview = world.web.overview()
+    queues = overview["queues"]
+    queues |= {"is_stale": True, "is_capped": True, "problem": "No answer."}
+    queues["rows"][0]["figures"]["ready"] = {"value": 10_000, "is_capped": True}
+    queues["rows"].append({"keyspace": "other", "name": "", "figures": None})
+    page.route("**/overview.json", lambda route: route.fulfill(json=overview))
+    for text in ("stale", "≥ 10,000", "may not read\tother\tunknown", "No answer.", "may be more queues"):
+        shows(page, "#queues-card", text)
+    page.set_viewport_size({"width": 320, "height": 640})
+    until(lambda: page.evaluate("document.documentElement.scrollWidth") == 320)
 
 
 def test_it_follows_a_move_a_slow_node_and_outages(world, page):

@@ -23,6 +23,7 @@ from tests.worlds.etcd_cluster import etcd_cluster
 from tests.worlds.ports import free_port
 from tests.worlds.waiting import until
 from tests.worlds.web import (
+    ODD_QUEUE_SHOWN,
     Web,
     mostly_frozen,
     record_backup,
@@ -78,6 +79,11 @@ def test_the_lag_of_follow(world):
     until(lambda: 900 <= (world.web.total("backup_follow_lag_seconds") or 0) < 1000)
 
 
+def test_the_name_of_a_queue_stays_text(world):
+    until(lambda: world.web.total("queue_jobs", keyspace="default", queue=ODD_QUEUE_SHOWN, state="ready") == 1)
+    assert [row["name"] for row in world.web.overview()["queues"]["rows"]] == [ODD_QUEUE_SHOWN]
+
+
 def test_it_only_reads_and_only_for_this_machine(world):
     web = world.web
     assert web.request("/", Host="localhost:9000")[0] == web.request("/", Host="[::1]:9000")[0] == 200
@@ -110,7 +116,7 @@ def test_the_manual_lists_exactly_the_metrics(world):
     assert listed >= {name for name, _ in DETAILS.values()}
     record_followed(world, 1)
     record_backup(world, 1)
-    until(lambda: world.web.total("last_backup_age_seconds"))
+    until(lambda: world.web.total("last_backup_age_seconds") and world.web.total("queue_up"))
     assert listed == set(re.findall(r"^# TYPE shardkv_(\w+)", world.web.get("/metrics"), re.M))
 
 
@@ -125,6 +131,29 @@ def test_the_alert_for_certificates_fires_30_days_before(tmp_path):
     metric = "shardkv_certificate_expiry_timestamp_seconds"
     series = [{"series": f'{metric}{{process="{days}"}}', "values": str(days * 86400)} for days in (29, 31)]
     firing = {"expr": "count by (process) (ALERTS)", "exp_samples": [{"labels": '{process="29"}', "value": 1}]}
+    tests = [{"interval": "1m", "input_series": series, "promql_expr_test": [firing]}]
+    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(CONFIGS / "alerts.yml")], "tests": tests}))
+    subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
+
+
+@needs_prometheus
+def test_the_alerts_for_queues_fire(tmp_path):
+    values = {
+        'oldest_wait_seconds{queue="late"}': 601,
+        'oldest_wait_seconds{queue="fine"}': 599,
+        'jobs{state="dead"}': 1,
+        'jobs{queue="fine", state="dead"}': 0,
+        'jobs{queue="fine", state="ready"}': 9,
+        "survey_failed": 0,
+        "survey_capped": 1,
+    }
+    series = [{"series": f"shardkv_queue_{name}", "values": f"{value}x20"} for name, value in values.items()]
+    expected = ['"ShardkvQueueBacklog", queue="late"', '"ShardkvDeadLetters"', '"ShardkvQueuesNotCounted"']
+    firing = {
+        "expr": 'count by (alertname, queue) (ALERTS{alertstate="firing"})',
+        "eval_time": "16m",
+        "exp_samples": [{"labels": f"{{alertname={labels}}}", "value": 1} for labels in expected],
+    }
     tests = [{"interval": "1m", "input_series": series, "promql_expr_test": [firing]}]
     (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(CONFIGS / "alerts.yml")], "tests": tests}))
     subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
@@ -235,6 +264,22 @@ def test_started_by_hand_for_a_cluster_with_etcd_it_outlasts_its_router_and_a_me
             finally:
                 process.terminate()
     assert process.returncode == 0
+
+
+@pytest.mark.long
+def test_the_queues_of_a_frozen_node_are_unknown_and_the_others_are_counted(tmp_path):
+    with web_world(tmp_path, "--nodes", "2", "--shards", "2") as world:
+        with world.client(timeout=30) as db:
+            for number in range(12):
+                db.queue(f"queue-{number}").put("job")
+        until(lambda: world.web.total("queue_up") == 12)
+        with frozen(world, "node-2"):
+            until(lambda: world.web.total("queue_survey_failed") == 1)
+            text = world.web.get("/metrics")
+    up = {each.labels["queue"]: each.value for each in samples(text) if each.name == "shardkv_queue_up"}
+    assert len(up) == 12 and set(up.values()) == {0, 1}
+    for name, is_up in up.items():
+        assert total(text, "queue_jobs", queue=name) == (1 if is_up else None)
 
 
 @pytest.mark.long

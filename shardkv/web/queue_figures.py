@@ -1,0 +1,93 @@
+"""The result of a survey of the queues, and the part of it that one viewer may see. Pure.
+
+Invariants: a figure that could not be read is None, never 0. Only a viewer who may read a queue sees its name.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from shardkv.queues.format import QueueKeys
+from shardkv.security.access import Rights
+
+STALE_AFTER_S = 60
+
+
+@dataclass(frozen=True)
+class Figure:
+    value: float
+    is_capped: bool = False
+    """Whether the true value may be higher."""
+
+
+@dataclass(frozen=True)
+class QueueFigures:
+    """As in `QueueCounts`."""
+
+    ready: Figure
+    running: Figure
+    dead: Figure
+    oldest_wait: Figure
+
+    @property
+    def is_capped(self) -> bool:
+        return any(figure.is_capped for figure in (self.ready, self.running, self.dead, self.oldest_wait))
+
+
+@dataclass(frozen=True)
+class QueueRow:
+    keyspace: str
+    name: str
+    """Empty: all queues of the keyspace that the viewer may not read."""
+    figures: QueueFigures | None
+
+
+@dataclass(frozen=True)
+class QueueSample:
+    """The queues of a cluster, as one survey found them."""
+
+    at_ms: int
+    """When the survey started."""
+    rows: list[QueueRow]
+    is_capped: bool = False
+    """Whether a limit ended the search for queues."""
+    problem: str = ""
+    """Why queues or their figures may be missing. Every viewer sees it, so it names no key."""
+
+    def age_s(self, now_ms: int) -> float:
+        return max(0, now_ms - self.at_ms) / 1000
+
+
+def as_seen_with(rights: Rights, sample: QueueSample) -> QueueSample:
+    """Return the sample with printable names, and with one row for the queues of a keyspace that `rights` hide."""
+    rows = []
+    hidden: dict[str, list[QueueFigures | None]] = {}
+    for row in sample.rows:
+        if QueueKeys(row.name).prefix.startswith(rights.prefixes("read", row.keyspace)):
+            rows.append(replace(row, name=_printable(row.name)))
+        else:
+            hidden.setdefault(row.keyspace, []).append(row.figures)
+    rows += [QueueRow(keyspace, "", _combined(figures)) for keyspace, figures in hidden.items()]
+    return replace(sample, rows=rows)
+
+
+def _printable(name: str) -> str:
+    """Escape unprintable characters. Backslashes too, or two queues could get the same series."""
+    return "".join(letter if letter.isprintable() and letter != "\\" else ascii(letter)[1:-1] for letter in name)
+
+
+def _combined(queues: list[QueueFigures | None]) -> QueueFigures | None:
+    known = [each for each in queues if each is not None]
+    if len(known) < len(queues):
+        return None
+    waits = [each.oldest_wait for each in known]
+    return QueueFigures(
+        ready=_sum([each.ready for each in known]),
+        running=_sum([each.running for each in known]),
+        dead=_sum([each.dead for each in known]),
+        oldest_wait=Figure(max(wait.value for wait in waits), any(wait.is_capped for wait in waits)),
+    )
+
+
+def _sum(figures: list[Figure]) -> Figure:
+    return Figure(sum(figure.value for figure in figures), any(figure.is_capped for figure in figures))
