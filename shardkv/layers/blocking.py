@@ -7,7 +7,7 @@ from typing import Any, Literal, Protocol, TypeVar, TypeVarTuple, overload
 
 from shardkv.layers.contexts import AttemptContext, StoreContext
 from shardkv.units import Ttl
-from shardkv.wire.moves import Move, Moved
+from shardkv.wire.moves import Moved, RowMove
 from shardkv.write_batch import Text, WriteBatch
 
 Arguments = TypeVarTuple("Arguments")
@@ -124,7 +124,7 @@ class RawClient(RawStore, Protocol):
 
     def watch(self, key: Text | None = ..., **options: Any) -> Any: ...
 
-    def _move(self, key: bytes, rows: Move, ttl_s: float | None, deletes: Mapping[bytes, int | None]) -> Moved:
+    def _move(self, key: bytes, rows: RowMove, ttl_s: float | None, deletes: Mapping[bytes, int | None]) -> Moved:
         """Send a MOVE, whose own row has `key`. `deletes`: for the same write, with the versions that they must have.
 
         Raises InvalidArgument if a server is too old for it, or its keys are in several shards.

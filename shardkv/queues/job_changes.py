@@ -28,7 +28,7 @@ from shardkv.queues.format import (
 from shardkv.queues.payloads import encode_payload
 from shardkv.units import Ttl
 from shardkv.value_codec import CheckedCodec
-from shardkv.wire.moves import Move
+from shardkv.wire.moves import RowMove
 
 INLINE_BYTES_MAX = 2048
 """A larger payload gets its own key. That costs a take one more read, but the payload is written only once."""
@@ -102,9 +102,9 @@ def in_writes(changes: Iterable[JobChange]) -> Iterator[list[JobChange]]:
         yield group
 
 
-def take(keys: QueueKeys, count: int, token: bytes, now_us: int) -> Move:
+def take(keys: QueueKeys, count: int, token: bytes, now_us: int) -> RowMove:
     """Lease the first ready jobs, unless a delayed job is due: that might belong before them."""
-    return Move(
+    return RowMove(
         prefix=keys.prefix,
         start=keys.ready,
         stop=keys.after_rank(PRIORITY_MAX),
@@ -117,12 +117,12 @@ def take(keys: QueueKeys, count: int, token: bytes, now_us: int) -> Move:
     )
 
 
-def make_ready(keys: QueueKeys, now_us: int) -> Move:
+def make_ready(keys: QueueKeys, now_us: int) -> RowMove:
     """Move the first delayed jobs that are due to their places among the ready ones: swap their TIME and RANK."""
     time_at = len(keys.delayed)
     rank_at = time_at + TIME_LENGTH + len(b":")
     id_at = rank_at + len(b"ff:")
-    return Move(
+    return RowMove(
         prefix=keys.prefix,
         start=keys.delayed,
         stop=keys.first_not_due(now_us),

@@ -22,7 +22,7 @@ MOVED_ROWS_MAX = 1000
 _Index = Annotated[int, msgspec.Meta(ge=-(1 << 31), lt=1 << 31)]
 
 
-class Move(ShortMessage):
+class RowMove(ShortMessage):
     """Which rows to move, and where."""
 
     prefix: bytes
@@ -69,11 +69,11 @@ def is_move(frame: Write) -> bool:
     return type(kinds) is bytes and bool(kinds) and kinds[0] == MOVE
 
 
-def move_of(frame: Write) -> Move:
+def move_of(frame: Write) -> RowMove:
     """Decode the first row of a frame that `is_move`. Raises InvalidArgument."""
     if frame.apart or frame.expected is None or not frame.values:
         raise InvalidArgument("A move must be the first row of a write that has `expected`, and is not `apart`.")
-    move = Move.decode(frame.values[0])
+    move = RowMove.decode(frame.values[0])
     inside = [*frame.keys, move.start, move.stop, move.target, *(move.peek or ())]
     if move.marks is not None:
         inside.append(move.marks)

@@ -10,12 +10,12 @@ from shardkv.errors import ConditionFailed, InvalidArgument, KeyTooLarge, Reques
 from shardkv.limits import DEFAULT_LIMITS, MIB
 from shardkv.wire.checks import check_write
 from shardkv.wire.frames import route_of
-from shardkv.wire.moves import Move, Moved
+from shardkv.wire.moves import Moved, RowMove
 from tests.node.world import error_of, found, put, serving, tag_in
 
 
 def move(tag, *, deletes=None, session=None, again=False, **fields):
-    usual = Move(tag, tag + b"a", tag + b"b", limit=2, parts=[(-1, None)], target=tag + b"to:")
+    usual = RowMove(tag, tag + b"a", tag + b"b", limit=2, parts=[(-1, None)], target=tag + b"to:")
     frame = requests.move(tag + b"own", replace(usual, **fields), 60, deletes or {}).rows
     frame.routes = [route_of(1, 1)] * len(frame.keys)
     if session is not None:

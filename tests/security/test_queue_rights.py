@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from shardkv import AuthError, Client, Queue
-from shardkv.wire.moves import Move
+from shardkv.wire.moves import RowMove
 from tests.worlds.waiting import until
 
 
@@ -14,7 +14,7 @@ def test_a_move_needs_the_right_to_write_its_whole_prefix(world, direct):
     owner, other = (world.new_user("read", "write", prefix=prefix) for prefix in ("{m}", "{m}own"))
     with Client(world.addresses, **owner) as db, Client(world.addresses, direct=direct, **other) as limited:
         db.put("{m}secret", "text")
-        move = Move(b"{m}", b"{m}s", b"{m}t", limit=1, parts=[(0, None)], target=b"{m}own:")
+        move = RowMove(b"{m}", b"{m}s", b"{m}t", limit=1, parts=[(0, None)], target=b"{m}own:")
         with pytest.raises(AuthError):
             limited._move(b"{m}own", move, None, {})
         assert db._move(b"{m}own", move, None, {}).values == [b"text"]

@@ -15,7 +15,7 @@ from shardkv.topology.view import Topology
 from shardkv.transport.server_connection import Incoming
 from shardkv.wire.checks import check_keys
 from shardkv.wire.frames import Write, Written, encode, shard_of
-from shardkv.wire.moves import Move, Moved, move_of
+from shardkv.wire.moves import Moved, RowMove, move_of
 from shardkv.wire.spans import next_prefix
 from shardkv_node.engine.rows.columns import DELETE, NO_EXPIRY, PUT, PUT_EXPIRING, pack_u64
 from shardkv_node.engine.rows.source import ScanPage
@@ -81,7 +81,7 @@ class Mover:
         self._require_one_shard(move, shard_of(route))
         self._steps.run(incoming[0], frame.id, self._move(incoming, frame, move, route, tablet), caller=frame.ctx)
 
-    def _require_one_shard(self, move: Move, shard_id: int) -> None:
+    def _require_one_shard(self, move: RowMove, shard_id: int) -> None:
         """M4."""
         topology = self._topology()
         shard = topology.shards.get(shard_id)
@@ -92,7 +92,7 @@ class Mover:
                 hint="Keys with the same {tag} share a shard.",
             )
 
-    def _move(self, incoming: Incoming, frame: Write, move: Move, route: int, tablet: int) -> Stepped:
+    def _move(self, incoming: Incoming, frame: Write, move: RowMove, route: int, tablet: int) -> Stepped:
         deadline = incoming[2]
         scope = tablet, move.start
         choice = _Choice(Moved([], []))
@@ -141,7 +141,7 @@ class Mover:
                 moved.has_more = True
                 return
 
-    def _write_of(self, frame: Write, move: Move, choice: _Choice, tablet: int) -> WriteRequest:
+    def _write_of(self, frame: Write, move: RowMove, choice: _Choice, tablet: int) -> WriteRequest:
         """Return the write that deletes the keys of the frame and the old keys, and puts the new ones and the marks."""
         old_keys = choice.moved.keys
         names = move.names_of(old_keys)

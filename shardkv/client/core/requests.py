@@ -30,7 +30,7 @@ from shardkv.value_codec import CheckedCodec, Item
 from shardkv.wire.checks import check_bounded, check_keys, check_limit, check_values, to_amount, to_bounds, to_version
 from shardkv.wire.frames import WANT_EXISTED, WANT_NO_VALUES, WANT_TTLS, WANT_VERSIONS, Read, Write, encode
 from shardkv.wire.messages import NOTHING, Kind, Op, ShardProblem, decode_any
-from shardkv.wire.moves import MOVE, Move
+from shardkv.wire.moves import MOVE, RowMove
 from shardkv.write_batch import Text, WriteBatch, pack_text, ttl_column
 
 REQUEST_OPERATIONS = 1_000
@@ -135,7 +135,7 @@ def pop(key: Text, limits: Limits) -> WriteCall:
     return WriteCall(_write(POP, keys, [b""]))
 
 
-def move(key: bytes, rows: Move, ttl_s: float | None, deletes: Mapping[bytes, int | None]) -> WriteCall:
+def move(key: bytes, rows: RowMove, ttl_s: float | None, deletes: Mapping[bytes, int | None]) -> WriteCall:
     """Build the call of a MOVE, for `popped`. `deletes`: other keys to delete, and the versions that they must have."""
     count = len(deletes)
     write = _write(

@@ -20,7 +20,7 @@ from shardkv.layers.aio import AsyncRawClient
 from shardkv.queues.aio.background import new_turn_lock
 from shardkv.queues.aio.store import AsyncQueueStore
 from shardkv.queues.job_changes import JobChange
-from shardkv.wire.moves import Move, Moved
+from shardkv.wire.moves import Moved, RowMove
 
 ASK_AGAIN_S = 10.0
 """After a refusal. By then the cluster may have been upgraded, or the shards merged."""
@@ -38,7 +38,7 @@ class AsyncQueueMover:
         """Held during an imitation, so that the workers of one client do not collide."""
         self._last_error: ShardKVError | None = None
 
-    async def move(self, move: Move, lease_s: float | None, deletes: Deletes) -> Moved:
+    async def move(self, move: RowMove, lease_s: float | None, deletes: Deletes) -> Moved:
         """Move rows, and apply `deletes` in the same write. Raises ConditionFailed only for one of those."""
         for collisions in count():
             try:
@@ -50,7 +50,7 @@ class AsyncQueueMover:
             await asyncio.sleep(pause_s * random.random())
         raise AssertionError("unreachable")
 
-    async def _try(self, move: Move, lease_s: float | None, deletes: Deletes) -> Moved:
+    async def _try(self, move: RowMove, lease_s: float | None, deletes: Deletes) -> Moved:
         if time.monotonic() >= self._imitates_until:
             try:
                 return await cast(AsyncRawClient, self._store.db)._move(self._store.keys.move, move, lease_s, deletes)
@@ -69,7 +69,7 @@ class AsyncQueueMover:
                 await self._write(move, moved, versions, lease_s, deletes)
             return moved
 
-    async def _find(self, move: Move) -> tuple[Moved, dict[bytes, int]]:
+    async def _find(self, move: RowMove) -> tuple[Moved, dict[bytes, int]]:
         db = self._store.db
         moved = Moved([], [])
         versions = {}
@@ -85,7 +85,7 @@ class AsyncQueueMover:
         return moved, versions
 
     async def _write(
-        self, move: Move, moved: Moved, versions: dict[bytes, int], lease_s: float | None, deletes: Deletes
+        self, move: RowMove, moved: Moved, versions: dict[bytes, int], lease_s: float | None, deletes: Deletes
     ) -> None:
         names = move.names_of(moved.keys)
         change = JobChange(

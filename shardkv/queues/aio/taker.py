@@ -24,7 +24,7 @@ from shardkv.queues.format import StoredJob, new_token
 from shardkv.queues.job_changes import JobChange
 from shardkv.queues.outlook import Outlook
 from shardkv.queues.payloads import StoredPayload
-from shardkv.wire.moves import Move, Moved
+from shardkv.wire.moves import Moved, RowMove
 
 SWEEP_AGAIN_S = 0.05
 """After another worker has changed one of the jobs whose lease had ended."""
@@ -106,7 +106,7 @@ class AsyncQueueTaker:
         return self._outlook.due_at(delayed_key, now=time.monotonic(), now_us=wall_us())
 
     async def _lease(
-        self, move: Move, wanted: WantedJobs, policy: RetryPolicy, deletes: Deletes, on_deleted: Callable[[], None]
+        self, move: RowMove, wanted: WantedJobs, policy: RetryPolicy, deletes: Deletes, on_deleted: Callable[[], None]
     ) -> tuple[AsyncQueueTake, Moved]:
         """Send one take. If the caller will not get its jobs, they are given back."""
         leased_at = time.monotonic()
@@ -136,7 +136,7 @@ class AsyncQueueTaker:
                 self._outlook.on_taken(leased_at + wanted.lease_s)
         return take, moved
 
-    async def _jobs_of(self, move: Move, moved: Moved) -> list[StoredJob]:
+    async def _jobs_of(self, move: RowMove, moved: Moved) -> list[StoredJob]:
         """Return the running jobs of a take, in order. Raises UnsupportedFormat, after it has undone the take."""
         keys = self.store.keys
         if moved.is_repeat:
@@ -171,7 +171,7 @@ class AsyncQueueTaker:
         found = {job.key: job for job in await self.store.jobs_at([key for _, key in retakes], are_close=True)}
         return [found[key] for _, key in retakes if key in found]
 
-    def _give_back(self, move: Move) -> AsyncWakeup:
+    def _give_back(self, move: RowMove) -> AsyncWakeup:
         """Release the jobs that a failed take may have leased, in the background. Returns an event for its end."""
         done = AsyncWakeup()
 

@@ -15,7 +15,7 @@ from shardkv.layers.blocking import RawClient
 from shardkv.queues.blocking.background import new_turn_lock
 from shardkv.queues.blocking.store import QueueStore
 from shardkv.queues.job_changes import JobChange
-from shardkv.wire.moves import Move, Moved
+from shardkv.wire.moves import Moved, RowMove
 
 ASK_AGAIN_S = 10.0
 """After a refusal. By then the cluster may have been upgraded, or the shards merged."""
@@ -33,7 +33,7 @@ class QueueMover:
         """Held during an imitation, so that the workers of one client do not collide."""
         self._last_error: ShardKVError | None = None
 
-    def move(self, move: Move, lease_s: float | None, deletes: Deletes) -> Moved:
+    def move(self, move: RowMove, lease_s: float | None, deletes: Deletes) -> Moved:
         """Move rows, and apply `deletes` in the same write. Raises ConditionFailed only for one of those."""
         for collisions in count():
             try:
@@ -45,7 +45,7 @@ class QueueMover:
             time.sleep(pause_s * random.random())
         raise AssertionError("unreachable")
 
-    def _try(self, move: Move, lease_s: float | None, deletes: Deletes) -> Moved:
+    def _try(self, move: RowMove, lease_s: float | None, deletes: Deletes) -> Moved:
         if time.monotonic() >= self._imitates_until:
             try:
                 return cast(RawClient, self._store.db)._move(self._store.keys.move, move, lease_s, deletes)
@@ -64,7 +64,7 @@ class QueueMover:
                 self._write(move, moved, versions, lease_s, deletes)
             return moved
 
-    def _find(self, move: Move) -> tuple[Moved, dict[bytes, int]]:
+    def _find(self, move: RowMove) -> tuple[Moved, dict[bytes, int]]:
         db = self._store.db
         moved = Moved([], [])
         versions = {}
@@ -80,7 +80,7 @@ class QueueMover:
         return moved, versions
 
     def _write(
-        self, move: Move, moved: Moved, versions: dict[bytes, int], lease_s: float | None, deletes: Deletes
+        self, move: RowMove, moved: Moved, versions: dict[bytes, int], lease_s: float | None, deletes: Deletes
     ) -> None:
         names = move.names_of(moved.keys)
         change = JobChange(

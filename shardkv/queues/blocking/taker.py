@@ -21,7 +21,7 @@ from shardkv.queues.format import StoredJob, new_token
 from shardkv.queues.job_changes import JobChange
 from shardkv.queues.outlook import Outlook
 from shardkv.queues.payloads import StoredPayload
-from shardkv.wire.moves import Move, Moved
+from shardkv.wire.moves import Moved, RowMove
 
 SWEEP_AGAIN_S = 0.05
 """After another worker has changed one of the jobs whose lease had ended."""
@@ -103,7 +103,7 @@ class QueueTaker:
         return self._outlook.due_at(delayed_key, now=time.monotonic(), now_us=wall_us())
 
     def _lease(
-        self, move: Move, wanted: WantedJobs, policy: RetryPolicy, deletes: Deletes, on_deleted: Callable[[], None]
+        self, move: RowMove, wanted: WantedJobs, policy: RetryPolicy, deletes: Deletes, on_deleted: Callable[[], None]
     ) -> tuple[QueueTake, Moved]:
         """Send one take. If the caller will not get its jobs, they are given back."""
         leased_at = time.monotonic()
@@ -133,7 +133,7 @@ class QueueTaker:
                 self._outlook.on_taken(leased_at + wanted.lease_s)
         return take, moved
 
-    def _jobs_of(self, move: Move, moved: Moved) -> list[StoredJob]:
+    def _jobs_of(self, move: RowMove, moved: Moved) -> list[StoredJob]:
         """Return the running jobs of a take, in order. Raises UnsupportedFormat, after it has undone the take."""
         keys = self.store.keys
         if moved.is_repeat:
@@ -168,7 +168,7 @@ class QueueTaker:
         found = {job.key: job for job in self.store.jobs_at([key for _, key in retakes], are_close=True)}
         return [found[key] for _, key in retakes if key in found]
 
-    def _give_back(self, move: Move) -> Wakeup:
+    def _give_back(self, move: RowMove) -> Wakeup:
         """Release the jobs that a failed take may have leased, in the background. Returns an event for its end."""
         done = Wakeup()
 
