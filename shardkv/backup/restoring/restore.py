@@ -36,7 +36,7 @@ from shardkv.control.jobs.replica_count import is_complete
 from shardkv.control.planning.placement import outdated_processes, upgrade_hint
 from shardkv.control.recovery.terms import TERM_GAP, skip_terms
 from shardkv.control.state.keyspaces import active_nodes
-from shardkv.errors import DeadlineExceeded, InvalidArgument, ShardKVError
+from shardkv.errors import DeadlineExceeded, InvalidArgument, ShardKVError, ShardUnavailable
 from shardkv.names import check_name
 from shardkv.topology.documents import CONTROLLER_SETTINGS, REPLICA_COUNTS, SHARDS, USERS, Loss
 from shardkv.topology.remedies import Advice, Step, refusal
@@ -220,8 +220,21 @@ class _RestoreRun:
         for target in targets:
             self._stage(topology, target)
         self.cluster.retrying(lambda: self._upload(targets), self._report)
-        self._wait_replicated(targets)
-        return self._swap(targets, term_min)
+        while True:
+            self._wait_replicated(targets)
+            try:
+                return self._swap(targets, term_min)
+            except ShardUnavailable:
+                if not self._can_upload_again(targets):
+                    raise
+
+    def _can_upload_again(self, targets: list[_Target]) -> bool:
+        """Return whether no staging was swapped yet, and the controller has placed a lost shard of one elsewhere."""
+        topology = self.cluster.topology()
+        phases = {keyspace.name: restoring.phase for keyspace, restoring in stagings(topology)}
+        if any(phases.get(target.staging) != "loading" for target in targets):
+            return False
+        return any(shard.awaits_upload for target in targets for shard in shards_of(topology, target.staging))
 
     def _compare(self, topology: Topology, targets: list[_Target]) -> Restored:
         """Put back the keys with the prefix or the lost ones, or only count the differences. See put_back.py."""

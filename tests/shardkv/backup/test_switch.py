@@ -74,20 +74,22 @@ def test_a_restore_names_a_lost_node_which_can_then_be_removed(tmp_path):
         assert contents(world, "default") == expected
 
 
-def test_shards_that_lose_their_disk_are_uploaded_again(tmp_path, monkeypatch):
-    wait = _RestoreRun._wait_replicated
+@pytest.mark.parametrize("step", ["_wait_replicated", "_swap"])
+def test_shards_that_lose_their_disk_are_uploaded_again(tmp_path, monkeypatch, step):
+    original = getattr(_RestoreRun, step)
 
-    def wipe_then_wait(run, targets):
+    def wipe_first(run, *arguments):
+        monkeypatch.setattr(_RestoreRun, step, original)
         world.kill("node-1")
         shutil.rmtree(tmp_path / "node-1")
         world.restart("node-1")
         until(lambda: any(shard.awaits_upload for shard in run.cluster.topology().shards.values()))
-        wait(run, targets)
+        return original(run, *arguments)
 
     with cluster(tmp_path, 3) as world:
         fill(world, "default")
         world.admin.wait_job(world.admin.set_replicas("default", 3).id)
         world.admin.create_backup(tmp_path / "backups")
-        monkeypatch.setattr(_RestoreRun, "_wait_replicated", wipe_then_wait)
+        monkeypatch.setattr(_RestoreRun, step, wipe_first)
         world.admin.restore_backup(tmp_path / "backups", as_name="copy", replicas=1)
         assert contents(world, "copy") == contents(world, "default")
