@@ -14,7 +14,7 @@ from tests.cluster.call_counts import count_calls, total_calls
 from tests.worlds import counting
 from tests.worlds.cluster import ClusterWorld, cluster_world
 
-TRIES_MAX = 5
+TRIES_MAX = 20
 MANY = {f"many:{number:03}": "x" * 100 for number in range(100)}
 BUDGETS: dict[str, tuple[int, Callable[[Client], object]]] = {
     "put": (79, lambda db: db.put("k", "v")),

@@ -25,6 +25,14 @@ def short_pauses(monkeypatch):
         monkeypatch.setattr(f"shardkv.queues.{twin}.worker.OUTAGE_PAUSE_S", 0.005)
 
 
+@pytest.fixture(autouse=True)
+def default_sigterm():
+    """Tests that run a server in this process leave its handler behind."""
+    earlier = signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    yield
+    signal.signal(signal.SIGTERM, earlier)
+
+
 @contextmanager
 def working(work, *arguments, **options):
     stop = threading.Event()
