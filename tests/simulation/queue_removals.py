@@ -29,7 +29,7 @@ QUEUE_REMOVALS = {
     "M4": (SPANNING, "Jobs are stuck", (Mover.handle, "self._require_one_shard(move, shard_of(route))", "pass")),
     "queue/imitation": (
         SPANNING,
-        "two holders",
+        "of 'jobs', attempt",  # a job has two holders, or one has deleted the payload of the other
         *((each._write, " | versions", "") for each in (AsyncQueueMover, QueueMover)),
     ),
     "queue/due": (RIVALS, "not handed out", (job_changes.take, "barrier=keys.first_not_due(now_us),", "")),

@@ -186,7 +186,7 @@ class TableUsers:
         fences = [value for key, value in values.items() if key.startswith("!fence.")]
         stamp = definition.get("stamp")
         self.expect(fences == [stamp] * 64 * bool(stamp), f"The fences of {stamp} are {sorted({*fences})}.")
-        codes = [record["code"] for record in records.values() if record["code"]]
+        codes = [record["code"] for record in records.values() if record.get("code")]
         self.expect(len(codes) == len({*codes}), f"A unique index has duplicates: {sorted(codes)}.")
         for name in FIELDS:
             found = {key: value for key, value in values.items() if key.startswith(f"!{name}:")}

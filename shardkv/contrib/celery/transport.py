@@ -408,7 +408,9 @@ class ShardKVTransport(virtual.Transport):
 
     def queue(self, name: str) -> Queue[bytes]:
         if name not in self._queues:
-            self._queues[name] = self.db.queue(name, max_attempts=self._max_attempts, backoff=0)
+            # The option `max_attempts` counts every lease that has ended, also those of prefetched tasks.
+            counting: dict[str, Any] = {} if self._max_attempts is None else {"max_interruptions": 0}
+            self._queues[name] = self.db.queue(name, max_attempts=self._max_attempts, backoff=0, **counting)
         return self._queues[name]
 
     def mailbox(self, queue: str) -> MessageBox | None:
