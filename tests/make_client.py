@@ -43,6 +43,8 @@ TWINS = (
     "tables/blocking/upgrade.py",
     "tables/blocking/upkeep.py",
     "tables/blocking/writes.py",
+    "topics/blocking/subscription.py",
+    "topics/blocking/topic.py",
     "transactions/blocking.py",
 )
 HEAD = '"""Generated from {} by `python -m tests.make_client`: change that file."""\n'
@@ -62,7 +64,7 @@ CHANGES = [
     (r"\bAwaitable\[(\w+)\]", r"\1"),
     (r"\bOpening\[(\w+\[.*?\])\]", r"\1"),
     (r"arguments\.require_awaitable\((.*?\))\)", r"\1"),
-    (r"\b(client|transactions|layers|tables|queues)\.aio\b(?!\.opening)", r"\1.blocking"),
+    (r"\b(client|transactions|layers|tables|topics|queues)\.aio\b(?!\.opening)", r"\1.blocking"),
     (r"\bAsyncGenerator\[Page, None\]", "Iterator[Page]"),
     (r"\bAsyncGenerator, Awaitable, ", "Iterator, "),
     (r"\bAsync(?=Transport|Runner)", "Blocking"),
@@ -70,7 +72,7 @@ CHANGES = [
     (r"\b__a(enter|exit|iter|next)__", r"__\1__"),
     (r"\bdef aclose\b", "def close"),
     (r"\bAn Async(?=Client|Lock)", "A "),
-    (r"(?:\b|(?<=Stop))Async(?=Client|Iterat|Lock|Scan|Watch|Transaction|Raw|Table|Queue|Job|Wakeup)", ""),
+    (r"(?:\b|(?<=Stop))Async(?=Client|Iterat|Lock|Scan|Watch|Transaction|Raw|Table|Topic|Queue|Job|Wakeup)", ""),
 ]
 
 

@@ -10,11 +10,13 @@ from tests.simulation.queues import SPLIT_KEY, QueueUsers
 from tests.simulation.redis_ledger import RedisLedger
 from tests.simulation.scheduler import rng
 from tests.simulation.tables import TableUsers
+from tests.simulation.topics import TopicUsers
 
 SPLIT_KEYS = [b"e0/3", b"e0/61", b"m", b"q0/4", SPLIT_KEY, b"v0/5"]
 """Bounds of range shards, most of them inside the keys of a ledger."""
 TABLE_CHANCE = 0.3
 QUEUE_CHANCE = 0.3
+TOPICS_CHANCE = 0.3
 
 
 class Load:
@@ -22,9 +24,12 @@ class Load:
 
     `pause_s`: the mean pause of a ledger. `has_ttls`: whether the clocks are right, so that expiry can be checked.
     `has_queue`: whether programs use a queue for certain. `has_layers`: whether they may use a table or a queue.
+    `has_topics`: whether programs use topics for certain. With `has_layers`, they may.
     """
 
-    def __init__(self, story, *, ledgers, crowds, pause_s, has_ttls, has_queue=False, has_layers=True):
+    def __init__(
+        self, story, *, ledgers, crowds, pause_s, has_ttls, has_queue=False, has_layers=True, has_topics=False
+    ):
         self._story, self._readers, self._is_over = story, [], False
         self._loop = scheduler.Loop("load")
         for letter, kind in zip([b"e", b"q", b"v"], ledgers, strict=False):
@@ -39,6 +44,9 @@ class Load:
                 story, lambda: self._is_over, timeout_s=TIMEOUT_S, pause_s=4 * pause_s, has_ttls=has_ttls
             )
             self._readers.append(users.check)
+        if has_topics or (has_layers and rng.random() < TOPICS_CHANCE):
+            self.topic_users = TopicUsers(story, lambda: self._is_over, timeout_s=TIMEOUT_S, pause_s=4 * pause_s)
+            self._readers.append(self.topic_users.check)
 
     def add(self, caller):
         """Run one more caller, which has the methods `run` and `read_everything`."""

@@ -27,6 +27,7 @@ PAGES = {
         "watch.md",
         "tables.md",
         "queues.md",
+        "topics.md",
     )
 }
 GROW = ROOT / "configs" / "ops" / "grow_cluster.py"

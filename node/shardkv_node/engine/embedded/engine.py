@@ -19,7 +19,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import Any, Generic, Self, cast, overload
+from typing import Any, Generic, NoReturn, Self, cast, overload
 
 from shardkv.errors import ConfigError, InvalidArgument, ShardKVError, StoreClosed
 from shardkv.layers.blocking import RawStore
@@ -381,6 +381,14 @@ class Engine(EngineReader[Value], Generic[Value, In]):
     def queue_names(self) -> list[str]:
         """Return the names of the queues that have jobs or dead letters."""
         return names_of_queues(self._raw)
+
+    def topic(self, *names: str, **options: object) -> NoReturn:
+        """Raise InvalidArgument: topics are built on watches, which only a cluster has."""
+        raise InvalidArgument(
+            "An engine has no topics.", hint="Use a cluster and its Client, or engine.queue() for work between threads."
+        )
+
+    subscribe = topic
 
     def _ask_lock_turn(self, key: bytes, waiter: bytes, waited_s: float | None) -> int:
         return self._lock_waiters.ask(key, waiter, waited_s, is_free=not self.exists(key))

@@ -1,0 +1,35 @@
+"""The users of topics."""
+
+from tests.simulation import scheduler
+from tests.simulation.cluster import Shape
+from tests.simulation.load import Load
+from tests.simulation.story import Story, expect
+
+
+def _use_topics(shape):
+    story = Story(shape)
+    story.cluster.is_strict = False
+    story.cluster.progress.is_checked = True
+    story.load = Load(story, ledgers=[], crowds=[], pause_s=0.015, has_ttls=True, has_layers=False, has_topics=True)
+    scheduler.run(1.5)
+    return story
+
+
+def subscribers_miss_nothing_in_a_failover():
+    story = _use_topics(Shape(shards=2))
+    for fault in "lose_replies", "kill", "kill_router":
+        story.faults.strike(fault, story.replicas_of_first_shard()[0], 2)
+        scheduler.run(3)
+    story.operate("split_shard")
+    scheduler.run(1)
+    expect(not story.load.topic_users.gaps, "A subscription has a gap, although no history was lost.")
+    return story
+
+
+def subscribers_learn_of_a_gap():
+    story = _use_topics(Shape(shards=1))
+    for _ in range(3):
+        for each in story.admin.history():
+            story.admin.free_history(each.id)
+        scheduler.run(1)
+    return story

@@ -1,0 +1,16 @@
+"""The rules of topics, each as the arguments of a `Removal`."""
+
+from shardkv.client.core.watch_set import WatchSet
+from shardkv.topics.selection import TopicSelection
+
+GAP = "subscribers_learn_of_a_gap"
+
+TOPIC_REMOVALS = {
+    "topic/gap": (GAP, "silently missed", (WatchSet._collect, "self._arrived.append(member.gap)", "pass")),
+    "topic/restart": (
+        GAP,
+        "no more messages",
+        (WatchSet._collect, "member.plan = member.new_plan()", "plan.has_started = False"),
+    ),
+    "topic/once": (GAP, "arrives twice", (TopicSelection.spans, "not contains(spans[-1], span)", "True")),
+}
