@@ -27,6 +27,7 @@ from shardkv.transport.systemd import report_start
 from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, Op, decode_any
+from shardkv_router.feeds import Feed
 from shardkv_router.forwarding import Forwarder
 from shardkv_router.key_counts import KeyCounts
 from shardkv_router.node_calls import NodeLinks
@@ -85,6 +86,7 @@ class RouterProcess:
         self._server = Server(self._service, me=self.me, limits=settings.limits, requires_users=settings.requires_users)
         self._server.service_unready = lambda: "" if self._placed.is_set() else "Waiting for metadata and nodes."
         self._service.watching.check_rights = self._server.guard.check
+        redis.audiences.start_feed = partial(Feed, self._service.watching, lambda: self._topology)
         self._server.new_connection = partial(Recognizer, self._protocols)
         self._server.meter.slow_log.explain = lambda request: explain(request, self._forwarder.awaited, self._topology)
 

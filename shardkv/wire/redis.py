@@ -21,6 +21,7 @@ class RedisRequest(Message):
     verb       answer
     totals     RedisTotals
     clients    a list of [user, line of CLIENT LIST]
+    channels   [a map of the number of subscribers of each channel, a list of the patterns with subscribers]
     scripts    a map of the text of each of `digests` that it has cached
     flush      nil, after it has emptied its cache of scripts
     """
@@ -44,3 +45,5 @@ class RedisTotals(Message):
     resident_bytes: int = 0
     cpu_user_s: float = 0.0
     cpu_system_s: float = 0.0
+    channels: int = 0
+    patterns: int = 0

@@ -15,6 +15,7 @@ class RedisConnection:
 
     def __init__(self, routers=("router-1", "router-2")):
         self._routers, self._replies = routers, None
+        self._push = None
 
     async def call(self, *words):
         [reply] = await self.pipeline([words])
@@ -40,7 +41,25 @@ class RedisConnection:
             replies += [errors.OutcomeUnknown(f"No reply: {error!r}.")] * (len(commands) - len(replies))
         return replies
 
+    def send(self, *words):
+        """Send a command on an open connection. Its reply is read as a push."""
+        self._transport.write(_encoded(words))
+
+    async def read_push(self, wait_s):
+        """Return the next message for a subscriber; None: there is none yet. Raises OutcomeUnknown after a close."""
+        self._push = self._push or asyncio.ensure_future(_read_reply(self._replies))
+        await asyncio.wait([self._push], timeout=wait_s)
+        if not self._push.done():
+            return None
+        push, self._push = self._push, None
+        if isinstance(push.exception(), asyncio.IncompleteReadError):
+            raise errors.OutcomeUnknown("The connection was closed.")
+        return push.result()
+
     def close(self):
+        if self._push is not None and not self._push.cancel():
+            self._push.exception()  # or the loop would report it
+        self._push = None
         if self._replies is not None:
             self._transport.close()
         self._replies = None

@@ -2,6 +2,8 @@
 
 from shardkv.client.core.watch_set import WatchSet
 from shardkv.topics.selection import TopicSelection
+from shardkv_router.protocols.redis.audiences import Audience
+from shardkv_router.protocols.redis.subscriber import RedisSubscriber
 
 GAP = "subscribers_learn_of_a_gap"
 
@@ -11,6 +13,12 @@ TOPIC_REMOVALS = {
         GAP,
         "no more messages",
         (WatchSet._collect, "member.plan = member.new_plan()", "plan.has_started = False"),
+    ),
+    "topic/disconnect": (GAP, "no more messages", (Audience._on_end, "in list(self.members)", "in []")),
+    "topic/join": (
+        "subscriber_joins_a_feed_that_lags",
+        "older than",
+        (RedisSubscriber._prepare, "if is_new", "if True"),
     ),
     "topic/once": (GAP, "arrives twice", (TopicSelection.spans, "not contains(spans[-1], span)", "True")),
 }

@@ -11,10 +11,11 @@ from dataclasses import dataclass, field
 from itertools import combinations, count
 from math import inf
 
-from shardkv import MessagesMissed, OutcomeUnknown, ShardKVError
+from shardkv import MessagesMissed, OutcomeUnknown, ShardKVError, TopicMessage
 from tests.simulation import scheduler
 from tests.simulation.clients import FAILURES
 from tests.simulation.programs import Program
+from tests.simulation.redis_connection import RedisConnection, checked
 from tests.simulation.scheduler import note, rng
 
 NAMES = ["n.1", "n.2", "other"]
@@ -52,6 +53,33 @@ class _Stretch:
     numbers: dict = field(default_factory=lambda: {name: [] for name in NAMES})
 
 
+class _RedisSubscription:
+    """A Redis connection with the interface of a subscription. After a gap, it is closed."""
+
+    def __init__(self):
+        self._connection = RedisConnection()
+
+    async def start(self, topics):
+        try:
+            if len(topics) == 1:
+                await self._connection.call("SUBSCRIBE", *topics)
+            else:
+                await self._connection.call("PSUBSCRIBE", "*" if topics == NAMES else "n.?")
+        except ShardKVError:
+            self.close()
+            raise
+        return self
+
+    async def poll(self, wait, limit):
+        push = await self._connection.read_push(wait)
+        if push is None:
+            self._connection.send("PING")  # or it would never notice a machine that has lost power
+        return [TopicMessage(push[-2].decode(), int(push[-1]))] if push and push[0] != b"pong" else []
+
+    def close(self):
+        self._connection.close()
+
+
 class TopicUsers:
     def __init__(self, story, is_over, *, timeout_s, pause_s):
         self._story = story
@@ -68,6 +96,9 @@ class TopicUsers:
         self._subscribers = [
             scheduler.Loop(f"subscriber-{at}").create_task(self._run(self._subscribe, at)) for at in range(3)
         ]
+        redis = scheduler.Loop("redis-topics")
+        self._publishers.append(redis.create_task(self._publish(RedisConnection())))
+        self._subscribers += [redis.create_task(self._subscribe(None, at)) for at in range(3)]
 
     def _expect(self, condition, finding):
         history = self._story.cluster.history
@@ -89,23 +120,29 @@ class TopicUsers:
         publication = _Publication(rng.choice(NAMES), scheduler.peek())
         self._published |= dict.fromkeys(numbers, publication)
         try:
-            await _result(db.topic(publication.topic).publish_many(numbers))
+            if isinstance(db, RedisConnection):
+                replies = await db.pipeline([("PUBLISH", publication.topic, number) for number in numbers])
+                list(map(checked, replies))
+            else:
+                await _result(db.topic(publication.topic).publish_many(numbers))
         except ShardKVError as error:
-            publication.is_refused = not isinstance(error, OutcomeUnknown)
+            is_one_write = len(numbers) == 1 or not isinstance(db, RedisConnection)
+            publication.is_refused = is_one_write and not isinstance(error, OutcomeUnknown)
             raise
         publication.acknowledged_at = scheduler.peek()
 
     async def _subscribe(self, db, place):
-        """The first subscriber stays, and has all topics. The others come and go."""
+        """The first subscriber stays, and has all topics. The others come and go. `db` None: as a Redis client."""
         while not self._is_over():
             topics, names, options = rng.choice(SELECTIONS) if place else SELECTIONS[0]
             asked_at = scheduler.peek()
             try:
-                subscription = await _result(db.subscribe(*names, **options))
+                opening = _RedisSubscription().start(topics) if db is None else db.subscribe(*names, **options)
+                subscription = await _result(opening)
             except FAILURES:
                 await asyncio.sleep(0.2)
                 continue
-            with suppress(*FAILURES):  # its keyspace may be dropped
+            with suppress(*FAILURES):  # its keyspace may be dropped, or its Redis connection closed
                 await self._read(subscription, topics, asked_at, rng.expovariate(0.5) if place else inf)
             await _result(subscription.close())
 
@@ -124,7 +161,7 @@ class TopicUsers:
                 self._stretches.append(stretch)
                 continue
             for message in messages:
-                stretch.numbers[message.topic].append(message.payload)
+                stretch.numbers[message.topic].append(int(message.payload))  # a Redis client publishes bytes
                 if message.payload == LAST:
                     unfinished.discard(message.topic)
             if rng.random() < 0.03:

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
+from shardkv.security.access import Rights
 from shardkv.transport.guard import Guard
 from shardkv.transport.server_handshake import ServerHandshake
 from shardkv.wire.messages import NAME_LENGTH_MAX, PASSWORD_BYTES_MAX, Login
+from shardkv.wire.spans import Span
 from shardkv_router.protocols.steps import Steps, wait_for
 
 
@@ -28,6 +30,11 @@ class PeerLogin:
         return self._peer.user
 
     @property
+    def rights(self) -> Rights | None:
+        """The peer's rights. After any change of them, this is another object."""
+        return self.guard.rights_of(self._peer)
+
+    @property
     def may_monitor(self) -> bool:
         rights = self.guard.rights_of(self._peer)
         return rights is not None and "monitor" in rights.everywhere
@@ -44,6 +51,13 @@ class PeerLogin:
         """
         if (rights := self.guard.rights_of(self._peer)) is not None:
             rights.check_keys("write", keyspace, keys)
+
+    def check_read(self, keyspace: str, span: Span) -> None:
+        """Raise AuthError unless the peer may read a range. For a command whose reads do not pass the guard."""
+        if (refusal := self.guard.refusal_of(self._peer)) is not None:
+            raise refusal
+        assert self.rights is not None
+        self.rights.check_range("read", keyspace, *span)
 
     def log_in(self, user: bytes, password: bytes) -> Steps[None]:
         """Raises AuthError, UnavailableError."""

@@ -54,7 +54,7 @@ class JsonPeer(Peer):
 
 
 class RedisPeer(Peer):
-    """Simple strings and errors are returned as `str`, with their + or -."""
+    """Simple strings and errors are returned as `str`, with their + or -, and pushes as tuples."""
 
     def __call__(self, *words):
         return self.pipeline(words[0] if len(words) == 1 else words)[0]
@@ -79,5 +79,7 @@ class RedisPeer(Peer):
             return {self.read(): self.read() for _ in range(int(text))}
         if kind == b"~":
             return {self.read() for _ in range(int(text))}
+        if kind == b">":
+            return tuple(self.read() for _ in range(int(text)))
         assert kind == b"*", line
         return [self.read() for _ in range(int(text))]

@@ -140,7 +140,7 @@ def test_scanrange_pages_in_both_directions(redis):
 
 
 @pytest.mark.parametrize(
-    ("command", "reason"), [("FCALL x 0", "EVAL"), ("LPUSH a b", "only strings"), ("SUBSCRIBE a", "publish/subscribe")]
+    ("command", "reason"), [("FCALL x 0", "EVAL"), ("LPUSH a b", "only strings"), ("SSUBSCRIBE a", "Use PUBLISH")]
 )
 def test_what_is_left_out_is_refused_with_a_reason(redis, command, reason):
     assert reason in redis(command)

@@ -1,8 +1,12 @@
 """The users of topics."""
 
+import asyncio
+
 from tests.simulation import scheduler
 from tests.simulation.cluster import Shape
 from tests.simulation.load import Load
+from tests.simulation.programs import Program
+from tests.simulation.redis_connection import RedisConnection
 from tests.simulation.story import Story, expect
 
 
@@ -23,6 +27,30 @@ def subscribers_miss_nothing_in_a_failover():
     story.operate("split_shard")
     scheduler.run(1)
     expect(not story.load.topic_users.gaps, "A subscription has a gap, although no history was lost.")
+    return story
+
+
+def subscriber_joins_a_feed_that_lags():
+    """A router shares one watch among its subscribers, and polls a busy topic only every few milliseconds."""
+    story = Story(Shape(shards=1))
+
+    async def join_after_each_burst():
+        first, publisher = RedisConnection(["router-1"]), RedisConnection(["router-1"])
+        await first.call("SUBSCRIBE", "news")
+        db = Program(is_blocking=False, timeout=10).db
+        for _ in range(5):
+            late = RedisConnection(["router-1"])
+            await late.call("PING")
+            await asyncio.gather(*(db.topic("news").publish("old") for _ in range(100)))
+            await db.topic("news").publish("old")
+            await late.call("SUBSCRIBE", "news")
+            await publisher.call("PUBLISH", "news", "new")
+            expect((await late.read_push(10))[-1] == b"new", "A message is older than its subscription.")
+            late.close()
+
+    task = scheduler.Loop("joiner").create_task(join_after_each_burst())
+    story.wait(task.done)
+    task.result()
     return story
 
 

@@ -1,4 +1,4 @@
-"""The Redis protocol, for strings, expiry, counters, scans and transactions. See docs/redis.md.
+"""The Redis protocol, for strings, expiry, counters, scans, transactions and publish/subscribe. See docs/redis.md.
 
     parser, replies                split the stream into commands; encode the results
     session, table                 execute the commands of a connection; look each one up
@@ -10,6 +10,8 @@
     runs, shortcuts                serve the most common commands with a single frame instead
     scans, patterns, database      the commands on a whole database
     client, multi, info            the commands about the connection and the server
+    publishing, subscriber         PUBLISH and PUBSUB; the subscriptions of a connection
+    audiences                      the subscribers of each channel and pattern, who share a watch
     server, routers                what connections share, in this router and across routers
     scripts                        Lua
 

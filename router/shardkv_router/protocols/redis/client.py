@@ -18,6 +18,7 @@ from shardkv_router.protocols.redis.multi import Multi
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.patterns import Pattern
 from shardkv_router.protocols.redis.replies import OK, SYNTAX, RedisError, Verbatim, shown, to_integer, wrong_arity
+from shardkv_router.protocols.redis.subscriber import RedisSubscriber
 from shardkv_router.protocols.steps import Steps, wait_for
 from shardkv_router.protocols.text_connection import TextConnection, idle_timeout_ms
 
@@ -42,6 +43,17 @@ class RedisConnectionState:
         self.protocol = 2
         self.labels = {b"name": b"", b"lib-name": b"", b"lib-ver": b""}
         self.has_quit = False
+        self.subscriber = RedisSubscriber(self)
+
+    @property
+    def only_listens(self) -> bool:
+        """Whether it is subscribed in RESP2, where the reply to another command would look like a message."""
+        return self.link.is_subscribed and self.protocol == 2
+
+    def answer_ping(self, words: Words) -> bytes | str | list[bytes]:
+        """PING [text]"""
+        reply = ping(self, words)
+        return [b"pong", b"".join(words[1:])] if self.only_listens else reply
 
     def hello(self, words: Words) -> Steps[dict[bytes, Any]]:
         """HELLO [protocol [AUTH user password] [SETNAME name]]"""
@@ -130,10 +142,10 @@ class RedisConnectionState:
             "name": self.labels[b"name"].decode(),
             "age": int(link.age_s),
             "idle": int(link.idle_s),
-            "flags": "x" if multi.is_open else "N",
+            "flags": ("P" * link.is_subscribed + "x" * multi.is_open) or "N",
             "db": self.db.number,
-            "sub": 0,
-            "psub": 0,
+            "sub": len(self.subscriber.channels),
+            "psub": len(self.subscriber.patterns),
             "multi": multi.queued_count if multi.is_open else -1,
             "user": self.login.user or "default",
             "resp": self.protocol,
@@ -149,7 +161,7 @@ class RedisConnectionState:
         if option == b"TYPE" and len(words) == 4:
             if words[3].lower() not in (b"normal", b"master", b"replica", b"slave", b"pubsub"):
                 raise RedisError(f"Unknown client type '{shown(words[3])}'")
-            if words[3].lower() != b"normal":
+            if words[3].lower() not in (b"normal", b"pubsub"):
                 return Verbatim()
         elif option == b"ID" and len(words) > 3:
             ids = {b"id=%d" % to_integer(word, "Invalid client ID") for word in words[3:]}
@@ -157,6 +169,8 @@ class RedisConnectionState:
             raise RedisError(SYNTAX)
         clients = yield from wait_for(self.server.all_clients)
         lines = [line for user, line in clients if user == self.login.user or self.login.may_monitor]
+        if option == b"TYPE":
+            lines = [line for line in lines if (b" flags=P" in line) == (words[3].lower() == b"pubsub")]
         return Verbatim(b"".join(line for line in lines if ids is None or line.partition(b" ")[0] in ids))
 
     def config_get(self, words: Words) -> dict[bytes, bytes]:

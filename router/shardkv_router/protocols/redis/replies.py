@@ -62,6 +62,12 @@ def encode(result: Any, protocol: int) -> bytes:
     return header + b"".join([encode(item, protocol) for item in items])
 
 
+def encode_pushes(pushes: Sequence[Sequence[Any]], protocol: int) -> bytes:
+    """Encode messages for a subscriber, or the confirmations of its commands. In RESP2 they are plain arrays."""
+    marker = b">" if protocol == 3 else b"*"
+    return b"".join([marker + encode(push, protocol)[1:] for push in pushes])
+
+
 def encode_values(values: Sequence[bytes | None], protocol: int) -> list[bytes]:
     """Encode each of these values."""
     nil = _NIL[protocol]

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-from shardkv_router.protocols.redis import counters, expiry, scans, shortcuts, strings
+from shardkv_router.protocols.redis import counters, expiry, publishing, scans, shortcuts, strings
 from shardkv_router.protocols.redis.client import RedisConnectionState, ping, time
 from shardkv_router.protocols.redis.database import Database
 from shardkv_router.protocols.redis.info import info
@@ -74,7 +74,9 @@ _COMMANDS = {
     b"MULTI": Command(1, on_client=lambda client, _: client.multi.begin(), immediate=True),
     b"EXEC": Command(
         1,
-        on_client=lambda client, _: client.multi.execute(client.db, partial(scripts.execute_multi, client)),
+        on_client=lambda client, _: client.multi.execute(
+            client.db, partial(publishing.execute_and_publish, scripts.execute_multi, client)
+        ),
         immediate=True,
         writes=True,
     ),
@@ -86,7 +88,13 @@ _COMMANDS = {
     b"SCRIPT|LOAD": Command(3, on_client=scripts.load),
     b"SCRIPT|EXISTS": Command(-3, on_client=scripts.exists),
     b"SCRIPT|FLUSH": Command(-2, on_client=scripts.flush),
-    b"PING": Command(-1, ping, on_client=ping),
+    b"PUBLISH": Command(3, publishing.queued, writes=True),  # outside a MULTI, the session runs it
+    b"SUBSCRIBE PSUBSCRIBE": Command(-2, on_client=lambda client, words: client.subscriber.subscribe(words)),
+    b"UNSUBSCRIBE PUNSUBSCRIBE": Command(-1, on_client=lambda client, words: client.subscriber.unsubscribe(words)),
+    b"PUBSUB|CHANNELS": Command(-2, on_client=publishing.list_channels),
+    b"PUBSUB|NUMSUB": Command(-2, on_client=publishing.count_subscribers),
+    b"PUBSUB|NUMPAT": Command(2, on_client=publishing.count_patterns),
+    b"PING": Command(-1, ping, on_client=RedisConnectionState.answer_ping),
     b"ECHO": Command(2, ping, on_client=ping),
     b"TIME": Command(1, time, on_client=time),
     b"QUIT": Command(-1, on_client=RedisConnectionState.quit, immediate=True),
@@ -113,9 +121,7 @@ _GROUPS = {name.partition(b"|")[0] for name in COMMANDS if b"|" in name}
 
 _REASONS = {
     "shardkv has no Redis functions. Send the Lua script with EVAL.": b"FUNCTION FCALL FCALL_RO",
-    "shardkv has no publish/subscribe.": (
-        b"PUBLISH SUBSCRIBE UNSUBSCRIBE PSUBSCRIBE PUNSUBSCRIBE SPUBLISH SSUBSCRIBE SUNSUBSCRIBE PUBSUB"
-    ),
+    "every channel is sharded. Use PUBLISH and SUBSCRIBE.": b"SPUBLISH SSUBSCRIBE SUNSUBSCRIBE",
     "shardkv stores only strings, and no hashes, lists, sets, streams or other data types.": (
         b"HDEL HEXISTS HGET HGETALL HINCRBY HINCRBYFLOAT HKEYS HLEN HMGET HMSET HRANDFIELD HSCAN HSET HSETNX HSTRLEN "
         b"HVALS BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH LINDEX LINSERT LLEN LMOVE LMPOP LPOP LPOS LPUSH LPUSHX LRANGE "

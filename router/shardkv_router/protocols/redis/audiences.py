@@ -1,0 +1,138 @@
+"""The channels and patterns to which the Redis clients of this router subscribe. Each has one feed, which they share.
+
+A channel is a topic of the keyspace `default`, whatever database a connection has selected.
+
+Invariant: an audience exists only while a connection has joined it or is about to.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Protocol
+
+from shardkv.errors import Overloaded, ShardKVError, UnsupportedFormat
+from shardkv.limits import Limits
+from shardkv.topics.format import check_length, decode_value, name_in, span_of_name, span_of_prefix
+from shardkv.wire.spans import Span
+from shardkv_router.protocols.redis.patterns import Pattern
+from shardkv_router.protocols.redis.replies import encode_pushes
+
+if TYPE_CHECKING:
+    from shardkv_router.feeds import Feed
+
+log = logging.getLogger(__name__)
+
+KEYSPACE = "default"
+
+
+class AudienceMember(Protocol):
+    """A connection."""
+
+    def push(self, by_protocol: Callable[[int], bytes]) -> None:
+        """Send messages."""
+
+    def disconnect(self, event: str) -> None:
+        """Close the connection. `event`: the name to log."""
+
+
+class Interest:
+    """A channel or a pattern, with the range of its keys. Raises InvalidArgument and RedisError if it is too long."""
+
+    def __init__(self, text: bytes, *, is_pattern: bool) -> None:
+        self.text = check_length(text)
+        self.pattern = Pattern(text) if is_pattern else None
+        self.span: Span = span_of_name(text) if self.pattern is None else span_of_prefix(self.pattern.prefix)
+
+    def matches(self, channel: bytes) -> bool:
+        return channel == self.text if self.pattern is None else self.pattern.matches(channel)
+
+
+class Audience:
+    """The subscribers of one channel or pattern."""
+
+    def __init__(self, interest: Interest, start_feed: Callable[..., Feed]) -> None:
+        self.interest = interest
+        self.members: dict[AudienceMember, None] = {}
+        self.joining: dict[AudienceMember, asyncio.Event] = {}
+        """Those whose SUBSCRIBE is in progress. A PUBLISH waits for the event."""
+        self.feed = start_feed(KEYSPACE, interest.span, on_puts=self._deliver, on_end=self._on_end)
+
+    def _deliver(self, puts: list[tuple[bytes, bytes]]) -> None:
+        head = [b"message"] if self.interest.pattern is None else [b"pmessage", self.interest.text]
+        pushes = []
+        for key, value in puts:
+            channel = name_in(key)
+            if channel is None or not self.interest.matches(channel):
+                continue
+            try:
+                pushes += [[*head, channel, payload] for _, payload in decode_value(key, value)]
+            except UnsupportedFormat as error:
+                self._push(pushes)
+                self._on_end(error)
+                return
+        self._push(pushes)
+
+    def _push(self, pushes: list[list[bytes]]) -> None:
+        encoded: dict[int, bytes] = {}
+
+        def by_protocol(protocol: int) -> bytes:
+            if protocol not in encoded:
+                encoded[protocol] = encode_pushes(pushes, protocol)
+            return encoded[protocol]
+
+        for member in list(self.members) if pushes else ():
+            member.push(by_protocol)
+
+    def _on_end(self, error: ShardKVError) -> None:
+        """A closed connection is the only way in which Redis tells a subscriber that it has missed messages."""
+        if self.members:
+            log.warning("messages_missed subscription=%.200r reason=%r", self.interest.text, error.message)
+        for member in list(self.members):
+            member.disconnect("subscriber_missed_messages")
+
+
+class Audiences:
+    """All audiences of a router."""
+
+    start_feed: Callable[..., Feed]
+    """Creates a `Feed` from its keyspace, range and callbacks. The process sets it."""
+
+    def __init__(self, limits: Limits) -> None:
+        self._count_max = limits.watches_max
+        self.channels: dict[bytes, Audience] = {}
+        self.patterns: dict[bytes, Audience] = {}
+
+    def open(self, interest: Interest) -> tuple[Audience, bool]:
+        """Return an audience, and whether it is new. The caller joins it at once. Raises Overloaded."""
+        table = self._table_of(interest)
+        audience = table.get(interest.text)
+        if audience is not None and audience.feed.error is None:
+            return audience, False
+        if len(self.channels) + len(self.patterns) >= self._count_max:
+            raise Overloaded(f"This router has {self._count_max} channels and patterns, its limit (watches_max).")
+        audience = table[interest.text] = Audience(interest, self.start_feed)
+        return audience, True
+
+    def leave(self, audience: Audience, member: AudienceMember) -> None:
+        audience.members.pop(member, None)
+        audience.joining.pop(member, None)
+        if not audience.members and not audience.joining:
+            audience.feed.close()
+            table = self._table_of(audience.interest)
+            if table.get(audience.interest.text) is audience:  # else it has ended, and was replaced
+                del table[audience.interest.text]
+
+    def of_channel(self, channel: bytes) -> list[Audience]:
+        """Return those that get the messages of a channel."""
+        found = [each for each in self.patterns.values() if each.interest.matches(channel)]
+        return [*found, self.channels[channel]] if channel in self.channels else found
+
+    def summary(self) -> tuple[dict[bytes, int], list[bytes]]:
+        """Return the number of subscribers of each channel, and the patterns that have any."""
+        channels = {name: len(each.members) for name, each in self.channels.items() if each.members}
+        return channels, [text for text, each in self.patterns.items() if each.members]
+
+    def _table_of(self, interest: Interest) -> dict[bytes, Audience]:
+        return self.channels if interest.pattern is None else self.patterns
