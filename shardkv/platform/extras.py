@@ -23,6 +23,7 @@ EXTRAS = {
     "s3": ("obstore",),
     "lua": ("lupa",),
     "celery": ("celery",),
+    "channels": ("channels",),
     "django": ("django",),
 }
 """The modules of each extra."""

@@ -1,0 +1,189 @@
+"""`ShardKVChannelLayer`: checks the arguments of Channels' calls, and passes them to its station."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+import weakref
+from collections.abc import Coroutine, Mapping, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+from channels.exceptions import ChannelFull, MessageTooLarge
+from channels.layers import BaseChannelLayer
+from django.core.exceptions import ImproperlyConfigured
+
+from shardkv.client.aio.client import AsyncClient
+from shardkv.contrib.channels.format import LayerKeys, decode_message, encode_message, process_of
+from shardkv.contrib.channels.station import ChannelStation
+from shardkv.errors import ClientClosed, ConfigError, InvalidArgument, ValueTooLarge
+from shardkv.platform.forks import call_on_fork, notice_fork
+
+Result = TypeVar("Result")
+
+CLIENT_OPTIONS = ("keyspace", "timeout", "user", "password", "ca_file", "direct", "limits")
+OWN_OPTIONS = ("location", "prefix", "expiry", "group_expiry", "capacity", "channel_capacity")
+
+_inherited: list[ChannelStation] = []
+"""Stations of the parent process. Finalizing their loops would disturb the selector that both processes share."""
+
+
+class ShardKVChannelLayer(BaseChannelLayer):
+    """A channel layer with groups, on a keyspace. Any thread and event loop may use it, and so may a forked child."""
+
+    extensions = ["groups", "flush"]
+    ChannelFull = ChannelFull
+    MessageTooLarge = MessageTooLarge
+
+    def __init__(
+        self,
+        location: str | Sequence[str] | None = None,
+        *,
+        prefix: str = "asgi",
+        expiry: float = 60,
+        group_expiry: float = 86400,
+        capacity: int = 100,
+        channel_capacity: Mapping[Any, int] | None = None,
+        **client_options: Any,
+    ) -> None:
+        if unknown := sorted(set(client_options) - set(CLIENT_OPTIONS)):
+            raise ImproperlyConfigured(
+                f"The CONFIG of a shardkv channel layer has no {unknown[0]!r}. "
+                f"Use {', '.join(OWN_OPTIONS + CLIENT_OPTIONS)}."
+            )
+        if not isinstance(prefix, str) or not prefix or "{" in prefix:
+            raise ImproperlyConfigured(
+                f"The prefix of a channel layer must be a string without braces, got {prefix!r}."
+            )
+        _check_positive("expiry", expiry, int | float)
+        _check_positive("group_expiry", group_expiry, int | float)
+        for each in (capacity, *(channel_capacity or {}).values()):
+            _check_positive("capacity", each, int)
+        super().__init__(expiry=expiry, capacity=capacity)
+        self.channel_capacity = self.compile_capacities(channel_capacity or {})
+        self.group_expiry = group_expiry
+        self._keys = LayerKeys(prefix)
+        self._new_client = partial(AsyncClient, location, **client_options)
+        try:
+            self._new_client()  # it does not connect
+        except (InvalidArgument, ConfigError) as error:
+            raise ImproperlyConfigured(f"The CONFIG of a shardkv channel layer is invalid: {error}") from error
+        self._started: tuple[ChannelStation, weakref.finalize[Any, Any]] | None = None
+        self._starting = threading.Lock()
+        call_on_fork(self)
+
+    def on_fork(self) -> None:
+        """Start over in a forked child, which has neither the thread nor the channels of its parent."""
+        if self._started is not None:
+            _inherited.append(self._started[0])
+            self._started[1].detach()
+        self._started = None
+        self._starting = threading.Lock()
+
+    @property
+    def _station(self) -> ChannelStation:
+        notice_fork()
+        with self._starting:
+            if self._started is None:
+                # The station must not refer to the layer: Channels drops its layers when the settings change.
+                capacities = BaseChannelLayer(capacity=self.capacity, channel_capacity=self.channel_capacity)
+                station = ChannelStation(self._new_client(), self._keys, self.expiry, capacities.get_capacity)
+                stop = weakref.finalize(self, station.stop)
+                stop.atexit = False
+                self._started = station, stop
+            return self._started[0]
+
+    async def close(self) -> None:
+        """End the thread and the connections, and with them the channels of this process. A later call starts again."""
+        notice_fork()
+        with self._starting:
+            started = self._started
+            self._started = None
+        if started is not None:
+            station, stop = started
+            stop()
+            await asyncio.to_thread(station.join)
+
+    # Channels
+
+    async def new_channel(self, prefix: str = "specific") -> str:
+        """Return the name of a channel that only this process can read. From now on, it gets its messages."""
+        station = self._station
+        channel = f"{prefix.removesuffix('.')}.{station.process}!{os.urandom(12).hex()}"
+        self.require_valid_channel_name(channel)
+        if not station.is_listening:
+            await station.run(station.listen())
+        return channel
+
+    async def send(self, channel: str, message: dict[str, Any]) -> None:
+        """Raises MessageTooLarge, and ChannelFull for a normal channel."""
+        self.require_valid_channel_name(channel)
+        station = self._station
+        if not await _sent(station, station.send(channel, _encoded(message))):
+            raise ChannelFull(channel)
+
+    async def receive(self, channel: str) -> Any:
+        """Wait for the next message of a channel. Raises ValueError for a channel of another process."""
+        self.require_valid_channel_name(channel)
+        station = self._station
+        process = process_of(channel)
+        if process not in (None, station.process):
+            raise ValueError(
+                f"The channel {channel!r} belongs to another process or layer. Use one from new_channel()."
+            )
+        while (data := station.mailboxes.take(channel)) is None:
+            if station.is_closed:
+                raise ClientClosed("The channel layer was closed.")
+            if process is None:
+                await station.run(station.fetch(channel))
+            elif station.is_listening:
+                await station.mailboxes.wait(channel, lambda: station.is_listening)
+            else:
+                await station.run(station.listen())
+        return decode_message(data)
+
+    # Groups
+
+    async def group_add(self, group: str, channel: str) -> None:
+        """Make a channel a member of a group, for `group_expiry` seconds from now."""
+        self.require_valid_group_name(group)
+        self.require_valid_channel_name(channel)
+        station = self._station
+        await station.run(station.add_member(group, channel, self.group_expiry))
+
+    async def group_discard(self, group: str, channel: str) -> None:
+        self.require_valid_group_name(group)
+        self.require_valid_channel_name(channel)
+        station = self._station
+        await station.run(station.remove_member(group, channel))
+
+    async def group_send(self, group: str, message: dict[str, Any]) -> None:
+        """Send a message to each member of a group that is not full. Raises MessageTooLarge."""
+        self.require_valid_group_name(group)
+        station = self._station
+        await _sent(station, station.send_to_group(group, _encoded(message)))
+
+    async def flush(self) -> None:
+        """Delete all groups and messages, except the messages for the channels of other processes."""
+        station = self._station
+        await station.run(station.flush())
+
+
+def _check_positive(name: str, value: Any, kind: Any) -> None:
+    if isinstance(value, bool) or not isinstance(value, kind) or not value > 0:
+        wanted = "an integer" if kind is int else "a number of seconds"
+        raise ImproperlyConfigured(f"The {name} of a channel layer must be {wanted} above 0, got {value!r}.")
+
+
+def _encoded(message: object) -> bytes:
+    if not isinstance(message, dict):
+        raise TypeError(f"A message of a channel layer must be a dict, not {type(message).__name__}.")
+    return encode_message(message)
+
+
+async def _sent(station: ChannelStation, sending: Coroutine[Any, Any, Result]) -> Result:
+    try:
+        return await station.run(sending)
+    except ValueTooLarge as error:
+        raise MessageTooLarge(str(error)) from error
