@@ -7,9 +7,13 @@ Invariant: no call touches a key outside the prefix.
 
 from __future__ import annotations
 
+import math
 import pickle
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property, partial
+from itertools import islice
+from typing import Any, TypeVar
 
 from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
@@ -17,15 +21,23 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from shardkv.contrib.clients import shared_client
-from shardkv.errors import ConditionFailed, ConfigError, InvalidArgument
+from shardkv.contrib.django_lock import CacheLock
+from shardkv.contrib.django_outages import outages_of
+from shardkv.errors import ConditionFailed, ConfigError, InvalidArgument, InvalidNumber
+from shardkv.globs import Glob
 from shardkv.transactions.blocking import Transaction
-from shardkv.units import format_number, in_range, parse_number
+from shardkv.units import LEAST, MOST, format_number, in_range, parse_number
 
 DEFAULT_PREFIX = "django:"
 CLIENT_OPTIONS = ("keyspace", "timeout", "user", "password", "ca_file", "direct", "connections_max", "limits")
-OWN_OPTIONS = ("prefix", "serializer")
+OWN_OPTIONS = ("prefix", "serializer", "IGNORE_EXCEPTIONS")
 CULLING_OPTIONS = ("MAX_ENTRIES", "CULL_FREQUENCY")
 """Django reads these for every backend. They have no effect here: keys leave only by their timeout."""
+KEYS_PER_DELETE = 1000
+KEY_MARK = "Any-Key-7f3a9c"
+"""Shows where the KEY_FUNCTION puts a key."""
+
+Result = TypeVar("Result")
 
 
 class PickleSerializer:
@@ -67,6 +79,10 @@ class ShardKVCache(BaseCache):
             self._db = shared_client(addresses or None, **client_options)
         except (InvalidArgument, ConfigError) as error:
             raise ImproperlyConfigured(f"The LOCATION or OPTIONS of a shardkv cache are invalid: {error}") from error
+        ignores_outages = options.get("IGNORE_EXCEPTIONS", False)
+        if ignores_outages not in (True, False):
+            raise ImproperlyConfigured(f"IGNORE_EXCEPTIONS must be True or False, got {ignores_outages!r}.")
+        self._outages = outages_of(self._db) if ignores_outages else None
 
     def get_backend_timeout(self, timeout: Any = DEFAULT_TIMEOUT) -> float | None:
         """Return the TTL in seconds: None for a key that never expires, 0 for one that expires at once."""
@@ -77,83 +93,189 @@ class ShardKVCache(BaseCache):
     def _key(self, key: Any, version: int | None) -> str:
         return f"{self._prefix}{self.make_and_validate_key(key, version=version)}"
 
+    def _attempt(self, call: Callable[[float | None], Result], in_outage: Result) -> Result:
+        """Return the result of `call`, which takes a timeout. With IGNORE_EXCEPTIONS, an outage returns `in_outage`."""
+        return call(None) if self._outages is None else self._outages.attempt(call, in_outage)
+
     # One key
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
-        data = self._db.get(self._key(key, version))
+        stored_key = self._key(key, version)
+        data = self._attempt(lambda wait: self._db.get(stored_key, timeout=wait), None)
         return default if data is None else self._serializer.loads(data)
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
-        return self._db.exists(self._key(key, version))
+        stored_key = self._key(key, version)
+        return self._attempt(lambda wait: self._db.exists(stored_key, timeout=wait), in_outage=False)
 
     def set(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
         stored_key = self._key(key, version)
         ttl = self.get_backend_timeout(timeout)
         if ttl == 0:
-            self._db.delete(stored_key)
+            self._delete(stored_key)
         else:
-            self._db.put(stored_key, self._serializer.dumps(value), ttl=ttl)
+            data = self._serializer.dumps(value)
+            self._attempt(lambda wait: self._db.put(stored_key, data, ttl=ttl, timeout=wait), 0)
 
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         stored_key = self._key(key, version)
         ttl = self.get_backend_timeout(timeout)
         if ttl == 0:
-            return not self._db.exists(stored_key)
+            return not self._attempt(lambda wait: self._db.exists(stored_key, timeout=wait), in_outage=True)
+        data = self._serializer.dumps(value)
         try:
-            self._db.put(stored_key, self._serializer.dumps(value), ttl=ttl, if_absent=True)
+            return (
+                self._attempt(lambda wait: self._db.put(stored_key, data, ttl=ttl, if_absent=True, timeout=wait), 0) > 0
+            )
         except ConditionFailed:
             return False
-        return True
 
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         stored_key = self._key(key, version)
         ttl = self.get_backend_timeout(timeout)
         if ttl is None:
-            return self._db.persist(stored_key)
-        return self._db.expire(stored_key, ttl) if ttl else self._db.delete(stored_key)
+            return self._attempt(lambda wait: self._db.persist(stored_key, timeout=wait), in_outage=False)
+        if ttl == 0:
+            return self._delete(stored_key)
+        return self._attempt(lambda wait: self._db.expire(stored_key, ttl, timeout=wait), in_outage=False)
 
     def delete(self, key: Any, version: int | None = None) -> bool:
-        return self._db.delete(self._key(key, version))
+        return self._delete(self._key(key, version))
+
+    def _delete(self, stored_key: str) -> bool:
+        return self._attempt(lambda wait: self._db.delete(stored_key, timeout=wait), in_outage=False)
 
     def incr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
         """Add `delta` atomically, and keep the expiry. Raises ValueError if the key does not exist."""
         stored_key = self._key(key, version)
+        try:
+            return self._attempt(partial(self._incr, stored_key, delta), None)
+        except ConditionFailed:
+            raise ValueError(f"The cache has no key {key!r}.") from None
 
-        # The client's `incr` would recreate a key that has just expired, and that one would never expire.
+    def _incr(self, stored_key: str, delta: Any, wait: float | None) -> Any:
+        """Raises ConditionFailed if the key does not exist. Recreated, it would never expire."""
+        if type(delta) is int and in_range(delta) and self._stores_decimals:
+            with suppress(InvalidNumber, InvalidArgument):  # the value is of another type; the servers are of 0.4.0
+                return self._db._incr_existing(stored_key, delta, timeout=wait)
+
         def add_delta(tx: Transaction[bytes]) -> Any:
             data = tx.get(stored_key)
             if data is None:
-                raise ValueError(f"The cache has no key {key!r}.")
+                raise ConditionFailed("The key does not exist.")
             total = self._serializer.loads(data) + delta
             tx.put(stored_key, self._serializer.dumps(total), keep_ttl=True)
             return total
 
-        return self._db.transact(add_delta)
+        return self._db.transact(add_delta, timeout=wait)
+
+    @cached_property
+    def _stores_decimals(self) -> bool:
+        """Whether the serializer stores integers as the nodes count them."""
+        with suppress(Exception):  # it may accept only other types
+            return all(self._serializer.dumps(each) in (b"%d" % each, str(each)) for each in (LEAST, 7, MOST))
+        return False
 
     # Many keys
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         names = {self._key(key, version): key for key in keys}
-        found = self._db.get_many(names)
+        found: dict[str, bytes | None] = self._attempt(lambda wait: self._db.get_many(names, timeout=wait), {})
         return {names[key]: self._serializer.loads(data) for key, data in found.items() if data is not None}
 
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
+        """Return the keys that may not have been stored: none, or in an ignored outage all."""
         ttl = self.get_backend_timeout(timeout)
         if ttl == 0:
             self.delete_many(data, version)
-        else:
-            rows = {self._key(key, version): self._serializer.dumps(value) for key, value in data.items()}
-            self._db.put_many(rows, ttl=ttl)
-        return []
+            return []
+        rows = {self._key(key, version): self._serializer.dumps(value) for key, value in data.items()}
+
+        def put_all(wait: float | None) -> list[Any]:
+            self._db.put_many(rows, ttl=ttl, timeout=wait)
+            return []
+
+        return self._attempt(put_all, list(data))
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
-        self._db.delete_many([self._key(key, version) for key in keys])
+        stored_keys = [self._key(key, version) for key in keys]
+        self._attempt(lambda wait: self._db.delete_many(stored_keys, timeout=wait), 0)
 
     def clear(self) -> None:
         """Delete every key with this cache's prefix."""
-        self._db.delete_range(prefix=self._prefix)
+        self._attempt(lambda wait: self._db.delete_range(prefix=self._prefix, timeout=wait), 0)
+
+    # The additions of django-redis
+
+    def ttl(self, key: Any, version: int | None = None) -> int | None:
+        """Return the seconds until a key expires, rounded up. None: it never does. 0: it does not exist."""
+        stored_key = self._key(key, version)
+        seconds = self._attempt(lambda wait: self._db.ttl(stored_key, timeout=wait), None)
+        return None if seconds == math.inf else math.ceil(seconds or 0)
+
+    def keys(self, search: str, version: int | None = None) -> list[str]:
+        """Return the keys that match a pattern of Redis, such as "user:*", in order."""
+        found = partial(self._matching, search, version, None)
+        return self._attempt(lambda wait: [key.decode(errors="replace") for _, key in found(wait)], [])
+
+    def delete_pattern(
+        self, pattern: str, version: int | None = None, prefix: str | None = None, itersize: int | None = None
+    ) -> int:
+        """Delete the keys that match a pattern, and return their number. Not atomic.
+
+        `prefix`: instead of KEY_PREFIX. `itersize`: the number of keys in each delete.
+        """
+
+        def delete_all(wait: float | None) -> int:
+            stored_keys = (stored_key for stored_key, _ in self._matching(pattern, version, prefix, wait))
+            deleted = 0
+            while some := list(islice(stored_keys, itersize or KEYS_PER_DELETE)):
+                deleted += self._db.delete_many(some, timeout=wait)
+            return deleted
+
+        return self._attempt(delete_all, 0)
+
+    def _matching(
+        self, pattern: str, version: int | None, key_prefix: str | None, wait: float | None
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Yield each key that matches, as it is stored and as the program has named it."""
+        glob = Glob(pattern.encode())
+        key_prefix = self.key_prefix if key_prefix is None else key_prefix
+        example = self._prefix + self.key_func(KEY_MARK, key_prefix, self.version if version is None else version)
+        if example.count(KEY_MARK) != 1:
+            raise ImproperlyConfigured(
+                "A cache can match patterns only if its KEY_FUNCTION keeps each key as it is, and adds text around it."
+            )
+        head, tail = example.encode().split(KEY_MARK.encode())
+        for stored_key in self._db.scan(prefix=head + glob.prefix, keys_only=True, timeout=wait):
+            key = stored_key[len(head) :].removesuffix(tail)
+            if stored_key.endswith(tail) and glob.matches(key):
+                yield stored_key, key
+
+    def lock(
+        self,
+        key: Any,
+        version: int | None = None,
+        timeout: float | None = None,
+        sleep: float = 0.1,
+        blocking: bool = True,
+        blocking_timeout: float | None = None,
+        thread_local: bool = True,
+    ) -> CacheLock:
+        """Return a lock, which expires `timeout` seconds after it was taken. By default it is renewed while it is held.
+
+        `sleep` is how often django-redis polls. Here a waiter is woken, so it needs no such interval.
+        """
+        return CacheLock(
+            self._db,
+            self._key(key, version),
+            timeout=timeout,
+            blocking=blocking,
+            blocking_timeout=blocking_timeout,
+            thread_local=thread_local,
+        )
 
     # Django builds these from `aget` and `aset`, which would lose increments, and send a request for each key. Like its
     # other async calls, they run in the request's thread: pickling a QuerySet uses that thread's database connection.

@@ -13,7 +13,7 @@ from itertools import compress
 from shardkv.errors import BatchTooLarge, InvalidArgument, InvalidKey, InvalidRange, KeyTooLarge, ValueTooLarge
 from shardkv.limits import Limits
 from shardkv.units import LEAST, MOST, TTL_MS_MAX, in_range, parse_number
-from shardkv.wire.frames import KEEP_TTL, SESSION_ID_BYTES, Read, Write
+from shardkv.wire.frames import KEEP_TTL, ONLY_EXISTING, SESSION_ID_BYTES, Read, Write
 from shardkv.wire.messages import Kind
 from shardkv.wire.moves import is_move, move_of
 from shardkv.wire.spans import next_prefix as next_prefix
@@ -168,7 +168,7 @@ def _check_ttls(write: Write, kinds: bytes) -> None:
     if len(ttls) != len(kinds):
         raise InvalidArgument(f"A write has {len(kinds)} keys and {len(ttls)} TTLs.")
     for ttl_ms, kind in zip(ttls, kinds, strict=True):
-        if ttl_ms == 0 or (kind == INCR and KEEP_TTL - TTL_MS_MAX <= ttl_ms <= KEEP_TTL):
+        if ttl_ms == 0 or (kind == INCR and (KEEP_TTL - TTL_MS_MAX <= ttl_ms <= KEEP_TTL or ttl_ms == ONLY_EXISTING)):
             continue
         if not 0 < ttl_ms <= TTL_MS_MAX:
             raise InvalidArgument(f"A TTL must be from 1 to {TTL_MS_MAX} milliseconds, not {ttl_ms}.")

@@ -307,7 +307,10 @@ class Ledger(Owner):
     async def _incr(self, key=None):
         key = key or rng.choice(sorted(self.keys.counters)[:4])
         with self._writing([key]) as started_at:
-            await _incr(self._db, self.keys, self.keys.rows, key, started_at, is_buffered=False)
+            if rng.random() < 0.25:
+                await _incr_existing(self._db, self.keys.rows, key, started_at)
+            else:
+                await _incr(self._db, self.keys, self.keys.rows, key, started_at, is_buffered=False)
 
     async def _expire(self, key=None):
         with self._writing([key := self._key(key)]) as started_at:
@@ -516,6 +519,16 @@ async def _incr(db, keys, rows, key, started_at, *, is_buffered):
     by, ttl = rng.choice([1, 7]), {rng.choice(["ttl", "ttl_if_new"]): keys.ttl()}
     total = await db.incr(key, by, **ttl)
     rows.add(key, by, total, since(started_at), is_buffered=is_buffered, **ttl)
+
+
+async def _incr_existing(db, rows, key, started_at):
+    try:
+        total = await db._incr_existing(key, 7)
+    except errors.ConditionFailed:
+        rows.saw(key, since(started_at), exists=False)
+    else:
+        require(total != 7, f"An increment has created {key}, which had to exist.")
+        rows.add(key, 7, total, since(started_at))
 
 
 async def _expire(db, keys, rows, key, started_at, *, is_buffered):

@@ -18,13 +18,24 @@ import msgspec
 
 from shardkv.errors import OutcomeUnknown, ShardFenced, ShardKVError, ShardUnavailable, StorePoisoned
 from shardkv.transport.server_connection import DEADLINE_MS_MAX, ServerConnection
-from shardkv.wire.frames import KEEP_TTL, WANT_EXISTED, WANT_SOON, WANT_TURN, WANT_VERSIONS, Rows, Written, problem
+from shardkv.wire.frames import (
+    KEEP_TTL,
+    ONLY_EXISTING,
+    WANT_EXISTED,
+    WANT_SOON,
+    WANT_TURN,
+    WANT_VERSIONS,
+    Rows,
+    Written,
+    problem,
+)
 from shardkv.wire.frames import Write as WriteFrame
 from shardkv.wire.held_up import behind_slow_replica
 from shardkv.wire.messages import Kind
 from shardkv.wire.rows import Gathered, join
 from shardkv_node.engine.rows.columns import DELETE, NO_EXPIRY, PUT, PUT_EXPIRING, expand_kinds, pack_u64
 from shardkv_node.engine.store import Store
+from shardkv_node.engine.writes.derived import MUST_EXIST
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
 from shardkv_node.ownership import Ownership
 from shardkv_node.writes.committer import Committer
@@ -246,7 +257,9 @@ def _set_derived(write: WriteRequest, ttl_ms: int, now_ms: int) -> None:
         write.keeps_value = True
     else:
         write.add, write.keeps_expiry = int(write.values[0]), ttl_ms <= KEEP_TTL
-    if ttl_ms < KEEP_TTL:
+    if ttl_ms == ONLY_EXISTING:
+        write.initial_expiry = MUST_EXIST
+    elif ttl_ms < KEEP_TTL:
         write.initial_expiry = now_ms + KEEP_TTL - ttl_ms
     if ttl_ms > 0:
         write.kinds, write.expiries = PUT_EXPIRING, now_ms + ttl_ms

@@ -28,7 +28,16 @@ from shardkv.transactions.buffered_write import BufferedWrite
 from shardkv.units import Ttl, Ttls, format_number, ms_to_seconds, to_ttl_ms
 from shardkv.value_codec import CheckedCodec, Item
 from shardkv.wire.checks import check_bounded, check_keys, check_limit, check_values, to_amount, to_bounds, to_version
-from shardkv.wire.frames import WANT_EXISTED, WANT_NO_VALUES, WANT_TTLS, WANT_VERSIONS, Read, Write, encode
+from shardkv.wire.frames import (
+    ONLY_EXISTING,
+    WANT_EXISTED,
+    WANT_NO_VALUES,
+    WANT_TTLS,
+    WANT_VERSIONS,
+    Read,
+    Write,
+    encode,
+)
 from shardkv.wire.messages import NOTHING, Kind, Op, ShardProblem, decode_any
 from shardkv.wire.moves import MOVE, RowMove
 from shardkv.write_batch import Text, WriteBatch, pack_text, ttl_column
@@ -154,6 +163,13 @@ def incr(key: Text, by: int, limits: Limits, *, ttl: Ttl | None = None, ttl_if_n
     check_keys(keys, limits)
     ttl_ms = to_incr_ttl_ms(ttl, ttl_if_new)
     return WriteCall(_write(INCR, keys, [format_number(to_amount(by))], ttl_ms=ttl_ms))
+
+
+def incr_existing(key: Text, by: int, limits: Limits) -> WriteCall:
+    """Like `incr`, for a key that must exist, and keeps its TTL."""
+    keys = [pack_text(key, "key")]
+    check_keys(keys, limits)
+    return WriteCall(_write(INCR, keys, [format_number(to_amount(by))], ttl_ms=ONLY_EXISTING))
 
 
 def _expected(if_version: int | None, *, if_absent: bool = False) -> list[int | None] | None:

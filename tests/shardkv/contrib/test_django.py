@@ -10,12 +10,15 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 from pathlib import Path
+from unittest.mock import Mock, patch
 
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 
-from shardkv import Client
+from shardkv import Client, InvalidArgument, LockHeld, LockLost, RouterUnavailable, ShardUnavailable
+from shardkv.contrib import django_outages
 from shardkv.contrib.django import ShardKVCache
+from tests.worlds.ports import free_port
 from tests.worlds.waiting import until
 
 PAGE = Path(__file__).parents[3] / "docs" / "web-applications.md"
@@ -109,6 +112,108 @@ def test_incr_keeps_the_expiry_and_creates_no_key(cache, db, prefix):
     assert not cache.has_key("brief")
 
 
+@pytest.mark.parametrize(
+    "serializer", ["shardkv.contrib.django.PickleSerializer", "django.core.signing.JSONSerializer"]
+)
+def test_an_integer_is_counted_without_a_transaction(url, db, prefix, serializer):
+    cache = ShardKVCache(url, {"OPTIONS": {"prefix": prefix, "timeout": 60, "serializer": serializer}})
+    cache.set("hits", 2**63 - 3, timeout=1000)
+    with patch.object(cache._db, "transact", side_effect=AssertionError):
+        assert (cache.incr("hits", 2), cache.decr("hits", 0)) == (2**63 - 1, 2**63 - 1)
+        with pytest.raises(ValueError, match="no key 'absent'"):
+            cache.incr("absent")
+    assert (cache.incr("hits"), cache.incr("hits"), cache.has_key("absent")) == (2**63, 2**63 + 1, False)
+    assert 900 < db.ttl(f"{prefix}:1:hits") <= 1000
+
+
+def test_incr_falls_back_on_old_servers_and_with_other_serializers(url, cache, prefix):
+    cache.set("hits", 1)
+    with patch.object(cache._db, "_incr_existing", side_effect=InvalidArgument("A TTL must be from 1.")):
+        assert cache.incr("hits") == 2
+    one_byte = Mock(spec=["dumps", "loads"], dumps=lambda number: bytes([number]), loads=lambda data: data[0])
+    other = ShardKVCache(url, {"OPTIONS": {"prefix": prefix, "timeout": 60, "serializer": lambda: one_byte}})
+    other.set("hits", ord("9"))
+    assert other.incr("hits") == other.get("hits") == ord("9") + 1
+
+
+def test_ttl_keys_and_delete_pattern(url, prefix):
+    def with_key_prefix(key_prefix, **settings):
+        return ShardKVCache(url, {"KEY_PREFIX": key_prefix, "OPTIONS": {"prefix": prefix, "timeout": 60}} | settings)
+
+    cache, other = with_key_prefix("s*"), with_key_prefix("shop")
+    cache.set_many({"a:1": 1, "a:22": 2, "a:é": 3, "b": 4}, timeout=None)
+    cache.set("a:1", 1, timeout=1000, version=2)
+    other.set("a:1", 1)
+    assert (cache.ttl("b"), cache.ttl("c"), 900 < cache.ttl("a:1", version=2) <= 1000) == (None, 0, True)
+    assert (cache.keys("a:*"), cache.keys("*2"), cache.keys("?")) == (["a:1", "a:22", "a:é"], ["a:22"], ["b"])
+    assert cache.delete_pattern("a:*", itersize=2) == 3
+    assert (cache.keys("*"), cache.keys("*", version=2), other.keys("*")) == (["b"], ["a:1"], ["a:1"])
+    assert (cache.delete_pattern("*", prefix="shop"), other.keys("*")) == (1, [])
+    suffixed = with_key_prefix("", KEY_FUNCTION=lambda key, _, version: f"x/{key}/{version}")
+    suffixed.set("a", 1)
+    suffixed.set("b", 1, version=2)
+    assert suffixed.keys("*") == ["a"]
+    with pytest.raises(ImproperlyConfigured, match="KEY_FUNCTION"):
+        with_key_prefix("", KEY_FUNCTION=lambda key, *_: key.encode().hex()).delete_pattern("*")
+
+
+def test_a_lock_has_the_calls_of_django_redis(cache):
+    rival = cache.lock("job", blocking_timeout=0.01)
+    with cache.lock("job", timeout=100) as lock:
+        assert (lock.owned(), rival.owned(), rival.locked()) == (True, False, True)
+        assert not rival.acquire() and not cache.lock("job").acquire(blocking=False)
+        with pytest.raises(LockHeld), rival:
+            pass
+        assert lock.extend(1000) and 1000 < cache.ttl("job") <= 1100
+        assert lock.extend(500, replace_ttl=True) and 400 < cache.ttl("job") <= 500
+        assert lock.reacquire() and cache.ttl("job") <= 100
+    assert rival.acquire(blocking_timeout=60) and 0 < cache.ttl("job") <= 30
+    cache.delete("job")
+    assert not rival.owned()
+    for each in (rival, lock):
+        with pytest.raises(LockLost):
+            each.release()
+
+
+def test_only_a_lock_that_is_not_thread_local_is_released_by_another_thread(cache):
+    own, shared = cache.lock("own", timeout=60), cache.lock("shared", timeout=60, thread_local=False)
+    assert own.acquire() and shared.acquire()
+    with ThreadPoolExecutor(1) as pool:
+        assert type(pool.submit(own.release).exception()) is LockLost
+        pool.submit(shared.release).result()
+    assert (own.locked(), shared.locked()) == (True, False)
+
+
+def test_an_outage_can_be_a_miss(caplog):
+    location = f"127.0.0.1:{free_port()}"
+    cache = ShardKVCache(location, {"OPTIONS": {"timeout": 0.1, "IGNORE_EXCEPTIONS": True}})
+    assert (cache.get("k", "miss"), cache.get_many(["k"]), cache.get_or_set("k", 7)) == ("miss", {}, 7)
+    assert [cache.has_key("k"), cache.add("k", 1), cache.add("k", 1, 0), cache.delete("k")] == [False] * 4
+    assert [cache.touch("k", timeout) for timeout in (None, 0, 5)] == [False] * 3
+    assert [cache.set("k", 1), cache.incr("k"), cache.incr("k", 0.5), cache.delete_many("k"), cache.clear()] == [
+        None
+    ] * 5
+    assert (cache.set_many({"k": 1}), cache.ttl("k"), cache.keys("*"), cache.delete_pattern("*")) == (["k"], 0, [], 0)
+    assert caplog.text.count("cache_unavailable") == 1
+    with pytest.raises(RouterUnavailable):
+        cache.lock("k").acquire(blocking=False)
+    with pytest.raises(RouterUnavailable):
+        ShardKVCache(location, {"OPTIONS": {"timeout": 0.1}}).get("k")
+
+
+def test_only_one_call_in_a_period_waits_for_the_whole_timeout(monkeypatch):
+    clock = Mock(monotonic=Mock())
+    monkeypatch.setattr(django_outages, "time", clock)
+    outages = django_outages.CacheOutages(10)
+    call = Mock(side_effect=ShardUnavailable("down"))
+    for clock.monotonic.return_value in (1, 2, 30, 32, 33):
+        assert outages.attempt(call, "miss") == "miss"
+    assert [each.args[0] for each in call.call_args_list] == [None, 0.5, 0.5, None, 0.5]
+    assert outages.attempt(lambda _: "of a healthy shard", "miss") == "of a healthy shard"
+    with pytest.raises(InvalidArgument):
+        outages.attempt(Mock(side_effect=InvalidArgument("wrong")), "miss")
+
+
 def test_threads_and_event_loops_lose_no_increment(cache):
     async def count():
         return await asyncio.gather(*(cache.aincr("visits") for _ in range(10)))
@@ -158,6 +263,7 @@ def test_with_json_a_planted_pickle_is_not_loaded(url, db, prefix):
     ("location", "options", "message"),
     [
         ("", {"prefix": ""}, "not empty"),
+        ("", {"IGNORE_EXCEPTIONS": "no"}, "True or False"),
         ("", {"CLIENT_CLASS": "x"}, "no 'CLIENT_CLASS'"),
         ("redis://ann:secret@127.0.0.1:1", {}, "not an address of shardkv"),
     ],

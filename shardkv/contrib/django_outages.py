@@ -1,0 +1,51 @@
+"""`CacheOutages`: lets a cache with IGNORE_EXCEPTIONS treat an outage as a miss, without making every page wait.
+
+After a call has waited in vain, the next ones get a short timeout. They are not skipped: other shards may be healthy,
+and a skipped write or delete would leave an outdated value there.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from typing import TypeVar
+from weakref import WeakKeyDictionary
+
+from shardkv.client.blocking.client import Client
+from shardkv.errors import OutcomeUnknown, TryAgain
+
+log = logging.getLogger("shardkv.contrib.django")
+
+Result = TypeVar("Result")
+
+SHORT_TIMEOUT_SHARE = 0.05
+SHORT_PERIOD_S = 30.0
+"""Only a call with the full timeout starts such a period. So it ends even on a cluster that is merely slow."""
+
+
+class CacheOutages:
+    """The recent failures of one client. Any thread may use it."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self._short_timeout_s = timeout_s * SHORT_TIMEOUT_SHARE
+        self._short_until = 0.0
+
+    def attempt(self, call: Callable[[float | None], Result], fallback: Result) -> Result:
+        """Return the result of `call`, which takes a timeout, or `fallback` if the cluster is unavailable."""
+        is_short = time.monotonic() < self._short_until
+        try:
+            return call(self._short_timeout_s if is_short else None)
+        except (TryAgain, OutcomeUnknown) as error:
+            if not is_short and time.monotonic() >= self._short_until:
+                self._short_until = time.monotonic() + SHORT_PERIOD_S
+                log.warning("cache_unavailable reason=%r", error.message)
+            return fallback
+
+
+_of_clients: WeakKeyDictionary[Client[bytes], CacheOutages] = WeakKeyDictionary()
+
+
+def outages_of(db: Client[bytes]) -> CacheOutages:
+    """Django creates a cache for each thread or request, so the state belongs to their shared client."""
+    return _of_clients.setdefault(db, CacheOutages(db._timeout_s))
