@@ -73,6 +73,7 @@ def _as_plain(value: object) -> object:
     """Convert subclasses, such as the SafeString of a rendered template."""
     if isinstance(value, str):
         return str.__str__(value)
+    kind: Any
     for kind in (int, float, bytes):
         if isinstance(value, kind):
             return kind(value)
