@@ -115,8 +115,9 @@ def test_a_pipeline_arrives_whole_and_in_order(connect):
     assert [subscriber.read()[2] for _ in messages] == messages
 
 
-def test_a_multi_publishes_only_after_its_commit(connect, redis):
-    subscriber = connect()
+def test_a_multi_publishes_only_after_its_commit(connect):
+    subscriber, redis = connect(), connect()
+    redis("SELECT 2")
     subscriber("SUBSCRIBE done")
     redis.pipeline("WATCH k", "SET k 1", "MULTI", "PUBLISH done aborted", "EXEC")
     too_long = ["PUBLISH", "x" * 1025, "y"]
