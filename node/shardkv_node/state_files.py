@@ -25,6 +25,7 @@ from shardkv.platform.data_directory import decode_state
 from shardkv.topology.documents import METAS, ROUTERS, encode_document
 from shardkv.topology.remedies import Step, refusal
 from shardkv.topology.view import Topology
+from shardkv.wire.features import SIZES
 from shardkv_node.engine.files.vfs import OsVfs, Vfs, WritableFile
 
 IDENTITY_FILE, FENCES_FILE = "node.json", "fences.json"
@@ -35,6 +36,8 @@ FORMAT_WITH_LOG = 2
 """The format of `node.json` once the node has a replication log. Earlier versions then refuse the directory."""
 FORMAT_WITH_FEATURES = 3
 """The format of `node.json` once the cluster has enabled transactions or watches. Version 0.2.0 refuses it."""
+FORMAT_WITH_SIZES = 4
+"""The format of `node.json` while a keyspace has a maximum size. Version 0.4.0, which would ignore that, refuses it."""
 STARTS_KEPT = 100
 """Ids of registered starts that a node remembers. A restored backup of the metadata store has an earlier one."""
 
@@ -70,7 +73,7 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
 
 def needs_replication_log(vfs: Vfs, directory: str) -> bool:
     """Return whether a directory is that of a node with a replication log."""
-    file = _read(vfs, os.path.join(directory, IDENTITY_FILE), NodeFile, FORMAT_WITH_FEATURES)
+    file = _read(vfs, os.path.join(directory, IDENTITY_FILE), NodeFile, FORMAT_WITH_SIZES)
     return file is not None and file.has_replication_log
 
 
@@ -90,7 +93,7 @@ class NodeIdentity:
         """Its contents."""
 
     def _load(self, name: str) -> NodeFile:
-        stored_file = _read(self._vfs, self._path, NodeFile, FORMAT_WITH_FEATURES)
+        stored_file = _read(self._vfs, self._path, NodeFile, FORMAT_WITH_SIZES)
         if stored_file is None:
             return NodeFile(format=FORMAT, name=check_name(name, "node"), cluster_id=None, incarnation=0)
         if stored_file.name != name:
@@ -123,7 +126,8 @@ class NodeIdentity:
     def note_features(self, features: int) -> None:
         """Record that these features are enabled. A version without them must not start in this directory."""
         file = msgspec.structs.replace(self.file, replication_log=self.has_replication_log)
-        self._store(msgspec.structs.replace(file, format=FORMAT_WITH_FEATURES, features=features))
+        number = FORMAT_WITH_SIZES if features & SIZES else FORMAT_WITH_FEATURES
+        self._store(msgspec.structs.replace(file, format=number, features=features))
 
     def note_repair(self) -> None:
         self._store(msgspec.structs.replace(self.file, repairs=self.file.repairs + 1))

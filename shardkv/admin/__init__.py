@@ -1,7 +1,7 @@
 """The administration API: `from shardkv import Admin`. Any router forwards its requests to a metadata process.
 
     admin             `Admin`, with the methods for nodes, shards, keyspaces and jobs
-    replica_calls, user_calls, backup_calls, history_calls
+    replica_calls, size_calls, user_calls, backup_calls, history_calls
                       its other methods
     admin_connection  sends a request, and retries it
 

@@ -18,7 +18,16 @@ import google_crc32c
 import msgspec
 
 from shardkv.backup.cluster import PAUSE_MAX_S, RETRIED, Cluster, NodeLink
-from shardkv.backup.cut import Cut, CutBudget, PinnedNode, cut_patiently, existing_keyspaces, prepare
+from shardkv.backup.cut import (
+    Cut,
+    CutBudget,
+    PinnedNode,
+    caches_of,
+    check_chosen,
+    cut_patiently,
+    existing_keyspaces,
+    prepare,
+)
 from shardkv.backup.location import format, records
 from shardkv.backup.location.format import Manifest, SavedFile, SavedKeyspace, SavedShard
 from shardkv.backup.location.key_file import KeyedLocation
@@ -77,8 +86,7 @@ def create(
     cluster = replace(cluster, on_progress=report)
     objects = open_objects(location, report)
     topology = cluster.topology()  # leave no trace if there is no cluster, or no permission
-    for name in keyspaces or ():
-        topology.keyspace(name)
+    check_chosen(topology, keyspaces)
     concerns = concerns_about(location)  # before the lock creates the directory
     concerns += give_to_services(location, cluster.secret_file)
     with objects.locked() as check_lock:
@@ -224,6 +232,7 @@ class _BackupRun:
                     shards,
                     first_id=document.first_id,
                     losses=losses_of(topology, name),
+                    limit=document.limit,
                 )
             )
         return Manifest(
@@ -236,6 +245,7 @@ class _BackupRun:
             copied_bytes=sum(self._written.values()),
             pause_ms=cut.pause_ms,
             omitted=[name for name in existing_keyspaces(topology) if name not in cut.keyspaces],
+            caches=caches_of(topology),
         )
 
     def _copy_node(self, node: PinnedNode, transfer: Transfer, saved: dict[int, SavedShard]) -> None:

@@ -36,6 +36,8 @@ class Backup(msgspec.Struct, frozen=True):
     """The warnings of the run that created it; empty in a listing."""
     omitted: list[str] = []
     """The keyspaces that it lacks: they were not chosen, or were unavailable when `follow` took it."""
+    caches: list[str] = []
+    """The keyspaces that it leaves out because they are caches. They are not in `omitted`."""
 
 
 class Period(msgspec.Struct, frozen=True):

@@ -5,7 +5,8 @@ with the writes of other applications. But within one history, shard ids are nev
 returns, and an epoch has one owner and never decreases. Only `meta rebuild` starts a new history, and it counts itself.
 The news of a node that missed it is counted too, and may replace only shards in doubt.
 
-Jobs, settings and registrations are not compared: no data depends on them.
+Jobs, settings and registrations are not compared: no data depends on them. The limits of keyspaces are, since an old
+one may evict.
 """
 
 from __future__ import annotations
@@ -31,6 +32,8 @@ def lost_change(known: Topology, offered: Topology) -> str:
         return f"It is from before shard {ids_used - 1} was created."
     if history_of(offered) < history_of(known):
         return "It lacks what a node has added since the last rebuild."
+    if names := later_limits(known, offered):
+        return f"It lacks a change of the maximum size of keyspace {names[0]}."
     has_news = history_of(offered) > history_of(known)
     for number in sorted(offered.shards.changed_since(known.shards)):
         if has_news and _may_be_news(known, offered, number):
@@ -47,6 +50,25 @@ def lost_change(known: Topology, offered: Topology) -> str:
                 f"{was.node} at epoch {was.epoch}."
             )
     return ""
+
+
+def later_limits(known: Topology, offered: Topology) -> list[str]:
+    """Return the keyspaces for which `known` has a later limit than `offered`."""
+    names = []
+    for name in offered.keyspace_documents.changed_since(known.keyspace_documents):
+        was, now = known.keyspace_documents.get(name), offered.keyspace_documents.get(name)
+        if was is not None and now is not None and was.first_id == now.first_id and was.size_changes > now.size_changes:
+            names.append(name)
+    return sorted(names)
+
+
+def ends_eviction(before: Topology, after: Topology) -> bool:
+    """Return whether a keyspace that evicts in `before` has another limit in `after`."""
+    for name in after.keyspace_documents.changed_since(before.keyspace_documents):
+        was, now = before.keyspace_documents.get(name), after.keyspace_documents.get(name)
+        if was is not None and now is not None and was.evicts and was.limit != now.limit:
+            return True
+    return False
 
 
 def disputed_shards(known: Topology, offered: Topology) -> set[int]:

@@ -159,6 +159,8 @@ def _add_details(out: _Families, labels: Labels, details: Mapping[str, Any]) -> 
         section, _, key = path.rpartition(".")
         value = (details.get(section, {}) if section else details).get(key)
         out.add(name, help_text, labels, value / 1000 if value and key.endswith("_ms") else value)
+    for keyspace, count in details.get("evicted_keys", {}).items():
+        out.add("evicted_keys_total", "Keys that the node has evicted.", {**labels, "keyspace": keyspace}, count)
     if "engine" in details:
         engine = details["engine"]
         for level in sorted({"0", *(found[1] for found in map(_LEVEL.fullmatch, engine) if found)}):
@@ -191,6 +193,10 @@ def _add_cluster(out: _Families, snapshot: ClusterSample, status: Status) -> Non
     shards = Counter(shard_states(snapshot).values())
     for state in ("healthy", "under_replicated", "unavailable"):
         out.add("shards", "Shards of all keyspaces.", {"state": state}, shards[state])
+    for keyspace in (each for each in status.keyspaces if each.max_bytes):
+        labels = {"keyspace": keyspace.name, "when_full": str(keyspace.when_full)}
+        out.add("keyspace_max_bytes", "Maximum size of a keyspace that has one.", labels, keyspace.max_bytes)
+        out.add("keyspace_used_bytes", "Its live keys and values.", labels, keyspace.used_bytes)
     jobs = Counter(job.state for job in status.jobs)
     for job_state in get_args(JobState):
         if job_state not in ENDED:

@@ -7,7 +7,8 @@ from typing import Any
 
 import msgspec
 
-from shardkv.control.status.status import Job, Shard
+from shardkv.control.status.keyspace_sizes import NEARLY_FULL
+from shardkv.control.status.status import Job, Keyspace, Shard
 from shardkv.metrics import CAUSES, HISTORY_S
 from shardkv.topology.documents import TopologyBound
 from shardkv.transport.meter import CONFLICTS
@@ -38,6 +39,7 @@ def overview(snapshot: ClusterSample, queues: QueueSample | None = None) -> byte
             "last_backup": status and status.last_backup,
             "processes": [_process(process, slow) for process in snapshot.processes],
             "shards": [_shard(shard, states[shard.id]) for shard in snapshot.shards],
+            "sizes": [_size(each) for each in status.keyspaces if each.max_bytes] if status else [],
             "jobs": [_job(job) for job in status.jobs] if status else [],
             "queues": queues and _queues(queues, snapshot.at_ms),
             "slow": nlargest(SLOW_REQUESTS_SHOWN, requests, key=lambda request: request.at_ms),
@@ -59,6 +61,14 @@ def _process(process: ProcessState, slow: dict[str, str]) -> dict[str, Any]:
         **{name: process.metrics.details.get(name) for name in DISK_USE},
         "transactions": process.metrics.details.get("transactions") if process.role == "node" else None,
         "snapshots": process.metrics.details.get("snapshots"),
+    }
+
+
+def _size(keyspace: Keyspace) -> dict[str, Any]:
+    names = ("name", "max_bytes", "when_full", "cache", "used_bytes", "evicted_keys")
+    is_nearly_full = (keyspace.used_bytes or 0) >= NEARLY_FULL * (keyspace.max_bytes or 0)
+    return {name: getattr(keyspace, name) for name in names} | {
+        "is_nearly_full": is_nearly_full and keyspace.when_full == "refuse"
     }
 
 

@@ -40,3 +40,13 @@ def test_a_directory_knows_its_latest_starts(tmp_path: Path, monkeypatch) -> Non
     assert NodeIdentity(str(tmp_path), "node-1").file.start_ids == drawn
     identity.registered()
     assert NodeIdentity(str(tmp_path), "node-1").file.start_ids == drawn[-2:]
+
+
+def test_format_4_opens_and_lasts_only_while_a_keyspace_has_a_limit(tmp_path: Path) -> None:
+    golden = '{"format":4,"name":"node-1","cluster_id":"a","incarnation":2,"features":38,"replication_log":true}'
+    (tmp_path / "node.json").write_text(golden)
+    identity = NodeIdentity(str(tmp_path), "node-1")
+    identity.note_replication_log()
+    assert (identity.file.format, identity.file.features) == (4, 38)
+    identity.note_features(6)
+    assert (identity.file.format, identity.has_replication_log) == (3, True)

@@ -14,6 +14,7 @@ Left out: TLS, Lua, full socket buffers, worker processes, failed reads, and rac
     tables                                      programs on one table, and the check of its indexes
     queues                                      a producer and workers; no job is lost, finished twice or held twice
     topics                                      publishers and subscribers; no message is lost silently, or repeated
+    sizes                                       writers that keep a keyspace full, and the checks of its size
     repeater                                    old writes, sent again; each must get its first result
     stale_readers                               reads with old routes after a failover; none may miss a new key
     watchers                                    programs that watch keys, and the check of their events

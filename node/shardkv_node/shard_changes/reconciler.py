@@ -39,7 +39,7 @@ from shardkv.control.shards.node_steps import (
 )
 from shardkv.errors import DiskFull, StorageError
 from shardkv.topology.documents import ShardDocument
-from shardkv.topology.history import history_of
+from shardkv.topology.history import ends_eviction, history_of
 from shardkv.topology.view import Topology
 from shardkv.transport.loop import Tasks, until_first
 from shardkv.transport.server import reply_with
@@ -211,7 +211,8 @@ class Reconciler:
         joined = {step.change.id: step for step in steps if isinstance(step, JoinChange)}
         await self._stop_tasks_except(joined)
         changes_tablets = any(isinstance(step, Create | Adopt | Salvage | Drop | Unfence) for step in steps)
-        if changes_tablets or self._joins_rewrite(joined.values()) or self._has_new_replicas(diff):
+        must_save = changes_tablets or ends_eviction(self._carried_out or topology, topology)  # Z3 of ../sizes/
+        if must_save or self._joins_rewrite(joined.values()) or self._has_new_replicas(diff):
             await self._save()
         elif self._has_new_epochs(diff):
             self._save_due.set()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from heapq import nlargest
@@ -101,6 +101,9 @@ class ShardReporter:
         """Returns the fields of the report that are about watches."""
         self.disk_use: Callable[[], dict[str, Any]] = dict
         """Returns those about the size of its files."""
+        self.live_bytes: Callable[[int], int | None] = lambda tablet: None
+        """Returns the exact size of a tablet whose keyspace has a maximum."""
+        self.evicted_keys: Mapping[str, int] = {}
         self._disk_use: dict[str, Any] = {}
         self._waiting = Tasks()
         """Requests that wait until a topology is carried out."""
@@ -221,6 +224,7 @@ class ShardReporter:
             locks_in_doubt=len(ages),
             in_doubt_s=max(ages, default=0.0),
             busy=min(1.0, self._busy.rate),
+            evicted_keys=dict(self.evicted_keys),
             **self._disk(),
             **(self._disk_use or self.disk_use()),
             **self.watches(),
@@ -250,6 +254,7 @@ class ShardReporter:
     def _describe(self, shard: int) -> ShardReport:
         stats = self._stats.get(shard) or _ShardStats()
         split = self._load_splits.get(shard, LoadSplit())
+        period = self._ownership.period_of(shard)
         return ShardReport(
             shard=shard,
             bytes=stats.bytes,
@@ -259,6 +264,7 @@ class ShardReporter:
             load_middle=split.middle,
             split_obstacle=split.obstacle,
             stored_bytes=stats.stored_bytes,
+            live_bytes=None if period is None else self.live_bytes(period.tablet),
         )
 
     def _last_version(self, shards: Iterable[int]) -> int:

@@ -5,6 +5,7 @@
     write_queue   the writes that wait for their group
     committer     forms a group, and has it logged, replicated and applied
     claims        makes writes wait for the transactions that hold their keys
+    sizes         what the committer asks of the keyspaces with a maximum size
     lanes         the groups in flight: one, and more only for writes that need a slow follower
 
 Invariants: a tablet is in at most one group in flight. A write is acknowledged only after it was applied, and

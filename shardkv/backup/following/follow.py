@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Protocol
 from shardkv.backup.background import BackgroundCall
 from shardkv.backup.cluster import RETRIED, Cluster
 from shardkv.backup.create import checked_keyspaces
-from shardkv.backup.cut import Cut, CutBudget, cut_patiently, saved_keyspaces, take_cut
+from shardkv.backup.cut import Cut, CutBudget, caches_of, check_chosen, cut_patiently, saved_keyspaces, take_cut
 from shardkv.backup.following.confirming import confirm
 from shardkv.backup.following.series_upkeep import (
     BackupIndex,
@@ -113,8 +113,7 @@ def follow(
 ) -> None:
     objects = open_objects(location, cluster.on_progress)
     topology = cluster.topology()  # leave no trace if there is no cluster, or no permission
-    for name in how.keyspaces or ():
-        topology.keyspace(name)
+    check_chosen(topology, how.keyspaces)
     concerns = concerns_about(location)  # before the lock creates the directory
     for concern in concerns + give_to_services(location, cluster.secret_file):
         cluster.on_progress(Progress("preparing", warning=concern))
@@ -167,6 +166,8 @@ class BackupFollower:
         self._context = context
         self._chosen = chosen
         self._keyspaces: dict[str, _Keyspace] = {}
+        self._caches: set[str] = set()
+        """Those that it has said it leaves out."""
         self._backups: BackupIndex | None = None
         self._ends: dict[str, SeriesEnd] = {}
         self._unrecorded: dict[str, int] = {}
@@ -255,6 +256,7 @@ class BackupFollower:
         """Notice the keyspaces that were created, dropped or replaced."""
         self._topology = topology
         names = [name for name in saved_keyspaces(topology) if self._chosen is None or name in self._chosen]
+        self._announce_caches(topology)
         stored_ms = min((keyspace.stored_ms for keyspace in self._keyspaces.values()), default=0)
         for name in names:
             self._keyspaces.setdefault(name, _Keyspace(stored_ms=stored_ms))  # before that, it did not exist
@@ -272,6 +274,13 @@ class BackupFollower:
                 del self._keyspaces[name]
         if not names:
             raise ShardUnavailable("There is no keyspace to follow.")
+
+    def _announce_caches(self, topology: Topology) -> None:
+        caches = {name for name in caches_of(topology) if self._chosen is None or name in self._chosen}
+        if new := caches - self._caches:
+            notice = f"Leaving out {_named(new)}: caches are not backed up."
+            self._cluster.on_progress(Progress("following", notice=notice))
+        self._caches = caches
 
     @property
     def _where(self) -> str:

@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from shardkv.backup.cluster import UPGRADE_HINT, Cluster, NodeLink
-from shardkv.backup.cut import connect, saved_keyspaces
+from shardkv.backup.cut import caches_of, connect, saved_keyspaces
 from shardkv.control.status.recorded_range import RecordedRange
 from shardkv.errors import InvalidArgument, UnknownOperation
 from shardkv.topology.documents import FollowedDocument
@@ -81,7 +81,9 @@ def chosen(ranges: list[RecordedRange], ids: Iterable[str] | None) -> list[Recor
 
 def unfollow(cluster: Cluster, keep_ms: int) -> None:
     """`keep_ms`: that of its watches. The report goes last, so that a second run still finds it."""
-    _end_ranges(cluster, {name: [_range_of_follow(keep_ms)] for name in saved_keyspaces(cluster.topology())})
+    topology = cluster.topology()
+    names = [*saved_keyspaces(topology), *caches_of(topology)]  # a cache may have been followed before it became one
+    _end_ranges(cluster, {name: [_range_of_follow(keep_ms)] for name in names})
     cluster.change("follow_ended")
 
 

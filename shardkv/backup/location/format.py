@@ -40,7 +40,7 @@ import msgspec
 from msgspec.structs import replace
 
 from shardkv.errors import StorageError, UnsupportedFormat
-from shardkv.topology.documents import Loss, Partition, TopologyBound
+from shardkv.topology.documents import Loss, Partition, SizeLimit, TopologyBound
 
 FORMAT = 1
 LOCK = "lock"
@@ -132,6 +132,8 @@ class SavedKeyspace(msgspec.Struct, frozen=True):
     """Tells it from other keyspaces that had this name. 0: unknown."""
     losses: list[Loss] = []
     """The accepted losses that were not put back."""
+    limit: SizeLimit | None = None
+    """Its maximum size. A restore names it, but never sets it: the data might not survive that."""
 
     def __post_init__(self) -> None:
         starts = [0 if self.partition == "hash" else b"", *(shard.stop for shard in self.shards)]
@@ -154,6 +156,8 @@ class Manifest(msgspec.Struct, frozen=True):
     """Whether `follow` took it to start a series."""
     omitted: list[str] = []
     """The keyspaces that the cluster had, but that were not chosen or not available."""
+    caches: list[str] = []
+    """The keyspaces that it leaves out because they are caches. A backup without them is still whole."""
 
     @property
     def files(self) -> dict[str, SavedFile]:

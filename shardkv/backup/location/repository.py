@@ -247,4 +247,5 @@ def describe(manifest: Manifest, problems: list[str]) -> Backup:
         manifest.pause_ms,
         problems,
         omitted=manifest.omitted,
+        caches=manifest.caches,
     )

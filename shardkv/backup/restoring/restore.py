@@ -208,6 +208,7 @@ class _RestoreRun:
         for batch in _batches(names):
             self.cluster.change("restore_end", names=batch)
         keyspaces = [each.result() for each in targets]
+        remedies += _unset_limits(topology, targets)
         return Restored(self.manifest.id, self.manifest.taken_ms, keyspaces, users, unreached, remedies)
 
     def _load_changes(self, targets: list[_Target]) -> None:
@@ -474,6 +475,18 @@ class _RestoreRun:
             and self.cluster.change("restore_document", key=key, value=value)["written"]
         ]
         return sorted(key.removeprefix(USERS) for key in written if key.startswith(USERS))
+
+
+def _unset_limits(topology: Topology, targets: list[_Target]) -> Iterator[Advice]:
+    """Name the limits that the backup has, and the restored keyspaces lack. `topology`: from before the restore."""
+    for target in targets:
+        limit, replaced = target.saved.limit, topology.keyspace_documents.get(target.name)
+        if limit is not None and (replaced is None or replaced.dropped or replaced.limit is None):
+            options = f"--max-size {limit.max_bytes} --when-full {'evict' if limit.evicts else 'refuse'}"
+            yield Advice(
+                f"Keyspace {target.name} has no maximum size. For the one that it had in the backup, run "
+                f"`shardkv keyspace set {target.name} {options}`."
+            )
 
 
 def _batches(items: Sequence[T]) -> Iterator[Sequence[T]]:

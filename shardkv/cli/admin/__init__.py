@@ -5,6 +5,7 @@
     cluster_nodes, cluster_replicas, cluster_verify, cluster_history, replica_commands
                                    the other `cluster` commands, and `keyspace set`
     admin_commands                 `keyspace`, `shard` and `job`
+    keyspace_sizes                 their options and output for the maximum size of a keyspace
     backup, restore                `backup`
     users, host, meta, monitoring  `user`, `host`, `meta`, `web` and `cluster slow`
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from shardkv.cli.admin.keyspace_sizes import limit_text, size_options, size_tables
 from shardkv.cli.admin.replica_commands import set_keyspace
 from shardkv.cli.admin_options import (
     about,
@@ -67,6 +68,7 @@ keyspace.add_command(set_keyspace)
 @click.option("--split-at", type=BYTES, multiple=True, metavar="KEY", help=SPLIT_AT_HELP)
 @click.option("--if-not-exists", is_flag=True, help="Succeed if the keyspace exists, and leave it as it is.")
 @click.option("--replicas", type=int, help="Copies of each shard: 1, 3 or 5.  [default: the cluster's number]")
+@size_options
 @json_option()
 @with_admin
 def create(admin: Admin, /, name: str, **shape: Any) -> None:
@@ -76,6 +78,7 @@ def create(admin: Admin, /, name: str, **shape: Any) -> None:
     Example:
       shardkv keyspace create sessions --shards 32
       shardkv keyspace create people --partition range --split-at h --split-at p
+      shardkv keyspace create pages --cache --max-size 500M
     """
     created = admin.create_keyspace(name, **shape)
     if created.partition == "hash" and created.shards >= HASH_SHARDS_WARNING:
@@ -85,7 +88,8 @@ def create(admin: Admin, /, name: str, **shape: Any) -> None:
             err=True,
         )
     copies = f", {created.replicas} replicas" if created.replicas > 1 else ""
-    show(plain(created), f"Keyspace {name} is ready: {created.partition}, {counted(created.shards, 'shard')}{copies}.")
+    ready = f"Keyspace {name} is ready: {created.partition}, {counted(created.shards, 'shard')}{copies}."
+    show(plain(created), f"{ready}\n{limit_text(created)}".rstrip())
 
 
 @keyspace.command("list")
@@ -103,10 +107,8 @@ def list_keyspaces(admin: Admin) -> None:
         (each.name, each.partition, str(each.shards), size_text(each.bytes), each.state, str(each.replicas))
         for each in all_keyspaces
     ]
-    show(
-        {"keyspaces": plain(all_keyspaces)},
-        table(("keyspace", "partition", "shards", "size", "state", "replicas"), rows),
-    )
+    listing = table(("keyspace", "partition", "shards", "size", "state", "replicas"), rows)
+    show({"keyspaces": plain(all_keyspaces)}, "\n\n".join([listing, *size_tables(plain(all_keyspaces))]))
 
 
 @keyspace.command()

@@ -221,6 +221,8 @@ def create(
     sizes = f"{size_text(made.bytes)}, {size_text(made.copied_bytes)} of it new"
     saved = _keyspaces_of(made, counted(len(made.keyspaces) + len(made.omitted), "keyspace"))
     text = f"Created backup {made.id}: {saved}, {sizes}."
+    if made.caches:
+        text += f" It leaves out {counted(len(made.caches), 'cache')}: {', '.join(made.caches)}."
     show(plain(made), None if quiet else text)
 
 

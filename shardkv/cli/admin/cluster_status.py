@@ -6,6 +6,7 @@ import time
 from typing import Any
 
 from shardkv.cli.admin.backup_status import backup_lines
+from shardkv.cli.admin.keyspace_sizes import size_tables
 from shardkv.cli.admin_options import plain, size_text, time_text
 from shardkv.metrics import duration_text
 from shardkv.units import counted, table
@@ -144,7 +145,7 @@ def cluster_text(status: dict[str, Any]) -> str:
         shown = {process["name"] for process in status.get("processes", ())}
         parts += _others([process for process in cluster["processes"] if process["name"] not in shown])
         parts += [_nodes(cluster), *_disks(cluster), *_watches(cluster), *_replicas(cluster), *_zones(cluster)]
-        parts += [*cluster.get("notes", ()), *_jobs(cluster)]
+        parts += [*size_tables(cluster["keyspaces"]), *cluster.get("notes", ()), *_jobs(cluster)]
         parts += [*backup_lines(cluster, time.time()), *_advice(cluster)]
     hung = [each["name"] for each in status.get("processes", ()) if each["state"] == "not answering"]
     if cluster is None and hung:  # no metadata process gives advice

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
+from shardkv.cli.admin.keyspace_sizes import change_size, size_options
 from shardkv.cli.admin_options import (
     MOVES_SHOWN,
     confirm_zones,
@@ -29,26 +30,40 @@ RESTORE_HINT = "If you have a backup, put back the lost keys with `shardkv backu
 DATA = {"older": "a replica that was behind", "repaired": "the repaired store", "empty": "no data"}
 
 
-@click.command("set", short_help="Change the number of replicas of a keyspace.")
+@click.command("set", short_help="Change the replicas or the maximum size of a keyspace.")
 @click.argument("name", shell_complete=keyspaces)
-@click.option("--replicas", type=int, required=True, help="Copies of each shard: 1, 3 or 5.")
+@click.option("--replicas", type=int, help="Copies of each shard: 1, 3 or 5.")
+@size_options
 @click.option("--dry-run", is_flag=True, help="Only show the plan.")
 @click.option("--no-wait", is_flag=True, help="Return immediately; follow with `shardkv job watch`.")
 @yes_option
 @json_option()
 @with_admin
-def set_keyspace(admin: Admin, name: str, *, replicas: int, dry_run: bool, no_wait: bool, yes: bool) -> int:
-    """Change the number of replicas of a keyspace. It stays available. For all keyspaces, including later ones, use
-    `shardkv cluster set-replicas`.
+def set_keyspace(
+    admin: Admin, /, name: str, *, replicas: int | None, dry_run: bool, no_wait: bool, yes: bool, **limit: Any
+) -> int:
+    """Change the number of replicas of a keyspace, or its maximum size. It stays available. For the replicas of all
+    keyspaces, including later ones, use `shardkv cluster set-replicas`.
 
     The setting refill_bytes_s limits the rate of the copies. The command asks for confirmation only if the clocks of
-    the nodes differ by more than a second, or if the keyspace would no longer survive the loss of a zone.
+    the nodes differ by more than a second, if the keyspace would no longer survive the loss of a zone, or if it starts
+    to evict or becomes a cache.
 
     \b
     Example:
       shardkv keyspace set default --replicas 3 --dry-run
       shardkv keyspace set default --replicas 3
+      shardkv keyspace set uploads --max-size 20G
     """
+    if any(value is not None for value in limit.values()):
+        if replicas is not None or dry_run or no_wait:
+            raise click.UsageError(
+                "Change the size in a command of its own, without --replicas, --dry-run or --no-wait."
+            )
+        change_size(admin, name, limit, yes=yes)
+        return 0
+    if replicas is None:
+        raise click.UsageError("Pass --replicas, or some of --max-size, --when-full and --cache.")
     plan = admin.plan_replicas(name, replicas)
     show_plan(plan)
     confirm_zones(plan, yes=yes or dry_run)

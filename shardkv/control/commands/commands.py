@@ -13,7 +13,7 @@ from typing import Any, Literal, TypeVar, get_type_hints
 
 import msgspec
 
-from shardkv.control.commands import losses, restore, users
+from shardkv.control.commands import losses, restore, sizes, users
 from shardkv.control.commands.cluster_replicas import set_default_replicas
 from shardkv.control.jobs import replica_count
 from shardkv.control.jobs.colocation import plan_colocation
@@ -26,7 +26,7 @@ from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.job_documents import next_node_name
 from shardkv.control.state.replica_status import has_user_data
 from shardkv.errors import InvalidArgument
-from shardkv.topology.documents import CONTROLLER_SETTINGS, ControllerSettings, Partition, PlannedMove
+from shardkv.topology.documents import CONTROLLER_SETTINGS, ControllerSettings, Partition, PlannedMove, WhenFull
 from shardkv.topology.remedies import Step, refusal
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaTxn
@@ -120,6 +120,9 @@ def create_keyspace(
     shards: int = 16,
     split_at: Sequence[bytes] = (),
     replicas: int | None = None,
+    max_bytes: int | None = None,
+    when_full: WhenFull | None = None,
+    cache: bool | None = None,
 ) -> MetaTxn:
     cluster.require_current()
     topology, running = cluster.topology, cluster.available_nodes()
@@ -132,6 +135,7 @@ def create_keyspace(
         replicas=replicas,
         running=running,
         sites=cluster.sites,
+        limit=sizes.changed_limit(topology, None, max_bytes=max_bytes, when_full=when_full, cache=cache),
     )
 
 
@@ -335,6 +339,8 @@ ADMIN_COMMANDS: dict[str, AdminCommand] = {
     "merge_shards": _new_job(job_documents.submit_merge),
     "create_keyspace": _change_of("name", create_keyspace),
     "drop_keyspace": _change_of("name", keyspaces.drop_keyspace),
+    "set_size": _change_of("keyspace", sizes.set_size),
+    "confirm_size": _change_of("keyspace", sizes.confirm_size),
     "set_replicas": _new_job(replica_count.submit_replicas),
     "set_default_replicas": _change_of("replicas", set_default_replicas),
     "recover": _change_of("lost", recovery.recover),
@@ -355,6 +361,7 @@ NEED_REPORTS = frozenset(
     ADMIN_COMMANDS[name]
     for name in (
         "create_keyspace",
+        "confirm_size",
         "set_replicas",
         "set_default_replicas",
         "remove_node",

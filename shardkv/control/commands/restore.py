@@ -266,6 +266,9 @@ def _swap_some(builder: MetaTxnBuilder, staging: KeyspaceDocument, restoring: Re
     if restoring.phase == "clearing" and _clear(builder, staging.name, restoring.target):
         restoring = replace(restoring, phase="renaming")
     target = replace(staging, name=restoring.target, restoring=None, restored_from=restoring.source)
+    replaced = builder.topology.keyspace_documents.get(restoring.target)
+    if replaced is not None and not replaced.dropped:  # Z4 of the node's `sizes` package
+        target = replace(target, limit=replaced.limit, size_changes=replaced.size_changes)
     if restoring.phase == "renaming" and _rename(builder, staging.name, restoring):
         staging = replace(staging, restoring=None, dropped=True)
     else:

@@ -35,7 +35,7 @@ from shardkv.topology.documents import (
     ShardDocument,
     ShardIdsDocument,
 )
-from shardkv.topology.history import NEWS_COUNTER, REBUILD_COUNTER, has_ended, history_of, rebuilds
+from shardkv.topology.history import NEWS_COUNTER, REBUILD_COUNTER, has_ended, history_of, later_limits, rebuilds
 from shardkv.topology.id_ranges import contains, united
 from shardkv.topology.remedies import Step, refusal
 from shardkv.topology.view import Topology
@@ -122,7 +122,14 @@ def news(current: Topology, saved: Topology, refuted: Collection[int] = ()) -> I
         unknown = [each for each in group.theirs if each.id not in current.shards and not has_ended(current, each.id)]
         obsolete += [shard.id for shard in unknown if shard.dropped or _has_ended(shard.keyspace, current, saved)]
         parts.append(_passed_over(group, unknown, current, saved) if is_newer or unknown else {})
-    return filter(None, [_counters(current, saved, obsolete), *parts])
+    return filter(None, [_counters(current, saved, obsolete), *_limits(current, saved), *parts])
+
+
+def _limits(current: Topology, saved: Topology) -> Iterator[Documents]:
+    """Yield the limits that were set after those in the metadata. The earlier ones may evict."""
+    for name in later_limits(saved, current):
+        ours, theirs = current.keyspace_documents[name], saved.keyspace_documents[name]
+        yield {f"{KEYSPACES}{name}": replace(ours, limit=theirs.limit, size_changes=theirs.size_changes)}
 
 
 def news_txn(current: Topology, saved: Topology, node: str) -> MetaTxn | None:

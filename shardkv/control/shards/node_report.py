@@ -26,6 +26,8 @@ class ShardReport(msgspec.Struct, frozen=True, array_like=True):
     """Why no token divides them: see `shardkv.control.balance.load_split`."""
     stored_bytes: int | None = None
     """What a copy of it takes on disk: after compression, and with its hidden rows. 0.4.0 does not send it."""
+    live_bytes: int | None = None
+    """Size of its live keys and values. None unless its keyspace has a maximum size, and it was counted."""
 
     @property
     def steady_ops_s(self) -> float:
@@ -168,3 +170,5 @@ class NodeReport(msgspec.Struct, frozen=True):
     """Size of its files, as in `Node`. 0.4.0 does not send these three."""
     busy: float | None = None
     """Share of about the last 15 seconds in which its event loop used a core, from 0 to 1."""
+    evicted_keys: dict[str, int] = {}
+    """By keyspace: the keys that it has evicted since its start."""

@@ -31,6 +31,7 @@ from shardkv.topology.documents import (
     Partition,
     PendingPlacement,
     ShardDocument,
+    SizeLimit,
 )
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaTxn
@@ -50,6 +51,7 @@ def create_keyspace(
     replicas: int | None = None,
     running: Collection[str] | None = None,
     sites: Mapping[str, NodeSite] | None = None,
+    limit: SizeLimit | None = None,
 ) -> MetaTxn:
     """Return the first transaction of a new keyspace; `place_piece` returns the others.
 
@@ -71,7 +73,7 @@ def create_keyspace(
         replicas = topology.cluster.replicas if topology.cluster is not None else 1
     check_replicas(topology, replicas, len(active_nodes(topology)))
     nodes = active_nodes(topology) if running is None else running_first(active_nodes(topology), running, replicas)
-    return _first_piece(topology, name, partition, shards, split_at, replicas, nodes, sites)
+    return _first_piece(topology, name, partition, shards, split_at, replicas, nodes, sites, limit)
 
 
 def active_nodes(topology: Topology) -> list[str]:
@@ -108,6 +110,7 @@ def _first_piece(
     replicas: int,
     nodes: list[str],
     sites: Mapping[str, NodeSite] | None,
+    limit: SizeLimit | None = None,
 ) -> MetaTxn:
     """Reserve shard ids, and place the first shards."""
     split_keys = sorted(set(split_at) - {b""})
@@ -117,7 +120,14 @@ def _first_piece(
     builder.require_unchanged(CLUSTER_KEY)  # it has the default number of replicas
     builder.put(SHARD_ID_COUNTER, CounterDocument(placing.first_id + count))
     keyspace = KeyspaceDocument(
-        name, partition, shards=count, placing=placing, replicas=replicas, first_id=placing.first_id
+        name,
+        partition,
+        shards=count,
+        placing=placing,
+        replicas=replicas,
+        first_id=placing.first_id,
+        limit=limit,
+        size_changes=int(limit is not None),
     )
     builder.put(f"{KEYSPACES}{name}", keyspace)
     return _place_some(builder, keyspace, placing, sites)

@@ -6,6 +6,7 @@
     copy_advice, balance_advice, certificate_expiry, disk_advice, link_advice, machine_advice, repair_advice,
     slow_nodes, stalled_follow, zone_status
                                 one subject of advice each
+    keyspace_sizes              the fields and the advice for keyspaces with a maximum size
     comparison, recorded_range  the results of `cluster verify` and `cluster history`
 
 Invariants: the result classes are public, and are sent as maps between releases. So a new field needs a default, and no

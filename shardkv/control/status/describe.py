@@ -24,6 +24,7 @@ from shardkv.control.state.replica_status import (
 from shardkv.control.status.advice import advise
 from shardkv.control.status.balance_advice import balance_notes
 from shardkv.control.status.copy_advice import disk_problem
+from shardkv.control.status.keyspace_sizes import size_fields
 from shardkv.control.status.link_advice import link_problems
 from shardkv.control.status.repair_advice import repair_notes
 from shardkv.control.status.slow_nodes import slow_links, slow_nodes
@@ -179,6 +180,7 @@ def describe_keyspaces(cluster: ClusterState, only: str | None = None) -> list[K
                 behind=describe_behind(cluster, [*shards.values()]) if only is None else [],
                 unavailable=sum(not is_available(cluster, each) for each in shards.values()) if only is None else None,
                 sharing_hosts=sum(hosts_of(cluster, shard) < copies_of(shard) for shard in shards.values()),
+                **size_fields(cluster, document),
             )
         )
     return keyspaces

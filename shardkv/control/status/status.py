@@ -29,6 +29,7 @@ from shardkv.topology.documents import (
     Partition,
     PlannedMove,
     TopologyBound,
+    WhenFull,
 )
 from shardkv.topology.remedies import Advice, Step
 
@@ -165,6 +166,16 @@ class Keyspace(msgspec.Struct, frozen=True, omit_defaults=True):
     """Number of shards with several copies on one host."""
     unavailable: int | None = None
     """Number of shards that can be neither read nor written; None: unknown."""
+    max_bytes: int | None = None
+    """The limit on its keys and values; None: it has none, and the next fields do not apply."""
+    when_full: WhenFull | None = None
+    """refuse: writes beyond `max_bytes` raise `KeyspaceFull`. evict: keys that were not used recently are deleted."""
+    cache: bool = False
+    """Whether it is a cache, which evicts, and which backups leave out."""
+    used_bytes: int | None = None
+    """What counts towards `max_bytes`: its live keys and values; None while the size of any shard is unknown."""
+    evicted_keys: int = 0
+    """Number of its keys that the nodes have evicted, each since its start."""
 
 
 class Node(msgspec.Struct, frozen=True, omit_defaults=True):

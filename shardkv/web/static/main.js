@@ -6,6 +6,7 @@ import { clock } from "./format.js";
 import { showHealth, showPanels } from "./panels.js";
 import { showQueues } from "./queues.js";
 import { showShards } from "./shards.js";
+import { showSizes } from "./sizes.js";
 
 const POLL_MS = 2000;
 // Not relative: fetch refuses a URL with a login, which the address of the page may have.
@@ -32,6 +33,7 @@ function show(cluster) {
   showQueues(cluster);
   showCharts(cluster);
   showShards(cluster);
+  showSizes(cluster);
 }
 
 function showOffline() {

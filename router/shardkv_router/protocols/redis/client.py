@@ -14,6 +14,7 @@ from shardkv.wire.hello import WRONG_LOGIN
 from shardkv_router.protocols.backend import ProtocolBackend
 from shardkv_router.protocols.login import PeerLogin
 from shardkv_router.protocols.redis.database import DATABASES, Database
+from shardkv_router.protocols.redis.limits import limit_of
 from shardkv_router.protocols.redis.multi import Multi
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.patterns import Pattern
@@ -177,12 +178,13 @@ class RedisConnectionState:
         """CONFIG GET pattern [pattern ...]: the settings that tools ask for."""
         if len(words) - 2 > CONFIG_PATTERNS_MAX:
             raise wrong_arity(b"config|get")
+        limit = limit_of(self.db)
         settings = {
             b"save": b"",
             b"appendonly": b"yes",
             b"databases": b"%d" % DATABASES,
-            b"maxmemory": b"0",
-            b"maxmemory-policy": b"noeviction",
+            b"maxmemory": b"%d" % limit.maxmemory,
+            b"maxmemory-policy": limit.policy.encode(),
             b"timeout": b"%d" % (ceil(idle_timeout_ms(self.db.limits) / 1000)),
             b"maxclients": b"%d" % self.db.limits.connections_max,
         }

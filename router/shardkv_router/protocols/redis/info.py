@@ -16,6 +16,7 @@ from shardkv import __version__
 from shardkv.wire.redis import RedisTotals
 from shardkv_router.protocols.redis.client import REDIS_VERSION, RedisConnectionState
 from shardkv_router.protocols.redis.database import CONTEXTS
+from shardkv_router.protocols.redis.limits import limit_of, use_of
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.replies import Verbatim, shown
 from shardkv_router.protocols.steps import Steps, wait_for
@@ -28,6 +29,11 @@ def info(client: RedisConnectionState, words: Words) -> Steps[Verbatim]:
     wanted = {shown(word).lower() for word in words[1:]}
     everything = not wanted or wanted & {"all", "default", "everything"}
     sections = _sections(client, (yield from wait_for(client.server.all_totals)))
+    if (limit := limit_of(client.db)).maxmemory:
+        used_bytes, sections["Stats"]["evicted_keys"] = yield from wait_for(partial(use_of, client.db))
+        sections["Memory"] |= {**_size("maxmemory", limit.maxmemory), "maxmemory_policy": limit.policy}
+        if used_bytes is not None:  # tools compare it with the limit
+            sections["Memory"] |= _size("used_memory", used_bytes)
     if everything or "keyspace" in wanted:
         sections["Keyspace"] = yield from wait_for(partial(_keyspace, client, exact="keyspace" in wanted))
     texts = [

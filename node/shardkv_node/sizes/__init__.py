@@ -1,0 +1,37 @@
+"""Holds a keyspace to its maximum size: refuses writes beyond it, or evicts keys. docs/sizes.md is for users.
+
+    service     the `Sizes` of a node: follows the topology, and passes writes, reads and calls to the next files
+    keyspace    one keyspace on one node: its total, the exchange with the other primaries, and who evicts
+    admission   which writes must wait, and which are refused
+    shard       the size of one served shard: counted once by a scan, then kept current by its writes
+    live_bytes  a sum of sizes from which expired rows leave
+    recency     when keys were last used
+    evictor     finds the keys to evict in one shard, and deletes them
+
+Nothing here is stored. A primary counts a shard when it starts to serve it, so followers, moves, splits and backups
+need no rule of their own. An eviction is an ordinary delete, which replicas and watches see like any other.
+
+The rules, each with what happens without it:
+
+Z1  An eviction gets its keys while its group is formed, and only if the newest view has a keyspace that evicts.
+    Otherwise one that waited in the queue deletes keys after eviction was turned off.
+Z2  A shard evicts only after the node has had a view from the metadata store since it began to serve it, and
+    `Admin.set_size` returns only when all primaries have the setting. Otherwise a node that is cut off, or one that has
+    predicted its own takeover, evicts by an old setting.
+Z3  A node saves the end of eviction before it reports it, and metadata without it is outdated (topology/history.py).
+    Otherwise a restored or rebuilt store turns eviction on again.
+Z4  A restored keyspace keeps the limit that its name has now, and never gets one from the backup. Otherwise the
+    restore of an old backup evicts the data that it has brought back.
+Z5  An eviction omits keys that a transaction has claimed, or that were used since they were chosen. Otherwise a key
+    changes between the check and the commit of a transaction.
+Z6  Between two exchanges of sizes, each primary adds at most its part of a twentieth of the maximum. Further writes
+    wait. Otherwise writers outrun the count, the eviction, or the news from other nodes.
+Z7  A write is refused only if it adds bytes, and only after its write id was looked up. A transaction is judged as a
+    whole, by its home, before the commit point. Otherwise a full keyspace cannot be emptied, a retry denies a write
+    that was applied, or a transaction is torn.
+Z8  While a keyspace has a limit, no node or router of an earlier version may join, or start in the directory of a
+    node. It would ignore the limit.
+
+The tests are in tests/node/sizes/ and tests/cluster/test_sizes.py, and the removals in
+tests/simulation/size_removals.py.
+"""

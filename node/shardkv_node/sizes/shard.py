@@ -1,0 +1,136 @@
+"""`ShardSize`: the bytes in the live keys and values of one served shard.
+
+A scan counts the rows once. Each later write looks up the rows that it replaces.
+
+Invariant: the total has exactly the rows below `uncounted`, as they are after the last group that was sequenced. That
+group may still be in flight, so a scan takes its keys from `last_rows`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from shardkv_node.engine.rows.source import ScanPage
+from shardkv_node.engine.store import Store
+from shardkv_node.ownership import ServingPeriod
+from shardkv_node.reads.long_calls import STEP_BYTES, STEP_ROWS
+from shardkv_node.runtime.node_context import NodeContext
+from shardkv_node.sizes.live_bytes import LiveBytes
+from shardkv_node.sizes.recency import RowSampler, Timeline
+
+Row = tuple[int, int]
+"""The size of a key with its value, and its expiry."""
+ABSENT: Row = 0, 0
+
+
+class ShardSize:
+    """The size of a shard during one period."""
+
+    def __init__(self, context: NodeContext, period: ServingPeriod) -> None:
+        self.period = period
+        self._views = context.views
+        self._store: Store = context.store
+        self._tablet = context.store.tablets.find(period.tablet)
+        self.live = LiveBytes()
+        self.uncounted: bytes | None = b""
+        """The key at which the count continues. None: it has finished."""
+        self.is_damaged = False
+        """Whether rows could not be read. Writes do not wait for its count then."""
+        self.last_rows: Mapping[bytes, Row] = {}
+        """What the last group writes."""
+        self.candidates: dict[bytes, Row] = {}
+        """Rows that were chosen for eviction, and not written since."""
+        self.sample = RowSampler()
+        self.timeline = Timeline(self._store.groups.last_version, self._store.time_ms())
+
+    @property
+    def is_counted(self) -> bool:
+        return self.uncounted is None
+
+    def start_over(self) -> None:
+        """Forget the count, after an error."""
+        self.live = LiveBytes()
+        self.uncounted = b""
+        self.is_damaged = True
+        self.candidates.clear()
+
+    def size_of(self, key: bytes) -> int:
+        """Return the size of an applied row; 0 if there is none. Raises StorageError."""
+        value = self._tablet.get(key)
+        return 0 if value is None else len(key) + len(value)
+
+    def _applied(self, key: bytes) -> Row:
+        value = self._tablet.get(key)  # far faster than `get_row` for a new key
+        if value is None:
+            return ABSENT
+        if not self.live.has_had_ttls:
+            return len(key) + len(value), 0
+        row = self._tablet.get_row(key)
+        return ABSENT if row is None else (len(key) + len(value), row[2])
+
+    def write(self, rows: Mapping[bytes, Row]) -> int:
+        """Count the rows of a group that was just sequenced. Returns the growth, or for uncounted keys, the most that
+        it can be. Raises StorageError."""
+        self.last_rows = rows
+        live, sample, uncounted = self.live, self.sample, self.uncounted
+        now_ms = self._store.time_ms()
+        version = self._store.groups.last_version
+        growth = -live.total
+        for key, (size, expiry_ms) in rows.items():
+            if uncounted is not None and key >= uncounted:
+                growth += size
+                continue
+            old_size, old_expiry_ms = self.candidates.pop(key) if key in self.candidates else self._applied(key)
+            if old_size:
+                live.remove(old_size, old_expiry_ms, now_ms)
+            if size:
+                live.add(size, expiry_ms, now_ms)
+                sample.put(key, version, size, expiry_ms)
+            else:
+                sample.delete(key)
+        sample.trim(now_ms)
+        self.timeline.mark(version, now_ms)
+        return growth + live.total
+
+    def scan(self, start: bytes) -> ScanPage | None:
+        """Return the next applied rows, and add some to the sample. None: call it again. Raises StorageError."""
+        tablets = [self.period.tablet]
+        if not self._store.ready_to_scan(tablets):
+            return None
+        page = self._store.scan_page(
+            tablets,
+            start,
+            None,
+            limit=STEP_ROWS,
+            bytes_max=STEP_BYTES,
+            with_expiries=True,
+            with_versions=True,
+            shards=[self._views.newest.shards.get(self.period.shard)],
+        )
+        assert page.versions is not None and page.expiries is not None
+        for place in self.sample.chosen(page.keys):
+            key = page.keys[place]
+            if key not in self.last_rows:
+                self.sample.put(key, page.versions[place], len(key) + len(page.values[place]), page.expiries[place])
+        self.sample.trim(self._store.time_ms())
+        return page
+
+    def count_step(self) -> None:
+        """Count the next rows. Requires: no group is in flight that `write` has not seen. Raises StorageError."""
+        start = self.uncounted
+        assert start is not None
+        page = self.scan(start)
+        if page is None:
+            return
+        assert page.expiries is not None
+        stop, now_ms = page.frontier, self._store.time_ms()
+        written = {key: row for key, row in self.last_rows.items() if start <= key and (stop is None or key < stop)}
+        if written or any(page.expiries):
+            stored = zip(page.keys, page.values, page.expiries, strict=True)
+            rows = {key: (len(key) + len(value), expiry_ms) for key, value, expiry_ms in stored} | written
+            for size, expiry_ms in rows.values():
+                self.live.add(size, expiry_ms, now_ms)
+        else:
+            self.live.add(sum(map(len, page.keys)) + sum(map(len, page.values)), 0, now_ms)
+        self.uncounted = stop
+        self.is_damaged = self.is_damaged and stop is not None

@@ -1,0 +1,207 @@
+"""Keyspaces with a maximum size. The rules are in the node's `sizes` package."""
+
+from shardkv import Client, errors
+from shardkv.wire.checks import DELETE, PUT
+from shardkv.wire.frames import Write
+from tests.simulation import scheduler
+from tests.simulation.cluster import ROUTERS, Shape
+from tests.simulation.operations import LOCATION, attempt
+from tests.simulation.scheduler import rng
+from tests.simulation.sizes import MAX_BYTES, NAME, FullKeyspace
+from tests.simulation.stage import Sender, Stage, put
+from tests.simulation.story import Story, expect
+
+EVICTED = "Keys were evicted from a keyspace that does not evict"
+
+
+def _quiet_story(nodes=2, **shape):
+    story = Story(Shape(nodes=nodes, replicas=1, shards=1, **shape))
+    story.clients.stop()
+    return story
+
+
+def _through_changes_and_faults(**options):
+    """The clients of the story check that `default` loses nothing."""
+    story = Story(Shape(nodes=4, replicas=3, shards=1), calls_s=1)
+    full = FullKeyspace(story, partition=rng.choice(["hash", "range"]), replicas=rng.choice([1, 3, 3]), **options)
+    full.fill(MAX_BYTES * 3 // 4)
+    with full.db.watch(initial=True, keep=600) as watch:
+        full.start(pause_s=0.1)
+        for fault in "kill", "lose_replies", rng.choice(["pause", "power_loss", "terminate", "depose"]):
+            full.change_shards()
+            primary = rng.choice(story.cluster.topology.keyspaces[NAME].shards).node
+            story.faults.strike(fault, primary, rng.choice([0.3, 2.5]))
+            scheduler.run(1.5)
+        story.admin.wait_ready(timeout=30)
+        scheduler.run(1.5)
+        full.stop()
+        scheduler.run(2)
+        watched = {}
+        watch.catch_up()
+        while not watch.is_caught_up:
+            watched |= {event.key: event.value for event in watch.poll(1)}
+    rows = dict(full.db.scan())
+    expect({key: value for key, value in watched.items() if value is not None} == rows, "A watch has other keys.")
+    size = sum(map(len, rows)) + sum(map(len, rows.values()))
+    (used,) = (each.used_bytes for each in story.admin.keyspaces() if each.name == NAME)
+    expect(used == size, f"The status says {used} bytes, but the keyspace has {size}.")
+    expect(size > 0.85 * MAX_BYTES, f"The keyspace is not full: it has {size} bytes.")
+    return full, rows, size
+
+
+def cache_stays_full_through_changes_and_faults():
+    full, _, size = _through_changes_and_faults(cache=True)
+    expect(not full.refused, "A cache has refused a write.")
+    expect(size <= MAX_BYTES, f"A cache stays at {size} bytes.")
+    return full.end()
+
+
+def full_keyspace_refuses_through_changes_and_faults():
+    full, rows, _ = _through_changes_and_faults()
+    expect(full.acknowledged <= rows.keys(), f"{EVICTED}.")
+    expect(full.refused.isdisjoint(rows), "A transaction was refused, and applied.")
+    full.db.delete_many(sorted(rows)[: len(rows) // 2])
+    expect(attempt(full.fill, MAX_BYTES // 4) is None, "Deletes make no room.")
+    return full.end()
+
+
+def writers_are_faster_than_the_news_of_their_writes():
+    story = _quiet_story(nodes=3, sync_s=0.0005, latency_s=0.0005)
+    full = FullKeyspace(story)
+    full.fill(MAX_BYTES * 3 // 4)
+    full.start(pause_s=0.0005, atomic_share=0)
+    story.faults.cut_links([("node-1", "node-2"), ("node-1", "node-3"), ("node-2", "node-3")], 0.2)
+    scheduler.run(0.41)
+    full.stop()
+    return full.end()
+
+
+def eviction_is_turned_off_while_a_node_misses_the_metadata():
+    story = _quiet_story()
+    full = FullKeyspace(story, when_full="evict")
+    full.fill(MAX_BYTES)
+    story.faults.strike("cut_from_meta", "node-1", 9)
+    while attempt(story.admin.set_size, NAME, 0):
+        pass
+    expect(full.fill(2 * MAX_BYTES) <= full.keys(), f"{EVICTED} any more.")
+    return full.end()
+
+
+def eviction_is_turned_off_while_one_waits_for_the_disk():
+    story = _quiet_story(nodes=1)
+    full = FullKeyspace(story, when_full="evict", shards=1)
+    keys = full.fill(MAX_BYTES * 3 // 4)
+    sender, machine = Sender(), story.cluster.machines["node-1"]
+    machine.disk.slow_s = 3
+    slow_write = sender.write(b"slow", b"")
+    scheduler.run(0.1)
+    for change in {"max_bytes": MAX_BYTES // 5}, {"when_full": "refuse"}:  # `set_size` would wait for the disk
+        story.admin._connection.change("set_size", {"keyspace": NAME, **change}, None, dict)
+        scheduler.run(0.3)
+    assert not slow_write.is_done
+    machine.disk.slow_s = 0
+    scheduler.run(6)
+    expect(keys <= full.keys(), f"{EVICTED} any more.")
+    return full.end()
+
+
+def metadata_from_before_eviction_was_turned_off_returns():
+    story = _quiet_story()
+    cluster, full = story.cluster, FullKeyspace(story, when_full="evict")
+    snapshot = cluster.save_directory("meta")
+    story.admin.set_size(NAME, 0)
+    keys = full.fill(2 * MAX_BYTES)
+    cluster.was_outdated = True
+    cluster.replace_directory("meta", snapshot)
+    cluster.start("meta")
+    scheduler.run(5)
+    expect(keys <= full.keys(), f"{EVICTED} any more.")
+    cluster.rebuild()
+    story.admin.wait_ready(timeout=30)
+    scheduler.run(2)
+    expect(keys <= full.keys(), f"{EVICTED} after a rebuild.")
+    return full.end()
+
+
+def metadata_is_lost_just_after_eviction_was_turned_off():
+    story = _quiet_story()
+    cluster, full = story.cluster, FullKeyspace(story, when_full="evict")
+    story.admin.set_size(NAME, 0)
+    cluster.lose_metadata()
+    cluster.rebuild()
+    story.admin.wait_ready(timeout=30)
+    expect(full.fill(2 * MAX_BYTES) <= full.keys(), f"{EVICTED} after a rebuild.")
+    return full.end()
+
+
+def backup_of_a_keyspace_that_evicted_is_restored():
+    story = _quiet_story()
+    admin, full = story.admin, FullKeyspace(story, when_full="evict", shards=1)
+    keys = full.fill(MAX_BYTES * 3 // 4)
+    admin.create_backup(LOCATION, keyspaces=[NAME])
+    admin.set_size(NAME, MAX_BYTES // 2, when_full="refuse")
+    admin.restore_backup(LOCATION, keyspace=NAME, replace=True)
+    scheduler.run(2)
+    expect(keys == full.keys(), f"{EVICTED}, after a restore.")
+    expect(isinstance(attempt(full.db.put, "more", "x"), errors.KeyspaceFull), "A restore has removed the limit.")
+    restored = admin.restore_backup(LOCATION, keyspace=NAME, as_name="copy")
+    expect(f"--max-size {MAX_BYTES} --when-full evict" in restored.remedies[0].text, "A limit was dropped silently.")
+    expect(admin.keyspaces()[0].max_bytes is None, "A new keyspace has the limit of its backup.")
+    return full.end()
+
+
+def oldest_key_is_locked_by_a_transaction():
+    s = Stage()
+    old = s.b + b"old"
+    version = s.db.put(old, bytes(1000))
+    s.admin.set_size("default", 10_000, when_full="evict")
+    commit = s.pause_before_commit(1.5, {s.a: put(b"new")}, {old: version})
+    for number in range(20):
+        s.db.put(s.b + b"%d" % number, bytes(1000))
+    expect(s.db.get(s.b + b"0") is None, "A lock stops the eviction of other keys.")
+    expect(commit.is_done or s.db.get(old) is not None, "A key was evicted between its check and the commit.")
+    assert not commit.is_done
+    commit.wait()
+    s.admin.set_size("default", 0)
+    return s.end()
+
+
+def writes_meet_a_full_keyspace():
+    s = Stage()
+    s.admin.set_size("default", 20_000)
+    a, b, session = s.a + b"x", s.b + b"x", rng.randbytes(16)
+
+    def write_once(*, again):
+        return s.db.send(Write(0, 0, 0, None, session, 1, PUT, [a], [bytes(9000)], again=again)).wait()
+
+    write_once(again=False)
+    s.db.put(a, b"")
+    s.db.put(b, bytes(19_000))
+    scheduler.run(0.1)
+    expect(not isinstance(write_once(again=True), Exception), "The retry of an applied write is refused.")
+    growing = s.db.commit({a: put(b"a"), s.c: put(bytes(2000))}).wait()
+    expect(isinstance(growing, errors.KeyspaceFull), "A transaction exceeds the maximum.")
+    s.expect_values({a: b"", s.c: None})
+    s.admin.set_size("default", 10_000)
+    expect(s.db.commit({a: put(bytes(18_000)), b: put(b"")}).succeeds, "A transaction that shrinks is refused.")
+    expect(s.db.write(a, bytes(17_000)).succeeds, "A put that shrinks is refused.")
+    expect(s.db.commit({a: (DELETE, b"", 0), b: (DELETE, b"", 0)}).succeeds, "A delete is refused.")
+    s.admin.set_size("default", 0)
+    return s.end()
+
+
+def queue_is_drained_in_a_full_keyspace():
+    story = _quiet_story()
+    full = FullKeyspace(story)
+    with Client(ROUTERS, keyspace=NAME, timeout=10) as db:
+        queue = db.queue("jobs")
+        queue.put_many([bytes(500)] * 150)
+        story.admin.set_size(NAME, MAX_BYTES // 10)
+        expect(isinstance(attempt(queue.put, b"more"), errors.KeyspaceFull), "A job exceeds the maximum.")
+
+        def drain():
+            while jobs := queue.take_many(25, wait=0):
+                queue.finish_many(jobs)
+
+        expect(attempt(drain) is None and attempt(queue.put, b"more") is None, "A full queue cannot be drained.")
+    return full.end()
