@@ -16,6 +16,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import accumulate, compress, pairwise
+from math import ceil, sqrt
 from operator import add, attrgetter, itemgetter
 
 from shardkv.errors import InvalidArgument
@@ -39,6 +40,9 @@ ROWS_EXAMINED_MAX = 4 * 1024
 
 ROWS_AFTER_SKIP, ROWS_AFTER_DEAD = 2, 16
 """Minimum rows of a round after a known gap, and after a round without live rows. More dead rows are likely there."""
+
+SHARE_DEVIATIONS = 2.5
+"""With this many standard deviations to spare, about nine of ten pages over 16 tablets take one round."""
 
 OVERLAY_SHARE = 4
 """The oldest part of a round is not merged row by row if it has more than this many times the rows of all others
@@ -202,7 +206,7 @@ def merge_page(
             return page
         missing = ROWS_EXAMINED_MAX if limit is None else limit - len(page.keys)
         rows = max(rows, missing)
-        parts, edge = _read_round(sources, start, stop, reverse, rows, -(-rows // tablets), room_bytes, shards, page)
+        parts, edge = _read_round(sources, start, stop, reverse, rows, tablets, room_bytes, shards, page)
         keys, values = _live_rows(parts, now_ms, keys_only=keys_only)
         _put_in_scan_order(keys, values, edge, reverse=reverse)
         found, examined = len(keys), sum([high - low for _, low, high in parts])
@@ -245,6 +249,16 @@ def merge_page(
         rows = 2 * rows if found else max(2 * rows, ROWS_AFTER_DEAD)
 
 
+def _largest_share(rows: int, tablets: int) -> int:
+    """Return how many of the next rows of a hash keyspace one tablet is likely to have at most.
+
+    A round ends where the first tablet runs out. With only the average from each, a page would take several rounds,
+    and each round costs a seek in every source.
+    """
+    average = rows / tablets
+    return min(rows, ceil(average + SHARE_DEVIATIONS * sqrt(average)))
+
+
 def _put_in_scan_order(keys: list[bytes], values: list[bytes], edge: bytes | None, *, reverse: bool) -> None:
     """Remove the rows of a round that are beyond its end, and reverse the others for a reverse scan."""
     if keys and edge is not None and (keys[0] < edge if reverse else keys[-1] >= edge):
@@ -264,18 +278,19 @@ def _read_round(
     stop: bytes | None,
     reverse: bool,  # noqa: FBT001
     rows: int,
-    rows_each: int,
+    tablets: int,
     bytes_max: int,
     shards: Mapping[int, ShardDocument] | None,
     page: ScanPage,
 ) -> tuple[list[Part], bytes | None]:
     """Return the rows of the first part of [start, stop), oldest source first, and the end of this part; see `Span`.
 
-    Some sources have also rows after the end. `rows`: maximum number of rows of a source; `rows_each`: how many of them
-    are probably needed. The first source usually has most rows, so the others are read only up to its last one.
+    Some sources have also rows after the end. `rows`: how many are needed from all `tablets` together. The first
+    source usually has most rows, so the others are read only up to its last one.
     """
     low_edge, high_edge = start, stop
-    if rows < len(sources):
+    rows_each = rows if tablets == 1 else _largest_share(rows, tablets)
+    if rows < tablets:  # then some of them need not be read
         sources, low_edge, high_edge = _nearest(sources, start, stop, reverse=reverse, rows=rows)
     parts: list[Part] = []
     part_shards: list[ShardDocument | None] = []

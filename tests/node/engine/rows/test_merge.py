@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from bisect import bisect_left
 
 import pytest
@@ -147,7 +148,7 @@ def test_merge_newest_equals_a_dict(runs: list[dict[bytes, bytes | None]], drop:
 @pytest.mark.parametrize("reverse", [False, True])
 def test_a_page_of_few_rows_reads_only_the_sources_that_have_them(reverse: bool) -> None:
     sources = [Peeked({b"%03d" % key: b"v" for key in range(first, 1000, 100)}, [2]) for first in range(100)]
-    page = merge_page(sources, b"", None, reverse=reverse, limit=3, bytes_max=1000, keys_only=True)
+    page = merge_page(sources, b"", None, reverse=reverse, limit=3, bytes_max=1000, keys_only=True, tablets=100)
     assert page.keys == ([b"999", b"998", b"997"] if reverse else [b"000", b"001", b"002"])
     assert sum(source.reads for source in sources) == 3
 
@@ -178,3 +179,27 @@ def test_a_small_page_reads_a_source_once() -> None:
     page = merge_page([source], b"", None, reverse=False, limit=5, bytes_max=1 << 20, keys_only=False)
     assert len(page.keys) == 5
     assert source.reads == 1
+
+
+class Counted(Chunked):
+    """One that returns as many rows as it is asked for, as tables do."""
+
+    def read(self, start: bytes, stop: bytes | None, *, reverse: bool, rows: int, bytes_max: int) -> Span:
+        self.sizes = [rows]
+        return super().read(start, stop, reverse=reverse, rows=rows, bytes_max=bytes_max)
+
+
+@pytest.mark.parametrize("limit", [20, 200])
+def test_a_page_over_many_tablets_usually_takes_one_round(limit: int) -> None:
+    rng = random.Random(0)
+    tablets = [{} for _ in range(16)]
+    for number in range(5000):
+        rng.choice(tablets)[b"%04d" % number] = b"value"
+    sources = [Counted(rows, [1]) for rows in tablets]
+    firsts = range(0, 4000, 100)
+    for first in firsts:
+        page = merge_page(
+            sources, b"%04d" % first, None, reverse=False, limit=limit, bytes_max=9999, keys_only=True, tablets=16
+        )
+        assert page.keys == [b"%04d" % number for number in range(first, first + limit)]
+    assert sources[0].reads <= 1.3 * len(firsts)
