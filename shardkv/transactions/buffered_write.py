@@ -5,6 +5,7 @@ Invariant: a key has one `BufferedWrite`, which has the effect of all its writes
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import NamedTuple
 
 from shardkv.errors import InvalidNumber
@@ -41,6 +42,8 @@ class BufferedWrite(NamedTuple):
 
 ABSENT = StoredRow(None, 0, 0)
 DELETION = BufferedWrite(DELETE, b"", 0)
+value_of = attrgetter("value")
+"""Returns the value of a `StoredRow` or a `BufferedWrite`."""
 
 
 def applied(key: bytes, row: StoredRow, change: BufferedWrite) -> StoredRow:
