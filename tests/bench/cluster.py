@@ -8,9 +8,10 @@ neither has anything left to do; reads begin after the flush that follows the wr
 of 0.1 s, because a machine's speed drifts. Ratios are medians over the turns, or else over the rounds. What is not
 installed is left out, and said.
 
-Cores: the rows against one Redis server (`one_*`) pin nothing. In the others, the load generator or client has the last
-core; all processes of a contender may use the others (on two cores: share one). Their rows of a single blocking caller
-run everything on one core: with a hop between cores in every call, the hops would be what is measured.
+Cores: the rows against one Redis server (`one_*`) and a Redis Cluster (`sharded_*`) pin nothing. In the others, the
+load generator or client has the last core; all processes of a contender may use the others (on two cores: share one).
+Their rows of a single blocking caller run everything on one core: with a hop between cores in every call, the hops
+would be what is measured.
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ from tests.bench.cluster_servers import (
     missing,
     ours,
     redis,
+    redis_cluster,
     twemproxy,
     versions,
 )
@@ -70,6 +72,10 @@ STARTS: dict[str, dict[str, Start]] = {
     "one_tcp": {
         OURS: lambda place: by_hand(place, "always", nodes=3),
         PEER: lambda place: redis(place, "always"),
+    },
+    "sharded": {
+        OURS: lambda place: ours(place, "always", nodes=3),
+        PEER: lambda place: redis_cluster(place, "always", primaries=3),
     },
     "direct": {
         OURS: lambda place: ours(place, "interval", nodes=1, direct=True),
@@ -112,6 +118,7 @@ NEEDED = {
     "one": [REDIS, "hiredis"],
     "one_node": [REDIS, "hiredis"],
     "one_tcp": [REDIS, "hiredis"],
+    "sharded": [REDIS, "hiredis"],
     "direct": [REDIS],
     "durable": [REDIS],
     "router": [REDIS, NUTCRACKER],
@@ -161,7 +168,7 @@ class Bench:
                     self._written_at = time.monotonic()
 
     def _fill(self, contender: Contender, group: str, value_bytes: int) -> None:
-        if group in ("scan", "tags"):
+        if group in ("scan", "tags", "sharded"):  # the load generator does not speak to a Redis Cluster
             with self._client(Row("load", "", group, None), f"load_{group}", contender, value_bytes) as turn:
                 figures = turn()
         else:
@@ -217,6 +224,7 @@ class Bench:
             value_bytes=value_bytes,
             cores=self._client_core if pinned else self._cores,
             watch=contender.pids,
+            is_redis_cluster=contender.is_redis_cluster,
         )
         command = [sys.executable, "-m", "tests.bench.cluster_clients", msgspec.json.encode(work).decode()]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as client:

@@ -36,7 +36,7 @@ LOAD_BATCH = 1000
 TASKS = 64
 WARM_UP_S = 0.2
 TIMEOUT_S = 30.0
-ONCE = ("load_scan", "load_tags", "scan")
+ONCE = ("load_scan", "load_tags", "load_sharded", "scan")
 """Works whose turn is one pass over all records."""
 DEFAULT = "default_"
 """Begins the names of works of a client with its default options; the others go through a router."""
@@ -57,6 +57,7 @@ class ClientWork(msgspec.Struct, kw_only=True):
     value_bytes: int
     cores: list[int]
     watch: dict[str, int]
+    is_redis_cluster: bool = False
 
 
 class Measured:
@@ -129,14 +130,24 @@ class Records:
             yield dict(map(self.pair, self.numbers[start : start + size]))
 
 
-def sync_client(server: LoadTarget, *, direct: bool = True) -> Any:
-    """A blocking client of this server. `direct`: as for ours."""
+def sync_client(work: ClientWork, *, direct: bool = True) -> Any:
+    """A blocking client of the work's server. `direct`: as for ours."""
+    server = work.server
     if server.protocol == "shardkv":
         return Client(address_of(server), timeout=TIMEOUT_S, direct=direct)
     redis: Any = import_module("redis")  # it must say nothing that twemproxy does not know
+    if work.is_redis_cluster:
+        return redis.RedisCluster(server.host, server.port, protocol=2)
     if is_socket(server.host):
         return redis.Redis(unix_socket_path=server.host, protocol=2, **_quiet(redis))
     return redis.Redis(server.host, server.port, protocol=2, **_quiet(redis))
+
+
+def batch_calls(work: ClientWork, db: Any) -> tuple[Callable[..., Any], Callable[..., Any]]:
+    """The methods that put and get many keys. Those of a Redis Cluster send a command for each slot, in pipelines."""
+    if work.is_redis_cluster:
+        return db.mset_nonatomic, db.mget_nonatomic
+    return (db.put_many, db.get_many) if work.server.protocol == "shardkv" else (db.mset, db.mget)
 
 
 async def async_client(server: LoadTarget) -> Any:
@@ -164,7 +175,7 @@ def _sync_calls(work: ClientWork) -> Iterator[tuple[Callable[[], object], object
     ours = work.server.protocol == "shardkv"
     name = work.work.removeprefix(DEFAULT)
     direct = name != work.work
-    db = sync_client(work.server, direct=direct)
+    db = sync_client(work, direct=direct)
     records = Records(work)
     if name in ("put", "get"):
         put = db.put if ours else db.set
@@ -173,7 +184,7 @@ def _sync_calls(work: ClientWork) -> Iterator[tuple[Callable[[], object], object
                 yield (lambda key=key, value=value: put(key, value)), ANY, 1
             else:
                 yield (lambda key=key: db.get(key)), value, 1
-    put_many, get_many = (db.put_many, db.get_many) if ours else (db.mset, db.mget)
+    put_many, get_many = batch_calls(work, db)
     for batch in cycle(list(records.batches(BATCH))):
         keys, values = list(batch), list(batch.values())
         if name == "put_many":
@@ -184,7 +195,7 @@ def _sync_calls(work: ClientWork) -> Iterator[tuple[Callable[[], object], object
 
 def _calls_on_tags(work: ClientWork) -> Iterator[tuple[Callable[[], object], object, int]]:
     """Like `_sync_calls`: each reads the first record of a tag, or all of them."""
-    db = sync_client(work.server, direct=work.work != "tag_routed")
+    db = sync_client(work, direct=work.work != "tag_routed")
     records = Records(work)
     tags = []
     for first in [number for number in records.numbers if number % BATCH == 0]:
@@ -237,7 +248,7 @@ def run_sync(work: ClientWork) -> None:
 async def run_async(work: ClientWork) -> None:
     """TASKS tasks, each one call after the other."""
     ours = work.server.protocol == "shardkv"
-    db = await async_client(work.server)
+    db = await async_client(work)
     put: Callable[[str, bytes], Awaitable[object]] = db.put if ours else db.set
     measured, pairs = Measured(work), Records(work).pairs()
     wrong: list[object] = []
@@ -267,9 +278,7 @@ async def run_async(work: ClientWork) -> None:
 
 def run_load(work: ClientWork) -> Figures:
     """Write all records, in batches."""
-    ours = work.server.protocol == "shardkv"
-    db = sync_client(work.server)
-    put_many = db.put_many if ours else db.mset
+    put_many, _ = batch_calls(work, sync_client(work))
     measured = Measured(work)
     measured.begin()
     for batch in Records(work).batches(LOAD_BATCH):
@@ -281,7 +290,7 @@ def run_load(work: ClientWork) -> Figures:
 def run_scan(work: ClientWork) -> Figures:
     """Read all records once: ours in key order, the other in any."""
     ours = work.server.protocol == "shardkv"
-    db = sync_client(work.server)
+    db = sync_client(work)
     rows: Iterator[tuple[bytes, bytes]] = db.scan(prefix=KEY_PREFIX) if ours else _redis_rows(db)
     measured, count, size = Measured(work), 0, 0
     measured.begin()

@@ -17,6 +17,7 @@ GROUPS = {
     "one": "one redis-server, AOF always, with hiredis (shardkv: three nodes, all defaults, so Unix sockets)",
     "one_node": "the same (shardkv: one node)",
     "one_tcp": "the same (shardkv: three nodes started one by one, which speak TCP as Redis does)",
+    "sharded": "a Redis Cluster of three primaries, AOF always, with hiredis (shardkv: three nodes, all defaults)",
     "direct": "redis-server, AOF everysec (shardkv: one node without a router, syncs every second)",
     "durable": "redis-server, AOF always (shardkv: one node without a router, durability always)",
     "router": "twemproxy with two redis-servers (shardkv: a router with two nodes)",
@@ -28,7 +29,7 @@ GROUPS = {
     "scan": "one redis-server with all rows (shardkv: a router with three nodes, hash)",
 }
 """What each group is measured against."""
-UNPINNED = ("one", "one_node", "one_tcp")
+UNPINNED = ("one", "one_node", "one_tcp", "sharded")
 """Groups whose processes may use all cores."""
 
 
@@ -76,6 +77,10 @@ ROWS = (
     Row("one_tcp_put_many", "Python: put_many of 100 / mset", "one_tcp", None, client="default_put_many"),
     Row("one_tcp_get", "Python: get, one caller", "one_tcp", None, client="default_get"),
     Row("one_tcp_get_many", "Python: get_many of 100 / mget", "one_tcp", None, client="default_get_many"),
+    Row("sharded_put", "Python: put, one caller", "sharded", 0.9, client="default_put"),
+    Row("sharded_put_many", "Python: put_many of 100 / mset_nonatomic", "sharded", None, client="default_put_many"),
+    Row("sharded_get", "Python: get, one caller", "sharded", None, client="default_get"),
+    Row("sharded_get_many", "Python: get_many of 100 / mget_nonatomic", "sharded", None, client="default_get_many"),
     Row("direct_set_1", "node: set, one at a time", "direct", 0.9, ("set", 1), large=True),
     Row("direct_get_1", "node: get, one at a time", "direct", 0.85, ("get", 1), large=True),
     Row("direct_set_32", "node: set, pipelined by 32", "direct", 1.0, ("set", 32), large=True),

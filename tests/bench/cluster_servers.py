@@ -37,6 +37,7 @@ from shardkv.transport.address import Address, is_socket, parse_address
 from shardkv.wire.hello import Identity
 from tests.worlds.cluster import ClusterWorld
 from tests.worlds.ports import connect, free_port
+from tests.worlds.waiting import until
 
 HOST = "127.0.0.1"
 REDIS, NUTCRACKER = "redis-server", "nutcracker"
@@ -49,6 +50,7 @@ QUIET_SHARE = 0.05
 QUIET_STEP_S = 0.2
 QUIET_TIMEOUT_S = 20.0
 PR_SET_PDEATHSIG = 1
+REDIS_SLOTS = 16384
 
 
 @dataclass(frozen=True)
@@ -58,6 +60,7 @@ class Contender:
     server: LoadTarget
     pids: dict[str, int]
     """By name."""
+    is_redis_cluster: bool = False
 
     def pin(self, cores: Sequence[int]) -> None:
         """Keep every thread of every process, children included, on these cores."""
@@ -109,6 +112,29 @@ def redis(directory: Path, appendfsync: str) -> Iterator[Contender]:
     """A redis-server with an append-only file."""
     with _redis(directory, appendfsync) as (address, pid):
         yield Contender(LoadTarget(protocol="redis", host=address[0], port=address[1]), {REDIS: pid})
+
+
+@contextlib.contextmanager
+def redis_cluster(directory: Path, appendfsync: str, primaries: int) -> Iterator[Contender]:
+    """A Redis Cluster without replicas, whose primaries have equal parts of the slots."""
+    module = importlib.import_module("redis")
+    with contextlib.ExitStack() as stack:
+        pids, servers = {}, []
+        for number in range(primaries):
+            name, bus_port = f"redis-{number + 1}", free_port()
+            options = ["--cluster-enabled", "yes", "--cluster-port", str(bus_port)]
+            address, pids[name] = stack.enter_context(_redis(directory / name, appendfsync, more=options))
+            server = stack.enter_context(module.Redis(*address))
+            slots = range(REDIS_SLOTS * number // primaries, REDIS_SLOTS * (number + 1) // primaries)
+            server.execute_command("CLUSTER", "ADDSLOTSRANGE", slots[0], slots[-1])
+            for earlier in servers:
+                earlier.execute_command("CLUSTER", "MEET", *address, bus_port)
+            servers.append(server)
+        until(
+            lambda: all(b"cluster_state:ok" in server.execute_command("CLUSTER", "INFO") for server in servers),
+            timeout_s=START_TIMEOUT_S,
+        )
+        yield Contender(LoadTarget(protocol="redis", host=HOST, port=address[1]), pids, is_redis_cluster=True)
 
 
 @contextlib.contextmanager
@@ -198,14 +224,16 @@ async def _node(meta: str) -> LoadTarget:
 
 
 @contextlib.contextmanager
-def _redis(directory: Path, appendfsync: str, *, sockets: bool = False) -> Iterator[tuple[Address, int]]:
-    """Address and pid."""
+def _redis(
+    directory: Path, appendfsync: str, *, sockets: bool = False, more: Sequence[str] = ()
+) -> Iterator[tuple[Address, int]]:
+    """Address and pid. `more`: further options."""
     directory.mkdir(parents=True)
     address = (str(directory / "redis.sock"), 0) if sockets else (HOST, free_port())
     command = [REDIS, "--port", str(address[1]), "--bind", HOST, "--dir", str(directory), "--save", ""]
     command += ["--appendonly", "yes", "--appendfsync", appendfsync, "--logfile", str(directory / "log")]
     command += ["--unixsocket", address[0]] if sockets else []
-    with _running(command, directory, address) as pid:
+    with _running([*command, *more], directory, address) as pid:
         yield address, pid
 
 
