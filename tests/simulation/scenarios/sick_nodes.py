@@ -156,5 +156,6 @@ def ranges_wait_idly_for_a_slow_write_to_an_expired_key():
     gate.is_too_early = is_too_early
     task = scheduler.Loop("renewer").create_task(calls())
     story.wait(task.done), task.result()
-    expect(2 <= sum(tries) < 10, f"The node has found {sum(tries)} steps too early.")
+    # Usually 2, but the network now and then delays a request until the write is over.
+    expect(1 <= sum(tries) < 10, f"The node has found {sum(tries)} steps too early.")
     return story
