@@ -1,7 +1,7 @@
 """The commands that read and write keys.
 
     key_commands, ranges            `put`, `get` and the others for single keys; `scan`, `count` and `delete-range`
-    watch, queues                   `watch` and `queue`
+    watch, queues, job_texts        `watch` and `queue`
     tables                          `table`
     export, importing               `export` and `import`
     lock, lock_guard, process_tree  `lock`, and the process that ends its command before the lock expires

@@ -3,20 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
 
 from shardkv.cli.admin_options import time_text
+from shardkv.cli.data.job_texts import (
+    job_as_fields,
+    job_as_row,
+    job_in_full,
+    letter_as_fields,
+    letter_as_row,
+    letter_in_full,
+    payload_as_fields,
+)
 from shardkv.cli.options import (
     VALUE,
     ClientOptions,
     ListingGroup,
     WordsCommand,
     announce,
-    as_fields,
     as_json,
     confirm,
     json_option,
@@ -35,11 +42,9 @@ from shardkv.units import counted, table
 
 if TYPE_CHECKING:
     from shardkv.queues.blocking.queue import Queue
-    from shardkv.queues.payloads import StoredPayload
-    from shardkv.queues.reports import DeadLetter, JobInfo, JobState
+    from shardkv.queues.reports import DeadLetter, JobState
 
 NOT_FOUND = 1
-CELL_LENGTH_MAX = 60
 LETTERS_PER_PAGE = 4
 """Dead letters that `show` loads at a time. Each payload may have 16 MiB."""
 
@@ -140,12 +145,12 @@ def list_jobs(target: ClientOptions, name: str, *, state: JobState, limit: int, 
         found = db.queue(name).jobs(state, limit=limit + 1, after=after)
     jobs = found[:limit]
     cursor = jobs[-1].cursor if len(found) > limit else None
-    text = table(("ID", "SINCE", "PRIORITY", "ATTEMPTS", "UNIQUE", "ERROR"), [_job_as_row(job) for job in jobs])
+    text = table(("ID", "SINCE", "PRIORITY", "ATTEMPTS", "UNIQUE", "ERROR"), [job_as_row(job) for job in jobs])
     if not jobs:
         text = f"The queue {name!r} has no {'more ' * bool(after)}{state} jobs."
     elif cursor:
         text += f"\nThere are more: pass --after {cursor}"
-    show({"jobs": [_job_as_fields(job) for job in jobs], "next": cursor}, text)
+    show({"jobs": [job_as_fields(job) for job in jobs], "next": cursor}, text)
 
 
 @queue.command("find", short_help="Show a job in any state.")
@@ -170,9 +175,9 @@ def find(target: ClientOptions, name: str, id: str) -> int:
         return NOT_FOUND
     assert job._payload is not None
     if wants_json():
-        show({"job": _job_as_fields(job) | _payload_as_fields(job._payload)})
+        show({"job": job_as_fields(job) | payload_as_fields(job._payload)})
     else:
-        echo(_job_in_full(job, job._payload))
+        echo(job_in_full(job, job._payload))
     return 0
 
 
@@ -237,8 +242,8 @@ def show_dead(target: ClientOptions, name: str, ids: tuple[str, ...], limit: int
             _print_as_json(letters)
         elif ids:
             for letter in letters:
-                echo("\n" * (letters.count > 1) + _in_full(letter))
-        elif rows := [_as_row(letter) for letter in letters]:
+                echo("\n" * (letters.count > 1) + letter_in_full(letter))
+        elif rows := [letter_as_row(letter) for letter in letters]:
             echo(table(("ID", "DIED", "ATTEMPTS", "PAYLOAD", "ERROR"), rows))
     if not letters.count and not wants_json():
         echo(f"The queue {name!r} has no {'such ' * bool(ids)}dead letters.")
@@ -287,7 +292,7 @@ def _print_as_json(letters: _LetterPages) -> None:
     """Print one JSON object in pieces, since all payloads together may not fit into memory."""
     opening = '{"dead_letters":['  # printed late, so that a failure of the first request prints nothing
     for letter in letters:
-        echo((opening if letters.count == 1 else ",") + as_json(_as_fields(letter)), json=True, nl=False)
+        echo((opening if letters.count == 1 else ",") + as_json(letter_as_fields(letter)), json=True, nl=False)
     echo(("" if letters.count else opening) + f'],"next":{as_json(letters.next_after)}}}')
 
 
@@ -410,82 +415,3 @@ def _exit_code(ids: tuple[str, ...], found: int) -> int:
     cancel_slow_message()
     echo(f"Found no dead letter for {counted(missing, 'id')}.", err=True)
     return NOT_FOUND
-
-
-def _utc(seconds: float) -> str:
-    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-
-
-def _payload_as_fields(payload: StoredPayload) -> dict[str, Any]:
-    """The payload is its stored text, since only the program may know its codec."""
-    value = {} if payload.data is None else as_fields(b"", payload.data)
-    fields = {name.replace("value", "payload"): text for name, text in value.items() if name != "key"}
-    return {"payload_kind": payload.kind} | fields
-
-
-def _cell(data: bytes) -> str:
-    text = printable(data[: 4 * CELL_LENGTH_MAX + 1])
-    return text if len(text) <= CELL_LENGTH_MAX else text[: CELL_LENGTH_MAX - 3] + "..."
-
-
-def _error_cell(error: str) -> str:
-    return _cell(error.partition("\n")[0].encode())
-
-
-def _error_in_full(error: str) -> str:
-    return "\n          ".join(printable(line.encode()) for line in error.split("\n"))
-
-
-def _job_as_fields(job: JobInfo) -> dict[str, Any]:
-    return {
-        "id": job.id,
-        "state": job.state,
-        "since": _utc(job.since),
-        "priority": job.priority,
-        "attempts": job.attempts,
-        "unique": job.unique,
-        "error": job.error,
-    }
-
-
-def _job_as_row(job: JobInfo) -> tuple[str, ...]:
-    unique = _cell((job.unique or "").encode())
-    return job.id, _utc(job.since), str(job.priority), str(job.attempts), unique, _error_cell(job.error)
-
-
-def _job_in_full(job: JobInfo, payload: StoredPayload) -> str:
-    lines = [
-        f"id        {job.id}",
-        f"state     {job.state}",
-        f"since     {_utc(job.since)}",
-        f"priority  {job.priority}",
-        f"attempts  {job.attempts}",
-    ]
-    if job.unique:
-        lines.append(f"unique    {printable(job.unique.encode())}")
-    lines.append(f"payload   {printable(payload.data or b'')}")
-    if job.error:
-        lines.append(f"error     {_error_in_full(job.error)}")
-    return "\n".join(lines)
-
-
-def _as_fields(letter: DeadLetter) -> dict[str, Any]:
-    fields = {"id": letter.id, "died_at": _utc(letter.died_at), "attempts": letter.attempts, "error": letter.error}
-    return fields | _payload_as_fields(letter._payload)
-
-
-def _as_row(letter: DeadLetter) -> tuple[str, ...]:
-    payload = _cell(letter._payload.data or b"")
-    return letter.id, _utc(letter.died_at), str(letter.attempts), payload, _error_cell(letter.error)
-
-
-def _in_full(letter: DeadLetter) -> str:
-    return "\n".join(
-        [
-            f"id        {letter.id}",
-            f"died      {_utc(letter.died_at)}",
-            f"attempts  {letter.attempts}",
-            f"payload   {printable(letter._payload.data or b'')}",
-            f"error     {_error_in_full(letter.error)}",
-        ]
-    )
