@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -57,13 +58,26 @@ class Installation:
         paths = [source, source / "node", source / "router", sysconfig.get_path("purelib")]
         packages = next(self.directory.glob("lib/*/site-packages"))
         (packages / "shardkv.pth").write_text("".join(f"{path}\n" for path in paths))
-        project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
-        if "entry-points" in project and "version" in project:
-            _write_metadata(packages / "shardkv.dist-info", project)
+        project = self.write_metadata(source)
         module, function = project["scripts"]["shardkv"].split(":")
         script = f"#!{self.python}\nfrom {module} import {function}\n\nraise SystemExit({function}())\n"
         Path(self.shardkv).write_text(script)
         os.chmod(self.shardkv, 0o755)
+
+    def write_metadata(self, source: Path) -> dict:
+        """Hide today's entry points, whose modules a release may lack. Returns the `project` of pyproject.toml.
+
+        The first release also finds its version and some of its commands there.
+        """
+        project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
+        version = project.get("version") or _dynamic_version(source)
+        directory = next(self.directory.glob("lib/*/site-packages")) / "shardkv.dist-info"
+        directory.mkdir(exist_ok=True)
+        (directory / "METADATA").write_text(f"Name: shardkv\nVersion: {version}\n")
+        with (directory / "entry_points.txt").open("w") as file:
+            for group, entries in project.get("entry-points", {}).items():
+                print(f"[{group}]", *(f"{name} = {target}" for name, target in entries.items()), sep="\n", file=file)
+        return project
 
     def run(self, program: str, *arguments: str) -> str:
         """Run Python source code, which must succeed, and return its output."""
@@ -74,13 +88,9 @@ class Installation:
         return done.stdout
 
 
-def _write_metadata(directory: Path, project: dict) -> None:
-    """The first release finds its version and some of its commands there."""
-    directory.mkdir(exist_ok=True)
-    (directory / "METADATA").write_text(f"Name: shardkv\nVersion: {project['version']}\n")
-    with (directory / "entry_points.txt").open("w") as file:
-        for group, entries in project["entry-points"].items():
-            print(f"[{group}]", *(f"{name} = {target}" for name, target in entries.items()), sep="\n", file=file)
+def _dynamic_version(source: Path) -> str:
+    path = tomllib.loads((source / "pyproject.toml").read_text())["tool"]["hatch"]["version"]["path"]
+    return re.search(r'__version__ = "(.*)"', (source / path).read_text())[1]
 
 
 def release(commit: str) -> Installation:
@@ -96,4 +106,6 @@ def release(commit: str) -> Installation:
             installation.source.mkdir(parents=True, exist_ok=True)
             subprocess.run(["tar", "-x"], input=archive.stdout, cwd=installation.source, check=True)
             installation.install(installation.source)
+        elif not any(installation.directory.glob("lib/*/site-packages/shardkv.dist-info")):
+            installation.write_metadata(installation.source)
     return installation

@@ -1,26 +1,33 @@
-"""Celery on shardkv: a broker and a result backend. See docs/celery.md.
+"""Celery on shardkv: a broker and a result backend. See docs/celery.md and docs/celery-results.md.
 
-transport.py   kombu's interface: publishing, and the delivery of what `consumers.py` has taken
-consumers.py   the threads that take, acknowledge and release messages
-routes.py      the stored bindings, and the mailboxes that serve temporary queues
-results.py     the result backend, with `chords.py`
+plugin.py          what kombu loads at its start, so that programs need no `register()`
+transport.py       kombu's interface: publishing, and the delivery of what `consumers.py` has taken
+consumers.py       the threads that take, acknowledge and release messages
+routes.py          the stored bindings, and the mailboxes that serve temporary queues
+results.py         the result backend, with `chords.py` and `result_options.py`
+result_values.py   results of any size
+
+Every program that uses kombu imports this file through `plugin.py`, so it imports nothing at its top.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
-from celery.app.backends import BACKEND_ALIASES
-from celery.signals import worker_init
-from kombu.transport import TRANSPORT_ALIASES
-
 __all__ = ["register"]
 
 
 def register() -> None:
-    """Let Celery and kombu use `shardkv://` and `shardkvs://` URLs. Call this where the app is created."""
-    for scheme in ("shardkv", "shardkvs"):
-        TRANSPORT_ALIASES[scheme] = "shardkv.contrib.celery.transport:ShardKVTransport"
+    """Let Celery and kombu use `shardkv://` and `shardkvs://` URLs.
+
+    Only a program without the entry points of an installed shardkv needs this, such as a frozen one.
+    """
+    from celery.app.backends import BACKEND_ALIASES
+    from celery.signals import worker_init
+
+    from shardkv.contrib.celery.plugin import SCHEMES  # the import adds the transport
+
+    for scheme in SCHEMES:
         BACKEND_ALIASES[scheme] = "shardkv.contrib.celery.results:ShardKVResultBackend"
     worker_init.connect(_allow_mingle)
 

@@ -19,3 +19,9 @@ def with_password(url: str, password: str) -> str:
     """Return a URL that has a user but no password, with this text as its password."""
     login, _, place = url.rpartition("@")
     return f"{login}:{password}@{place}"
+
+
+def masked(url: str, mask: str = "**") -> str:
+    """Return `url` with `mask` in place of its password, if it has one."""
+    plain, password = split_password(url)
+    return url if password is None else with_password(plain, mask)

@@ -1,0 +1,53 @@
+"""Celery knows shardkv's URLs by the entry points alone. After a change of pyproject.toml, install shardkv again."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+from kombu.utils import url as kombu_urls
+
+from shardkv.contrib.celery import register
+
+URL = "shardkvs://ann:secret@127.0.0.1:1,127.0.0.1:2/jobs"
+PROGRAM = """
+import os, sys
+import celery
+
+other = celery.Celery(broker="memory://", backend="cache+memory://")
+assert other.connection().transport and other.backend
+loaded = {name for name in sys.modules if name.startswith("shardkv")}
+assert len(loaded) <= 6, f"A program with another broker has loaded {loaded}."
+
+os.environ["CELERY_BROKER_URL"] = os.environ["CELERY_RESULT_BACKEND"] = sys.argv[1]
+app = celery.Celery()
+print(type(app.connection().transport).__name__, type(app.backend).__name__)
+celery.signals.worker_init.send(sender=None)
+from celery.worker.consumer import Mingle
+assert "shardkv" in Mingle.compatible_transports
+"""
+
+
+def run(directory, *words):
+    env = {name: value for name, value in os.environ.items() if not name.startswith("CELERY")}
+    done = subprocess.run([sys.executable, *words], cwd=directory, env=env, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.mark.long
+def test_a_url_in_the_environment_is_enough(tmp_path):
+    assert run(tmp_path, "-c", PROGRAM, URL).split() == ["ShardKVTransport", "ShardKVResultBackend"]
+
+
+@pytest.mark.long
+def test_a_report_shows_several_routers_but_no_password(tmp_path):
+    report = run(tmp_path, "-m", "celery", "-b", URL, "--result-backend", URL, "report")
+    assert "transport:shardkvs" in report and "@127.0.0.1:1,127.0.0.1:2/jobs" in report
+    assert "secret" not in report
+
+
+def test_kombu_hides_the_password_of_a_url_with_several_routers():
+    register()
+    assert kombu_urls.maybe_sanitize_url(URL, "***") == URL.replace("secret", "***")
+    assert kombu_urls.maybe_sanitize_url("redis://:secret@host:1/2") == "redis://:**@host:1/2"
