@@ -15,23 +15,29 @@ from functools import partial
 from typing import Any
 
 from celery import states
+from celery._state import get_current_worker_task
 from celery.backends.base import KeyValueStoreBackend
 from celery.canvas import maybe_signature
 from celery.exceptions import ChordError, ImproperlyConfigured
 from celery.result import GroupResult, allow_join_result, result_from_tuple
 from celery.utils.functional import _regen
 
+from shardkv.client.blocking.client import Client
 from shardkv.contrib.celery.chords import ChordProgress
-from shardkv.contrib.celery.urls import split_password, with_password
+from shardkv.contrib.celery.result_options import read_options
+from shardkv.contrib.celery.result_values import ResultValues
+from shardkv.contrib.celery.urls import masked
 from shardkv.contrib.clients import shared_client
-from shardkv.errors import ConditionFailed, OutcomeUnknown, TryAgain
+from shardkv.errors import OutcomeUnknown, TryAgain
 from shardkv.server.logs import event
 from shardkv.units import counted
 
 log = logging.getLogger(__name__)
 
-DEFAULT_TIMEOUT_S = 30.0
-"""Longer than a failover: Celery fails a task whose result it cannot store."""
+WORKER_TIMEOUT_S = 30.0
+"""Far longer than a failover: Celery fails a task whose result it cannot store."""
+CALLER_TIMEOUT_S = 10.0
+"""For programs that send tasks or read results. Longer than a failover, but far below the limit of a web request."""
 POLL_INTERVAL_MIN_S = 0.002
 POLL_SHARE = 0.1
 """A waiter pauses for this share of the time that it has waited, so polling adds at most that much to its wait."""
@@ -43,7 +49,7 @@ Meta = dict[str, Any]
 
 
 class ShardKVResultBackend(KeyValueStoreBackend):
-    """Celery creates one for each thread; they share one client."""
+    """Celery creates one for each thread; they share their clients."""
 
     chord_keyprefix: Any = "celery-chord-"  # Celery adds `global_keyprefix`, and encodes it
     supports_autoexpire = True
@@ -55,15 +61,23 @@ class ShardKVResultBackend(KeyValueStoreBackend):
         super().__init__(app=app, url=url, **options)
         if url is None:
             raise ImproperlyConfigured("The result backend needs a URL, such as shardkv://127.0.0.1:7400.")
-        settings = app.conf.result_backend_transport_options or {}
-        self._db = shared_client(url, timeout=settings.get("timeout", DEFAULT_TIMEOUT_S))
+        self._options = read_options(app.conf)
+        timeout_s = self._options.timeout_s
+        self._worker_db = shared_client(url, timeout=WORKER_TIMEOUT_S if timeout_s is None else timeout_s)
+        self._caller_db = shared_client(url, timeout=CALLER_TIMEOUT_S if timeout_s is None else timeout_s)
+
+    @property
+    def _db(self) -> Client[bytes]:
+        return self._caller_db if get_current_worker_task() is None else self._worker_db
+
+    def _values(self, db: Client[bytes]) -> ResultValues:
+        return ResultValues(db, root=self.task_keyprefix.decode())
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
 
     def as_uri(self, include_password: bool = False) -> str:
-        url, password = split_password(self.url)
-        return str(self.url) if include_password or password is None else with_password(url, "**")
+        return str(self.url) if include_password else masked(self.url)
 
     def exception_safe_to_retry(self, exc: BaseException) -> bool:
         return isinstance(exc, TryAgain | OutcomeUnknown)
@@ -71,17 +85,18 @@ class ShardKVResultBackend(KeyValueStoreBackend):
     # Keys and values
 
     def get(self, key: bytes) -> bytes | None:
-        return self._db.get(key)
+        return self._values(self._db).get(key)
 
     def mget(self, keys: list[bytes]) -> list[bytes | None]:
         found = self._db.get_many(keys)
-        return [found[key] for key in keys]
+        values = self._values(self._db)
+        return [values.expand(key, found[key]) for key in keys]
 
     def set(self, key: bytes, value: bytes | str) -> None:
-        self._db.put(key, value, ttl=self._ttl())
+        self._values(self._db).put(key, value, self._ttl())
 
     def delete(self, key: bytes) -> None:
-        self._db.delete(key)
+        self._values(self._db).delete(key)
 
     def _ttl(self, setting: str | None = None) -> float | None:
         """Return the seconds in `setting`, by default those in `result_expires`. None: never."""
@@ -93,18 +108,12 @@ class ShardKVResultBackend(KeyValueStoreBackend):
     ) -> Any:
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
         meta["task_id"] = task_id.decode() if isinstance(task_id, bytes) else task_id
-        key = self.get_key_for_task(task_id)
-        data = self.encode(meta)
         ttl = self._ttl("result_failure_expires" if state == states.FAILURE else None)
-        version = 0  # most tasks store one state, so try without a read
-        while True:
-            try:
-                self._db.put(key, data, ttl=ttl, if_version=version)
-                return result
-            except ConditionFailed:
-                stored, version = self._db.get(key, (None, 0), with_version=True)
-            if stored is not None and self.decode(stored)["status"] == states.SUCCESS:
-                return result
+        self._values(self._worker_db).put(self.get_key_for_task(task_id), self.encode(meta), ttl, self._is_success)
+        return result
+
+    def _is_success(self, data: bytes) -> bool:
+        return bool(self.decode(data)["status"] == states.SUCCESS)
 
     # Waiting
 
@@ -159,35 +168,39 @@ class ShardKVResultBackend(KeyValueStoreBackend):
     def _read_changes(self, seen: dict[str, bytes | None], timeout: float | None) -> list[tuple[str, Meta]]:
         """Return the tasks whose stored record differs from that in `seen`, and update it."""
         ids = {self.get_key_for_task(task_id): task_id for task_id in seen}
+        values = self._values(self._db)
+        found = self._db.get_many(ids, timeout=timeout)
+        # `seen` changes only after the last read, which may fail.
+        changed = {key: values.expand(key, stored) for key, stored in found.items() if stored != seen[ids[key]]}
         changes = []
-        for key, data in self._db.get_many(ids, timeout=timeout).items():
-            if data is not None and data != seen[ids[key]]:
-                seen[ids[key]] = data
+        for key, data in changed.items():
+            seen[ids[key]] = found[key]
+            if data is not None:
                 changes.append((ids[key], self.decode_result(data)))
         return changes
 
     # Chords
 
-    def _chord(self, group_id: str) -> ChordProgress:
-        return ChordProgress(self._db, self.chord_keyprefix.decode(), group_id, self._ttl("result_chord_expires"))
+    def _chord(self, group_id: str, db: Client[bytes]) -> ChordProgress:
+        return ChordProgress(db, self.chord_keyprefix.decode(), group_id, self._ttl("result_chord_expires"))
 
     def apply_chord(self, header_result_args: tuple[str, Any], body: Any, **_: Any) -> None:
         group_id, results = header_result_args[:2]
         # The header of a generator must stay lazy, and its results stay flat, as with Celery's Redis backend.
         is_nested = not isinstance(results, _regen) and any(isinstance(result, GroupResult) for result in results)
         header = self.encode(self.app.GroupResult(*header_result_args).as_tuple()) if is_nested else None
-        self._chord(group_id).start(header)
+        self._chord(group_id, self._db).start(header)
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        self._chord(group_id).set_size(chord_size)
+        self._chord(group_id, self._db).set_size(chord_size)
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
-        self._chord(chord_id).add_task()
+        self._chord(chord_id, self._db).add_task()
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         if not (request.group and request.id):
             return
-        chord = self._chord(request.group)
+        chord = self._chord(request.group, self._worker_db)
         outcome = self.encode([request.group_index, request.id, state, self.encode_result(result, state)])
         retry = getattr(self, "_ensure_retryable", operator.call)  # Celery 5.5 retries only results
         retry(chord.record, request.id, request.group_index, outcome)
@@ -196,30 +209,43 @@ class ShardKVResultBackend(KeyValueStoreBackend):
     def _send_body(self, chord: ChordProgress, request: Any, size: int) -> None:
         """Send the body with the results of the header. If one has failed, or sending does, fail the body."""
         body = maybe_signature(request.chord, app=self.app)
+        # An outage in these reads is no failure of the chord: the caller may retry.
+        outcomes = chord.outcomes()
+        header = chord.header()
+        publish = getattr(self.app.amqp, "_retry_publish", operator.call)  # since Celery 5.7
         try:
-            body.delay(self._header_results(chord, size))
+            publish(body.delay, self._header_results(outcomes, header, size))
         except Exception as error:
             log.exception(event("chord_failed", group=request.group))
             failure = error if isinstance(error, ChordError) else _chord_error(f"Callback error: {error!r}", error)
             self.chord_error_from_stack(body, failure)
 
-    def _header_results(self, chord: ChordProgress, size: int) -> list[Any]:
-        outcomes = [self.decode(outcome) for outcome in chord.outcomes()]
+    def _header_results(self, encoded: list[bytes], header: bytes | None, size: int) -> list[Any]:
+        outcomes = [self.decode(outcome) for outcome in encoded]
         if len(outcomes) < size:
             raise ChordError(
-                f"{size - len(outcomes)} of {size} results expired before the header had finished. "
+                f"{size - len(outcomes)} of {size} results expired while no task of the header returned. "
                 "Raise result_expires or result_chord_expires."
             )
-        outcomes.sort(key=lambda outcome: math.inf if outcome[0] is None else outcome[0])
+        if self._options.is_chord_ordered:
+            outcomes.sort(key=lambda outcome: math.inf if outcome[0] is None else outcome[0])
         for _, task_id, state, value in outcomes:
             if state in states.PROPAGATE_STATES:
                 cause = self.exception_to_python(value)
                 raise _chord_error(f"Dependency {task_id} raised {cause!r}", cause)
-        if (header := chord.header()) is None:
+        if header is None:
             return [value for _, _, _, value in outcomes]
+        values = {task_id: value for _, task_id, _, value in outcomes}
+        return [self._nested_result(each, values) for each in result_from_tuple(self.decode(header), self.app).results]
+
+    def _nested_result(self, result: Any, values: dict[str, Any]) -> Any:
+        """Prefer the chord's own copy of a result, because that of an early task may have expired."""
+        if isinstance(result, GroupResult):
+            return [self._nested_result(each, values) for each in result.results]
+        if result.id in values:
+            return values[result.id]
         with allow_join_result():
-            nested = result_from_tuple(self.decode(header), self.app)
-            return list(nested.join_native(timeout=self.app.conf.result_chord_join_timeout))
+            return result.get(timeout=self.app.conf.result_chord_join_timeout)
 
 
 def _chord_error(message: str, cause: BaseException) -> Exception:
