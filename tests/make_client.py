@@ -37,6 +37,7 @@ TWINS = (
     "tables/blocking/bulk.py",
     "tables/blocking/client.py",
     "tables/blocking/definitions.py",
+    "tables/blocking/entries.py",
     "tables/blocking/leases.py",
     "tables/blocking/scans.py",
     "tables/blocking/steps.py",

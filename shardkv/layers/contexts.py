@@ -42,6 +42,8 @@ class StoreContext(_StateKeeper):
     """It has the `watch` of a client."""
     can_move: bool = False
     """It has the `_move` of a client."""
+    can_follow: bool = False
+    """It has the `_follow` of a client."""
     takes_timeouts: bool = False
     """Its calls take `timeout`."""
     orders_lock_waiters: bool = False

@@ -12,7 +12,8 @@ from contextlib import suppress
 from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
-from itertools import product
+from itertools import product, repeat
+from operator import add
 from typing import Any, Literal
 from uuid import UUID
 
@@ -171,6 +172,13 @@ class TableDefinition(msgspec.Struct, frozen=True):
         known = {path: self.history.known(path) for field in fields for *_, path in field.named_steps()}
         return {path: (each.computed, each.aliases) for path, each in known.items()}
 
+    def is_beside_records(self, index: IndexDefinition) -> bool:
+        """Return whether the entries of an index have the tags of their records, and so share their shards."""
+        if index.tag:
+            first = index.fields[0]
+            return self.tag and first.name == self.key[0].name and not first.folded
+        return index.layout == "local" and not index.unique
+
     def maintained(self) -> dict[str, IndexDefinition]:
         """Return the indexes that writers keep in step."""
         return {name: index for name, index in self.indexes.items() if index.state != "dropping"}
@@ -285,6 +293,16 @@ class TableKeys:
         key = self.index_prefix(name) + join_parts(parts, tag=index.tag)
         return key if index.unique and NONE not in parts else key + untagged(record_id)
 
+    def position_column(
+        self, name: str, index: IndexDefinition, columns: Sequence[list[str]], record_ids: Sequence[bytes]
+    ) -> list[bytes]:
+        """Return `position` for many records, given a column of parts for each field."""
+        heads = join_columns(columns, tag=index.tag, prefix=self.index_prefix(name).decode())
+        tails = map(bytes.translate, record_ids, repeat(None), repeat(b"{}"))
+        if index.unique:
+            return [head if is_exclusive(index, head) else head + tail for head, tail in zip(heads, tails, strict=True)]
+        return [*map(add, heads, tails)]
+
     def positions_in(
         self, name: str, index: IndexDefinition, record_id: bytes, document: dict[str, Any]
     ) -> list[bytes]:
@@ -332,6 +350,12 @@ def join_parts(parts: Sequence[str], *, tag: bool) -> bytes:
     if tag and parts:
         return ("{" + parts[0] + END + "}" + END.join([*parts[1:], ""])).encode()
     return END.join([*parts, ""]).encode()
+
+
+def join_columns(columns: Sequence[list[str]], *, tag: bool, prefix: str = "") -> list[bytes]:
+    """Return `join_parts` of each row, after a prefix that has no "%"."""
+    template = prefix + join_parts(["%s"] * len(columns), tag=tag).decode()
+    return [*map(str.encode, map(template.__mod__, zip(*columns, strict=True)))]
 
 
 def id_pattern(definition: TableDefinition) -> re.Pattern[bytes]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from functools import cache
 from itertools import count
 
-from shardkv.topology.tokens import hash_token
+from shardkv.topology.tokens import has_one_tag, hash_token
 
 FENCE_BITS = 6
 """A table has 64 fences, one for each equal range of tokens. This is a stored format: never change it."""
@@ -28,7 +28,12 @@ def _suffixes() -> list[bytes]:
 
 def all_fences(prefix: bytes) -> list[bytes]:
     """Return the fences of the table with this prefix."""
-    return [prefix + suffix for suffix in _suffixes()]
+    return [*map(prefix.__add__, _suffixes())]
+
+
+def fences_for(prefix: bytes, start: bytes, stop: bytes) -> list[bytes]:
+    """Return fences of which each node that scans [start, stop) most likely has one."""
+    return [fence_beside(prefix, start)] if has_one_tag(start, stop) else all_fences(prefix)
 
 
 def fence_prefix(prefix: bytes) -> bytes:

@@ -8,10 +8,12 @@ This is a stored format: never change what a value is encoded as.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Enum
+from itertools import repeat
+from operator import add, attrgetter, is_
 from typing import Any, TypeAlias
 from uuid import UUID
 
@@ -55,6 +57,8 @@ _NINES = str.maketrans("0123456789", "9876543210")
 _ESCAPES = {code: f"%{code:02X}" for code in range(ord("%") + 1)} | {code: f"|{code:02X}" for code in b"{|}"}
 """Each escape sorts where the character that it replaces does."""
 _NEEDS_CARE = re.compile(r"[\x00-%{|}\ud800-\udfff]")
+_LENGTH_LETTERS = [chr(ord("a") - 1 + length) for length in range(SHORT_DIGITS_MAX + 1)]
+_tzinfo_of = attrgetter("tzinfo")
 _ESCAPED = re.compile(r"[%|]([0-9A-F]{2})")
 
 
@@ -113,6 +117,20 @@ def encode_part(value: object, kind: str | None = None) -> str:
             hint="Use str, int, float, Decimal, bool, bytes, UUID, date, datetime, an enum or None.",
         )
     return _ENCODERS[found](value)
+
+
+def encode_column(values: Sequence[Any], kind: str) -> list[str]:
+    """Return `encode_part` of each value. The usual columns need no Python call for each."""
+    types = {*map(type, values)}
+    if kind == "text" and types == {str} and _NEEDS_CARE.search("".join(values)) is None:
+        return [*values]
+    if kind == "number" and types == {int} and min(values) >= 0 and max(values) < 10**SHORT_DIGITS_MAX:
+        digits = [*map(str, values)]
+        return [*map(add, map(_LENGTH_LETTERS.__getitem__, map(len, digits)), digits)]
+    if kind == "datetime" and types == {datetime} and all(map(is_, map(_tzinfo_of, values), repeat(UTC))):
+        texts = msgspec.json.encode(values).decode()[len('["') : -len('Z"]')].split('Z","')
+        return [text + ".000000Z"[len(text) - len("2027-01-31T09:00:00") :] for text in texts]
+    return [encode_part(value, kind) for value in values]
 
 
 def _encode_text(text: str) -> str:

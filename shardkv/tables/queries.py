@@ -73,6 +73,10 @@ class TableQuery(NamedTuple):
         beyond = b"|" if self.is_index and key.endswith(b"#") else b"\0"  # an entry may continue with "{"
         return self._replace(start=max(self.start, key + beyond))
 
+    def from_frontier(self, frontier: bytes) -> TableQuery:
+        """Return the part of the query that a page of a scan has not covered."""
+        return self._replace(stop=frontier) if self.reverse else self._replace(start=frontier)
+
     def reversed(self) -> TableQuery:
         return self._replace(reverse=not self.reverse)
 

@@ -9,7 +9,7 @@ import dataclasses
 import re
 import types
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from copy import copy as shallow_copy
 from datetime import datetime
 from decimal import Decimal
@@ -113,6 +113,13 @@ class RecordCodec(Generic[Record]):
             if not _is_json_object(data):
                 raise InvalidRecord("is not a JSON object", hint=REPLACE_OR_DELETE) from None
             raise InvalidRecord(f"is not a valid {self._type.__name__}: {self._reason(error)}", hint=_FIT) from None
+
+    def decode_all(self, values: Iterable[bytes]) -> list[Record] | None:
+        """Return the records for stored JSON; None if `decode` refuses any."""
+        try:
+            return [*map(self._decode, values)]
+        except Exception:  # noqa: BLE001 - a validator may raise anything
+            return None
 
     def _reason(self, error: Exception) -> str:
         """Describe an error of decoding. Its own message may quote stored values, so only take the names of fields."""

@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
+from operator import attrgetter
 from typing import Any, Generic
 
 from msgspec.structs import replace
@@ -26,7 +27,7 @@ from shardkv.tables.definition import (
 )
 from shardkv.tables.field_paths import FieldPath, resolve_path
 from shardkv.tables.history import KnownField, mark_of, type_mark
-from shardkv.tables.keys import NONE, decode_key, kind_of
+from shardkv.tables.keys import NONE, decode_key, encode_column, kind_of
 from shardkv.tables.readings import reading_of
 from shardkv.tables.records import Record, RecordCodec
 from shardkv.tables.shapes import JsonShape, fields_by_path, shape_of
@@ -316,6 +317,16 @@ class TableSchema(Generic[Record]):
             return None
         return {*self.keys.positions(name, index, parts, record_id)}
 
+    def position_column(self, name: str, records: list[Record], record_ids: Sequence[bytes]) -> list[bytes] | None:
+        """Return the one position of each record in a declared index. None: ask `positions_of` for each."""
+        if name not in self._plain_fields:
+            return None
+        try:
+            columns = [_column_of(records, attribute, field) for field, attribute in self._plain_fields[name]]
+        except (InvalidArgument, AttributeError, TypeError):
+            return None
+        return self.keys.position_column(name, self.declared.indexes[name], columns, record_ids)
+
     def require_key(self, stored: TableDefinition) -> None:
         """Raise TableMismatch if the table is stored with another key."""
         found, wanted = (describe(each.key, tag=each.tag) for each in (stored, self.declared))
@@ -347,6 +358,10 @@ class TableSchema(Generic[Record]):
                 f"The index {name} of the table {self.name} is {'not complete' if index else 'not stored'}.",
                 hint=f"Call add_index({name!r}) on the table, and wait until it returns.",
             )
+
+
+def _column_of(records: Sequence[object], attribute: str, field: KeyField) -> list[str]:
+    return encode_column([*map(attrgetter(attribute), records)], field.kind)
 
 
 def check_name(name: object, owner: str) -> str:

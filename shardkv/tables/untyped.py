@@ -5,6 +5,7 @@ A record is the bytes of its JSON object. A put replaces all fields, and runs no
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from datetime import date, datetime
 from decimal import Decimal
@@ -50,6 +51,9 @@ class _JsonCodec:
         except InvalidArgument:
             raise InvalidRecord("is not a JSON object", hint=REPLACE_OR_DELETE) from None
         return data
+
+    def decode_all(self, values: Iterable[bytes]) -> None:
+        return None
 
 
 class _UntypedSchema(TableSchema[bytes]):

@@ -218,6 +218,9 @@ class Guard:
             rights.check_keys(right, keyspace, ())  # before the payload is decoded
             if call.op not in (Op.ROUTES, Op.RELEASE):
                 rights.check_range(right, keyspace, *range_of(call))
+            if call.op == Op.SCAN and (follow := ScanRequest.decode(call.payload).follow) is not None:
+                rights.check_range(right, keyspace, follow.prefix, next_prefix(follow.prefix))
+                rights.check_keys(right, keyspace, follow.guards)
 
     def _keyspaces(
         self, connection: ServerConnection, request: Request, routes: list[int] | None, rights: Rights

@@ -1,11 +1,13 @@
 """Clients of 0.4.0 and of today share a table."""
 
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass, replace
 
 import pytest
 
 from shardkv import Client, Table, TableReport
+from tests.releases.mixed_cluster import MixedCluster
 from tests.worlds.releases import release
 from tests.worlds.waiting import until
 
@@ -102,3 +104,21 @@ def test_a_client_of_0_4_0_uses_a_new_table_of_format_1(shared_cluster):
     with Client(shared_cluster.address, keyspace=keyspace, timeout=60) as db:
         db.table(table).put(User(1, "1@x"))
     assert release(WITH_TABLES).run(OLD_PROGRAM, shared_cluster.address, keyspace, "2").strip() == "[1, 2] True"
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("order", [["node-1", "node-2", "router-1"], ["router-1", "node-1", "node-2"]])
+def test_an_index_is_read_while_servers_of_0_4_0_are_upgraded(tmp_path, order):
+    """They ignore `follow`, so the client reads the records."""
+    stored = [User(number, "same@x") for number in range(30)]
+    with closing(MixedCluster(tmp_path, partition="hash", nodes=2, routers=1, config="")) as world:
+        world.commit = WITH_TABLES
+        world.start()
+        with world.client(timeout=60) as db:
+            users = db.table(Table("users", User, key="id", indexes={"email": "email", "own": "id"}, tag=True))
+            users.put_many(stored)
+            for names in [[], *([name] for name in order)]:
+                world.upgrade(*names)
+                assert list(users.index("email").scan("same@x")) == stored
+                assert [users.index("own").page(user.id).items[0] for user in stored] == stored

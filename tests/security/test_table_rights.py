@@ -5,6 +5,8 @@ from dataclasses import dataclass
 import pytest
 
 from shardkv import AuthError, Client, Table
+from shardkv.wire.messages import Follow, Op, ScanRequest
+from tests.security.peers import Peer, call, route_on
 from tests.shardkv.tables.shop import INDEXES, KEY, ORDERS, Order
 
 
@@ -64,3 +66,15 @@ def test_a_tenant_reads_its_part_of_an_index(world):
         with pytest.raises(AuthError):
             tenant.table(table).index("own").page("bob")
         writer.delete_range(prefix="tagged:")
+
+
+@pytest.mark.parametrize("follow", [Follow(b"hidden:"), Follow(b""), Follow(b"shown:", [b"hidden:guard"])])
+def test_a_scan_follows_its_values_only_within_the_grants(world, follow):
+    login = world.new_user("read", prefix="shown:")
+    route = route_on(world, "node-1", "default")
+    with Peer(world, "node-1").greet(login) as node, Peer(world).greet(login) as router:
+        for peer, shards in (node, [divmod(route, 1 << 24)]), (router, None):
+            scan = ScanRequest(b"shown:a", b"shown:b", False, False, 1, 99, shards, follow=Follow(b"shown:"))
+            assert not peer.denies(call(Op.SCAN, scan))
+            scan.follow = follow
+            assert peer.denies(call(Op.SCAN, scan))

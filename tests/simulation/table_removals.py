@@ -1,8 +1,9 @@
 """The rules of TABLES.md, each as the arguments of a `Removal`."""
 
 from shardkv.tables.aio import agreement, bulk, definitions, upgrade, writes
-from shardkv.tables.aio.client import AsyncTableReader as Reader
+from shardkv.tables.aio.entries import AsyncTableEntries as Entries
 from shardkv.tables.aio.upkeep import AsyncTableUpkeep as Upkeep
+from shardkv_node.reads.target_reads import TargetReader
 
 ADDED, UPGRADED = "index_is_added_while_older_code_writes", "table_is_upgraded_while_older_code_writes"
 OLD_ADDED, OLD_DROPPED = "index_is_added_beside_a_client_of_0_4_0", "index_is_dropped_beside_a_client_of_0_4_0"
@@ -17,7 +18,17 @@ TABLE_REMOVALS = {
     "table/fenced-read": (
         "index_is_read_after_it_was_dropped",
         "hides a record",
-        (Reader._with_records, "stored.get(guard) != value", "False"),
+        (Entries.with_records, "stored.get(guard) != value", "False"),
+    ),
+    "table/fenced-targets": (
+        "index_is_read_after_it_was_dropped",
+        "hides a record",
+        (TargetReader.targets_of, "if follow.guards and", "if False and"),
+    ),
+    "table/locked-targets": (
+        "index_is_read_while_commits_are_finished_late",
+        "is outdated",
+        (TargetReader._read, "if self._claims.queues:", "if False:"),
     ),
     "table/together": (ADDED, "stale entries", (writes._put_record, "tx.delete(*deleted)", "pass")),
     "table/unique": (ADDED, "duplicates", (writes._put_record, "if is_exclusive(index, entry) and", "if False and")),

@@ -1,6 +1,8 @@
 """The way of a read through a node: the gate that it must pass, its rows, and calls that take many steps.
 
     row_reads   builds the answer from the store
+    target_reads
+                adds the rows that the values of a page name
     read_gate   holds the answer until it is safe to send
     long_calls  runs scans, counts and deletes of ranges in short steps, between other requests
     mover       reads the first rows of a range, and has them written under other keys

@@ -36,7 +36,7 @@ from shardkv.errors import InvalidArgument, RemoteProtocolError
 from shardkv.limits import KIB, MIB, Limits
 from shardkv.value_codec import Item
 from shardkv.wire.checks import check_limit, check_range, check_with_version, to_bounds
-from shardkv.wire.messages import Page, ScanRequest
+from shardkv.wire.messages import Follow, Page, ScanRequest
 from shardkv.write_batch import Text, pack_text
 
 PAGE_ROWS = 10_000
@@ -224,6 +224,14 @@ def plan_range(
     check_range(low, high, limits)
     request = ScanRequest(low, high + b"\0", bool(reverse), bool(keys_only), PAGE_ROWS, PAGE_BYTES_INITIAL, None)
     return ScanPlan(request, check_limit(limit), keyspace)
+
+
+def plan_follow(start: bytes, stop: bytes, follow: Follow, *, limit: int, reverse: bool, keyspace: str) -> ScanPlan:
+    """Plan a scan with targets. They count as bytes of the page, so it has the maximum size from the start."""
+    request = ScanRequest(
+        start, stop, reverse, keys_only=False, limit=limit, page_bytes=PAGE_BYTES_MAX, shards=None, follow=follow
+    )
+    return ScanPlan(request, limit, keyspace)
 
 
 class _Progress:

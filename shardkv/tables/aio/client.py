@@ -14,7 +14,8 @@ from shardkv.layers.coroutines import must_be_awaited
 from shardkv.tables.aio.agreement import require_agreement
 from shardkv.tables.aio.audit import verify_table
 from shardkv.tables.aio.bulk import AsyncTableMigration, Repair, load_records
-from shardkv.tables.aio.definitions import DefinitionCopy, guard_beside, known_copy, read_copy, require_key
+from shardkv.tables.aio.definitions import DefinitionCopy, known_copy, read_copy, require_key
+from shardkv.tables.aio.entries import AsyncTableEntries, IndexRows, rows_of
 from shardkv.tables.aio.scans import AsyncTableScan
 from shardkv.tables.aio.upgrade import upgrade_table
 from shardkv.tables.aio.upkeep import AsyncTableUpkeep
@@ -35,9 +36,6 @@ if TYPE_CHECKING:
 
 FIRST_BATCH_ROWS = 100
 """Of a scan without a limit. The program may stop early, and in a transaction every fetched row counts as read."""
-
-_IndexRow = tuple[bytes, bytes, bytes]
-"""A position in an index, and the id and the JSON of the record that its entry names."""
 
 RecordKey = TypeVar("RecordKey", bound=KeyPart | tuple[KeyPart, ...])
 
@@ -146,7 +144,7 @@ class AsyncTableReader(Generic[Record]):
         while query is not None:
             keeps_ids = query.can_repeat and self._table.index(self._index or "").has_list
             index, rows, query = await self._index_rows(query, BATCH_ROWS_MAX)
-            ids = {row[1] for row in rows if self._is_stored_at(index, *row)}
+            ids = {row[1] for row in zip(*rows, strict=True) if self._is_stored_at(index, *row)}
             if keeps_ids:
                 seen |= ids
             else:
@@ -159,45 +157,24 @@ class AsyncTableReader(Generic[Record]):
             index, index_rows, rest = await self._index_rows(query, count)
             return self._named_by(index, index_rows), rest
         await require_key(self._store, self._table)
-        rows = await self._rows(query, count)
+        rows = await rows_of(self._reader, query, count)
         found = []
         for key, data in rows:
             if (record_id := self._table.id_in(key)) is not None:
                 found.append(FoundRecord(key, record_id, self._outcome(record_id, data)))
         return found, query.after(rows[-1][0]) if len(rows) == count else None
 
-    async def _rows(self, query: TableQuery, count: int) -> list[tuple[bytes, bytes]]:
-        if query.is_empty:
-            return []
-        return [row async for row in self._reader.scan(query.start, query.stop, limit=count, reverse=query.reverse)]
-
-    async def _index_rows(
-        self, query: TableQuery, count: int
-    ) -> tuple[IndexDefinition, list[_IndexRow], TableQuery | None]:
+    async def _index_rows(self, query: TableQuery, count: int) -> tuple[IndexDefinition, IndexRows, TableQuery | None]:
         """Read up to `count` entries. Returns the stored index, their records, and the rest of the query, if any."""
         while True:
             copy = await self._ready_copy()
-            entries = await self._rows(query, count)
-            if (rows := await self._with_records(copy, entries, query.start)) is not None:
-                index = copy.definition.indexes[self._index or ""]
-                return index, rows, query.after(index.position_of(entries[-1][0])) if len(entries) == count else None
+            rows, rest = await self._entries.read(copy, query, count)
+            if rows is not None:
+                return copy.definition.indexes[self._index or ""], rows, rest
 
-    async def _with_records(
-        self, copy: DefinitionCopy, entries: list[tuple[bytes, bytes]], start: bytes
-    ) -> list[_IndexRow] | None:
-        """Read the records of entries that were just read from `start` on. None: the indexes have changed since `copy`.
-
-        The guard is read with them. If it is unchanged, the index was complete all along (TABLES.md: fenced-read).
-        """
-        index = copy.definition.indexes[self._index or ""]
-        prefix = self._table.keys.prefix
-        holders = {index.position_of(entry): holder for entry, holder in entries}  # an upgrade has two for each
-        keys = [prefix + holder for holder in holders.values()]
-        guard, value = guard_beside(self._store, self._table, copy, keys[0] if keys else start)
-        stored = await self._reader.get_many([*keys, guard] if copy.version else keys)
-        if stored.get(guard) != value and (await read_copy(self._store, self._table)).data != copy.data:
-            return None
-        return [(at, holder, data) for at, holder in holders.items() if (data := stored[prefix + holder]) is not None]
+    @property
+    def _entries(self) -> AsyncTableEntries:
+        return AsyncTableEntries(self._table, self._index or "", self._reader, self._store)
 
     def _outcome(self, record_id: bytes, data: bytes) -> Record | InvalidRecord:
         try:
@@ -205,12 +182,18 @@ class AsyncTableReader(Generic[Record]):
         except InvalidRecord as error:
             return error
 
-    def _named_by(self, index: IndexDefinition, rows: list[_IndexRow]) -> list[FoundRecord]:
-        """Return the record of each entry, unless that has changed since."""
+    def _named_by(self, index: IndexDefinition, rows: IndexRows) -> list[FoundRecord]:
+        """Return the record of each entry, if that matches.
+
+        Even at one moment it need not: entries outlive a record that expires, and a plain write may change a record.
+        """
         table = self._table
         name = self._index or ""
+        records = table.codec.decode_all(rows.values)
+        if records and table.position_column(name, records, rows.record_ids) == rows.positions:
+            return [*map(FoundRecord, rows.positions, rows.record_ids, records)]
         found = []
-        for position, record_id, data in rows:
+        for position, record_id, data in zip(*rows, strict=True):
             outcome = self._outcome(record_id, data)
             if isinstance(outcome, InvalidRecord):
                 if self._is_stored_at(index, position, record_id, data):
@@ -255,7 +238,7 @@ class AsyncTableIndex(AsyncTableReader[Record]):
         while True:
             copy = await self._ready_copy()
             record_id = await self._reader.get(entry)
-            rows = await self._with_records(copy, [] if record_id is None else [(entry, record_id)], entry)
+            rows = await self._entries.with_records(copy, [] if record_id is None else [(entry, record_id)], entry)
             if rows is None:
                 continue
             for found in self._named_by(copy.definition.indexes[name], rows):

@@ -41,7 +41,7 @@ class TableScan(Iterator[Record]):
         self._first_position = b""
 
     def __next__(self) -> Record:
-        while self._left != 0 and self._has_more():
+        while self._left != 0 and (self._found or self._has_more()):
             found = self._found.popleft()
             if isinstance(found.outcome, InvalidRecord) and self._on_invalid is not None:
                 self._on_invalid(found.outcome)

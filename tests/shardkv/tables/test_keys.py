@@ -9,6 +9,7 @@ from uuid import UUID
 import pytest
 
 from shardkv import InvalidArgument, decode_key, encode_key
+from shardkv.tables.keys import encode_column
 
 
 class Size(Enum):
@@ -52,6 +53,28 @@ def test_keys_sort_as_tuples_and_come_back(seed):
             assert decode_key(key.encode(), *types[: len(row)]) == row
             assert not {"{", "}"} & {*key}
             assert all(keys[other].startswith(key) == (other[: len(row)] == row) for other in keys)
+
+
+@pytest.mark.parametrize(
+    ("kind", "values"),
+    [
+        ("text", ["ann", "", "Café"]),
+        ("text", ["ann", "Ann Lee", "{7}"]),
+        ("text", ["ann", None]),
+        ("number", [0, 9, 10, 10**25 - 1]),
+        ("number", [1, 10**25]),
+        ("number", [1, -1]),
+        ("number", [1, 2.5]),
+        (
+            "datetime",
+            [datetime(year, 1, 2, microsecond=part, tzinfo=UTC) for year in (1, 2027) for part in (0, 7, 500)],
+        ),
+        ("datetime", [datetime(2027, 1, 2, tzinfo=zone) for zone in (UTC, None, timezone(timedelta(hours=1)))]),
+        ("text", []),
+    ],
+)
+def test_a_column_is_encoded_as_its_values_are(kind, values):
+    assert encode_column(values, kind) == [encode_key(value).removesuffix("#") for value in values]
 
 
 def test_the_encoding_never_changes():

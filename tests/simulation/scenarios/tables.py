@@ -137,6 +137,18 @@ def index_is_read_after_it_was_dropped():
     return _play(script, size=1, has_writers=False)
 
 
+def index_is_read_while_commits_are_finished_late():
+    """A new unique value is in another shard, so the record may still be locked when its put returns."""
+
+    async def script(users, table):
+        for number in range(12):
+            await table.put(RankedItem("dan", number % 3, "kept", f"code-{number}"))
+            codes = [item.code for item in (await table.index("by_state").page("kept")).items]
+            users.expect(f"code-{number}" in codes, f"A record of a page is outdated: {codes}.")
+
+    return _play(script, size=1, has_writers=False)
+
+
 def record_is_written_while_its_table_is_dropped():
     async def script(users, table):
         def write_once(step):

@@ -1,0 +1,79 @@
+"""`TargetReader`: reads the rows that the values of a finished page name, so that a client needs no second request.
+
+Invariant: it never waits. It returns a row only if a READ that arrived now would return it at once, from a shard that
+the page covers. So the gate's check of the page covers its targets too. The client reads whatever is left out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from itertools import compress, repeat, starmap
+from typing import cast
+
+from shardkv.limits import Limits
+from shardkv.topology.view import KeyspaceView, Topology
+from shardkv.wire.frames import route_of
+from shardkv.wire.messages import Follow, Page, ScanRequest
+from shardkv.wire.targets import fitted, room_in
+from shardkv_node.engine.store import Store
+from shardkv_node.reads.read_gate import ReadGate
+from shardkv_node.reads.row_reads import PAGE_BYTES_MAX
+from shardkv_node.writes.claims.table import ClaimTable
+
+
+class TargetReader:
+    """`topology`: returns the newest view, which has the bounds of the shards."""
+
+    def __init__(
+        self, store: Store, claims: ClaimTable, gate: ReadGate, limits: Limits, topology: Callable[[], Topology]
+    ) -> None:
+        self._store = store
+        self._claims = claims
+        self._gate = gate
+        self._key_bytes_max = limits.key_bytes_max
+        self._topology = topology
+
+    def targets_of(self, scan: ScanRequest, page: Page, tablets: Sequence[int]) -> list[bytes | None] | None:
+        """Return the `targets` of a page. `tablets`: those of the scan's shards, which must be served right now."""
+        follow = scan.follow
+        assert follow is not None and scan.shards
+        topology = self._topology()
+        shard = topology.shards.get(scan.shards[0][0])
+        view = None if shard is None else topology.keyspaces.get(shard.keyspace)
+        if view is None:
+            return None
+        by_route = dict(zip(starmap(route_of, scan.shards), tablets, strict=True))
+        if follow.guards and not self._is_guarded(follow, view, by_route):
+            return None
+        keys = [*map(follow.prefix.__add__, page.values or ())]
+        homes = [*map(by_route.get, view.routes_of(keys))] if keys else []
+        targets = self._read(keys, homes, room_in(page, min(scan.page_bytes, PAGE_BYTES_MAX)))
+        return None if self._gate.is_too_early(tablets) else targets
+
+    def _is_guarded(self, follow: Follow, view: KeyspaceView, by_route: Mapping[int, int]) -> bool:
+        """Return whether the first guard in these shards has the expected value."""
+        for guard, route in zip(follow.guards, view.routes_of(follow.guards), strict=True):
+            if route in by_route:
+                return self._read([guard], [by_route[route]], len(follow.guard_value)) == [follow.guard_value]
+        return False
+
+    def _read(self, keys: list[bytes], homes: list[int | None], bytes_max: int) -> list[bytes | None]:
+        """Return the value of each key, or None. `homes`: the tablet of each; None if it is in another shard."""
+        if not keys or bytes_max < 0:
+            return [None] * len(keys)
+        lengths = [*map(len, keys)]
+        if None in homes or min(lengths) == 0 or max(lengths) > self._key_bytes_max:
+            return self._read_some(keys, homes, bytes_max)
+        values = self._store.get_rows(cast(list[int], homes), keys, bytes_max=bytes_max)
+        values += repeat(None, len(keys) - len(values))
+        # After the read, since a row that a claim keeps alive may pass its time during it (T5, T26).
+        if self._claims.queues:
+            for place in self._claims.new_wait().locked_rows(homes, keys):
+                values[place] = None
+        return fitted(values, bytes_max)
+
+    def _read_some(self, keys: list[bytes], homes: list[int | None], bytes_max: int) -> list[bytes | None]:
+        """Like `_read`, if some keys are elsewhere, or cannot exist."""
+        mask = [home is not None and 0 < len(key) <= self._key_bytes_max for key, home in zip(keys, homes, strict=True)]
+        found = iter(self._read([*compress(keys, mask)], [*compress(homes, mask)], bytes_max))
+        return [next(found) if is_here else None for is_here in mask]
