@@ -1,1 +1,1 @@
-"""Adapters for frameworks: `celery` and `django`. Each needs the extra of its name; nothing else imports them."""
+"""Adapters for frameworks: `celery`, `channels`, `django` and Django's `tasks`. Nothing else imports them."""

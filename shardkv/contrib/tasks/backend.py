@@ -1,0 +1,150 @@
+"""Django's interface of a task backend: it enqueues tasks, and reads their results."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from functools import cached_property
+from typing import Any
+
+from django.apps import apps
+from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
+from django.utils import timezone
+from django.utils.module_loading import import_string
+
+from shardkv import Queue
+from shardkv.contrib.tasks import framework
+from shardkv.contrib.tasks.format import (
+    RecordedError,
+    TaskRecord,
+    decode_record,
+    encode_record,
+    queue_name_of,
+    result_key,
+)
+from shardkv.contrib.tasks.options import TaskOptions, to_task_options
+from shardkv.errors import InvalidArgument
+
+APP = "shardkv.contrib.tasks"
+ID_LENGTH_MAX = 64
+"""Django's limit for the id of a result."""
+
+
+class ShardKVTaskBackend(framework.BaseTaskBackend):
+    """Django creates one for each thread; they share one client."""
+
+    supports_defer = True
+    supports_async_task = True
+    supports_get_result = True
+    supports_priority = True
+
+    @cached_property
+    def _settings(self) -> TaskOptions:
+        """Read late, so that `check` reports a mistake, instead of the import of a task."""
+        return to_task_options(self.alias, self.options)
+
+    def check(self, **_: Any) -> Iterator[Any]:
+        try:
+            to_task_options(self.alias, self.options)
+            for name in self.queues:
+                self._queue(name)
+        except (ImproperlyConfigured, InvalidArgument) as error:
+            yield checks.Error(str(error), id="shardkv_tasks.E001")
+        if not apps.is_installed(APP):
+            yield checks.Warning(
+                f"The tasks of TASKS[{self.alias!r}] need the command shardkv_worker, which this project lacks.",
+                hint=f"Add {APP!r} to INSTALLED_APPS.",
+                id="shardkv_tasks.W001",
+            )
+
+    def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
+        self.validate_task(task)
+        if find_task(task.module_path).func is not task.func:
+            raise framework.InvalidTask(f"A worker would find another task at {task.module_path}.")
+        record = TaskRecord(
+            id=secrets.token_hex(16),
+            task=task.module_path,
+            queue_name=task.queue_name,
+            priority=int(task.priority),
+            run_after=task.run_after,
+            args=framework.normalize_json(args),
+            kwargs=framework.normalize_json(kwargs),
+            enqueued_at=timezone.now(),
+        )
+        data = encode_record(record)
+        delay_s = 0.0 if task.run_after is None else max(task.run_after.timestamp() - time.time(), 0.0)
+        settings = self._settings
+        # The result comes first, or it could overwrite that of a fast worker.
+        settings.db.put(result_key(settings.prefix, record.id), data, ttl=delay_s + settings.result_ttl_s)
+        self._queue(task.queue_name).put(data, delay=delay_s, priority=record.priority - framework.TASK_MIN_PRIORITY)
+        result = self._to_result(record, task)
+        framework.signals.task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def get_result(self, result_id: str) -> Any:
+        settings = self._settings
+        could_exist = str(result_id).isascii() and len(str(result_id)) <= ID_LENGTH_MAX  # it may come from a browser
+        data = settings.db.get(result_key(settings.prefix, result_id)) if could_exist else None
+        if data is None:
+            raise framework.TaskResultDoesNotExist(result_id)
+        record = decode_record(data)
+        if record.status == "RUNNING":
+            self._follow_job(record)
+        return self._to_result(record, self._task_of(record))
+
+    def _follow_job(self, record: TaskRecord) -> None:
+        """Correct a record whose worker could not store an outcome: it was stopped or killed, or ran out of time."""
+        job = self._queue(record.queue_name).find(record.job_id or "")
+        if job is None or job.state == "running":
+            return
+        if job.state != "dead":
+            record.status = "READY"
+            return
+        record.status = "FAILED"
+        record.errors.append(RecordedError("builtins.RuntimeError", job.error))
+        died_at = datetime.fromtimestamp(job.since, UTC)
+        record.finished_at = died_at if timezone.is_aware(record.enqueued_at) else timezone.make_naive(died_at)
+
+    def _queue(self, name: str) -> Queue[bytes]:
+        """Django's tasks have no retries. A job whose worker is stopped or dies returns without using its attempt."""
+        return self._settings.db.queue(queue_name_of(self._settings.prefix, name), max_attempts=1)
+
+    def _task_of(self, record: TaskRecord) -> Any:
+        return find_task(record.task).using(
+            priority=record.priority, queue_name=record.queue_name, run_after=record.run_after, backend=self.alias
+        )
+
+    def _to_result(self, record: TaskRecord, task: Any) -> Any:
+        result = framework.TaskResult(
+            task=task,
+            id=record.id,
+            status=framework.TaskResultStatus(record.status),
+            enqueued_at=record.enqueued_at,
+            started_at=record.started_at,
+            last_attempted_at=record.last_attempted_at,
+            finished_at=record.finished_at,
+            args=record.args,
+            kwargs=record.kwargs,
+            backend=self.alias,
+            errors=[
+                framework.TaskError(exception_class_path=error.exception_class_path, traceback=error.traceback)
+                for error in record.errors
+            ],
+            worker_ids=list(record.worker_ids),
+        )
+        object.__setattr__(result, "_return_value", record.return_value)  # Django offers no other way
+        return result
+
+
+def find_task(path: str) -> Any:
+    """Return the task at a dotted path. Any other object is refused, so that a stored path cannot call it."""
+    try:
+        task = import_string(path)
+    except ImportError as error:
+        raise framework.InvalidTask(f"Cannot import the task {path}: {error}") from error
+    if not isinstance(task, framework.Task):
+        raise framework.InvalidTask(f"{path} is not a task. Decorate the function with @task where it is defined.")
+    return task
