@@ -9,7 +9,7 @@ ROOT = Path(__file__).parents[2]
 DOCUMENTS = [
     *sorted(ROOT.glob("*.md")),
     *sorted((ROOT / "docs").glob("*.md")),
-    ROOT / "examples/shop/README.md",
+    *sorted((ROOT / "examples").glob("*/README.md")),
     ROOT / "shardkv/wire/PROTOCOL.md",
     ROOT / "shardkv/control/SHARD_CHANGES.md",
     ROOT / "shardkv/tables/TABLES.md",

@@ -1,0 +1,124 @@
+"""docs/from-redis.md: a site on a real Redis follows its steps."""
+
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager
+
+import pytest
+import redis
+
+from shardkv import Client
+from tests.shardkv.cli.redis_source import redis_server
+from tests.worlds.cluster import cluster_world
+from tests.worlds.documents import DOCS, blocks
+from tests.worlds.waiting import until
+
+pytestmark = [pytest.mark.long, pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server")]
+
+WAIT_S = 120
+OLD_SETTINGS = """
+CACHES = {"default": {"BACKEND": "%s", "LOCATION": "REDIS/1"}}
+SESSION_ENGINE = "django.contrib.sessions.backends.cache"
+CELERY_BROKER_URL = CELERY_RESULT_BACKEND = "REDIS/0"
+"""
+APP = """
+import celery
+
+app = celery.Celery("mysite")
+app.config_from_object("django.conf:settings", namespace="CELERY")
+
+@app.task
+def double(number):
+    return 2 * number
+"""
+IMPORTS = """
+from django.contrib.sessions.backends.cache import SessionStore
+from mysite import app, double
+"""
+LOG_IN = """
+session = SessionStore()
+session["user"] = "ann"
+session.create()
+print(session.session_key)
+"""
+BEFORE = f"""{LOG_IN}
+double.apply_async((3,), task_id="tomorrow", countdown=86400)
+assert double.apply_async((1,), task_id="finished").get({WAIT_S}) == 2
+"""
+AFTER = f"""
+import sys
+from asgiref.sync import async_to_sync
+from channels.layers import get_channel_layer
+from django.core.cache import cache
+
+print(*(SessionStore(key).get("user") for key in sys.argv[1:]))
+print(*(app.AsyncResult(id).get({WAIT_S}) for id in ("finished", "queued")), double.delay(4).get({WAIT_S}))
+cache.set("page", "cached")
+async_to_sync(get_channel_layer().send)("room", {{"type": "sent"}})
+print(cache.get("page"), async_to_sync(get_channel_layer().receive)("room")["type"])
+"""
+
+
+class MovingSite:
+    """A project in `directory`, whose commands find the cluster at `address`."""
+
+    def __init__(self, directory, address):
+        self._directory = directory
+        self._env = os.environ | {"DJANGO_SETTINGS_MODULE": "settings", "SHARDKV_ROUTER": address}
+        self._env["PYTHONDONTWRITEBYTECODE"] = "1"  # the settings change within a second
+        (directory / "mysite.py").write_text(APP)
+
+    def deploy(self, settings):
+        (self._directory / "settings.py").write_text(f"SECRET_KEY = 'test'\n{settings}")
+
+    def python(self, *words):
+        command = [sys.executable, *words]
+        done = subprocess.run(command, cwd=self._directory, env=self._env, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    @contextmanager
+    def worker(self):
+        command = [sys.executable, "-m", "celery", "-A", "mysite", "worker", "-P", "solo", "--without-mingle"]
+        with subprocess.Popen(command, cwd=self._directory, env=self._env) as process:
+            try:
+                yield
+                process.send_signal(signal.SIGTERM)
+                process.wait(WAIT_S)
+            finally:
+                process.kill()
+
+
+def test_sessions_results_and_queued_tasks_move(tmp_path):
+    with redis_server(tmp_path) as port, cluster_world(tmp_path, "--nodes", "1", "--shards", "1") as cluster:
+        page = (DOCS / "from-redis.md").read_text(encoding="utf-8")
+        page = page.replace("127.0.0.1:7400", cluster.address).replace("127.0.0.1:6379", f"127.0.0.1:{port}")
+        old_settings = OLD_SETTINGS.replace("REDIS", f"redis://127.0.0.1:{port}")
+        site = MovingSite(tmp_path, cluster.address)
+
+        site.deploy(old_settings % "django_redis.cache.RedisCache")
+        sessions = site.python("-c", IMPORTS + LOG_IN).split()
+        site.deploy(old_settings % "django.core.cache.backends.redis.RedisCache")
+        with site.worker():
+            sessions += site.python("-c", IMPORTS + BEFORE).split()
+        site.python("-c", IMPORTS + "double.apply_async((2,), task_id='queued')")
+
+        for command in blocks(page, "sh").splitlines():
+            if command:
+                site.python("-m", *shlex.split(command))
+        with redis.Redis("127.0.0.1", port) as old:
+            assert not old.exists("celery", "unacked")
+            old.shutdown(nosave=True)
+
+        site.deploy(blocks(page, "python"))
+        with site.worker(), Client(f"shardkv://{cluster.address}/site", timeout=WAIT_S) as db:
+            assert site.python("-c", IMPORTS + AFTER, *sessions).splitlines() == ["ann ann", "2 4 8", "cached sent"]
+            until(lambda: db.queue("celery").counts().running == 0)
+            assert db.queue("celery").counts().delayed == 1
+            assert all(ttl < 15 * 86_400 for _, _, ttl in db.scan(prefix="session:", with_ttl=True))
+            assert db.ttl("celery-task-meta-finished") < 86_400
+        assert "celery" in site.python("-m", "shardkv", "queue", "list", "--keyspace", "site")
