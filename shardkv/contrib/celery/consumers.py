@@ -21,14 +21,23 @@ from functools import partial
 from shardkv import Queue, QueueJob
 from shardkv.client.blocking.client import Client
 from shardkv.client.blocking.watch import Watch
+from shardkv.contrib.celery.envelopes import PartsReference, is_marked, reference_in
+from shardkv.contrib.celery.listeners import TopicListener, whole_mail
+from shardkv.contrib.celery.options import BrokerOptions
+from shardkv.contrib.celery.outages import OUTAGES, pause_after, retried
+from shardkv.contrib.celery.parts import MessageParts
+from shardkv.contrib.celery.queue_order import QueueOrder
 from shardkv.contrib.celery.routes import MessageBox
-from shardkv.errors import ClientClosed, CursorExpired, LeaseLost, OutcomeUnknown, ShardKVError, TryAgain
+from shardkv.contrib.lease_renewer import LeaseRenewer
+from shardkv.errors import ClientClosed, CursorExpired, InvalidArgument, LeaseLost, ShardKVError
 from shardkv.server.logs import event
 
 log = logging.getLogger(__name__)
 
-OUTAGES = (TryAgain, OutcomeUnknown)
-RETRY_PAUSE_S = 0.5
+SWEEP_INTERVAL_S = 60.0
+"""Between two searches for the parts of large messages that have no job."""
+PUSH_BACK_S = 0.001
+"""Any delay puts a released job behind those that are ready."""
 TAKE_MAX = 100
 """Jobs in one write, however large the prefetch count is."""
 TAKE_WAIT_S = 1.0
@@ -43,8 +52,14 @@ class Delivery:
 
     queue: str
     job: QueueJob[bytes] | None = None
-    mail: bytes = b""
-    """The payload, if it comes from a mailbox and so has no job."""
+    payload: bytes | None = None
+    """None: the job's payload cannot be read."""
+    parts: PartsReference | None = None
+    """Of a job with a large message."""
+    listener: TopicListener | None = None
+    """Its source, if that is a topic."""
+    has_receipt: bool = False
+    """Whether the process that runs the task finishes the job too."""
     is_prefetched: bool = True
     """Whether it counts toward the prefetch count. One from `basic_get` does not."""
 
@@ -99,9 +114,31 @@ class Inbox:
         self._writer.close()
 
 
-def _pause_after(error: ShardKVError, action: str) -> None:
-    log.warning(event("broker_unavailable", action=action, error=error))
-    time.sleep(RETRY_PAUSE_S)
+def to_deliveries(db: Client[bytes], order: QueueOrder, jobs: list[QueueJob[bytes]]) -> list[Delivery]:
+    """Read the messages of one take, and release the jobs that are of another site."""
+    stored_name = jobs[0].queue
+    deliveries = [Delivery(order.name_of(stored_name), job, _payload_of(job)) for job in jobs]
+    if order.is_inherited(stored_name):
+        foreign = [job for job in jobs if is_marked(_payload_of(job))]
+        deliveries = [delivery for delivery in deliveries if not is_marked(delivery.payload)]
+        if foreign:
+            stale = order.on_foreign(stored_name, {job.id for job in foreign}, time.monotonic())
+            for job in foreign:  # one that no worker wants must not hide the inherited tasks behind it
+                settle(partial(job.release, delay=PUSH_BACK_S if job.id in stale else 0))
+        if deliveries:
+            order.on_inherited()
+    for delivery in deliveries:
+        delivery.parts = reference_in(delivery.payload)
+        if delivery.parts is not None:
+            delivery.payload = retried(partial(MessageParts(db, stored_name).read, delivery.parts), "take")
+    return deliveries
+
+
+def _payload_of(job: QueueJob[bytes]) -> bytes | None:
+    try:
+        return job.payload
+    except InvalidArgument:
+        return None
 
 
 class JobTaker:
@@ -110,28 +147,38 @@ class JobTaker:
     `on_taken` runs in the taker's thread, and must pass the jobs on. Report them with `on_delivered` and `on_settled`.
     """
 
-    def __init__(self, inbox: Inbox, lease_s: float, on_taken: Callable[[list[QueueJob[bytes]]], None]) -> None:
+    def __init__(
+        self,
+        db: Client[bytes],
+        options: BrokerOptions,
+        stored_queue: Callable[[str], Queue[bytes]],
+        inbox: Inbox,
+        renewer: LeaseRenewer | None,
+        on_taken: Callable[[list[Delivery]], None],
+    ) -> None:
+        self._db = db
+        self._options = options
+        self._stored_queue = stored_queue
         self._inbox = inbox
-        self._lease_s = lease_s
+        self._renewer = renewer
         self._on_taken = on_taken
+        self._sweep_at = 0.0
         self._changed = threading.Condition()
         self._prefetch_count = 0
         self._undelivered = 0
         self._unsettled = 0
-        self._queues: deque[Queue[bytes]] = deque()
+        self._order: QueueOrder | None = None
         """A thread works for as long as this is the object that it was started with."""
         self._threads: list[threading.Thread] = []
 
-    def set_queues(self, queues: list[Queue[bytes]]) -> None:
+    def set_queues(self, names: list[str]) -> None:
         """Take from these queues from now on. A take that waits cannot be interrupted, so a new thread does that."""
         with self._changed:
-            self._queues = deque(queues)
+            self._order = order_of(names, self._options)
             self._changed.notify_all()
             self._threads = [thread for thread in self._threads if thread.is_alive()]
-            if queues:
-                thread = threading.Thread(
-                    target=self._run, args=[self._queues], name="shardkv-celery-take", daemon=True
-                )
+            if names:
+                thread = threading.Thread(target=self._run, args=[self._order], name="shardkv-celery-take", daemon=True)
                 thread.start()
                 self._threads.append(thread)
 
@@ -162,59 +209,99 @@ class JobTaker:
             return min(self._prefetch_count - self._unsettled, TAKE_MAX)
         return 1 - self._undelivered  # without a limit, one consumer would take the whole queue
 
-    def _run(self, queues: deque[Queue[bytes]]) -> None:
+    def _run(self, order: QueueOrder) -> None:
         while True:
             with self._changed:
-                self._changed.wait_for(lambda: queues is not self._queues or self._room() > 0)
-                if queues is not self._queues:
+                self._changed.wait_for(lambda: order is not self._order or self._room() > 0)
+                if order is not self._order:
                     return
                 count = self._room()
-            queues.rotate(-1)  # so that a full queue does not starve the others
             try:
-                self._take(queues, count)
+                self._take(order, count)
+                self._sweep_if_due(order)
             except OUTAGES as error:
-                _pause_after(error, "take")
+                pause_after(error, "take")
             except Exception as error:  # noqa: BLE001
                 self._inbox.post_error(error)
                 return
 
-    def _take(self, queues: deque[Queue[bytes]], count: int) -> None:
-        jobs = Queue.take_any(queues, count, wait=TAKE_WAIT_S, lease=self._lease_s)
+    def _take(self, order: QueueOrder, count: int) -> None:
+        if self._renewer is not None:
+            self._renewer.ensure_running()
+        queues = list(map(self._stored_queue, order.next_order(time.monotonic())))
+        jobs = Queue.take_any(queues, count, wait=TAKE_WAIT_S, lease=self._options.lease_s)
+        if not jobs:
+            return
+        if order is not self._order:
+            for job in jobs:
+                settle(job.release)
+            return
+        deliveries = self._keep(order, jobs)
         with self._changed:
-            is_current = queues is self._queues
-            if is_current:
-                self._undelivered += len(jobs)
-                self._unsettled += len(jobs)
-        if not is_current:
+            self._undelivered += len(deliveries)
+            self._unsettled += len(deliveries)
+        self._on_taken(deliveries)
+
+    def _keep(self, order: QueueOrder, jobs: list[QueueJob[bytes]]) -> list[Delivery]:
+        """Have the leases renewed, and return the deliveries of the jobs that this worker should run."""
+        if self._renewer is not None:
+            self._renewer.hold(jobs)
+        deliveries = []
+        try:
             for job in jobs:
-                _settle(job.release)
-        elif jobs:
-            for job in jobs:
-                job.keep()
-            self._on_taken(jobs)
+                with suppress(LeaseLost):
+                    # If a task has stalled this thread during the take, another worker may have the job by now.
+                    if time.monotonic() >= job._renew_at:
+                        retried(job.extend, "take")
+                    job.keep()
+            if held := [job for job in jobs if job._state == "held"]:
+                deliveries = to_deliveries(self._db, order, held)
+        finally:
+            if self._renewer is not None:
+                self._renewer.drop(set(jobs).difference(delivery.job for delivery in deliveries))
+        return deliveries
+
+    def _sweep_if_due(self, order: QueueOrder) -> None:
+        if time.monotonic() >= self._sweep_at:
+            self._sweep_at = time.monotonic() + SWEEP_INTERVAL_S
+            # In a thread, because the shard of one queue may be unavailable while the others have tasks.
+            threading.Thread(target=self._sweep, args=[order], name="shardkv-celery-sweep", daemon=True).start()
+
+    def _sweep(self, order: QueueOrder) -> None:
+        for name in order.stored_names:
+            try:
+                MessageParts(self._db, name).sweep()
+            except ShardKVError as error:
+                log.info(event("parts_not_swept", queue=name, error=error))
+
+
+def order_of(names: list[str], options: BrokerOptions) -> QueueOrder:
+    return QueueOrder(names, prefix=options.prefix, inherits=options.inherits, strategy=options.order_strategy)
 
 
 class JobSettler:
     """Finishes, releases and fails jobs in the background. Acknowledgements that arrive together share a write."""
 
-    def __init__(self, queue_named: Callable[[str], Queue[bytes]]) -> None:
-        self._queue_named = queue_named
+    def __init__(self, stored_queue: Callable[[str], Queue[bytes]]) -> None:
+        self._stored_queue = stored_queue
+        self.renewer: LeaseRenewer | None = None
         self._changed = threading.Condition()
-        self._finished: defaultdict[str, list[QueueJob[bytes]]] = defaultdict(list)
-        self._steps: list[Callable[[], object]] = []
+        self._finished: defaultdict[tuple[str, bool], list[QueueJob[bytes]]] = defaultdict(list)
+        """By their queue, and whether they have a receipt."""
+        self._steps: list[tuple[Callable[[], object], list[QueueJob[bytes]]]] = []
         self._is_busy = False
         self._is_closed = False
         self._thread: threading.Thread | None = None
 
-    def finish(self, job: QueueJob[bytes]) -> None:
+    def finish(self, job: QueueJob[bytes], *, has_receipt: bool) -> None:
         with self._changed:
-            self._finished[job.queue].append(job)
+            self._finished[job.queue, has_receipt].append(job)
             self._wake()
 
-    def run(self, step: Callable[[], object]) -> None:
-        """Call `step` until no outage interrupts it."""
+    def run(self, step: Callable[[], object], job: QueueJob[bytes] | None = None) -> None:
+        """Call `step` until no outage interrupts it, after the earlier calls of `finish`. It ends `job`, if any."""
         with self._changed:
-            self._steps.append(step)
+            self._steps.append((step, [] if job is None else [job]))
             self._wake()
 
     def flush(self, timeout_s: float) -> None:
@@ -246,31 +333,41 @@ class JobSettler:
                     if not self._is_busy:
                         self._thread = None
                         return
-                steps = list(self._steps)
-                steps += [partial(self._queue_named(name).finish_many, jobs) for name, jobs in self._finished.items()]
+                steps = [(partial(self._finish_many, *key, jobs), jobs) for key, jobs in self._finished.items()]
+                pending = [*steps, *self._steps]
+                steps.clear()
                 self._finished.clear()
                 self._steps.clear()
-            while steps:
-                _settle(steps.pop(0))
+            while pending:  # no variable keeps a job, whose payload may be large, while the thread is idle
+                self._apply(*pending.pop(0))
 
+    def _apply(self, step: Callable[[], object], jobs: list[QueueJob[bytes]]) -> None:
+        settle(step)
+        if self.renewer is not None:
+            self.renewer.drop(jobs)
 
-def _settle(step: Callable[[], object]) -> None:
-    while True:
+    def _finish_many(self, stored_name: str, has_receipt: bool, jobs: list[QueueJob[bytes]]) -> None:
         try:
-            step()
-            return
-        except OUTAGES as error:
-            _pause_after(error, "acknowledge")
-        except LeaseLost as error:
-            log.warning(event("task_may_run_again", error=error))
-            return
-        except ShardKVError as error:
-            log.error(event("task_not_acknowledged", error=error))
-            return
+            self._stored_queue(stored_name).finish_many(jobs)
+        except LeaseLost:
+            if not has_receipt:
+                raise
+
+
+def settle(step: Callable[[], object]) -> None:
+    try:
+        retried(step, "acknowledge")
+    except LeaseLost as error:
+        log.warning(event("task_may_run_again", error=error))
+    except ShardKVError as error:
+        log.error(event("task_not_acknowledged", error=error))
 
 
 class MailboxReader:
-    """Passes the messages of a mailbox to `on_message`, and calls `renew` often enough to keep its bindings."""
+    """Passes the messages of a mailbox to `on_message`, and calls `renew` often enough to keep its bindings.
+
+    `is_inherited`: the mailbox lacks the program's prefix, so it takes only the messages of 0.4.0.
+    """
 
     def __init__(
         self,
@@ -279,7 +376,10 @@ class MailboxReader:
         inbox: Inbox,
         on_message: Callable[[bytes], None],
         renew: Callable[[], None],
+        *,
+        is_inherited: bool = False,
     ) -> None:
+        self._pop = partial(box.pop_if, is_wanted=lambda payload: not is_marked(payload)) if is_inherited else db.pop
         self._db = db
         self._box = box
         self._inbox = inbox
@@ -304,7 +404,7 @@ class MailboxReader:
             except (CursorExpired, ClientClosed):
                 continue  # the next watch starts with the stored messages
             except OUTAGES as error:
-                _pause_after(error, "listen")
+                pause_after(error, "listen")
             except Exception as error:  # noqa: BLE001
                 self._inbox.post_error(error)
                 return
@@ -319,5 +419,5 @@ class MailboxReader:
                     self._renew()
                     renew_at = time.monotonic() + renewal_interval_s
                 for change in watch.poll(max(renew_at - time.monotonic(), 0)):
-                    if change.kind == "put" and (payload := self._db.pop(change.key)) is not None:
-                        self._on_message(payload)
+                    if change.kind == "put" and (payload := self._pop(change.key)) is not None:
+                        self._on_message(whole_mail(self._db, payload))

@@ -1,28 +1,35 @@
 """Where a message goes: the bindings of exchanges, and the mailboxes that serve temporary queues.
 
-A task queue is a shardkv queue of the same name. A queue that is exclusive or auto-deleted, as for `celery inspect` and
-events, is a mailbox instead. Its bindings and messages have TTLs, so a killed process leaves nothing behind.
+A task queue is a shardkv queue of the same name. A queue that is exclusive or auto-deleted is a mailbox instead, or
+for Celery's commands, replies and events, a `TopicListener`. Their keys have TTLs, so a killed process leaves nothing.
 
-Stored format 1, with percent-encoded names:
+Stored format 2, with percent-encoded names, each of which starts with `global_keyprefix`:
 
     celery-binding:{EXCHANGE}:QUEUE:ROUTING_KEY   a `StoredBinding`, as JSON
     celery-mail:{QUEUE}:TIME:RANDOM               a message
 
 Every mailbox is also bound to `amq.default`, for publishers that know only its name.
+
+Format 1, of 0.4.0, ignores `global_keyprefix`, and its bindings end after the field `mailbox`. Programs of both formats
+can read each other's bindings. A program with a prefix *inherits* what those of format 1 have stored without it.
 """
 
 from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any
 from urllib.parse import quote
 
 import msgspec
+from msgspec.structs import replace
 
 from shardkv.client.blocking.client import Client
+from shardkv.errors import ConditionFailed
 
+FORMAT = 2
 DEFAULT_EXCHANGE = "amq.default"
 BINDING_TTL_MIN_S = 60.0
 """Celery asks for 10 seconds. A worker would then miss commands after each longer outage."""
@@ -49,17 +56,22 @@ class StoredBinding(msgspec.Struct, frozen=True):
     routing_key: str
     queue: str
     mailbox: MailboxTerms | None = None
+    format: int = 1
+    topic: str = ""
+    """Of a listener: publishers of format 2 use this topic instead of the mailbox."""
+    is_copy: bool = False
+    """Whether a program with a prefix has stored it without that, for publishers of format 1 only."""
 
     @property
     def key(self) -> str:
-        return f"{_exchange_prefix(self.exchange)}{quote(self.queue)}:{quote(self.routing_key)}"
+        return f"{exchange_prefix(self.exchange)}{quote(self.queue)}:{quote(self.routing_key)}"
 
 
 def default_binding(queue: str, mailbox: MailboxTerms | None = None) -> StoredBinding:
     return StoredBinding(DEFAULT_EXCHANGE, "direct", routing_key=queue, queue=queue, mailbox=mailbox)
 
 
-def _exchange_prefix(exchange: str) -> str:
+def exchange_prefix(exchange: str) -> str:
     return f"celery-binding:{{{quote(exchange)}}}:"
 
 
@@ -67,26 +79,69 @@ _decode_binding = msgspec.json.Decoder(StoredBinding).decode
 
 
 class BindingTable:
-    """The bindings in a keyspace. Nothing is cached: a reply must reach a queue that was bound a moment ago."""
+    """The bindings of one site. Nothing is cached: a reply must reach a queue that was bound a moment ago.
 
-    def __init__(self, db: Client[bytes]) -> None:
+    Arguments have the names that the program uses. Results have the stored ones, with the prefix.
+    """
+
+    def __init__(self, db: Client[bytes], prefix: str, *, inherits: bool) -> None:
         self._db = db
+        self._prefix = prefix
+        self._inherits = inherits
 
     def add(self, binding: StoredBinding) -> None:
         """Store a binding, or renew it."""
         ttl = None if binding.mailbox is None else binding.mailbox.binding_ttl
-        self._db.put(binding.key, msgspec.json.encode(binding), ttl=ttl)
+        for row in self._rows(binding):
+            self._db.put(row.key, msgspec.json.encode(row), ttl=ttl)
+        if self._inherits and binding.mailbox is None:
+            self._adopt(binding.key)
+
+    def _adopt(self, key: str) -> None:
+        """End the inheritance of a task queue's old binding. It never expires, and other sites must stop using it."""
+        value, version = self._db.get(key, (None, 0), with_version=True)
+        if value is not None and (old := _decode_binding(value)).format < FORMAT and old.mailbox is None:
+            with suppress(ConditionFailed):
+                self._db.put(key, msgspec.json.encode(replace(old, format=FORMAT)), if_version=version)
 
     def remove(self, bindings: list[StoredBinding]) -> None:
-        self._db.delete_many([binding.key for binding in bindings])
+        self._db.delete_many([row.key for binding in bindings for row in self._rows(binding)])
+
+    def clear(self, exchange: str) -> None:
+        self._db.delete_many([row.key for row in self.of_exchange(exchange)])
+
+    def _rows(self, binding: StoredBinding) -> list[StoredBinding]:
+        prefix = self._prefix
+        row = replace(binding, exchange=prefix + binding.exchange, queue=prefix + binding.queue, format=FORMAT)
+        # A copy for a queue that old programs consume too would give it each message twice, unless it is a broadcast.
+        if self._inherits and binding.mailbox is not None and (binding.topic or binding.exchange_type == "fanout"):
+            return [row, replace(row, exchange=binding.exchange, is_copy=True)]
+        return [row]
 
     def of_exchange(self, exchange: str) -> list[StoredBinding]:
-        return [_decode_binding(value) for _, value in self._db.scan(prefix=_exchange_prefix(exchange))]
+        return [row for row in self._scan(self._prefix + exchange) if not row.is_copy]
 
-    def mailbox_terms(self, queue: str) -> MailboxTerms | None:
+    def inherited(self, exchange: str, own: list[StoredBinding]) -> list[StoredBinding]:
+        """Return the bindings of format 1 that no binding in `own` has replaced."""
+        if not self._inherits:
+            return []
+        replaced = {row.queue for row in own if row.mailbox is None or row.exchange_type != "fanout"}
+        return [row for row in self._scan(exchange) if row.format < FORMAT and self._prefix + row.queue not in replaced]
+
+    def _scan(self, exchange: str) -> list[StoredBinding]:
+        return [_decode_binding(value) for _, value in self._db.scan(prefix=exchange_prefix(exchange))]
+
+    def mailbox(self, queue: str) -> MessageBox | None:
         """Return None unless the queue is a mailbox."""
-        value = self._db.get(default_binding(queue).key)
-        return None if value is None else _decode_binding(value).mailbox
+        binding = default_binding(queue)
+        row = self._get(self._rows(binding)[0].key)
+        if row is None and self._inherits and (old := self._get(binding.key)) and old.format < FORMAT:
+            row = old
+        return None if row is None or row.mailbox is None else MessageBox(self._db, row.queue, row.mailbox)
+
+    def _get(self, key: str) -> StoredBinding | None:
+        value = self._db.get(key)
+        return None if value is None else _decode_binding(value)
 
 
 class MessageBox:
@@ -108,6 +163,11 @@ class MessageBox:
             if (payload := self._db.pop(keys[0])) is not None:
                 return payload
         return None
+
+    def pop_if(self, key: bytes, is_wanted: Callable[[bytes], bool]) -> bytes | None:
+        """Remove a message and return it, unless it is not wanted or another reader was first."""
+        payload = self._db.get(key)
+        return self._db.pop(key) if payload is not None and is_wanted(payload) else None
 
     def count(self) -> int:
         return self._db.count(prefix=self.prefix)

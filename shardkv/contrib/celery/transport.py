@@ -1,340 +1,44 @@
-"""Celery's broker: a kombu transport on shardkv queues.
-
-A message is kombu's usual JSON envelope. In a task queue, it is a job with the message's priority, which is due at its
-ETA. The job's lease is renewed from the moment it is taken until it is acknowledged or rejected, or its channel closes.
-
-Invariant: a forked child never settles or deletes what its parent consumes.
-"""
+"""Celery's broker: a kombu transport on shardkv queues and topics. It holds what the channels of a connection share."""
 
 from __future__ import annotations
 
 import os
-import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
-from datetime import UTC, datetime
-from functools import cached_property, partial
-from typing import Any
+from functools import cache, cached_property, partial
+from typing import Any, TypeVar
 from urllib.parse import quote
+from weakref import WeakValueDictionary
 
-from amqp.protocol import queue_declare_ok_t
-from kombu.transport import base, virtual
-from kombu.utils import json
-from kombu.utils.uuid import uuid
+from kombu.transport import virtual
 
-from shardkv import Queue, QueueJob
+from shardkv import Queue
 from shardkv.client.blocking.client import Client
-from shardkv.contrib.celery.consumers import OUTAGES, Delivery, Inbox, JobSettler, JobTaker, MailboxReader
-from shardkv.contrib.celery.routes import BindingTable, MailboxTerms, MessageBox, StoredBinding, default_binding
+from shardkv.contrib.celery import workers
+from shardkv.contrib.celery.channel import ShardKVChannel
+from shardkv.contrib.celery.consumers import Inbox
+from shardkv.contrib.celery.listeners import TopicListener, is_control_name, is_event_binding
+from shardkv.contrib.celery.options import to_options
+from shardkv.contrib.celery.outages import OUTAGES, OutageBreaker
+from shardkv.contrib.celery.routes import (
+    BindingTable,
+    MailboxTerms,
+    MessageBox,
+    StoredBinding,
+    default_binding,
+    exchange_prefix,
+)
 from shardkv.contrib.celery.urls import split_password, with_password
 from shardkv.contrib.clients import shared_client
+from shardkv.contrib.lease_renewer import LeaseRenewer
 from shardkv.errors import InvalidArgument
 from shardkv.version import __version__
 
-DEFAULT_LEASE_S = 30.0
-DEFAULT_TIMEOUT_S = 15.0
-"""Longer than a failover. After a timeout, Celery publishes again, and the task may then run twice."""
+Result = TypeVar("Result")
 
-Envelope = dict[str, Any]
-
-
-@dataclass
-class Subscription:
-    """One consumer of one queue."""
-
-    queue: str
-    callback: Callable[[Any], object]
-    no_ack: bool
-    reader: MailboxReader | None = None
-
-
-class ShardKVChannel(virtual.Channel):
-    """Replaces the polling and the in-memory acknowledgements of kombu's virtual channel."""
-
-    max_priority = 255
-
-    def __init__(self, connection: ShardKVTransport, **options: Any) -> None:
-        super().__init__(connection, **options)
-        self._transport = connection
-        self._pid = os.getpid()
-        self._subscriptions: dict[str, Subscription] = {}
-        self._lock = threading.RLock()
-        """Guards `_subscriptions` and `_undelivered` against the threads that take messages."""
-        self._undelivered: dict[Delivery, None] = {}
-        self._unacknowledged: dict[str, Delivery] = {}
-        self._settler = JobSettler(connection.queue)
-        self._prefetch_count = 0
-        self._taker: JobTaker | None = None
-
-    # Queues and bindings
-
-    def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> Any:
-        return base.to_rabbitmq_queue_arguments(arguments, **options)
-
-    def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
-        transport = self._transport
-        queue = queue or f"amq.gen-{uuid()}"
-        if passive:
-            self._settler.flush(transport.timeout_s)
-            box = transport.mailbox(queue)
-            return queue_declare_ok_t(queue, transport.queue(queue).counts().ready if box is None else box.count(), 0)
-        if options.get("exclusive") or options.get("auto_delete"):
-            terms = MailboxTerms.from_arguments(options.get("arguments") or {})
-            transport.declare_mailbox(queue, terms, is_exclusive=bool(options.get("exclusive")))
-        else:
-            transport.declared[queue] = None
-        return queue_declare_ok_t(queue, 0, 0)  # every publisher declares, and counting takes as long as the queue is
-
-    def queue_bind(self, queue: str, exchange: str | None = None, routing_key: str = "", *_: Any, **__: Any) -> None:
-        self._transport.bind(self._binding(queue, exchange, routing_key))
-
-    def queue_unbind(self, queue: str, exchange: str | None = None, routing_key: str = "", *_: Any, **__: Any) -> None:
-        self._transport.unbind([self._binding(queue, exchange, routing_key)])
-
-    def _binding(self, queue: str, exchange: str | None, routing_key: str) -> StoredBinding:
-        exchange = exchange or "amq.direct"
-        box = self._transport.mailbox(queue)
-        return StoredBinding(
-            exchange=exchange,
-            exchange_type=self.typeof(exchange).type,
-            routing_key=routing_key or "",
-            queue=queue,
-            mailbox=None if box is None else box.terms,
-        )
-
-    def get_table(self, exchange: str) -> list[Any]:
-        return [self._table_row(binding) for binding in self._transport.bindings.of_exchange(exchange)]
-
-    def _table_row(self, binding: StoredBinding) -> Any:
-        exchange_type = self.exchange_types[binding.exchange_type]
-        return exchange_type.prepare_bind(binding.queue, binding.exchange, binding.routing_key, None)
-
-    def queue_purge(self, queue: str, **_: Any) -> int:
-        box = self._transport.mailbox(queue)
-        return self._transport.queue(queue).purge() if box is None else box.purge()
-
-    def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
-        if if_empty and self.queue_declare(queue, passive=True).message_count:
-            return
-        self._transport.unbind(self._transport.bindings_of(queue))
-        self.queue_purge(queue)
-
-    def exchange_delete(self, exchange: str, **_: Any) -> None:
-        self._transport.unbind(self._transport.bindings.of_exchange(exchange))
-        self.state.exchanges.pop(exchange, None)
-
-    # Publishing
-
-    def basic_publish(self, message: Envelope, exchange: str, routing_key: str, **_: Any) -> None:
-        self._inplace_augment_message(message, exchange, routing_key)
-        payload = json.dumps(message).encode()
-        for queue, box in self._destinations(exchange, routing_key).items():
-            if box is None:
-                priority = self._get_message_priority(message)
-                self._transport.queue(queue).put(payload, delay=_delay_s(message), priority=priority)
-            else:
-                box.put(payload, ttl=float(message["properties"].get("expiration") or 0) / 1000)
-
-    def _destinations(self, exchange: str, routing_key: str) -> dict[str, MessageBox | None]:
-        """Return the queues that get a message, each with its mailbox if it is one."""
-        transport = self._transport
-        if not exchange:
-            return {routing_key: transport.mailbox(routing_key)}
-        found: dict[str, MessageBox | None] = {}
-        for binding in transport.bindings.of_exchange(exchange):
-            exchange_type = self.exchange_types[binding.exchange_type]
-            if exchange_type.lookup([self._table_row(binding)], exchange, routing_key or "", None):
-                terms = binding.mailbox
-                found[binding.queue] = None if terms is None else MessageBox(transport.db, binding.queue, terms)
-        return found
-
-    # Consuming
-
-    def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:
-        self._prefetch_count = prefetch_count
-        if self._taker is not None:
-            self._taker.set_prefetch_count(prefetch_count)
-
-    def basic_consume(self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **_: Any) -> None:
-        transport = self._transport
-        box = transport.mailbox(queue)
-        subscription = Subscription(queue, callback, no_ack)
-        with self._lock:
-            self._subscriptions[consumer_tag] = subscription
-            if box is None:
-                self._update_taker()
-            else:
-                subscription.reader = MailboxReader(
-                    transport.db,
-                    box,
-                    transport.inbox,
-                    on_message=lambda payload: self._on_arrival([Delivery(queue, mail=payload)]),
-                    renew=partial(transport.renew_bindings, queue),
-                )
-
-    def basic_cancel(self, consumer_tag: str) -> None:
-        if self._pid != os.getpid():
-            return
-        with self._lock:
-            subscription = self._subscriptions.pop(consumer_tag, None)
-            if subscription is None:
-                return
-            if subscription.reader is None:
-                self._update_taker()
-            if self._subscription_of(subscription.queue) is None:
-                for delivery in [each for each in self._undelivered if each.queue == subscription.queue]:
-                    self._leave_inbox(delivery)
-                    self._requeue(delivery)
-        if subscription.reader is not None:
-            subscription.reader.stop(self._transport.timeout_s)
-
-    def _update_taker(self) -> None:
-        if self._taker is None:
-            self._taker = JobTaker(self._transport.inbox, self._transport.lease_s, self._on_taken)
-            self._taker.set_prefetch_count(self._prefetch_count)
-        names = {each.queue: None for each in self._subscriptions.values() if each.reader is None}
-        self._taker.set_queues([self._transport.queue(name) for name in names])
-
-    def _subscription_of(self, queue: str) -> Subscription | None:
-        return next((each for each in self._subscriptions.values() if each.queue == queue), None)
-
-    def _on_taken(self, jobs: list[QueueJob[bytes]]) -> None:
-        self._on_arrival([Delivery(job.queue, job) for job in jobs])
-
-    def _on_arrival(self, deliveries: list[Delivery]) -> None:
-        """Hand messages to the connection's thread. Runs in the thread that took them."""
-        with self._lock:
-            self._undelivered.update(dict.fromkeys(deliveries))
-            for delivery in deliveries:
-                if self._subscription_of(delivery.queue) is None:
-                    self._leave_inbox(delivery)
-                    self._requeue(delivery)
-        self._transport.inbox.post(*(partial(self._deliver, delivery) for delivery in deliveries))
-
-    def _leave_inbox(self, delivery: Delivery) -> None:
-        del self._undelivered[delivery]
-        if delivery.job is not None and self._taker is not None:
-            self._taker.on_delivered()
-
-    def _deliver(self, delivery: Delivery) -> bool:
-        with self._lock:
-            subscription = self._subscription_of(delivery.queue)
-            if subscription is None or delivery not in self._undelivered:
-                return False
-            self._leave_inbox(delivery)
-        message = self._to_message(delivery, no_ack=subscription.no_ack)
-        if message is None:
-            return False
-        subscription.callback(message)
-        return True
-
-    def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
-        while (delivery := self._get_delivery(queue)) is not None:
-            if (message := self._to_message(delivery, no_ack=no_ack)) is not None:
-                return message
-        return None
-
-    def _get_delivery(self, queue: str) -> Delivery | None:
-        transport = self._transport
-        with self._lock:
-            for delivery in self._undelivered:
-                if delivery.queue == queue:
-                    self._leave_inbox(delivery)
-                    return delivery
-        self._settler.flush(transport.timeout_s)  # a message that was just requeued
-        if (box := transport.mailbox(queue)) is not None:
-            payload = box.pop()
-            return None if payload is None else Delivery(queue, mail=payload)
-        job = transport.queue(queue).take(lease=transport.lease_s)
-        if job is None:
-            return None
-        job.keep()
-        return Delivery(queue, job, is_prefetched=False)
-
-    def _to_message(self, delivery: Delivery, *, no_ack: bool) -> Any:
-        """Return None for a payload that is no message. A job with one becomes a dead letter."""
-        try:
-            envelope = json.loads(delivery.mail if delivery.job is None else delivery.job.payload)
-            properties = envelope["properties"]
-            properties["delivery_tag"] = uuid()  # a message may come back while its last delivery is still held
-            if delivery.job is not None:
-                properties["delivery_info"]["redelivered"] = delivery.job.attempt > 1
-            message = self.Message(envelope, channel=self)
-        except (ValueError, TypeError, KeyError, AttributeError, InvalidArgument) as error:
-            self._fail(delivery, f"The payload is not a Celery message: {error!r}")
-            return None
-        if no_ack:
-            self._finish(delivery)
-        else:
-            self._unacknowledged[message.delivery_tag] = delivery
-        return message
-
-    # Settling. Any thread may do that.
-
-    def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
-        tags = list(self._unacknowledged) if multiple and delivery_tag in self._unacknowledged else [delivery_tag]
-        for tag in tags[: tags.index(delivery_tag) + 1]:
-            if (delivery := self._unacknowledged.pop(tag, None)) is not None:
-                self._finish(delivery)
-
-    def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
-        delivery = self._unacknowledged.pop(delivery_tag, None)
-        if delivery is None:
-            return
-        if requeue and delivery.job is None:
-            self._requeue(delivery)
-        else:
-            # Unlike a release, this counts the attempt, so the next delivery is marked as redelivered.
-            self._fail(delivery, "The worker rejected the message.", retry=requeue)
-
-    def basic_recover(self, requeue: bool = False) -> None:
-        for tag in list(self._unacknowledged):
-            if (delivery := self._unacknowledged.pop(tag, None)) is not None:
-                self._requeue(delivery)
-
-    def _finish(self, delivery: Delivery) -> None:
-        if delivery.job is not None:
-            self._settler.finish(delivery.job)
-        self._on_settled(delivery)
-
-    def _requeue(self, delivery: Delivery) -> None:
-        if delivery.job is not None:
-            self._settler.run(delivery.job.release)
-        elif (box := self._transport.mailbox(delivery.queue)) is not None:
-            self._settler.run(partial(box.put, delivery.mail))
-        self._on_settled(delivery)
-
-    def _fail(self, delivery: Delivery, reason: str, *, retry: bool = False) -> None:
-        if delivery.job is not None:
-            self._settler.run(partial(delivery.job.fail, reason, retry=retry))
-        self._on_settled(delivery)
-
-    def _on_settled(self, delivery: Delivery) -> None:
-        if delivery.job is not None and delivery.is_prefetched and self._taker is not None:
-            self._taker.on_settled()
-
-    def close(self) -> None:
-        """Put the unacknowledged messages back, and wait until all acknowledgements are stored."""
-        if not self.closed and self._pid == os.getpid():
-            for consumer_tag in list(self._subscriptions):
-                self.basic_cancel(consumer_tag)
-            if self._taker is not None:
-                self._taker.join(self._transport.timeout_s)
-            self.basic_recover()
-            self._settler.flush(self._transport.timeout_s)
-            self._settler.close()
-        super().close()
-
-
-def _delay_s(message: Envelope) -> float:
-    """Return the seconds until a task's ETA. Like Celery's workers, this takes a time without a zone as UTC."""
-    try:
-        eta = datetime.fromisoformat(message["headers"]["eta"])
-    except (KeyError, TypeError, ValueError):
-        return 0.0  # the worker reports an invalid one
-    return max(eta.replace(tzinfo=eta.tzinfo or UTC).timestamp() - time.time(), 0.0)
+_breaker_of = cache(OutageBreaker)
+_event_queues: WeakValueDictionary[tuple[object, ...], ShardKVTransport] = WeakValueDictionary()
+"""The connection that listens for each queue of events. Celery's receiver consumes on a clone of its connection."""
 
 
 class ShardKVTransport(virtual.Transport):
@@ -361,10 +65,9 @@ class ShardKVTransport(virtual.Transport):
         # `celery inspect stats` shows the connection's host name, and omits only its password.
         client.hostname, password = split_password(client.hostname)
         client.password = password or client.password
-        settings = client.transport_options
-        self.lease_s = float(settings.get("lease", DEFAULT_LEASE_S))
-        self.timeout_s = float(settings.get("timeout", DEFAULT_TIMEOUT_S))
-        self._max_attempts = settings.get("max_attempts")
+        self.options = to_options(client.transport_options)
+        self.timeout_s = self.options.timeout_s
+        workers.connect_signals()
         self._queues: dict[str, Queue[bytes]] = {}
         self._start_in_this_process()
 
@@ -380,16 +83,19 @@ class ShardKVTransport(virtual.Transport):
         """The queues that this connection has declared, each with its mailbox if it is one."""
         self._exclusive: set[str] = set()
         self._bound: dict[str, StoredBinding] = {}
-        """The bindings that this connection has added, by key."""
+        """The bindings that this connection has added, by key, except those of listeners."""
+        self._listeners: dict[str, TopicListener] = {}
 
     @cached_property
     def db(self) -> Client[bytes]:
-        client = self.client
-        return shared_client(client.hostname, user=client.userid, password=client.password, timeout=self.timeout_s)
+        return shared_client(self.client.hostname, **self._client_options())
+
+    def _client_options(self) -> dict[str, Any]:
+        return {"user": self.client.userid, "password": self.client.password, "timeout": self.options.timeout_s}
 
     @cached_property
     def bindings(self) -> BindingTable:
-        return BindingTable(self.db)
+        return BindingTable(self.db, self.options.prefix, inherits=self.options.inherits)
 
     @cached_property
     def inbox(self) -> Inbox:
@@ -404,38 +110,62 @@ class ShardKVTransport(virtual.Transport):
             return url
         return with_password(url, quote(self.client.password, safe="") if include_password else mask)
 
+    def guarded(self, place: str, call: Callable[[], Result]) -> Result:
+        """Make a call of a publisher. No user waits for a worker, so that waits for the cluster in each retry."""
+        return call() if workers.is_in_worker() else _breaker_of(self.db).call(place, call)
+
+    def new_renewer(self) -> LeaseRenewer | None:
+        """Return None if the threads of this process can always renew its leases."""
+        if not workers.tasks_run_in_this_process():
+            return None
+        return LeaseRenewer(self.client.hostname, self._client_options(), self.options.lease_s)
+
     # Queues and bindings
 
     def queue(self, name: str) -> Queue[bytes]:
+        return self.stored_queue(self.options.prefix + name)
+
+    def stored_queue(self, name: str) -> Queue[bytes]:
         if name not in self._queues:
             # The option `max_attempts` counts every lease that has ended, also those of prefetched tasks.
-            counting: dict[str, Any] = {} if self._max_attempts is None else {"max_interruptions": 0}
-            self._queues[name] = self.db.queue(name, max_attempts=self._max_attempts, backoff=0, **counting)
+            max_attempts = self.options.max_attempts
+            counting: dict[str, Any] = {} if max_attempts is None else {"max_interruptions": 0}
+            self._queues[name] = self.db.queue(name, max_attempts=max_attempts, backoff=0, **counting)
         return self._queues[name]
 
     def mailbox(self, queue: str) -> MessageBox | None:
         """Return None for a task queue."""
         if queue in self.declared:
             return self.declared[queue]
-        terms = self.bindings.mailbox_terms(queue)
-        return None if terms is None else MessageBox(self.db, queue, terms)
+        place = exchange_prefix(self.options.prefix + default_binding(queue).exchange)
+        return self.guarded(place, partial(self.bindings.mailbox, queue))
 
     def declare_mailbox(self, queue: str, terms: MailboxTerms, *, is_exclusive: bool) -> None:
-        box = MessageBox(self.db, queue, terms)
+        box = self.declared[queue] = MessageBox(self.db, self.options.prefix + queue, terms)
+        if is_control_name(queue):
+            return  # its binding starts a listener, and the mailbox of this name may be that of a worker of 0.4.0
         if is_exclusive and queue not in self._exclusive:
-            box.purge()  # a restarted worker must not obey a `shutdown` that was meant for its predecessor
+            box.purge()  # it must not get what was meant for its predecessor
             self._exclusive.add(queue)
-        self.declared[queue] = box
         self.bind(default_binding(queue, terms))
 
     def bind(self, binding: StoredBinding) -> None:
-        self.bindings.add(binding)
+        if binding.mailbox is not None and (is_control_name(binding.queue) or is_event_binding(binding)):
+            self._listener_for(binding.queue, binding.mailbox).bind(binding)
+            return
+        self.guarded(exchange_prefix(self.options.prefix + binding.exchange), partial(self.bindings.add, binding))
         self._bound[binding.key] = binding
 
     def unbind(self, bindings: list[StoredBinding]) -> None:
         for binding in bindings:
             self._bound.pop(binding.key, None)
+            if binding.queue in self._listeners:
+                self._listeners[binding.queue].unbind(binding)
         self.bindings.remove(bindings)
+
+    def unbind_exchange(self, exchange: str) -> None:
+        self._bound = {key: binding for key, binding in self._bound.items() if binding.exchange != exchange}
+        self.bindings.clear(exchange)
 
     def bindings_of(self, queue: str) -> list[StoredBinding]:
         """Return the bindings of a queue that this connection has added."""
@@ -444,6 +174,36 @@ class ShardKVTransport(virtual.Transport):
     def renew_bindings(self, queue: str) -> None:
         for binding in self.bindings_of(queue):
             self.bindings.add(binding)
+
+    # Listeners
+
+    def listener(self, queue: str) -> TopicListener | None:
+        """Return None unless the queue is one of commands, replies or events, and this connection has bound it."""
+        return self._listeners.get(queue)
+
+    def _listener_for(self, queue: str, terms: MailboxTerms) -> TopicListener:
+        if queue in self._listeners:
+            return self._listeners[queue]
+        listener = None
+        if not is_control_name(queue):
+            key = (self._pid, self.db, self.options.prefix, queue)
+            if (declarer := _event_queues.get(key)) is not None:
+                listener = declarer._hand_over(queue)
+            _event_queues[key] = self
+        self._listeners[queue] = listener or TopicListener(self.db, self.bindings, self.options.prefix, queue, terms)
+        return self._listeners[queue]
+
+    def _hand_over(self, queue: str) -> TopicListener | None:
+        """Give up the listener of a queue with the messages that it has collected, unless it has a consumer."""
+        listener = self._listeners.get(queue)
+        return None if listener is None or listener.has_consumers else self._listeners.pop(queue, None)
+
+    def close_listener(self, queue: str) -> bool:
+        """Returns whether the queue had one."""
+        listener = self._listeners.pop(queue, None)
+        if listener is not None:
+            listener.close()
+        return listener is not None
 
     # The connection
 
@@ -454,13 +214,15 @@ class ShardKVTransport(virtual.Transport):
     def establish_connection(self) -> Any:
         if self._pid != os.getpid():
             self._start_in_this_process()
-        self.db.ping(timeout=self.client.connect_timeout or None)
+        _breaker_of(self.db).ping(self.client.connect_timeout or None)
         return super().establish_connection()
 
     def close_connection(self, connection: Any) -> None:
         super().close_connection(connection)
         if self._pid != os.getpid():
             return
+        for queue in list(self._listeners):
+            self.close_listener(queue)
         if self._loop is not None and self.inbox.fileno() in self._loop.readers:
             self._loop.remove_reader(self.inbox.fileno())
         if "inbox" in vars(self):

@@ -1,5 +1,6 @@
 """The Celery app of the tests. A worker takes its URL and settings from the environment."""
 
+import ctypes
 import json
 import os
 import time
@@ -67,3 +68,21 @@ def crash(name):
     if db().incr(f"runs:{name}") == 1:
         os._exit(1)
     return "done"
+
+
+@shared_task(name="hog", acks_late=True)
+def hog(name, seconds):
+    """Count the run, and hold the GIL. Under gevent, that also stops all other green threads."""
+    db().incr(f"runs:{name}")
+    ctypes.PyDLL(None).sleep(seconds)
+
+
+@shared_task(name="running_jobs")
+def running_jobs():
+    """Return the number of jobs that workers hold, which includes this one until it is acknowledged."""
+    return db().queue("celery").counts().running
+
+
+@shared_task(name="length")
+def length(text):
+    return len(text)

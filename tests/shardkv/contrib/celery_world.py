@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 from celery import Celery
 
 from shardkv import Client
@@ -50,6 +51,9 @@ class CeleryWorld:
     def signal(self, name, number):
         """Signal a worker and its pool."""
         os.killpg(self._workers[name].pid, number)
+
+    def process(self, name):
+        return psutil.Process(self._workers[name].pid)
 
     def shut_down(self, name):
         """Ask for a warm shutdown, and return the process."""

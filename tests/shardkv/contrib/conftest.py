@@ -2,6 +2,8 @@ import contextlib
 
 import pytest
 
+from shardkv import Client
+
 
 @pytest.fixture
 def url(shared_cluster):
@@ -16,3 +18,21 @@ def new_world(tmp_path):
 
     with contextlib.ExitStack() as stack:
         yield lambda url, **settings: stack.enter_context(contextlib.closing(CeleryWorld(url, tmp_path, **settings)))
+
+
+@pytest.fixture
+def db(url):
+    with Client(url, timeout=60) as client:
+        yield client
+
+
+@pytest.fixture
+def connect(url):
+    """Create a kombu connection with these transport options."""
+    from kombu import Connection
+
+    from shardkv.contrib.celery import register
+
+    register()
+    with contextlib.ExitStack() as stack:
+        yield lambda **options: stack.enter_context(Connection(url, transport_options={"timeout": 60, **options}))

@@ -1,54 +1,17 @@
 """Celery's broker, through kombu and without workers."""
 
 import os
-from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 
 import pytest
 from kombu import Connection, Exchange, Queue
 from kombu.exceptions import OperationalError
 
-from shardkv import Client, InvalidArgument
+from shardkv import InvalidArgument
 from shardkv.contrib.celery import register
+from tests.shardkv.contrib.kombu_calls import TASKS, WAIT_S, consume, counts, publish
 from tests.worlds.ports import free_port
 from tests.worlds.waiting import until
-
-WAIT_S = 60
-TASKS = Queue("tasks")
-
-
-@pytest.fixture
-def db(url):
-    with Client(url) as client:
-        yield client
-
-
-@pytest.fixture
-def connect(url):
-    register()
-    with ExitStack() as stack:
-        yield lambda **options: stack.enter_context(Connection(url, transport_options={"timeout": WAIT_S, **options}))
-
-
-def publish(connection, body, routing_key="tasks", **options):
-    connection.Producer().publish(body, routing_key=routing_key, **options)
-
-
-def consume(connection, *queues, **options):
-    """Start a consumer, and return a function that waits for its next message."""
-    messages = []
-    connection.Consumer(queues, on_message=messages.append, **options).consume()
-
-    def receive():
-        connection.drain_events(timeout=WAIT_S)
-        return messages.pop()
-
-    return receive
-
-
-def counts(db, queue="tasks"):
-    found = db.queue(queue).counts()
-    return found.ready, found.delayed, found.running, found.dead
 
 
 def test_higher_priorities_come_first_and_the_queue_keeps_an_eta(connect, db):

@@ -221,3 +221,51 @@ def test_tls_a_login_and_the_grants_of_the_manual(new_world, tmp_path):
         assert "secret" not in f"{inspect.stats()} {inspect.conf()} {world.log('a')}"
         with pytest.raises(AuthError):
             new_world(url.replace("shop:top", "shop:wrong")).send("add", 1, 1)
+
+
+@long
+@pytest.mark.parametrize("pool", ["solo", "threads", "gevent"])
+def test_a_task_that_holds_the_gil_for_several_leases_runs_once(new_world, url, pool):
+    world = new_world(url, task_acks_late=True, **SHORT_LEASE)
+    results = [world.send("hog", "hog", 3 * LEASE_S), world.send("note", "prefetched")]
+    world.start("a", "-P", pool)
+    until(lambda: world.runs("hog"))
+    rival = world.db.queue("celery")
+    while not all(result.ready() for result in results):
+        assert rival.take(wait=1) is None
+    until(lambda: world.counts() == {})
+    assert (world.runs("hog"), world.runs("prefetched")) == (1, 1)
+    assert "task_may_run_again" not in world.log("a")
+
+
+@long
+@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
+def test_the_renewer_is_replaced_and_does_not_serve_a_lost_worker(new_world, url, fault):
+    world = new_world(url, **SHORT_LEASE)
+    world.start("a", "-P", "solo")
+    worker = world.process("a")
+    until(worker.children)
+    (first,) = worker.children()
+    first.kill()
+    until(lambda: worker.children() not in ([], [first]))
+    (renewer,) = worker.children()
+    world.send("hog", "lost", 10 * WAIT_S)
+    until(lambda: world.runs("lost"))
+    rival = world.db.queue("celery")
+    assert rival.take(wait=2 * LEASE_S) is None
+    worker.send_signal(fault)  # not its group, so the renewer continues
+    assert rival.take(wait=WAIT_S) is not None
+    worker.kill()
+    until(lambda: not renewer.is_running() or renewer.status() == "zombie")
+
+
+@long
+@pytest.mark.parametrize("pool", ["prefork", "solo", "threads", "gevent"])
+def test_an_early_acknowledgement_is_stored_before_the_task_starts(new_world, url, pool):
+    world = new_world(url)
+    world.start("a", "-P", pool)
+    assert [world.send("running_jobs").get(WAIT_S) for _ in range(20)] == [0] * 20
+    assert world.send("length", "x" * 13_000_000).get(WAIT_S) == 13_000_000
+    until(lambda: world.db.count(prefix="celery-parts:") + world.db.count(prefix="queue:") == 0)
+    assert world.shut_down("a").wait(WAIT_S) == 0
+    assert "task_may_run_again" not in world.log("a")

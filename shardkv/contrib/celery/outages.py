@@ -1,0 +1,65 @@
+"""What the broker does while the cluster is unavailable: workers wait, and other publishers fail soon."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+from shardkv.client.blocking.client import Client
+from shardkv.errors import OutcomeUnknown, ShardKVError, TryAgain
+from shardkv.server.logs import event
+
+log = logging.getLogger("shardkv.contrib.celery.consumers")
+
+OUTAGES = (TryAgain, OutcomeUnknown)
+RETRY_PAUSE_S = 0.5
+PROBE_TIMEOUT_S = 0.5
+OPEN_S = 10.0
+"""How long a breaker stays open. Celery's three retries take about four seconds."""
+
+Result = TypeVar("Result")
+
+
+def pause_after(error: ShardKVError, action: str) -> None:
+    log.warning(event("broker_unavailable", action=action, error=error))
+    time.sleep(RETRY_PAUSE_S)
+
+
+def retried(call: Callable[[], Result], action: str) -> Result:
+    """Repeat a call until no outage interrupts it."""
+    while True:
+        try:
+            return call()
+        except OUTAGES as error:
+            pause_after(error, action)
+
+
+class OutageBreaker:
+    """Keeps Celery's retries from multiplying the time for which a publisher waits.
+
+    A call waits for its whole timeout, which outlasts a failover. For a while after one has failed, each call first
+    makes a short read in its shard, and fails if that does. No write gets a shorter timeout, which would leave more
+    outcomes unknown. All connections of a client share one breaker, because Celery retries on a new connection.
+    """
+
+    def __init__(self, db: Client[bytes]) -> None:
+        self._db = db
+        self._open_until = -math.inf
+
+    def call(self, place: str, call: Callable[[], Result]) -> Result:
+        """Return the result of `call`. `place`: a key in the shard that it needs."""
+        try:
+            if time.monotonic() < self._open_until:
+                self._db.exists(place, timeout=PROBE_TIMEOUT_S)
+            return call()
+        except OUTAGES:
+            self._open_until = time.monotonic() + OPEN_S
+            raise
+
+    def ping(self, timeout_s: float | None) -> None:
+        """Check that a router answers. A failure opens no breaker, since its timeout may be shorter than a failover."""
+        is_open = time.monotonic() < self._open_until
+        self._db.ping(timeout=min(timeout_s or math.inf, PROBE_TIMEOUT_S) if is_open else timeout_s)

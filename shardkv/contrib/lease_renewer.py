@@ -1,0 +1,193 @@
+"""Renews the leases of a worker's jobs from a second process. A thread cannot do that while a task holds the GIL, or
+keeps gevent from switching.
+
+`LeaseRenewer` starts this module as a program, and sends it lines of JSON: its `_Settings`, and then `_News`. The
+program renews only while the worker exists and is not stopped by a signal or a debugger. So the jobs of a killed or
+frozen worker return after their lease. It imports neither Celery nor the worker's code.
+
+Invariant: a renewal requires the version of the job's key, so a late one can never revive a job that has ended.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import IO, Any
+
+import msgspec
+import psutil
+
+from shardkv import QueueJob
+from shardkv.client.blocking.client import Client
+from shardkv.errors import ShardKVError
+from shardkv.queues.blocking.job import RENEW_AFTER
+from shardkv.queues.blocking.store import QueueStore
+from shardkv.queues.format import QueueKeys
+from shardkv.queues.job_changes import JobChange
+from shardkv.server.logs import event
+
+log = logging.getLogger("shardkv.contrib.lease_renewer")
+
+CHECK_INTERVAL_S = 1.0
+"""The program notices the end of its worker within this time, also if a fork of the worker keeps the pipe open."""
+RETRY_S = 0.1
+START_AGAIN_S = 30.0
+"""After the program has failed to start."""
+_FROZEN = (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
+
+
+class _Settings(msgspec.Struct):
+    worker_pid: int
+    url: str
+    client_options: dict[str, Any]
+    lease_s: float
+
+
+class _HeldJob(msgspec.Struct, array_like=True, gc=False):
+    queue: str
+    key: str
+    version: int
+
+
+class _News(msgspec.Struct, array_like=True):
+    held: list[_HeldJob]
+    ended: list[str]
+
+
+class LeaseRenewer:
+    """The worker's side. It starts the program again if that has died."""
+
+    def __init__(self, url: str, client_options: dict[str, Any], lease_s: float) -> None:
+        self._settings = _Settings(os.getpid(), url, client_options, lease_s)
+        self._held: dict[str, _HeldJob] = {}
+        self._lock = threading.Lock()
+        self._process: subprocess.Popen[bytes] | None = None
+        self._start_at = 0.0
+
+    def ensure_running(self) -> None:
+        """Start the program unless it runs, and wait until it is ready. Call this before each take."""
+        if (self._process is not None and self._process.poll() is None) or time.monotonic() < self._start_at:
+            return
+        with self._lock:
+            if self._process is not None and self._process.poll() is None:
+                return
+            self._stop()
+            try:
+                self._start()
+            except OSError as error:
+                self._stop()
+                self._start_at = time.monotonic() + START_AGAIN_S
+                hint = "Until it runs, a task that holds the GIL for longer than its lease may run twice."
+                log.warning(event("lease_renewer_not_started", error=error, hint=hint))
+
+    def hold(self, jobs: Iterable[QueueJob[Any]]) -> None:
+        held = [_HeldJob(job.queue, job._stored.key.decode(), job._stored.version) for job in jobs]
+        with self._lock:
+            self._held.update((job.key, job) for job in held)
+            self._send(_News(held, []))
+
+    def drop(self, jobs: Iterable[QueueJob[Any]]) -> None:
+        with self._lock:
+            keys = [job._stored.key.decode() for job in jobs]
+            if ended := [key for key in keys if self._held.pop(key, None)]:
+                self._send(_News([], ended))
+
+    def close(self) -> None:
+        with self._lock:
+            self._start_at = float("inf")
+            self._stop()
+
+    def _start(self) -> None:
+        # The worker may have found shardkv through a change of `sys.path`.
+        paths = [os.environ.get("PYTHONPATH"), str(Path(__file__).parents[2])]
+        self._process = subprocess.Popen(
+            [sys.executable, "-P", "-m", "shardkv.contrib.lease_renewer"],
+            env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, paths))},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+        )
+        assert self._process.stdout is not None
+        self._send(self._settings)  # not as an argument, where other users could read the password
+        with self._process.stdout as output:
+            if not output.read(1):
+                raise OSError("it has exited")
+        self._send(_News(list(self._held.values()), []))
+
+    def _send(self, message: _Settings | _News) -> None:
+        if self._process is not None and self._process.stdin is not None:
+            with suppress(OSError):  # it has died, and its successor gets all jobs
+                self._process.stdin.write(msgspec.json.encode(message) + b"\n")
+                self._process.stdin.flush()
+
+    def _stop(self) -> None:
+        process = self._process
+        self._process = None
+        if process is not None and process.stdin is not None:
+            process.kill()
+            process.wait()
+            with suppress(OSError):
+                process.stdin.close()
+
+
+def main() -> None:
+    for number in (signal.SIGINT, signal.SIGTERM, getattr(signal, "SIGHUP", signal.SIGTERM)):
+        signal.signal(number, signal.SIG_IGN)  # they reach the whole group, and a warm shutdown needs the leases
+    settings = msgspec.json.decode(sys.stdin.buffer.readline(), type=_Settings)
+    worker = psutil.Process(settings.worker_pid)
+    db = Client(settings.url, **settings.client_options)
+    held: dict[str, _HeldJob] = {}
+    threading.Thread(target=_follow, args=[sys.stdin.buffer, held], daemon=True).start()
+    os.write(sys.stdout.fileno(), b"!")
+    renew_at = 0.0
+    with suppress(psutil.NoSuchProcess):
+        while worker.is_running() and (status := worker.status()) != psutil.STATUS_ZOMBIE:
+            now = time.monotonic()
+            if now >= renew_at:
+                is_renewed = status not in _FROZEN and _renew(db, held, settings.lease_s)
+                renew_at = now + settings.lease_s * RENEW_AFTER if is_renewed else time.monotonic() + RETRY_S
+            time.sleep(max(min(renew_at - time.monotonic(), CHECK_INTERVAL_S), 0))
+    os._exit(0)  # an ordinary exit would wait for the thread that reads
+
+
+def _follow(lines: IO[bytes], held: dict[str, _HeldJob]) -> None:
+    decode = msgspec.json.Decoder(_News).decode
+    try:
+        for line in lines:
+            news = decode(line)
+            held.update({job.key: job for job in news.held})
+            for key in news.ended:
+                held.pop(key, None)
+    finally:
+        os._exit(0)
+
+
+def _renew(db: Client[bytes], held: dict[str, _HeldJob], lease_s: float) -> bool:
+    """Renew all leases, and forget the jobs that have ended. Returns false if it should be repeated."""
+    by_queue: dict[str, list[_HeldJob]] = {}
+    for job in held.copy().values():
+        by_queue.setdefault(job.queue, []).append(job)
+    is_renewed = True
+    for name, jobs in by_queue.items():
+        keys = QueueKeys(name)
+        versions = {job.key.encode(): job.version for job in jobs}
+        changes = [
+            JobChange({key: version}, leases=[(keys.lease_key(key), lease_s)]) for key, version in versions.items()
+        ]
+        try:
+            for key in QueueStore(db._raw, keys).apply_each(changes):
+                held.pop(key.decode(), None)
+        except ShardKVError:
+            is_renewed = False  # the worker's own renewals report the reason
+    return is_renewed
+
+
+if __name__ == "__main__":
+    main()

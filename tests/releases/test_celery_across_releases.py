@@ -1,0 +1,63 @@
+"""Celery's workers, monitors and publishers of 0.4.0 and of today work side by side."""
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import closing
+
+import pytest
+
+from tests.shardkv.contrib.celery_world import ROOT, WAIT_S, CeleryWorld
+from tests.worlds.releases import FIFTH, release
+from tests.worlds.waiting import until
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
+
+APP = """
+from kombu import Queue
+from kombu.common import Broadcast
+from tests.shardkv.contrib.celery_app import app
+
+app.conf.task_queues = [Queue("celery"), Broadcast("everyone")]
+"""
+PROGRAM = """
+import json, os, sys, shardkv
+from both import app
+
+assert shardkv.__file__.startswith(os.getcwd())
+name = sys.argv[1]
+succeeded = set()
+with app.connection() as connection:
+    handlers = {"task-succeeded": lambda event: succeeded.add(event["hostname"])}
+    receiver = app.events.Receiver(connection, handlers=handlers)
+    receiver.on_consume_ready = lambda *_: app.send_task("note", [name], queue="everyone")
+    for _ in receiver.itercapture(timeout=60):
+        if len(succeeded) == 2:
+            break
+pongs = [worker for reply in app.control.ping(timeout=60, limit=2) for worker in reply]
+print(json.dumps([sorted(succeeded), sorted(pongs), app.send_task("add", [1, 2]).get(60)]))
+"""
+
+
+@pytest.mark.parametrize("prefix", ["", "site:"])
+def test_commands_replies_events_broadcasts_and_tasks_cross_in_both_directions(
+    shared_cluster, tmp_path, monkeypatch, prefix
+):
+    (tmp_path / "both.py").write_text(APP)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    url = f"shardkv://{shared_cluster.address}/{shared_cluster.new_keyspace(shards=2)}"
+    settings = {"broker_transport_options": {"global_keyprefix": prefix}}
+    sources = {"old": release(FIFTH).source, "new": ROOT}  # a program imports shardkv from its directory
+    with closing(CeleryWorld(url, tmp_path, **settings)) as world:
+        for name, source in sources.items():
+            world.start(name, "-P", "threads", "-E", app="both", cwd=source)
+        for name, source in sources.items():
+            environment = os.environ | {"TEST_URL": url, "TEST_SETTINGS": json.dumps(settings)}
+            printed = subprocess.check_output([sys.executable, "-c", PROGRAM, name], cwd=source, env=environment)
+            assert json.loads(printed) == [["new@test", "old@test"], ["new@test", "old@test"], 3]
+            assert world.runs(name) == 2
+        assert world.shut_down("old").wait(WAIT_S) == 0
+        late = "from both import app; app.send_task('note', ['late'], countdown=1)"
+        subprocess.check_call([sys.executable, "-c", late], cwd=sources["old"], env=environment)
+        until(lambda: world.runs("late") == 1, timeout_s=WAIT_S)

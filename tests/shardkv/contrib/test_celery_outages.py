@@ -1,0 +1,62 @@
+"""How long a publisher of Celery waits for a cluster that is down."""
+
+import time
+from contextlib import closing
+from types import SimpleNamespace
+
+import pytest
+from kombu.exceptions import OperationalError
+
+from shardkv import DeadlineExceeded
+from shardkv.contrib.celery import outages
+from shardkv.contrib.celery.outages import PROBE_TIMEOUT_S, OutageBreaker
+from tests.worlds.wired_cluster import WiredCluster
+
+
+class FakeClient:
+    def __init__(self):
+        self.is_down = True
+        self.calls = []
+
+    def request(self, key="ping", timeout=None):
+        self.calls.append((key, timeout))
+        if self.is_down:
+            raise DeadlineExceeded("No answer.")
+
+    exists = ping = request
+
+
+def test_after_a_timeout_only_short_reads_wait_until_the_cluster_is_back(monkeypatch):
+    db = FakeClient()
+    breaker = OutageBreaker(db)
+    for place in ("a", "b"):
+        with pytest.raises(DeadlineExceeded):
+            breaker.call(place, lambda: db.request("write"))
+    db.is_down = False
+    breaker.ping(4)
+    breaker.call("a", lambda: db.request("write"))
+    later = time.monotonic() + outages.OPEN_S
+    monkeypatch.setattr(outages, "time", SimpleNamespace(monotonic=lambda: later))
+    breaker.call("a", lambda: db.request("write"))
+    short = [(key, PROBE_TIMEOUT_S) for key in ("b", "ping", "a")]
+    assert db.calls == [("write", None), *short, ("write", None), ("write", None)]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("process", ["node-1", "router-1"])
+def test_delay_fails_soon_after_one_timeout_and_works_again_after_the_outage(new_world, tmp_path, process):
+    with closing(WiredCluster(tmp_path, partition="hash", nodes=1, routers=1, config="")) as cluster:
+        cluster.start()
+        world = new_world(f"shardkv://{cluster.addresses[0]}", broker_transport_options={"timeout": 8})
+        world.send("add", 1, 1)
+        for name in {"node-1", process}:
+            cluster.kill(name)
+        started_at = time.monotonic()
+        with pytest.raises(OperationalError):
+            world.send("add", 1, 1)
+        assert 7 < time.monotonic() - started_at < 15
+        for name in {"node-1", process}:
+            cluster.restart(name)
+        assert world.counts() == {"ready": 1}
+        world.send("add", 1, 1)
+        assert world.counts() == {"ready": 2}
