@@ -39,7 +39,7 @@ log = logging.getLogger("shardkv.contrib.lease_renewer")
 CHECK_INTERVAL_S = 1.0
 """The program notices the end of its worker within this time, also if a fork of the worker keeps the pipe open."""
 RETRY_S = 0.1
-START_AGAIN_S = 30.0
+START_AGAIN_S = 10.0
 """After the program has failed to start."""
 _FROZEN = (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
 

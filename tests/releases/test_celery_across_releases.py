@@ -31,7 +31,7 @@ succeeded = set()
 with app.connection() as connection:
     handlers = {"task-succeeded": lambda event: succeeded.add(event["hostname"])}
     receiver = app.events.Receiver(connection, handlers=handlers)
-    receiver.on_consume_ready = lambda *_: app.send_task("note", [name], queue="everyone")
+    receiver.on_consume_ready = lambda *_, **__: app.send_task("note", [name], queue="everyone")
     for _ in receiver.itercapture(timeout=60):
         if len(succeeded) == 2:
             break
@@ -48,16 +48,17 @@ def test_commands_replies_events_broadcasts_and_tasks_cross_in_both_directions(
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     url = f"shardkv://{shared_cluster.address}/{shared_cluster.new_keyspace(shards=2)}"
     settings = {"broker_transport_options": {"global_keyprefix": prefix}}
-    sources = {"old": release(FIFTH).source, "new": ROOT}  # a program imports shardkv from its directory
+    old = release(FIFTH)
+    programs = {"old": (old.python, old.source), "new": (sys.executable, ROOT)}
     with closing(CeleryWorld(url, tmp_path, **settings)) as world:
-        for name, source in sources.items():
-            world.start(name, "-P", "threads", "-E", app="both", cwd=source)
-        for name, source in sources.items():
+        for name, (python, source) in programs.items():
+            world.start(name, "-P", "threads", "-E", app="both", cwd=source, python=python)
+        for name, (python, source) in programs.items():
             environment = os.environ | {"TEST_URL": url, "TEST_SETTINGS": json.dumps(settings)}
-            printed = subprocess.check_output([sys.executable, "-c", PROGRAM, name], cwd=source, env=environment)
+            printed = subprocess.check_output([python, "-c", PROGRAM, name], cwd=source, env=environment)
             assert json.loads(printed) == [["new@test", "old@test"], ["new@test", "old@test"], 3]
             assert world.runs(name) == 2
         assert world.shut_down("old").wait(WAIT_S) == 0
         late = "from both import app; app.send_task('note', ['late'], countdown=1)"
-        subprocess.check_call([sys.executable, "-c", late], cwd=sources["old"], env=environment)
+        subprocess.check_call([old.python, "-c", late], cwd=old.source, env=environment)
         until(lambda: world.runs("late") == 1, timeout_s=WAIT_S)

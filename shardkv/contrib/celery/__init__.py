@@ -1,8 +1,12 @@
 """Celery on shardkv: a broker and a result backend. See docs/celery.md and docs/celery-results.md.
 
 plugin.py          what kombu loads at its start, so that programs need no `register()`
-transport.py       kombu's interface: publishing, and the delivery of what `consumers.py` has taken
-consumers.py       the threads that take, acknowledge and release messages
+transport.py       kombu's connection, with `options.py` and `outages.py`
+channel.py         kombu's channel: declarations, deliveries and acknowledgements
+publisher.py       stores a message, in the form of `envelopes.py`, and if it is large in `parts.py`
+consumers.py       the threads that take, acknowledge and release messages, in the order of `queue_order.py`
+listeners.py       commands, replies and events, on topics
+workers.py         what happens only in a worker; `../lease_renewer.py` is its second process
 routes.py          the stored bindings, and the mailboxes that serve temporary queues
 results.py         the result backend, with `chords.py` and `result_options.py`
 result_values.py   results of any size
@@ -22,6 +26,8 @@ def register() -> None:
 
     Only a program without the entry points of an installed shardkv needs this, such as a frozen one.
     """
+    import sys
+
     from celery.app.backends import BACKEND_ALIASES
     from celery.signals import worker_init
 
@@ -30,6 +36,8 @@ def register() -> None:
     for scheme in SCHEMES:
         BACKEND_ALIASES[scheme] = "shardkv.contrib.celery.results:ShardKVResultBackend"
     worker_init.connect(_allow_mingle)
+    if "celery.worker.consumer" in sys.modules:  # a green worker loads its transport after `worker_init`
+        _allow_mingle()
 
 
 def _allow_mingle(**_: Any) -> None:

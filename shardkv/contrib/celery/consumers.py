@@ -30,12 +30,17 @@ from shardkv.contrib.celery.queue_order import QueueOrder
 from shardkv.contrib.celery.routes import MessageBox
 from shardkv.contrib.lease_renewer import LeaseRenewer
 from shardkv.errors import ClientClosed, CursorExpired, InvalidArgument, LeaseLost, ShardKVError
+from shardkv.queues.arguments import to_wanted
+from shardkv.queues.blocking.sources import take_first
 from shardkv.server.logs import event
 
 log = logging.getLogger(__name__)
 
 SWEEP_INTERVAL_S = 60.0
 """Between two searches for the parts of large messages that have no job."""
+SETTLE_INTERVAL_S = 0.02
+"""The least time between two writes of acknowledgements, so that those of a stream of short tasks share one."""
+RENEWER_CHECK_S = 1.0
 PUSH_BACK_S = 0.001
 """Any delay puts a released job behind those that are ready."""
 TAKE_MAX = 100
@@ -44,6 +49,9 @@ TAKE_WAIT_S = 1.0
 """A new job ends the wait at once. Closing a channel that consumes takes up to this long."""
 WATCH_KEEP_S = 10
 """The minimum. A reader that falls behind starts again from the stored messages."""
+
+SettleStep = tuple[Callable[[], object], list[QueueJob[bytes]]]
+"""A call, and the jobs that it ends."""
 
 
 @dataclass(eq=False)
@@ -211,11 +219,15 @@ class JobTaker:
 
     def _run(self, order: QueueOrder) -> None:
         while True:
+            if self._renewer is not None:
+                self._renewer.ensure_running()
             with self._changed:
-                self._changed.wait_for(lambda: order is not self._order or self._room() > 0)
+                self._changed.wait_for(lambda: order is not self._order or self._room() > 0, RENEWER_CHECK_S)
                 if order is not self._order:
                     return
                 count = self._room()
+            if count <= 0:
+                continue
             try:
                 self._take(order, count)
                 self._sweep_if_due(order)
@@ -226,10 +238,10 @@ class JobTaker:
                 return
 
     def _take(self, order: QueueOrder, count: int) -> None:
-        if self._renewer is not None:
-            self._renewer.ensure_running()
         queues = list(map(self._stored_queue, order.next_order(time.monotonic())))
-        jobs = Queue.take_any(queues, count, wait=TAKE_WAIT_S, lease=self._options.lease_s)
+        wanted = to_wanted(count, wait=TAKE_WAIT_S, lease=self._options.lease_s)
+        # With a strict order, a queue must not be skipped because the news of its task is late.
+        jobs = take_first(queues, wanted, trusts_watch=self._options.order_strategy == "round_robin")
         if not jobs:
             return
         if order is not self._order:
@@ -288,7 +300,7 @@ class JobSettler:
         self._changed = threading.Condition()
         self._finished: defaultdict[tuple[str, bool], list[QueueJob[bytes]]] = defaultdict(list)
         """By their queue, and whether they have a receipt."""
-        self._steps: list[tuple[Callable[[], object], list[QueueJob[bytes]]]] = []
+        self._steps: list[SettleStep] = []
         self._is_busy = False
         self._is_closed = False
         self._thread: threading.Thread | None = None
@@ -324,6 +336,7 @@ class JobSettler:
             self._thread.start()
 
     def _run(self) -> None:
+        next_write_at = 0.0
         while True:
             with self._changed:
                 if not (self._finished or self._steps):
@@ -333,9 +346,13 @@ class JobSettler:
                     if not self._is_busy:
                         self._thread = None
                         return
-                steps = [(partial(self._finish_many, *key, jobs), jobs) for key, jobs in self._finished.items()]
-                pending = [*steps, *self._steps]
-                steps.clear()
+            time.sleep(max(next_write_at - time.monotonic(), 0))
+            next_write_at = time.monotonic() + SETTLE_INTERVAL_S
+            with self._changed:
+                pending: list[SettleStep] = [
+                    (partial(self._finish_many, *key, jobs), jobs) for key, jobs in self._finished.items()
+                ]
+                pending += self._steps
                 self._finished.clear()
                 self._steps.clear()
             while pending:  # no variable keeps a job, whose payload may be large, while the thread is idle

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
-from celery.signals import task_prerun, worker_init
+from celery.signals import celeryd_after_setup, task_prerun, worker_init
 
 from shardkv import QueueJob
 from shardkv.client.blocking.client import Client
@@ -30,12 +30,13 @@ _clients: WeakKeyDictionary[Any, Client[bytes]] = WeakKeyDictionary()
 
 def connect_signals() -> None:
     """Follow the workers that start in this process from now on. A second call does nothing."""
-    worker_init.connect(_on_worker_init)
+    worker_init.connect(_add_worker)
+    celeryd_after_setup.connect(_add_worker)  # a green worker sends `worker_init` before it creates a transport
     task_prerun.connect(_store_early_acknowledgement)
 
 
-def _on_worker_init(sender: Any, **_: Any) -> None:
-    _workers.add(sender)
+def _add_worker(sender: Any, instance: Any = None, **_: Any) -> None:
+    _workers.add(instance or sender)
 
 
 def is_in_worker() -> bool:

@@ -62,13 +62,17 @@ def take_first(
     wanted: WantedJobs,
     wakeup: Wakeup | None = None,
     is_stopped: Callable[[], bool] = bool,
+    *,
+    trusts_watch: bool = False,
 ) -> list[QueueJob[Payload]]:
     """Take jobs, or return none after the wait. To end that early, make `is_stopped` true, and then set `wakeup`.
 
     Few queues are asked one by one, and so are many if the caller does not wait. Otherwise, a watch tells which to ask.
+    `trusts_watch`: it does so for few queues too. That saves empty takes, but a new job may be noticed a little later.
     """
+    asks_each = len(queues) <= FEW_QUEUES and not trusts_watch
     deadline = time.monotonic() + wanted.wait_s
-    if len(queues) <= FEW_QUEUES or not wanted.wait_s:
+    if asks_each or not wanted.wait_s:
         for queue in queues:
             if jobs := queue._take_now(wanted):
                 return jobs
@@ -78,7 +82,7 @@ def take_first(
     wakeup = wakeup or Wakeup()
     sources = _sources_of(queues)
     line = sources.line
-    is_first_round = len(queues) > FEW_QUEUES
+    is_first_round = not asks_each
     try:
         line.join(wakeup)
         while True:

@@ -30,9 +30,11 @@ class CeleryWorld:
         self._settings = settings
         self._workers = {}
 
-    def start(self, name, *options, mingle=False, app="tests.shardkv.contrib.celery_app", cwd=ROOT):
+    def start(
+        self, name, *options, mingle=False, app="tests.shardkv.contrib.celery_app", cwd=ROOT, python=sys.executable
+    ):
         """Start the worker `name@test`, and wait until it is ready."""
-        command = [sys.executable, "-m", "celery", "-A", app, "worker", "-n", f"{name}@test", "-l", "INFO", "-c", "2"]
+        command = [python, "-m", "celery", "-A", app, "worker", "-n", f"{name}@test", "-l", "INFO", "-c", "2"]
         with (self._directory / f"{name}.log").open("w") as output:
             self._workers[name] = subprocess.Popen(
                 [*command, *options, *([] if mingle else ["--without-mingle"])],

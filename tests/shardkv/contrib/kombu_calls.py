@@ -2,10 +2,11 @@
 
 import json
 
-from kombu import Queue
+from kombu import Exchange, Queue
 
 WAIT_S = 60
 TASKS = Queue("tasks")
+COMMANDS = Queue("celery@host.celery.pidbox", Exchange("celery.pidbox", "fanout"), auto_delete=True, durable=False)
 
 
 def publish(connection, body, routing_key="tasks", **options):
@@ -34,3 +35,9 @@ def as_of_old_publisher(body):
     properties = {"delivery_info": {}, "delivery_tag": "tag"}
     envelope = {"body": json.dumps(body), "content-type": "application/json", "headers": {}, "properties": properties}
     return json.dumps(envelope).encode()
+
+
+def publish_as_old(db, exchange, body):
+    """Do what 0.4.0 does: put the message into the mailbox of each binding."""
+    for key in db.scan(prefix=f"celery-binding:{{{exchange}}}:", keys_only=True):
+        db.put(b"celery-mail:{%s}:0:0" % key.split(b":")[2], as_of_old_publisher(body), ttl=60)

@@ -9,6 +9,7 @@ from kombu.exceptions import OperationalError
 
 from shardkv import InvalidArgument
 from shardkv.contrib.celery import register
+from shardkv.queues.blocking.moves import QueueMover
 from tests.shardkv.contrib.kombu_calls import TASKS, WAIT_S, consume, counts, publish
 from tests.worlds.ports import free_port
 from tests.worlds.waiting import until
@@ -39,6 +40,18 @@ def test_a_consumer_holds_its_prefetch_count_and_returns_the_rest_when_it_closes
     assert (first.payload, second.payload, receive().payload) == (0, 1, 2)
     connection.close()
     assert counts(db) == (4, 0, 0, 0)
+
+
+def test_a_consumer_that_keeps_up_makes_no_empty_takes(connect, monkeypatch):
+    moves = []
+    move = QueueMover.move
+    monkeypatch.setattr(QueueMover, "move", lambda *arguments: moves.append(1) or move(*arguments))
+    receive = consume(connect(), TASKS, no_ack=True, prefetch_count=8)
+    publisher = connect(timeout=WAIT_S + 1)  # another client, so only the watch reports its puts
+    for number in range(20):
+        publish(publisher, number)
+        assert receive().payload == number
+    assert len(moves) < 30
 
 
 def test_rejected_messages_and_other_payloads_become_dead_letters(connect, db):

@@ -6,8 +6,7 @@ from kombu import Queue
 from shardkv import DeadlineExceeded
 from shardkv.contrib.celery import parts
 from shardkv.contrib.celery.parts import MessageParts
-from tests.shardkv.contrib.kombu_calls import TASKS, as_of_old_publisher, consume, counts, publish
-from tests.shardkv.contrib.test_celery_topics import COMMANDS
+from tests.shardkv.contrib.kombu_calls import COMMANDS, TASKS, as_of_old_publisher, consume, counts, publish
 from tests.worlds.waiting import until
 
 BODY = "".join(map(str, range(600)))
@@ -41,6 +40,7 @@ def test_the_parts_stay_as_long_as_their_job(connect, db):
 
 
 @pytest.mark.usefixtures("small_values")
+@pytest.mark.long
 @pytest.mark.parametrize("dies", [True, False], ids=["dead", "frozen"])
 def test_a_publisher_that_stops_half_way_leaves_nothing(connect, db, monkeypatch, dies):
     put_part = MessageParts._put_part

@@ -7,8 +7,15 @@ from kombu.transport import redis
 from shardkv import InvalidArgument
 from shardkv.contrib.celery import options, queue_order
 from shardkv.contrib.celery.queue_order import QueueOrder
-from tests.shardkv.contrib.kombu_calls import TASKS, as_of_old_publisher, consume, counts, publish
-from tests.shardkv.contrib.test_celery_topics import COMMANDS, publish_as_old
+from tests.shardkv.contrib.kombu_calls import (
+    COMMANDS,
+    TASKS,
+    as_of_old_publisher,
+    consume,
+    counts,
+    publish,
+    publish_as_old,
+)
 
 
 def test_each_option_of_the_redis_transport_is_honored_or_gets_one_warning_with_advice(caplog):
@@ -34,6 +41,7 @@ def test_queue_order_strategy(strategy, expected):
         left[name] -= 1
 
 
+@pytest.mark.long
 def test_a_worker_follows_queue_order_strategy(connect):
     connection = connect(queue_order_strategy="sorted")
     receive = consume(connection, Queue("b"), Queue("a"), prefetch_count=1)

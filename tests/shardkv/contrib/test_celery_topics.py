@@ -6,21 +6,14 @@ from kombu.pidbox import Mailbox
 
 from shardkv import Admin
 from shardkv.contrib.celery import listeners
-from tests.shardkv.contrib.kombu_calls import WAIT_S, as_of_old_publisher, consume, publish
+from tests.shardkv.contrib.kombu_calls import COMMANDS, WAIT_S, as_of_old_publisher, consume, publish, publish_as_old
 from tests.worlds.waiting import until
 
-COMMANDS = Queue("celery@host.celery.pidbox", Exchange("celery.pidbox", "fanout"), auto_delete=True, durable=False)
 EVENTS = Exchange("celeryev", "topic")
 
 
 def events(name, routing_key="#"):
     return Queue(f"celeryev.{name}", EVENTS, routing_key, auto_delete=True, durable=False, message_ttl=5)
-
-
-def publish_as_old(db, exchange, body):
-    """Do what 0.4.0 does: put the message into the mailbox of each binding."""
-    for key in db.scan(prefix=f"celery-binding:{{{exchange}}}:", keys_only=True):
-        db.put(b"celery-mail:{%s}:0:0" % key.split(b":")[2], as_of_old_publisher(body), ttl=60)
 
 
 def test_workers_of_one_name_get_all_commands_since_their_start(connect, db):

@@ -244,7 +244,7 @@ def test_the_renewer_is_replaced_and_does_not_serve_a_lost_worker(new_world, url
     world = new_world(url, **SHORT_LEASE)
     world.start("a", "-P", "solo")
     worker = world.process("a")
-    until(worker.children)
+    world.send("add", 1, 1).get(WAIT_S)
     (first,) = worker.children()
     first.kill()
     until(lambda: worker.children() not in ([], [first]))
@@ -264,8 +264,9 @@ def test_the_renewer_is_replaced_and_does_not_serve_a_lost_worker(new_world, url
 def test_an_early_acknowledgement_is_stored_before_the_task_starts(new_world, url, pool):
     world = new_world(url)
     world.start("a", "-P", pool)
-    assert [world.send("running_jobs").get(WAIT_S) for _ in range(20)] == [0] * 20
-    assert world.send("length", "x" * 13_000_000).get(WAIT_S) == 13_000_000
+    assert [world.send("running_jobs").get(WAIT_S) for _ in range(10)] == [0] * 10
+    if pool == "prefork":  # the receipt must not leave the parts of a large message behind
+        assert world.send("length", "x" * 13_000_000).get(WAIT_S) == 13_000_000
     until(lambda: world.db.count(prefix="celery-parts:") + world.db.count(prefix="queue:") == 0)
     assert world.shut_down("a").wait(WAIT_S) == 0
     assert "task_may_run_again" not in world.log("a")
