@@ -1,11 +1,17 @@
 """The rules of job queues, each as the arguments of a `Removal`."""
 
 from shardkv.queues import job_changes
+from shardkv.queues.aio.listener import AsyncQueueListener
 from shardkv.queues.aio.moves import AsyncQueueMover
+from shardkv.queues.aio.queue import AsyncQueue
 from shardkv.queues.aio.store import AsyncQueueStore
+from shardkv.queues.aio.taker import AsyncQueueTaker
 from shardkv.queues.aio.transaction import AsyncTransactionQueue
+from shardkv.queues.blocking.listener import QueueListener
 from shardkv.queues.blocking.moves import QueueMover
+from shardkv.queues.blocking.queue import Queue
 from shardkv.queues.blocking.store import QueueStore
+from shardkv.queues.blocking.taker import QueueTaker
 from shardkv.queues.blocking.transaction import TransactionQueue
 from shardkv_node.reads.mover import Mover
 
@@ -52,6 +58,24 @@ QUEUE_REMOVALS = {
         (job_changes._move, "puts=[(key, encode_job(header, job.inline))]", "puts=[]"),
     ),
     "queue/lease": (SCENARIO, "two holders", (Mover._write_of, "time_ms() + ttl_ms", "time_ms() + 1")),
+    "queue/interruptions": (
+        SCENARIO,
+        "has used no attempt",
+        *((each._lease, "not policy.max_interruptions", "False") for each in (AsyncQueueTaker, QueueTaker)),
+    ),
+    "queue/id-of": (
+        SCENARIO,
+        "id_of returns",
+        *((each.id_of, "id is not None and", "False and") for each in (AsyncQueue, Queue)),
+    ),
+    "queue/wide-listener": (
+        SCENARIO,
+        "slept through",
+        *(
+            (each._on_events, "in events:", "in events * (not self._is_wide):")
+            for each in (AsyncQueueListener, QueueListener)
+        ),
+    ),
     "queue/transaction": (
         SCENARIO,
         "late worker",

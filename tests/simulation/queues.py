@@ -1,7 +1,8 @@
 """`QueueUsers`: a producer and workers of one queue, and the checks that no job is lost, finished twice or held twice.
 
 A job's payload starts with its number. A transaction that puts or finishes it also writes a key with that number, which
-tells its outcome at the end. One worker writes format 1, and one runs `work`. queue_rounds.py checks the order.
+tells its outcome at the end. One worker writes format 1, one excuses no interruption, and one runs `work`.
+queue_rounds.py checks the order, unique keys, the count of attempts, and the wait for many queues.
 """
 
 import asyncio
@@ -61,11 +62,12 @@ class QueueUsers:
         for number in range(WORKERS):
             loop = scheduler.Loop(f"worker-{number}")
             loop.clock.offset_s = [0, 3600, -3600][number]
-            self._tasks.append(loop.create_task(self._run(self._work, callers=rng.choice([1, 2]))))
+            work = self._run(self._work, callers=rng.choice([1, 2]), max_interruptions=[10, 10, 0][number])
+            self._tasks.append(loop.create_task(work))
         self._tasks.append(scheduler.Loop("old-worker").create_task(self._run(self._work_in_format_1, slowness=3)))
         self._tasks.append(scheduler.Loop("managed-worker").create_task(self._run_work()))
         rounds = Rounds(story, self._expect, timeout_s)
-        self._tasks.append(scheduler.Loop("rounds").create_task(rounds.run(is_over, 3 * pause_s)))
+        self._tasks.append(scheduler.Loop("rounds").create_task(rounds.run(is_over, 3 * pause_s, has_slow_ones=True)))
 
     def _expect(self, condition, finding):
         history = self._story.cluster.history
@@ -73,9 +75,9 @@ class QueueUsers:
         if not condition:
             history.suspect(finding, since=self._started_at)
 
-    async def _run(self, step, callers=1, slowness=1):
+    async def _run(self, step, callers=1, slowness=1, **options):
         program = Program(is_blocking=rng.random() < 0.5, timeout=self._timeout_s)
-        queue = unwrapped(program.db).queue(NAME, max_attempts=3, backoff=0.05)
+        queue = unwrapped(program.db).queue(NAME, max_attempts=3, backoff=0.05, **options)
 
         async def repeat():
             while not self._is_over():
