@@ -3,6 +3,7 @@
 from shardkv_node.engine.writes import history
 from shardkv_node.replication.core.primary import Primary
 from shardkv_node.replication.log.storage import Storage
+from shardkv_node.transactions.home import Home
 from shardkv_node.transactions.parts import Parts
 from shardkv_node.watch import keepers
 from shardkv_node.writes.claims.queue import ClaimQueue
@@ -31,6 +32,7 @@ _BUGS = {
     "claims": (HOT, "two claims hold", (ClaimQueue._decide, "if must_wait:", "if False:")),
     "waiters": (LOCKED, "a WRITE waits", (ClaimTable.note_change, "self._changed[tablet] = None", "pass")),
     "parts": (_RESTORED, "a lock in shard", (Parts.restore, "{*stored.changes.keys}", "set()")),
+    "records": (_RESTORED, "shard", (Home._start_finishing, "calls = ", "self._forget(state, slot); calls = ")),
     "history": (RESTARTS, "the history has another put", (history._changes_by_tablet, "rows.values,", "rows.keys,")),
     "recording": (RESTARTS, "shard", (keepers._may_have_rows, "return bool(", "return False and (")),
 }

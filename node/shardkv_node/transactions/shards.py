@@ -13,6 +13,7 @@ from functools import partial
 from shardkv.errors import OutcomeUnknown, ShardFenced, ShardKVError, ShardUnavailable
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.view import KeyspaceView
+from shardkv_node.engine.writes.hidden_keys import RECORD
 from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.ownership import ServingPeriod
 from shardkv_node.runtime.node_context import NodeContext, called_back
@@ -131,10 +132,17 @@ class Shards:
                 raise ShardFenced("The other replicas of the shard did not confirm that this node is its primary.")
 
     def check_invariants(self, period: ServingPeriod) -> None:
-        """Assert that each part which a served shard has stored is locked (T7). For tests. Raises StorageError."""
+        """Assert that each stored part of a served shard is locked (T7), and that each unfinished commit has its record
+        (T11). For tests. Raises StorageError."""
         state = self.states.get(period)
         queue = self._context.committer.claims.queues.get(period.tablet, ())
-        for slot, stored in Slots(self._context.store.tablets.find(period.tablet)).parts.items():
+        slots = Slots(self._context.store.tablets.find(period.tablet))
+        if state is not None:
+            recorded = {record.attempt for record in slots.records.values()}
+            assert state.committed <= recorded, f"shard {period.shard} has an unfinished commit without a record"
+            is_free = state.slots.free_among(RECORD, state.spent_slots) == state.spent_slots
+            assert is_free, f"shard {period.shard} is about to delete a record that is in use"
+        for slot, stored in slots.parts.items():
             part = None if state is None else state.parts.get(stored.ticket)
             assert part is not None and part.slot == slot, f"shard {period.shard} has forgotten a stored part"
             lock = part.lock
