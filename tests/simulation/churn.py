@@ -7,13 +7,15 @@ other without a pause. They are dealt like cards, so that a short story has most
 from dataclasses import dataclass
 from itertools import cycle
 
-from shardkv_node.replication.core import membership
+from shardkv_node.replication.core import disk_watch, membership
 from tests.simulation import cluster, faults, rows, scheduler, tiny_limits
 from tests.simulation.cluster import Shape
 from tests.simulation.delays import Delays
+from tests.simulation.latecomer import Latecomer
 from tests.simulation.load import SPLIT_KEYS, Load
 from tests.simulation.lock_checks import check_restored_locks
 from tests.simulation.node_checks import NodeChecks
+from tests.simulation.races import Racers
 from tests.simulation.repeater import Repeater
 from tests.simulation.scheduler import note, rng
 from tests.simulation.stale_readers import StaleReaders
@@ -43,12 +45,14 @@ class Theme:
     operations: list[str]
     has_skew: bool = False
     """Whether the clocks of the nodes differ."""
+    is_impatient: bool = False
+    """Whether a primary gives up on a write before it drops a silent follower, so that unknown outcomes are common."""
 
 
 THEMES = [
-    Theme(3, 3, FAILOVERS, ["compact"], has_skew=True),
+    Theme(3, 3, FAILOVERS, ["compact"], has_skew=True, is_impatient=True),
     Theme(3, 1, RESTARTS, [*RESHAPING, "move_shard", "merge_shards"], has_skew=True),
-    Theme(4, 3, ["isolate", "depose", "slow_link", *RESTARTS], RESHAPING),
+    Theme(4, 3, ["isolate", "depose", "slow_link", *RESTARTS], RESHAPING, is_impatient=True),
     Theme(2, 1, RESTARTS, [*RESHAPING, "create_backup", "compact"]),
     Theme(3, 3, [*FAILOVERS, "power_loss_after_write", "slow_link"], ["split_shard", "merge_shards", "create_backup"]),
 ]
@@ -64,9 +68,18 @@ def run_churn(mix, seed):
     story.cluster.progress.on_trouble(length_s)  # the delays
     _Striker(story, mix.faults or [*theme.faults, *rng.sample(OTHER_FAULTS, 2)])
     _operate(story, delays, mix.operations or theme.operations, end=scheduler.peek() + length_s)
-    for machine in story.cluster.machines.values():
-        machine.clock.offset_s = 0  # the operator would wait for seconds before it does that
+    if theme.has_skew:
+        _set_clocks_back(story)
     return story
+
+
+def _set_clocks_back(story):
+    """The operator would wait for seconds before it does that. A node that is down meanwhile would lose time."""
+    nodes = [story.cluster.machines[name] for name in story.cluster.nodes]
+    story.faults.heal()
+    story.wait(lambda: all(each.runs and each.process and not each.process._store.health.poisoned for each in nodes))
+    for machine in nodes:
+        machine.clock.offset_s = 0
 
 
 def _start(theme, mix, *, is_compiled):
@@ -76,6 +89,8 @@ def _start(theme, mix, *, is_compiled):
     # A successor then serves while the deposed primary still waits for its followers.
     membership.TAKEOVER_S = 0.6
     membership.START_GRACE_S = 0.5
+    if theme.is_impatient:
+        disk_watch.patience_s = lambda usual_s: membership.SILENT_S / 2
     cluster.RESTART_S = 0.15
     faults.AMBUSH_S = 1
     check_restored_locks()
@@ -95,6 +110,8 @@ def _start(theme, mix, *, is_compiled):
         story, ledgers=ledgers, crowds=mix.crowds or crowds, pause_s=0.05, has_ttls=True, has_layers=False
     )
     story.load.add(Repeater(story))
+    story.load.add(Latecomer(story))
+    story.load.add(Racers(story))
     return story
 
 
@@ -113,6 +130,7 @@ def _draw_shape(theme):
         lease_ms=rng.choice([0, 0, 100, 1000]),
         durability=rng.choice(["always", "always", "interval", "os"]),
         clock_offsets_s=tuple(rng.sample(CLOCK_OFFSETS_S, 3)) if theme.has_skew else (0,),
+        skips_tablets=True,
         engine=tiny_limits.draw_engine_options() | {"frozen_memtables_max": rng.choice([2, 4])},
         node={"replication_log_bytes": rng.choice([0, 1 << 30])},  # without old segments, a learner needs a snapshot
     )

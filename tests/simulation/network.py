@@ -4,6 +4,7 @@ import asyncio
 import errno
 import socket
 from collections import Counter, deque
+from contextlib import contextmanager
 
 from tests.simulation import scheduler, threads
 from tests.simulation.scheduler import rng
@@ -20,6 +21,8 @@ lost_replies = {}
 _listeners, _pipes, _sockets = {}, {}, {}
 _cuts = Counter()
 _stalled = {}
+_late_rules = []
+"""Calls that get a pipe and its next data, and return whether they have sent that."""
 _mended = threads.Waiters()
 
 
@@ -61,6 +64,29 @@ def reset(name):
     for pipe in [pipe for pipe in _pipes if name in (pipe.loop.name, pipe.peer.loop.name)]:
         pipe.in_flight.clear()
         pipe.close()
+
+
+@contextmanager
+def late_request(part, sources, target, delay_s):
+    """Delay the next request that contains `part`, and break its connection on the side of the sender.
+
+    `sources`: the names of the senders. `target`: how the name of the receiver starts. Gives a list, which gets the
+    time of the arrival.
+    """
+    arrivals = []
+
+    def rule(pipe, data):
+        is_request = not pipe.is_accepted and pipe.loop.name in sources and pipe.peer.loop.name.startswith(target)
+        if arrivals or not is_request or part not in data:
+            return False
+        arrivals.append(pipe.send_late(data, delay_s))
+        return True
+
+    _late_rules.append(rule)
+    try:
+        yield arrivals
+    finally:
+        _late_rules.remove(rule)
 
 
 async def reach(source, target):
@@ -151,7 +177,17 @@ class _Pipe(asyncio.Transport):
         chance = self.is_accepted and lost_replies.get(self.loop.name)
         if chance and not self.peer.loop.name.startswith(("node", "meta")) and rng.random() < chance:
             self.close()
-        self._send(bytes(data))
+        data = bytes(data)
+        if not (_late_rules and any(rule(self, data) for rule in _late_rules)):
+            self._send(data)
+
+    def send_late(self, data, delay_s):
+        """Close now. The peer gets the data late, and learns of the end later still. Returns when the data arrives."""
+        self._last_at = arrives_at = max(self._last_at, scheduler.peek() + delay_s)
+        self._send(data)
+        self._last_at += delay_s
+        self.close()
+        return arrives_at
 
     def write_eof(self):
         self._send(None)

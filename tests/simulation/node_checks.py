@@ -1,7 +1,8 @@
 """Checks inside the nodes, for faults that a client would rarely notice.
 
 - A write id is applied once: no node applies a row of it at a second version.
-- A write is acknowledged only when its bytes are synced on the disk of every in-sync replica.
+- A write is acknowledged only when it is applied, and its bytes are synced on the disk of every in-sync replica.
+- Those of replica_checks.py.
 """
 
 from shardkv.control.shards.node_steps import parse_label
@@ -11,7 +12,7 @@ from shardkv_node.engine.rows.columns import expand_u64
 from shardkv_node.engine.transfer import committed
 from shardkv_node.engine.writes.history_rows import shifted_row
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteGroup
-from tests.simulation import scheduler
+from tests.simulation import replica_checks, scheduler
 
 UNIQUE_BYTES = 12
 """A shorter value may be on a disk by chance."""
@@ -36,6 +37,8 @@ class NodeChecks:
         GroupWriter.sequence_group = noting
         group_writer.apply_rows = committed.apply_rows = lambda rows, to: self._on_applied(rows) or apply_rows(rows, to)
         WriteGroup.report = lambda group: self._on_acknowledged(group) or report(group)
+        replica_checks.check_confirmations()
+        replica_checks.rehearse_recoveries()
 
     def _shard_of(self, tablet):
         process = self._cluster.machines[scheduler.current().name].process
@@ -64,6 +67,9 @@ class NodeChecks:
         for write in _single_writes(group):
             if id(write) in refused or write.is_repeat or not (shard := self._shard_of(write.tablet)):
                 continue
+            applied_version = cluster.machines[name].process._store.committed.last_version(write.tablet)
+            if (write.keys or write.hidden) and write.version > applied_version:
+                scheduler.found(f"{name} acknowledges {write.keys[-1:]} before it has applied it.")
             is_current = shard.node == name and not cluster.was_outdated and not cluster.metadata_lost
             nodes = shard.isr if is_current else [name]
             must_sync = cluster.shape.durability == "always" or _is_step_of_a_commit(write) or len(nodes) > 1

@@ -144,7 +144,7 @@ class Repeater:
     async def _send(self, frame):
         """Send a frame until it has an outcome. Returns the reply, or the error."""
         while True:
-            reply = await self._send_once(frame)
+            reply = await send_once(self._channel, frame)
             if not isinstance(reply, Exception) or isinstance(reply, OUTCOMES):
                 return reply
             is_expected = isinstance(reply, (*FAILURES, errors.RoutingError)) or self._cluster.is_io_error(reply)
@@ -153,22 +153,24 @@ class Repeater:
                 frame = replace(frame, again=True)
             await asyncio.sleep(0.05)
 
-    async def _send_once(self, frame):
-        future = scheduler.current().create_future()
-        reply = errors.OutcomeUnknown("There was no reply.")
-        with suppress(TimeoutError, errors.UnavailableError):
-            async with asyncio.timeout(TIMEOUT_S):
-                self._channel.send(frame, lambda reply: future.done() or future.set_result(reply))
-                reply = await future
-        if isinstance(reply, Refused):
-            return reply.error()
-        problems = [problem.error() for problem in getattr(reply, "problems", ())]
-        return min(problems, key=lambda error: isinstance(error, OUTCOMES), default=reply)
-
     def _expect(self, condition, finding):
         self._cluster.history.checked_calls += 1
         if not condition:
             scheduler.found(f"A write id does not hold: {finding}")
+
+
+async def send_once(channel, frame):
+    """Returns the reply, or the error."""
+    future = scheduler.current().create_future()
+    reply = errors.OutcomeUnknown("There was no reply.")
+    with suppress(TimeoutError, errors.UnavailableError):
+        async with asyncio.timeout(TIMEOUT_S):
+            channel.send(frame, lambda reply: future.done() or future.set_result(reply))
+            reply = await future
+    if isinstance(reply, Refused):
+        return reply.error()
+    problems = [problem.error() for problem in getattr(reply, "problems", ())]
+    return min(problems, key=lambda error: isinstance(error, OUTCOMES), default=reply)
 
 
 def _result_of(reply, frame):

@@ -4,6 +4,8 @@ from shardkv.control.recovery import survivors
 from shardkv_node.engine.log.store_log import StoreLog
 from shardkv_node.engine.writes import dedupe
 from shardkv_node.engine.writes.sequencing import _Sequencer
+from shardkv_node.replication.core.primary import Primary
+from shardkv_node.replication.log import recovery
 from shardkv_node.replication.log.storage import Storage
 from shardkv_node.writes.committer import Committer
 
@@ -38,6 +40,16 @@ WRITE_REMOVALS = {
         "has synced it",
         (Storage.when_durable, "self.segments.synced == self.segments.appended", "True"),
         (Storage.is_durable, "not count or", "True or"),
+    ),
+    "confirmed-afterward": (
+        "ledger_on_three_replicas",
+        "has answered a later request",
+        (Primary._result_of, "in leader.required", "in leader.required[:1]"),
+    ),
+    "recovered": (
+        "ledger_on_three_replicas",
+        "would lose the batch",
+        (recovery.skip_applied, " and chain.pending[0].link.previous.version < last_version", ""),
     ),
     "best-remaining-copy": (
         "returning_replica_has_the_last_copy_of_a_split_shard",
