@@ -17,6 +17,7 @@ from shardkv_node.reads.mover import Mover
 
 SCENARIO = "workers_share_a_queue"
 RIVALS = "rivals_take_jobs_while_replies_are_lost"
+STEADY = "slow_rounds_on_a_steady_cluster"
 SPANNING = "workers_share_a_queue_that_spans_shards"
 _VERSIONS = "versions={job.key: job.version}"
 _TRANSACTIONS = AsyncTransactionQueue.finish.__wrapped__, TransactionQueue.finish
@@ -69,7 +70,7 @@ QUEUE_REMOVALS = {
         *((each.id_of, "id is not None and", "False and") for each in (AsyncQueue, Queue)),
     ),
     "queue/wide-listener": (
-        SCENARIO,
+        STEADY,
         "slept through",
         *(
             (each._on_events, "in events:", "in events * (not self._is_wide):")

@@ -35,6 +35,18 @@ def rivals_take_jobs_while_replies_are_lost():
     return story
 
 
+def slow_rounds_on_a_steady_cluster():
+    """Only there must a worker that waits get its job in time."""
+    story = Story(Shape(shards=1, replicas=1))
+    story.clients.stop()
+    story.cluster.progress.is_checked = True
+    scheduler.run(1.5)
+    end = scheduler.peek() + 1.5
+    rounds = Rounds(story, expect, timeout_s=5).run(lambda: scheduler.peek() > end, 0.05, has_slow_ones=True)
+    story.wait(scheduler.Loop("rounds").create_task(rounds).done)
+    return story
+
+
 def workers_share_a_queue():
     return _use_a_queue(Shape(shards=1))
 
