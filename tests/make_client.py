@@ -39,6 +39,7 @@ TWINS = (
     "tables/blocking/definitions.py",
     "tables/blocking/entries.py",
     "tables/blocking/leases.py",
+    "tables/blocking/notes.py",
     "tables/blocking/scans.py",
     "tables/blocking/steps.py",
     "tables/blocking/upgrade.py",

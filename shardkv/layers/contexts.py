@@ -2,13 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar, cast
 
 from shardkv.limits import DEFAULT_LIMITS
 
 State = TypeVar("State")
+
+IS_BOOKKEEPING = ContextVar("shardkv_bookkeeping", default=False)
+
+
+@contextmanager
+def bookkeeping() -> Iterator[None]:
+    """Mark a layer's own writes. If they outdate a running attempt, that is no fault of its function."""
+    token = IS_BOOKKEEPING.set(True)
+    try:
+        yield
+    finally:
+        IS_BOOKKEEPING.reset(token)
 
 
 class LockWakeups(Protocol):

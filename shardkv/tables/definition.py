@@ -40,6 +40,7 @@ _TYPE_IN_STRING: dict[str, type] = {"number": Decimal, "datetime": datetime, "da
 """By kind: the type that a JSON string stands for."""
 
 _PROGRESS = re.compile(rb"!(progress\.|builder\.|migration\.~?)[\w./-]{1,100}")
+_NOTE = re.compile(rb"([\da-f]{16})~[\da-f]{16}\{\d+\}")
 
 
 class KeyField(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -255,7 +256,9 @@ class TableKeys:
         self.records = (self.prefix + END.encode(), f"{name};".encode())
         """The range of all records. No part of their keys is None, so none starts with "!"."""
         self.entries = (self.prefix + b"!", self.prefix + b'"')
-        """The range of all index entries, the definition, the fences and the progress keys."""
+        """The range of all index entries, the definition, the fences, the notes and the progress keys."""
+        self.all_notes = self.prefix + b"!note~"
+        """What all notes start with. The name of an index has no "~"."""
 
     def index_prefix(self, index: str) -> bytes:
         return self.prefix + f"!{index}:".encode()
@@ -271,6 +274,15 @@ class TableKeys:
     def migration(self, name: str) -> bytes:
         """Return the key that records how far a migration has come."""
         return self.prefix + f"!migration.{name}".encode()
+
+    def notes(self, text: str) -> bytes:
+        """Return what the notes of one reading start with."""
+        return self.all_notes + f"{text}~".encode()
+
+    def notes_with(self, key: bytes) -> bytes | None:
+        """Return `notes` for the reading of a key that starts with `all_notes`; None if it is no note."""
+        found = _NOTE.fullmatch(key, len(self.all_notes))
+        return None if found is None else self.notes(found[1].decode())
 
     def is_progress(self, key: bytes) -> bool:
         """Return whether a key in the range `entries` is one of `progress`, `builder` or `migration`."""

@@ -41,6 +41,11 @@ def fence_prefix(prefix: bytes) -> bytes:
     return prefix + b"!fence.{"
 
 
+def tag_beside(key: bytes) -> bytes:
+    """Return the {tag} of `fence_beside`."""
+    return fence_beside(b"", key).removeprefix(b"!fence.")
+
+
 def fence_beside(prefix: bytes, key: bytes) -> bytes:
     """Return the fence that is most likely in the shard of a key."""
     return prefix + _suffixes()[hash_token(key) >> _SHIFT]

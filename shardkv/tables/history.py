@@ -6,14 +6,18 @@ was removed from it. Only the order in which the types first wrote tells them ap
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
+from typing import Literal
 from zlib import crc32
 
 import msgspec
 from msgspec.structs import replace
 
-CHECKED_MAX = 100
-"""Forgetting a check only means that it is repeated."""
+READINGS_MAX = 100
+"""Forgetting a reading only means that it is compared again."""
+
+ReadingState = Literal["comparing", "shared", "alone"]
+"""Programs with other readings leave notes. While a reading is alone, they must first change its state."""
 
 
 class KnownField(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -29,13 +33,21 @@ class KnownField(msgspec.Struct, frozen=True, omit_defaults=True):
     required: bool = False
 
 
+class KnownReading(msgspec.Struct, frozen=True):
+    """A way to read the fields of an index, on which a program relies; see readings.py."""
+
+    notes: str
+    """The random text in the keys of its notes."""
+    state: ReadingState
+
+
 class TypeHistory(msgspec.Struct, frozen=True, omit_defaults=True):
     types: tuple[str, ...] = ()
     """The marks of the types, in the order of their first writes."""
     fields: dict[str, KnownField] = {}
     """By path; see shapes.py."""
-    checked: tuple[str, ...] = ()
-    """The marks of the readings that were found to agree with their index; see readings.py."""
+    readings: dict[str, KnownReading] = {}
+    """By their marks, the oldest first."""
 
     def with_type(self, mark: str, fields: Mapping[str, KnownField]) -> TypeHistory:
         """Return the history in which a type has written."""
@@ -44,9 +56,10 @@ class TypeHistory(msgspec.Struct, frozen=True, omit_defaults=True):
         added = {path: replace(each, type=len(self.types)) for path, each in sorted(fields.items())}
         return replace(self, types=(*self.types, mark), fields=self.fields | added)
 
-    def with_checked(self, marks: Iterable[str]) -> TypeHistory:
-        new = [mark for mark in marks if mark not in self.checked]
-        return replace(self, checked=(*self.checked, *new)[-CHECKED_MAX:])
+    def with_readings(self, changes: Mapping[str, KnownReading | None]) -> TypeHistory:
+        """Return the history with these readings. None removes one."""
+        kept = [(mark, each) for mark, each in {**self.readings, **changes}.items() if each is not None]
+        return replace(self, readings=dict(kept[-READINGS_MAX:]))
 
     def known(self, path: str) -> KnownField:
         """Return what is known about a field. Only a client of 0.4.0 may have written it."""

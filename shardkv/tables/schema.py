@@ -26,7 +26,7 @@ from shardkv.tables.definition import (
     untagged,
 )
 from shardkv.tables.field_paths import FieldPath, resolve_path
-from shardkv.tables.history import KnownField, mark_of, type_mark
+from shardkv.tables.history import KnownField, KnownReading, mark_of, type_mark
 from shardkv.tables.keys import NONE, decode_key, encode_column, kind_of
 from shardkv.tables.readings import reading_of
 from shardkv.tables.records import Record, RecordCodec
@@ -149,6 +149,13 @@ class TableSchema(Generic[Record]):
         if not self._readings[name] and fields == stored.fields:
             return None
         return mark_of([name, stored.added, fields, self._readings[name]])
+
+    def other_readings(self, stored: TableDefinition) -> dict[str, KnownReading]:
+        """Return the readings in the history that this program does not have, by their marks."""
+        if not stored.history.readings:
+            return {}
+        own = {self.reading_mark(name, index) for name, index in stored.indexes.items() if self.declares(name, index)}
+        return {mark: reading for mark, reading in stored.history.readings.items() if mark not in own}
 
     def _to_names(self, given: FieldNames, owner: str) -> tuple[str, ...]:
         names = (given,) if isinstance(given, str) else tuple(given) if isinstance(given, Sequence) else ()

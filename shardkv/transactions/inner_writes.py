@@ -15,6 +15,7 @@ from typing import NamedTuple
 from weakref import ref
 
 from shardkv.errors import InvalidArgument
+from shardkv.layers.contexts import IS_BOOKKEEPING
 from shardkv.transactions.attempt import Attempt
 
 
@@ -78,6 +79,8 @@ def _open_attempts() -> list[tuple[InnerWrites, Attempt]]:
 
 def check_inner_writes(scope: object, writes: Iterable[InnerWrite]) -> None:
     """Call this before a write, if `RUNNING` is not empty. Raises InvalidArgument; see `InnerWrites.check`."""
+    if IS_BOOKKEEPING.get():
+        return
     if not _still_running():
         return  # as for the commit of a transaction that is inside no other
     around = [(call, attempt) for call, attempt in _open_attempts() if call.scope == scope]

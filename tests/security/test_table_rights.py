@@ -4,10 +4,11 @@ from dataclasses import dataclass
 
 import pytest
 
-from shardkv import AuthError, Client, Table
+from shardkv import AuthError, Client, InvalidRecord, Table
 from shardkv.wire.messages import Follow, Op, ScanRequest
 from tests.security.peers import Peer, call, route_on
 from tests.shardkv.tables.shop import INDEXES, KEY, ORDERS, Order
+from tests.shardkv.tables.users import UNIQUE, User, Validated
 
 
 def test_a_grant_on_the_prefix_covers_a_table(world):
@@ -78,3 +79,22 @@ def test_a_scan_follows_its_values_only_within_the_grants(world, follow):
             assert not peer.denies(call(Op.SCAN, scan))
             scan.follow = follow
             assert peer.denies(call(Op.SCAN, scan))
+
+
+def test_notes_need_no_right_that_readers_and_writers_of_records_lack(world):
+    logins = world.new_user("read", "write", prefix="noted:"), world.new_user("read", prefix="noted:")
+    narrow = world.new_user("read", prefix="noted:")
+    with world.admin() as admin:
+        for prefix in ("noted:a", "noted:!email:"):
+            admin.grant(narrow["user"], "write", prefix=prefix)
+    old, new = (Table("noted", kind, key="id", **UNIQUE) for kind in (User, Validated))
+    with Client(world.addresses, **logins[0]) as writer, Client(world.addresses, **logins[1]) as reader:
+        writer.table(new).add_index("email")
+        with Client(world.addresses, **narrow) as db:
+            db.table(old).put(User(id=1, email="bob@x"))
+        writer.table(old).put(User(id=2, email="cy@x"))
+        assert reader.table(new).index("email").count() == 2
+        writer.table(old).put(User(id=3, email="Ann@x"))
+        with pytest.raises(InvalidRecord):
+            reader.table(new).index("email").get("ann@x")
+        writer.delete_range(prefix="noted:")

@@ -1,6 +1,6 @@
 """The rules of TABLES.md, each as the arguments of a `Removal`."""
 
-from shardkv.tables.aio import agreement, bulk, definitions, upgrade, writes
+from shardkv.tables.aio import agreement, bulk, definitions, notes, upgrade, writes
 from shardkv.tables.aio.entries import AsyncTableEntries as Entries
 from shardkv.tables.aio.upkeep import AsyncTableUpkeep as Upkeep
 from shardkv_node.reads.target_reads import TargetReader
@@ -9,6 +9,7 @@ ADDED, UPGRADED = "index_is_added_while_older_code_writes", "table_is_upgraded_w
 OLD_ADDED, OLD_DROPPED = "index_is_added_beside_a_client_of_0_4_0", "index_is_dropped_beside_a_client_of_0_4_0"
 SLOW, FROZEN = "transaction_outlasts_the_adding_of_an_index", "everything_freezes_during_add_index_and_migrate"
 MIGRATED, VALIDATED = "records_are_migrated_while_older_code_writes", "index_is_read_with_a_new_validator"
+DEPLOYED = "validator_is_deployed_while_older_code_writes"
 _NO_GUARD = definitions.definition_for_writes, "tx._layers.required_versions[guard] = version", "pass"
 _WAIT = "await wait_for_old_clients(wait_s, self._progress)"
 
@@ -50,5 +51,7 @@ TABLE_REMOVALS = {
         "hides a record",
         (writes._plan_changes, "if renamed:", "if False:"),
     ),
+    "table/note": (DEPLOYED, "hides a record", (notes.note_records, "if not others or", "if True or")),
+    "table/note-shared": (DEPLOYED, "hides a record", (notes.note_records, "await _share(store, table)", "pass")),
     "table/reading": (VALIDATED, "hides a record", (agreement.is_checked, "if mark is None or", "if True or")),
 }

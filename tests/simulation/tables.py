@@ -34,6 +34,12 @@ class RankedItem(Item):
     marks: list[str] = field(default_factory=list)
 
 
+@dataclass
+class LoweredItem(Item):
+    def __post_init__(self):
+        self.state = self.state.lower()
+
+
 class TableUsers:
     """Create and use it in a task. `timeout_s`: of the clients. `size`: the number of keys of each owner.
 
@@ -46,6 +52,8 @@ class TableUsers:
         self.older = Table("items", Item, indexes={"by_state": "state"}, initial_format=initial_format, **shared)
         indexes = {"by_state": "state", "by_rank": "rank", "by_mark": "casefold(marks[])"}
         self.newer = Table("items", RankedItem, indexes=indexes, **shared)
+        self.lowered = Table("items", LoweredItem, indexes={"by_state": "state"}, **shared)
+        self._deploys = 0
         self.programs = [Program(is_blocking=each, timeout=timeout_s) for each in (is_blocking, False, False)]
         self.is_over = self._was_dropped = False
         self._story, self._history = story, story.cluster.history
@@ -100,6 +108,7 @@ class TableUsers:
             await asyncio.sleep(rng.uniform(0.2, 1))
             await self.attempt(add_index, rng.choice(["by_rank", "by_rank", "by_mark"]))
             await self.attempt(self.rewrite, db, rng.choice([self.older, self.newer]))
+            await self.attempt(self.deploy_a_validator)
             await self.attempt(self.check)
             if rng.random() < 0.2:
                 await self.attempt(drop)
@@ -130,6 +139,30 @@ class TableUsers:
 
     async def rewrite(self, db, table):
         await db.table(table).migrate(lambda item: replace(item, state=rng.choice(STATES)))
+
+    async def deploy_a_validator(self):
+        """Old code stores a state, which a validator of new code may change. New code finds it, or names the remedy."""
+        db = self.programs[2].db
+        lowered = db.table(self.lowered)
+        self._deploys += 1
+        state = f"{rng.choice(['held', 'HELD'])}-{self._deploys}"
+        key = "fay", self._deploys % 3  # no other caller puts these, but a migration may change them
+        if rng.random() < 0.5:
+            await self._find_lowered(lowered, "new")
+        await db.table(self.older).put(Item(*key, state, None))
+        found = await self._find_lowered(lowered, state.lower())
+        item = await lowered.get(*key)
+        if item is not None and item.state == state.lower():
+            self.expect(found == [item], f"The index hides a record that old code has stored as {state}.")
+
+    async def _find_lowered(self, lowered, state):
+        try:
+            return (await lowered.index("by_state").page(state)).items
+        except errors.InvalidRecord as error:
+            stored = json.loads(error.detail["value"])["state"]
+            self.expect(stored != stored.lower(), f"A read is refused, although {stored} is read as it is stored.")
+        await lowered.migrate()
+        return (await lowered.index("by_state").page(state)).items
 
     async def count_and_get_many(self, db, table):
         owner = self._key()[0]

@@ -210,14 +210,15 @@ class AsyncTableReader(Generic[Record]):
     async def _ready_copy(self) -> DefinitionCopy:
         """Return a definition by which the index of this object can be read."""
         name = self._index or ""
-        copy = await known_copy(self._store, self._table)
-        try:
-            self._table.require_ready(name, copy.definition)
-        except TableMismatch:  # another program may have finished it since
-            copy = await read_copy(self._store, self._table)
-            self._table.require_ready(name, copy.definition)
-        await require_agreement(self._store, self._table, name, copy)
-        return copy
+        while True:
+            copy = await known_copy(self._store, self._table)
+            try:
+                self._table.require_ready(name, copy.definition)
+            except TableMismatch:  # another program may have finished it since
+                copy = await read_copy(self._store, self._table)
+                self._table.require_ready(name, copy.definition)
+            if await require_agreement(self._store, self._table, name, copy):
+                return copy
 
 
 class AsyncTableIndex(AsyncTableReader[Record]):

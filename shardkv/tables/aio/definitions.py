@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
@@ -18,8 +19,10 @@ from msgspec.structs import replace
 
 from shardkv.errors import AuthError, ConditionFailed
 from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
+from shardkv.layers.contexts import bookkeeping
 from shardkv.tables.definition import TableDefinition, encode_definition, parse_definition
 from shardkv.tables.fences import all_fences, fence_beside, fence_prefix
+from shardkv.tables.history import KnownReading, ReadingState
 from shardkv.tables.schema import TableSchema
 from shardkv.write_batch import WriteBatch
 
@@ -43,6 +46,8 @@ class DefinitionCopy(NamedTuple):
     guards: dict[bytes, tuple[int, float]]
     """By key: a version that proves that the indexes are those of this copy, and when it was read. A conflict removes
     the one that it has used."""
+    agreed: set[str]
+    """The marks of the readings that are alone, and whose last notes this client has seen compared."""
 
 
 class _Copies(dict[str, DefinitionCopy]):
@@ -113,10 +118,10 @@ async def read_copy(store: AsyncRawStore, table: TableSchema[Any]) -> Definition
         row = await store.get(key, with_version=True) if has_records else None  # the first write may have come between
     if row is None:
         definition = _without_definition(table) if has_records else table.declared
-        return keep_copy(store, table, DefinitionCopy(definition, b"", 0, WeakSet(), {}))
+        return keep_copy(store, table, DefinitionCopy(definition, b"", 0, WeakSet(), {}, set()))
     copy = copy_in(store, table)
     if copy is None or (copy.data, copy.version) != row:
-        copy = DefinitionCopy(parse_definition(row[0], key), *row, WeakSet(), {})
+        copy = DefinitionCopy(parse_definition(row[0], key), *row, WeakSet(), {}, set())
     copy.guards[key] = copy.version, time.monotonic()
     store._layers.state(_Formats)[table.name] = copy.definition.format
     store._layers.state(_Empty).discard(table.name)
@@ -152,7 +157,7 @@ async def stored_copy(store: AsyncRawStore, table: TableSchema[Any]) -> Definiti
         history = copy.definition.history.with_type(table.type_mark, table.paths)
         if copy.definition is table.declared:  # the table has no record that the type could misread
             marks = [table.reading_mark(name, index) for name, index in table.declared.indexes.items()]
-            history = history.with_checked(filter(None, marks))
+            history = history.with_readings({mark: new_reading("alone") for mark in marks if mark})
         definition = replace(copy.definition, history=history)
         if not copy.version and await _had_format_1(store, table, copy):
             indexes = {name: replace(index, layout="spread") for name, index in definition.indexes.items()}
@@ -188,17 +193,31 @@ async def replace_definition(
 ) -> None:
     """Store the first definition, or one with another history, unless the stored one has changed since `copy`.
 
-    Other writers must learn of a new history only if it changes how an indexed field is read.
+    Other programs must learn of a new history only if it changes the readings, or how an indexed field is read.
     """
     key = table.keys.definition
-    with suppress(ConditionFailed):
-        if copy.version and definition.indexed_fields() == copy.definition.indexed_fields():
+    has_same_readings = definition.history.readings == copy.definition.history.readings
+    with suppress(ConditionFailed), bookkeeping():
+        if copy.version and has_same_readings and definition.indexed_fields() == copy.definition.indexed_fields():
             await store.put(key, encode_definition(definition), if_version=copy.version)
             return
         batch = WriteBatch()
         for each, value in _rows_for(store, table, definition).items():
             batch.put(each, value)
         await store.write(batch, if_versions={key: copy.version}, atomic=True)
+
+
+def new_reading(state: ReadingState) -> KnownReading:
+    return KnownReading(os.urandom(STAMP_BYTES).hex(), state)
+
+
+async def replace_readings(
+    store: AsyncRawStore, table: TableSchema[Any], copy: DefinitionCopy, changes: Mapping[str, KnownReading | None]
+) -> None:
+    """Change or remove some readings, unless the definition has changed since `copy`, or is not stored."""
+    if copy.version:
+        history = copy.definition.history.with_readings(changes)
+        await replace_definition(store, table, copy, replace(copy.definition, history=history))
 
 
 def change_definition(tx: AsyncRawTransaction, table: TableSchema[Any], definition: TableDefinition) -> None:

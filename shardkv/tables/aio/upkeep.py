@@ -16,10 +16,11 @@ from msgspec.structs import replace
 
 from shardkv.errors import InvalidRecord, KeyTooLarge, TableMismatch, UniqueViolation
 from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
-from shardkv.tables.aio.agreement import compare_records, is_checked, require_agreement
+from shardkv.tables.aio.agreement import compare_records, needs_all_records, require_agreement
 from shardkv.tables.aio.audit import check_entries, check_records, definition_in, indexes_in, unused_entries
 from shardkv.tables.aio.definitions import FOREIGN_KEYS_MAX, DefinitionCopy, change_definition, read_copy, stored_copy
 from shardkv.tables.aio.leases import AsyncTableLease
+from shardkv.tables.aio.notes import delete_unused_notes
 from shardkv.tables.aio.steps import entry_steps, record_steps, to_wait_s, transact_in_parts, wait_for_old_clients
 from shardkv.tables.checks import FIX_AND_RESUME
 from shardkv.tables.definition import IndexDefinition, IndexState
@@ -58,6 +59,7 @@ class AsyncTableUpkeep:
             if self._progress is not None:
                 self._progress(TableProgress("waiting", int(time.monotonic() - started_at), 0))
             await asyncio.sleep(POLL_INTERVAL_S)
+        await require_agreement(self._store, self._table, name, copy)  # only the noted records are left
         return None
 
     def _is_added(self, name: str, copy: DefinitionCopy) -> bool:
@@ -67,7 +69,7 @@ class AsyncTableUpkeep:
             self._declared(name, has_fences=copy.definition.stamp is not None)
             return False
         self._table.require_like(name, self._undropped(name, index))
-        return index.state == "ready" and is_checked(self._store, self._table, name, copy)
+        return index.state == "ready" and not needs_all_records(self._store, self._table, name, copy)
 
     def _declared(self, name: str, *, has_fences: bool) -> IndexDefinition:
         index = self._table.index(name)
@@ -107,9 +109,9 @@ class AsyncTableUpkeep:
                     await store.transact(check_entries, table, keys)
                     await lease.renew()
             await store.transact(self._finish_adding, name, index)
-        copy = await read_copy(store, table)
-        if name in copy.definition.indexes:
-            await require_agreement(store, table, name, copy, lease.renew)
+        while name in (copy := await read_copy(store, table)).definition.indexes:
+            if await require_agreement(store, table, name, copy, lease.renew):
+                break
 
     async def _start_adding(self, tx: AsyncRawTransaction, name: str) -> tuple[IndexDefinition, bool]:
         """Return the stored index, and whether the table has fences."""
@@ -227,6 +229,7 @@ class AsyncTableUpkeep:
             await self._store.transact(self._delete_unused_entries, keys)
             progress_keys += filter(self._keys.is_progress, keys)
         await self._store.transact(self._delete_definition, progress_keys)
+        await delete_unused_notes(self._store, self._table)
         await read_copy(self._store, self._table)
         return deleted
 

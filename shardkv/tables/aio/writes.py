@@ -15,6 +15,7 @@ from shardkv.errors import ConditionFailed, InvalidArgument, InvalidRecord, KeyT
 from shardkv.layers.aio import AsyncRawTransaction
 from shardkv.tables.aio.agreement import is_checked, require_agreement
 from shardkv.tables.aio.definitions import DefinitionCopy, definition_for_writes, read_copy
+from shardkv.tables.aio.notes import note_records
 from shardkv.tables.checks import (
     LackedField,
     is_misread,
@@ -118,6 +119,7 @@ async def _put_records(tx: AsyncRawTransaction, table: TableSchema[Any], puts: S
     try:
         changes = await _plan_changes(tx, table, copy, puts)
         await _require_agreement(tx, table, copy, changes)
+        await note_records(tx, table, copy, [put.record_id for put in puts])
         if len(changes) > 1 and has_unique:
             touched = {
                 entry: name for change in changes for entry, name in (change.old_entries | change.entries).items()
@@ -268,7 +270,7 @@ async def _require_agreement(
         for put, old_data, _, old_entries, entries in changes:
             is_remedy = put.is_migration or (old_data and is_misread(table, name, index, put.record_id, old_data))
             if any(entries[entry] == name for entry in entries.keys() - old_entries) and not is_remedy:
-                await require_agreement(tx._store, table, name, copy)
+                await require_agreement(tx._store, table, name, copy)  # if the copy is outdated, the commit conflicts
                 break
 
 

@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any
 
 from msgspec.structs import replace
 
-from shardkv.errors import AuthError
+from shardkv.errors import AuthError, ShardKVError
 from shardkv.layers.blocking import RawStore
-from shardkv.tables.blocking.definitions import DefinitionCopy, read_copy, replace_definition
+from shardkv.tables.blocking.definitions import DefinitionCopy, new_reading, read_copy, replace_readings
+from shardkv.tables.blocking.notes import compare_noted
 from shardkv.tables.checks import is_misread, misread
 from shardkv.tables.definition import IndexDefinition
+from shardkv.tables.history import KnownReading
 from shardkv.tables.schema import TableSchema
 
 CHECK_ROWS = 1000
+QUIET_CHECKS = 100
+"""After this many checks without a note, a client assumes that the other writers have stopped. They cost about as much
+as the two changes of the fences if it is wrong."""
 
 OnStep = Callable[[], None]
 
@@ -27,31 +34,110 @@ class _Stops(dict[tuple[str, str], bytes]):
     """By table and reading: the key of the record at which a check has failed. The next one resumes there."""
 
 
+@dataclass
+class _Quiet:
+    """The checks in a row that have found no note."""
+
+    needed: int
+    count: int = 0
+
+
+class _QuietChecks(dict[tuple[str, str], _Quiet]):
+    """By table and reading."""
+
+
 def is_checked(store: RawStore, table: TableSchema[Any], name: str, copy: DefinitionCopy) -> bool:
-    """Return whether the program may rely on a stored index that it declares."""
+    """Return whether the program may rely on a stored index that it declares, for as long as the copy is current."""
     mark = table.reading_mark(name, copy.definition.indexes[name])
-    if mark is None or mark in copy.definition.history.checked:
+    if mark is None or mark in copy.agreed:
         return True
     return (table.name, mark) in store._layers.state(_Unrecorded)
 
 
+def needs_all_records(store: RawStore, table: TableSchema[Any], name: str, copy: DefinitionCopy) -> bool:
+    """Return whether `require_agreement` would compare all records, and not just the noted ones."""
+    if is_checked(store, table, name, copy):
+        return False
+    reading = copy.definition.history.readings.get(table.reading_mark(name, copy.definition.indexes[name]) or "")
+    return reading is None or reading.state == "comparing"
+
+
 def require_agreement(
     store: RawStore, table: TableSchema[Any], name: str, copy: DefinitionCopy, on_step: OnStep | None = None
-) -> None:
-    """Raise InvalidRecord if the program reads a record differently than a stored index that it declares."""
+) -> bool:
+    """Raise InvalidRecord if the program reads a record differently than a stored index that it declares.
+
+    The check holds if a guard of the copy is unchanged afterwards. Returns False if that is known not to be so: the
+    caller then needs a new copy, and must call this again.
+    """
     if is_checked(store, table, name, copy) or not copy.version:
-        return
+        return True
     index = copy.definition.indexes[name]
     mark = table.reading_mark(name, index) or ""
-    if mark in (read_copy(store, table)).definition.history.checked:
-        return
     try:
-        compare_records(store, table, name, index, on_step)
-        while (copy := read_copy(store, table)).version and mark not in copy.definition.history.checked:
-            checked = replace(copy.definition, history=copy.definition.history.with_checked([mark]))
-            replace_definition(store, table, copy, checked)
+        if needs_all_records(store, table, name, copy):
+            _record_agreement(store, table, name, index, mark, on_step)
+            return False
+        reading = copy.definition.history.readings[mark]
+        had_notes = compare_noted(store, table, name, index, reading)
     except AuthError:
+        with suppress(AuthError):
+            compare_records(store, table, name, index, on_step)
         store._layers.state(_Unrecorded).add((table.name, mark))
+        return True
+    if reading.state == "alone":  # so no further note can come
+        copy.agreed.add(mark)
+    elif _is_quiet(store, table, mark, had_notes=had_notes):
+        with suppress(ShardKVError):  # this only saves later checks
+            replace_readings(store, table, copy, {mark: replace(reading, state="alone")})
+            read_copy(store, table)
+            return False
+    return True
+
+
+def _is_quiet(store: RawStore, table: TableSchema[Any], mark: str, *, had_notes: bool) -> bool:
+    """Count a check, and return whether enough in a row have found no note."""
+    quiet = store._layers.state(_QuietChecks).setdefault((table.name, mark), _Quiet(QUIET_CHECKS))
+    quiet.count = 0 if had_notes else quiet.count + 1
+    if quiet.count < quiet.needed:
+        return False
+    quiet.count = 0
+    quiet.needed *= 2  # so that a writer that seldom writes causes few changes of the fences
+    return True
+
+
+def _record_agreement(
+    store: RawStore, table: TableSchema[Any], name: str, index: IndexDefinition, mark: str, on_step: OnStep | None
+) -> None:
+    """Add a reading to the definition, compare all records, and record that, unless another program has."""
+    compared = None
+    while (copy := read_copy(store, table)).version:
+        reading = copy.definition.history.readings.get(mark)
+        if reading is None:  # first, so that the writes behind the comparison leave notes
+            replace_readings(store, table, copy, {mark: new_reading("comparing")})
+        elif reading.state != "comparing":
+            return
+        elif reading == compared:
+            replace_readings(store, table, copy, {mark: replace(reading, state="alone")})
+        else:
+            _compare_all(store, table, name, index, reading, on_step)
+            compared = reading
+
+
+def _compare_all(
+    store: RawStore,
+    table: TableSchema[Any],
+    name: str,
+    index: IndexDefinition,
+    reading: KnownReading,
+    on_step: OnStep | None,
+) -> None:
+    def after_step() -> None:
+        compare_noted(store, table, name, index, reading)  # writers remove a reading whose notes pile up
+        if on_step is not None:
+            on_step()
+
+    compare_records(store, table, name, index, after_step)
 
 
 def compare_records(

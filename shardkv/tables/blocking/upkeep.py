@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from shardkv.errors import InvalidRecord, KeyTooLarge, TableMismatch, UniqueViolation
 from shardkv.layers.blocking import RawStore, RawTransaction
-from shardkv.tables.blocking.agreement import compare_records, is_checked, require_agreement
+from shardkv.tables.blocking.agreement import compare_records, needs_all_records, require_agreement
 from shardkv.tables.blocking.audit import check_entries, check_records, definition_in, indexes_in, unused_entries
 from shardkv.tables.blocking.definitions import (
     FOREIGN_KEYS_MAX,
@@ -21,6 +21,7 @@ from shardkv.tables.blocking.definitions import (
     stored_copy,
 )
 from shardkv.tables.blocking.leases import TableLease
+from shardkv.tables.blocking.notes import delete_unused_notes
 from shardkv.tables.blocking.steps import entry_steps, record_steps, to_wait_s, transact_in_parts, wait_for_old_clients
 from shardkv.tables.checks import FIX_AND_RESUME
 from shardkv.tables.definition import IndexDefinition, IndexState
@@ -59,6 +60,7 @@ class TableUpkeep:
             if self._progress is not None:
                 self._progress(TableProgress("waiting", int(time.monotonic() - started_at), 0))
             time.sleep(POLL_INTERVAL_S)
+        require_agreement(self._store, self._table, name, copy)  # only the noted records are left
         return None
 
     def _is_added(self, name: str, copy: DefinitionCopy) -> bool:
@@ -68,7 +70,7 @@ class TableUpkeep:
             self._declared(name, has_fences=copy.definition.stamp is not None)
             return False
         self._table.require_like(name, self._undropped(name, index))
-        return index.state == "ready" and is_checked(self._store, self._table, name, copy)
+        return index.state == "ready" and not needs_all_records(self._store, self._table, name, copy)
 
     def _declared(self, name: str, *, has_fences: bool) -> IndexDefinition:
         index = self._table.index(name)
@@ -108,9 +110,9 @@ class TableUpkeep:
                     store.transact(check_entries, table, keys)
                     lease.renew()
             store.transact(self._finish_adding, name, index)
-        copy = read_copy(store, table)
-        if name in copy.definition.indexes:
-            require_agreement(store, table, name, copy, lease.renew)
+        while name in (copy := read_copy(store, table)).definition.indexes:
+            if require_agreement(store, table, name, copy, lease.renew):
+                break
 
     def _start_adding(self, tx: RawTransaction, name: str) -> tuple[IndexDefinition, bool]:
         """Return the stored index, and whether the table has fences."""
@@ -224,6 +226,7 @@ class TableUpkeep:
             self._store.transact(self._delete_unused_entries, keys)
             progress_keys += filter(self._keys.is_progress, keys)
         self._store.transact(self._delete_definition, progress_keys)
+        delete_unused_notes(self._store, self._table)
         read_copy(self._store, self._table)
         return deleted
 

@@ -12,6 +12,7 @@ from shardkv.errors import ConditionFailed, InvalidArgument, InvalidRecord, KeyT
 from shardkv.layers.blocking import RawTransaction
 from shardkv.tables.blocking.agreement import is_checked, require_agreement
 from shardkv.tables.blocking.definitions import DefinitionCopy, definition_for_writes, read_copy
+from shardkv.tables.blocking.notes import note_records
 from shardkv.tables.checks import (
     LackedField,
     is_misread,
@@ -115,6 +116,7 @@ def _put_records(tx: RawTransaction, table: TableSchema[Any], puts: Sequence[Rec
     try:
         changes = _plan_changes(tx, table, copy, puts)
         _require_agreement(tx, table, copy, changes)
+        note_records(tx, table, copy, [put.record_id for put in puts])
         if len(changes) > 1 and has_unique:
             touched = {
                 entry: name for change in changes for entry, name in (change.old_entries | change.entries).items()
@@ -265,7 +267,7 @@ def _require_agreement(
         for put, old_data, _, old_entries, entries in changes:
             is_remedy = put.is_migration or (old_data and is_misread(table, name, index, put.record_id, old_data))
             if any(entries[entry] == name for entry in entries.keys() - old_entries) and not is_remedy:
-                require_agreement(tx._store, table, name, copy)
+                require_agreement(tx._store, table, name, copy)  # if the copy is outdated, the commit conflicts
                 break
 
 

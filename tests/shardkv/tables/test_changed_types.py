@@ -22,8 +22,7 @@ from pydantic import (
 from typing_extensions import TypeAliasType
 
 from shardkv import Client, InvalidArgument, InvalidRecord, Table, TableMismatch, UniqueViolation
-from shardkv.tables.blocking import agreement
-from tests.shardkv.tables.users import UNIQUE, User, Validated, open_table
+from tests.shardkv.tables.users import UNIQUE, Renamed, User, Validated, open_table
 
 
 def stored(db, number=1):
@@ -252,11 +251,6 @@ class OldUser(BaseModel):
     mail: str
 
 
-class Renamed(BaseModel):
-    id: int
-    email: str = Field(validation_alias=AliasChoices("email", "mail"))
-
-
 @pytest.mark.parametrize("kind", [Validated, Annotation, Configured, PostInit, Aliased, OwnInit])
 def test_a_new_validator_stops_its_index_until_the_records_are_migrated(engine, kind):
     emails = ["bob@x", "Ann@x", "Cy@x"]
@@ -328,14 +322,12 @@ def test_update_does_not_apply_a_validator_twice(engine):
     assert users.update(1, email="Ann@x").price == 2.5
 
 
-def test_the_records_are_compared_once_and_a_later_difference_is_not_hidden(engine, monkeypatch):
-    old = open_table(engine, User, **UNIQUE)
-    old.put(User(id=1, email="bob@x"))
-    assert open_table(engine, Validated, **UNIQUE).index("email").get("bob@x").id == 1
-    monkeypatch.setattr(agreement, "compare_records", None)
-    old.put(User(id=2, email="Ann@x"))
+def test_a_scan_reports_a_difference_that_a_plain_write_has_made(engine):
+    users = open_table(engine, Validated, **UNIQUE)
+    users.put(Validated(id=1, email="bob@x"))
+    engine.put_many({"t:a2#": '{"id":2,"email":"Ann@x"}', "t:!email:Ann@x#": "a2#"})
     errors = []
-    scan = open_table(engine, Validated, **UNIQUE).index("email").scan(on_invalid=errors.append)
+    scan = users.index("email").scan(on_invalid=errors.append)
     assert [user.id for user in scan] == [1] and [error.detail["key_values"] for error in errors] == [(2,)]
 
 

@@ -10,7 +10,8 @@ from uuid import UUID
 
 import pytest
 
-from shardkv import Client, Table
+from shardkv import Client, InvalidRecord, Table
+from tests.shardkv.tables.users import UNIQUE, Renamed, User, open_table
 
 GOLDEN = Path(__file__).parent / "golden" / "format-1.json"
 WITH_HISTORY = GOLDEN.with_name("format-1-history.json")
@@ -106,6 +107,24 @@ def test_format_2_is_written(options):
             stamp = re.search(r'"stamp":"(\w{16})"', db.get(f"{table.name}:!definition"))[1]
             stored |= {key: value.replace(stamp, "0123456789abcdef") for key, value in db.scan(prefix=table.name)}
     assert stored == json.loads(FORMAT_2.read_text(encoding="utf-8"))
+
+
+WITH_NOTES = GOLDEN.with_name("format-2-notes.json")
+
+
+def test_a_reading_and_its_notes_are_written(engine):
+    open_table(engine, Renamed, **UNIQUE).put(Renamed(id=1, email="ann@x"))
+    open_table(engine, User, **UNIQUE).put_many([User(id=2, email="bob@x"), User(id=3, email="cy@x")])
+    stored = json.dumps({key.decode(): value.decode() for key, value in engine.scan()})
+    stored = json.loads(re.sub(r"[\da-f]{16}", "0123456789abcdef", stored))
+    assert stored == json.loads(WITH_NOTES.read_text(encoding="utf-8"))
+
+
+def test_a_reading_and_its_notes_are_read(engine):
+    engine.put_many(json.loads(WITH_NOTES.read_text(encoding="utf-8")))
+    engine.put("t:a3#", '{"id":3,"mail":"cy@x"}')
+    with pytest.raises(InvalidRecord, match="t:a3#"):
+        open_table(engine, Renamed, **UNIQUE).index("email").get("ann@x")
 
 
 def test_the_golden_copy_of_format_1_is_upgraded(engine):

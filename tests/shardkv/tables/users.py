@@ -1,7 +1,9 @@
 """A small table of users, for the tests of changed record types."""
 
 from pydantic import (
+    AliasChoices,
     BaseModel,
+    Field,
     field_validator,
 )
 
@@ -22,6 +24,11 @@ class Validated(User):
     @classmethod
     def lowered(cls, email):
         return email.lower()
+
+
+class Renamed(BaseModel):
+    id: int
+    email: str = Field(validation_alias=AliasChoices("email", "mail"))
 
 
 UNIQUE = {"unique": {"email": "email"}}

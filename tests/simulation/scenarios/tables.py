@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from pydantic import AliasChoices, BaseModel, Field
 
 from shardkv import InvalidRecord, Table, TableMismatch, UniqueViolation, errors
+from shardkv.tables.aio import agreement
 from tests.simulation import scheduler
 from tests.simulation.cluster import Shape
 from tests.simulation.programs import Program
@@ -278,6 +279,17 @@ def index_is_read_with_a_new_validator():
         users.expect(found is not None, "The index hides a record.")
 
     return _play(script, size=5)
+
+
+def validator_is_deployed_while_older_code_writes():
+    async def script(users, table):
+        for _ in range(10):
+            await users.deploy_a_validator()
+            for _ in range(rng.choice([0, 0, agreement.QUIET_CHECKS + 1])):
+                await users.programs[2].db.table(users.lowered).index("by_state").page("none")
+            await asyncio.sleep(rng.uniform(0, 0.2))
+
+    return _play(script, size=3)
 
 
 class _RenamedItem(BaseModel):

@@ -1,0 +1,143 @@
+"""Notes, which name the records that a reading has not been compared with yet (TABLES.md: note).
+
+A writer cannot run the validators of other programs. So it names its records in a note for each of their readings, and
+those programs compare just these records before they rely on an index.
+
+Invariants: a note commits with its records, and is never changed. It is deleted only after its records were compared,
+or after its reading has left the definition.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from typing import Any
+
+from msgspec.structs import replace
+
+from shardkv.errors import AuthError, ShardKVError
+from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
+from shardkv.tables.aio.definitions import DefinitionCopy, read_copy, replace_readings
+from shardkv.tables.checks import is_misread, misread
+from shardkv.tables.definition import IndexDefinition
+from shardkv.tables.fences import tag_beside
+from shardkv.tables.history import KnownReading
+from shardkv.tables.schema import TableSchema
+from shardkv.wire.checks import next_prefix
+from shardkv.write_batch import WriteBatch
+
+NOTE_RECORDS = 100
+NOTES_PER_READ = 1000
+RECORDS_PER_READ = 1000
+NAME_BYTES = 8
+SAMPLE = b"00"
+"""One name in 256 starts with this. The writer of such a note counts the others like it."""
+SAMPLES_MAX = 40
+"""About 10,000 notes. If that many are left, their reading has probably gone with its programs."""
+
+
+class _MayNote(dict[str, bool]):
+    """By table: whether the grants of a client let it write notes."""
+
+
+async def note_records(
+    tx: AsyncRawTransaction, table: TableSchema[Any], copy: DefinitionCopy, record_ids: Sequence[bytes]
+) -> None:
+    """Name the records that a transaction stores, for each reading that this program does not have."""
+    store = tx._store
+    others = table.other_readings(copy.definition)
+    if not others or not await _may_note(store, table):
+        return
+    with suppress(AuthError):
+        if any(reading.state == "alone" for reading in others.values()):
+            await _share(store, table)  # so this attempt conflicts, and the next one follows the new definition
+    tag = tag_beside(table.keys.prefix + record_ids[0])  # in the shard of the fence, which the commit needs anyway
+    for mark, reading in others.items():
+        prefix = table.keys.notes(reading.notes)
+        for first in range(0, len(record_ids), NOTE_RECORDS):
+            name = os.urandom(NAME_BYTES).hex().encode()
+            tx.put(prefix + name + tag, b"\n".join(record_ids[first : first + NOTE_RECORDS]))
+            if name.startswith(SAMPLE):
+                with suppress(ShardKVError):  # the write does not depend on it
+                    if await store.count(prefix=prefix + SAMPLE) >= SAMPLES_MAX:
+                        await _forget(store, table, mark)
+                        break
+
+
+async def _may_note(store: AsyncRawStore, table: TableSchema[Any]) -> bool:
+    """Find out with a write that changes nothing. A commit that is refused would not say which key it was."""
+    known = store._layers.state(_MayNote)
+    if table.name not in known:
+        try:
+            await store.delete(table.keys.all_notes)
+        except AuthError:
+            known[table.name] = False
+    return known.setdefault(table.name, True)
+
+
+async def _share(store: AsyncRawStore, table: TableSchema[Any]) -> None:
+    """Have the programs with other readings check for notes from now on."""
+    while True:
+        copy = await read_copy(store, table)
+        others = table.other_readings(copy.definition)
+        shared = {mark: replace(each, state="shared") for mark, each in others.items() if each.state == "alone"}
+        if not shared:
+            return
+        await replace_readings(store, table, copy, shared)
+
+
+async def _forget(store: AsyncRawStore, table: TableSchema[Any], mark: str) -> None:
+    """Remove a reading. If a program still has it, that compares all records again."""
+    await replace_readings(store, table, await read_copy(store, table), {mark: None})
+    await delete_unused_notes(store, table)
+
+
+async def delete_unused_notes(store: AsyncRawStore, table: TableSchema[Any]) -> None:
+    """Delete the notes whose readings have left the definition. No later reading gets the same prefix."""
+    start = table.keys.all_notes
+    stop = next_prefix(start)
+    while keys := [key async for key in store.scan(start, stop, limit=1, keys_only=True)]:
+        prefix = table.keys.notes_with(keys[0])
+        if prefix is None:  # a key of another program
+            start = keys[0] + b"\0"
+            continue
+        readings = (await read_copy(store, table)).definition.history.readings  # after the note, so no older than it
+        if prefix not in [table.keys.notes(each.notes) for each in readings.values()]:
+            await store.delete_range(prefix=prefix)
+        start = next_prefix(prefix) or b""
+
+
+async def compare_noted(
+    store: AsyncRawStore, table: TableSchema[Any], name: str, index: IndexDefinition, reading: KnownReading
+) -> bool:
+    """Compare the noted records with an index, and delete their notes. Returns whether there were any.
+
+    Raises InvalidRecord for a record that the program reads differently. Its note stays.
+    """
+    first = start = table.keys.notes(reading.notes)
+    stop = next_prefix(start)
+    while notes := [row async for row in store.scan(start, stop, limit=NOTES_PER_READ)]:
+        record_ids = {record_id for _, value in notes for record_id in value.split(b"\n")}
+        await _compare(store, table, name, index, record_ids)
+        batch = WriteBatch()
+        for key, _ in notes:
+            batch.delete(key)
+        with suppress(AuthError):  # then it compares them each time, until another program deletes them
+            await store.write(batch)
+        start = notes[-1][0] + b"\0"
+        if len(notes) < NOTES_PER_READ:
+            break
+    return start != first
+
+
+async def _compare(
+    store: AsyncRawStore, table: TableSchema[Any], name: str, index: IndexDefinition, record_ids: Collection[bytes]
+) -> None:
+    prefix = table.keys.prefix
+    keys = table.records_among(prefix + record_id for record_id in sorted(record_ids))
+    for first in range(0, len(keys), RECORDS_PER_READ):
+        for key, data in (await store.get_many(keys[first : first + RECORDS_PER_READ])).items():
+            record_id = key.removeprefix(prefix)
+            if data is not None and is_misread(table, name, index, record_id, data):
+                raise misread(table, name, record_id, data)

@@ -1,0 +1,136 @@
+"""Generated from tables/aio/notes.py by `python -m tests.make_client`: change that file."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from typing import Any
+
+from msgspec.structs import replace
+
+from shardkv.errors import AuthError, ShardKVError
+from shardkv.layers.blocking import RawStore, RawTransaction
+from shardkv.tables.blocking.definitions import DefinitionCopy, read_copy, replace_readings
+from shardkv.tables.checks import is_misread, misread
+from shardkv.tables.definition import IndexDefinition
+from shardkv.tables.fences import tag_beside
+from shardkv.tables.history import KnownReading
+from shardkv.tables.schema import TableSchema
+from shardkv.wire.checks import next_prefix
+from shardkv.write_batch import WriteBatch
+
+NOTE_RECORDS = 100
+NOTES_PER_READ = 1000
+RECORDS_PER_READ = 1000
+NAME_BYTES = 8
+SAMPLE = b"00"
+"""One name in 256 starts with this. The writer of such a note counts the others like it."""
+SAMPLES_MAX = 40
+"""About 10,000 notes. If that many are left, their reading has probably gone with its programs."""
+
+
+class _MayNote(dict[str, bool]):
+    """By table: whether the grants of a client let it write notes."""
+
+
+def note_records(
+    tx: RawTransaction, table: TableSchema[Any], copy: DefinitionCopy, record_ids: Sequence[bytes]
+) -> None:
+    """Name the records that a transaction stores, for each reading that this program does not have."""
+    store = tx._store
+    others = table.other_readings(copy.definition)
+    if not others or not _may_note(store, table):
+        return
+    with suppress(AuthError):
+        if any(reading.state == "alone" for reading in others.values()):
+            _share(store, table)  # so this attempt conflicts, and the next one follows the new definition
+    tag = tag_beside(table.keys.prefix + record_ids[0])  # in the shard of the fence, which the commit needs anyway
+    for mark, reading in others.items():
+        prefix = table.keys.notes(reading.notes)
+        for first in range(0, len(record_ids), NOTE_RECORDS):
+            name = os.urandom(NAME_BYTES).hex().encode()
+            tx.put(prefix + name + tag, b"\n".join(record_ids[first : first + NOTE_RECORDS]))
+            if name.startswith(SAMPLE):
+                with suppress(ShardKVError):  # the write does not depend on it
+                    if store.count(prefix=prefix + SAMPLE) >= SAMPLES_MAX:
+                        _forget(store, table, mark)
+                        break
+
+
+def _may_note(store: RawStore, table: TableSchema[Any]) -> bool:
+    """Find out with a write that changes nothing. A commit that is refused would not say which key it was."""
+    known = store._layers.state(_MayNote)
+    if table.name not in known:
+        try:
+            store.delete(table.keys.all_notes)
+        except AuthError:
+            known[table.name] = False
+    return known.setdefault(table.name, True)
+
+
+def _share(store: RawStore, table: TableSchema[Any]) -> None:
+    """Have the programs with other readings check for notes from now on."""
+    while True:
+        copy = read_copy(store, table)
+        others = table.other_readings(copy.definition)
+        shared = {mark: replace(each, state="shared") for mark, each in others.items() if each.state == "alone"}
+        if not shared:
+            return
+        replace_readings(store, table, copy, shared)
+
+
+def _forget(store: RawStore, table: TableSchema[Any], mark: str) -> None:
+    """Remove a reading. If a program still has it, that compares all records again."""
+    replace_readings(store, table, read_copy(store, table), {mark: None})
+    delete_unused_notes(store, table)
+
+
+def delete_unused_notes(store: RawStore, table: TableSchema[Any]) -> None:
+    """Delete the notes whose readings have left the definition. No later reading gets the same prefix."""
+    start = table.keys.all_notes
+    stop = next_prefix(start)
+    while keys := list(store.scan(start, stop, limit=1, keys_only=True)):
+        prefix = table.keys.notes_with(keys[0])
+        if prefix is None:  # a key of another program
+            start = keys[0] + b"\0"
+            continue
+        readings = (read_copy(store, table)).definition.history.readings  # after the note, so no older than it
+        if prefix not in [table.keys.notes(each.notes) for each in readings.values()]:
+            store.delete_range(prefix=prefix)
+        start = next_prefix(prefix) or b""
+
+
+def compare_noted(
+    store: RawStore, table: TableSchema[Any], name: str, index: IndexDefinition, reading: KnownReading
+) -> bool:
+    """Compare the noted records with an index, and delete their notes. Returns whether there were any.
+
+    Raises InvalidRecord for a record that the program reads differently. Its note stays.
+    """
+    first = start = table.keys.notes(reading.notes)
+    stop = next_prefix(start)
+    while notes := list(store.scan(start, stop, limit=NOTES_PER_READ)):
+        record_ids = {record_id for _, value in notes for record_id in value.split(b"\n")}
+        _compare(store, table, name, index, record_ids)
+        batch = WriteBatch()
+        for key, _ in notes:
+            batch.delete(key)
+        with suppress(AuthError):  # then it compares them each time, until another program deletes them
+            store.write(batch)
+        start = notes[-1][0] + b"\0"
+        if len(notes) < NOTES_PER_READ:
+            break
+    return start != first
+
+
+def _compare(
+    store: RawStore, table: TableSchema[Any], name: str, index: IndexDefinition, record_ids: Collection[bytes]
+) -> None:
+    prefix = table.keys.prefix
+    keys = table.records_among(prefix + record_id for record_id in sorted(record_ids))
+    for first in range(0, len(keys), RECORDS_PER_READ):
+        for key, data in (store.get_many(keys[first : first + RECORDS_PER_READ])).items():
+            record_id = key.removeprefix(prefix)
+            if data is not None and is_misread(table, name, index, record_id, data):
+                raise misread(table, name, record_id, data)

@@ -1,0 +1,126 @@
+"""Old code writes beside a program with a new validator: no record is hidden, and none is compared twice."""
+
+import json
+from dataclasses import dataclass
+
+import pytest
+
+from shardkv import Client, InvalidRecord, Table
+from shardkv.tables.blocking import agreement, notes
+from tests.shardkv.tables.users import UNIQUE, User, Validated, open_table
+
+
+@pytest.fixture(params=["engine", "format 1", "format 2"])
+def deploy(request):
+    """A store, and the table of an old and of a new program. The new one has compared all records."""
+    declared = {"indexes": {"any": ("email", "id")}, **UNIQUE, "initial_format": 1 if "1" in request.param else 2}
+    if request.param == "engine":
+        stores = [request.getfixturevalue("engine")] * 2
+    else:
+        stores = [Client(**request.getfixturevalue("options"), timeout=60) for _ in range(2)]
+        for each in stores:
+            request.addfinalizer(each.close)
+    old, new = open_table(stores[0], User, **declared), open_table(stores[1], Validated, **declared)
+    old.put(User(id=1, email="bob@x"))
+    assert new.index("email").get("bob@x") and new.index("any").count() == 1
+    return stores[0], old, new
+
+
+def states(db):
+    readings = json.loads(db.get("t:!definition"))["history"].get("readings", {})
+    return [reading["state"] for reading in readings.values()]
+
+
+def test_a_value_that_old_code_stores_after_the_comparison_is_not_hidden(deploy):
+    _, old, new = deploy
+    old.put(User(id=2, email="Ann@x"))
+    for call in (
+        lambda: new.index("email").get("ann@x"),
+        lambda: new.index("any").page("ann@x"),
+        lambda: new.put(Validated(id=3, email="ann@x")),
+        lambda: new.add_index("email"),
+    ):
+        with pytest.raises(InvalidRecord, match=r"'t:a2#' is stored with other values .* migrate\(\)"):
+            call()
+    assert new.migrate() == 1
+    assert [new.index("email").get("ann@x")] == new.index("any").page("ann@x").items == [new.get(2)]
+
+
+def test_values_that_agree_cause_no_refusal_no_rescan_and_one_change_of_the_definition(deploy, monkeypatch):
+    db, old, new = deploy
+    monkeypatch.setattr(agreement, "compare_records", None)
+    versions = set()
+    for number in range(2, 6):
+        old.put(User(id=number, email=f"{number}@x"))
+        new.put(Validated(id=-number, email=f"-{number}@x"))
+        assert new.index("any").count(f"{number}@x") == 1
+        versions.add(db.get("t:!definition", with_version=True)[1])
+    assert len(versions) == 1 and not db.count(prefix="t:!note") and new.verify().ok
+
+
+def test_readers_stop_checking_when_old_code_has_stopped_and_notice_its_return(deploy, monkeypatch):
+    db, old, new = deploy
+    monkeypatch.setattr(agreement, "QUIET_CHECKS", 2)
+    old.put(User(id=2, email="cy@x"))
+    assert new.index("email").get("cy@x") and states(db) == ["shared", "shared"]
+    assert new.index("email").get("cy@x") and new.index("email").get("cy@x")
+    assert states(db) == ["alone", "shared"]
+    with monkeypatch.context() as patch:
+        patch.setattr(agreement, "compare_noted", None)
+        assert new.index("email").get("cy@x")
+    old.update(2, email="Cy@x")
+    with pytest.raises(InvalidRecord):
+        new.index("email").get("cy@x")
+
+
+def test_a_write_behind_the_comparison_is_noticed(engine, monkeypatch):
+    def write_behind(*arguments, compare=agreement.compare_records):
+        compare(*arguments)
+        old.put(User(id=0, email="Ann@x"))
+
+    old = open_table(engine, User, **UNIQUE)
+    old.put(User(id=1, email="bob@x"))
+    monkeypatch.setattr(agreement, "compare_records", write_behind)
+    with pytest.raises(InvalidRecord, match="t:a0#"):
+        open_table(engine, Validated, **UNIQUE).index("email").get("ann@x")
+
+
+def test_a_reading_whose_notes_pile_up_is_removed_and_compared_again(deploy, monkeypatch):
+    db, old, new = deploy
+    monkeypatch.setattr(notes, "SAMPLE", b"")
+    monkeypatch.setattr(notes, "SAMPLES_MAX", 2)
+    for _ in range(3):
+        old.put(User(id=2, email="Ann@x"))
+    assert not states(db) and not db.count(prefix="t:!note")
+    with pytest.raises(InvalidRecord):
+        new.index("email").get("ann@x")
+
+
+def test_drop_deletes_the_notes_but_no_key_of_another_program(deploy):
+    db, old, new = deploy
+    old.put(User(id=2, email="cy@x"))
+    db.put("t:!note~mine", "")
+    assert new.verify().ok and new.drop() == 2
+    assert list(db.scan(keys_only=True)) == [b"t:!note~mine"]
+
+
+@dataclass
+class Plain:
+    id: int
+    text: str
+
+
+@dataclass
+class Stripped(Plain):
+    def __post_init__(self):
+        self.text = self.text.strip()
+
+
+def test_a_transaction_is_the_first_to_read_several_indexes(options):
+    def count_all(tx):
+        return [open_table(tx, Stripped, indexes=indexes).index(name).count() for name in indexes]
+
+    indexes = dict.fromkeys("abcd", "text")
+    with Client(**options, timeout=60) as db:
+        db.table(Table("t", Plain, key="id", indexes=indexes)).put(Plain(1, "text"))
+        assert db.transact(count_all) == [1] * 4
