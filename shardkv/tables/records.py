@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from copy import copy as shallow_copy
 from datetime import datetime
 from decimal import Decimal
+from operator import attrgetter
 from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar, Union
 
 import msgspec
@@ -94,6 +95,21 @@ class RecordCodec(Generic[Record]):
                     hint="Give it a value of its declared type, which its serializers and validators leave as it is.",
                 )
         return data
+
+    def encode_all(self, records: list[Record]) -> list[bytes] | None:
+        """Return what `encode` does for each record. None: some need `encode`, which may refuse them."""
+        if {*map(type, records)} != {self._type}:
+            return None
+        try:
+            may_lack_fields = dataclasses.is_dataclass(self._type) and hasattr(records[0], "__dict__")
+            if may_lack_fields and not all(map(set(self.fields).issubset, map(vars, records))):
+                return None  # see `_with_defaults`
+            values = [*map(self._encode, records)]
+            copies = [*map(self._decode, values)]
+            fields_of = attrgetter(*self.fields)
+            return values if [*map(fields_of, records)] == [*map(fields_of, copies)] else None
+        except Exception:  # noqa: BLE001 - a validator may raise anything
+            return None
 
     def _with_defaults(self, record: Record) -> Record:
         """Set all fields of a dataclass. msgspec leaves defaults to the class, and then does not encode them."""

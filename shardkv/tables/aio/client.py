@@ -19,7 +19,7 @@ from shardkv.tables.aio.entries import AsyncTableEntries, IndexRows, rows_of
 from shardkv.tables.aio.scans import AsyncTableScan
 from shardkv.tables.aio.upgrade import upgrade_table
 from shardkv.tables.aio.upkeep import AsyncTableUpkeep
-from shardkv.tables.aio.writes import delete_record, plan_put, put_records, update_record
+from shardkv.tables.aio.writes import delete_record, plan_put, plan_puts, put_records, update_record
 from shardkv.tables.checks import misread
 from shardkv.tables.definition import IndexDefinition
 from shardkv.tables.keys import KeyPart
@@ -337,7 +337,7 @@ class AsyncTableStore(AsyncTableRecords[Record]):
     async def put_many(self, records: Iterable[Record], *, ttl: Ttl | None = None) -> None:
         """Store all records or none. They and their index entries must fit into one transaction of 10,000 keys."""
         self._require_many(records)
-        puts = [plan_put(self._table, record, ttl) for record in records]
+        puts = plan_puts(self._table, [*records], ttl)
         try:
             await self._store.transact(put_records, self._table, puts)
         except BatchTooLarge as error:

@@ -8,11 +8,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import repeat
 from math import inf
 from typing import Any, NamedTuple
 
 from shardkv.errors import ConditionFailed, InvalidArgument, InvalidRecord, KeyTooLarge, TableMismatch, UniqueViolation
-from shardkv.layers.aio import AsyncRawTransaction
+from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
 from shardkv.tables.aio.agreement import is_checked, require_agreement
 from shardkv.tables.aio.definitions import DefinitionCopy, definition_for_writes, read_copy
 from shardkv.tables.aio.notes import note_records
@@ -24,6 +25,7 @@ from shardkv.tables.checks import (
     too_long,
     unindexable_put,
 )
+from shardkv.tables.columns import entry_column, id_column, position_columns
 from shardkv.tables.definition import IndexDefinition, KeyField, TableDefinition, is_exclusive, parse_document
 from shardkv.tables.former_names import with_former_names
 from shardkv.tables.later_fields import USE_LATER_TYPE, LaterFields, unknown_paths
@@ -31,6 +33,8 @@ from shardkv.tables.records import Record
 from shardkv.tables.schema import TableSchema
 from shardkv.units import TTL_MS_MAX, Ttl, ms_to_seconds, to_ttl_ms
 
+COLUMN_RECORDS_MIN = 8
+"""Fewer records are faster one by one."""
 GRACE_S_MIN = 1.0
 GRACE_S_MAX = 600.0
 GRACE_SHARE = 0.1
@@ -72,6 +76,16 @@ def plan_put(
     data = table.codec.encode(record)
     record_id = table.id_of(record)
     return RecordPut(record_id, data, ms_to_seconds(to_ttl_ms(ttl)), keep_ttl, if_absent)
+
+
+def plan_puts(table: TableSchema[Record], records: list[Record], ttl: Ttl | None) -> list[RecordPut]:
+    """Return `plan_put` of each record."""
+    values = table.codec.encode_all(records) if len(records) >= COLUMN_RECORDS_MIN else None
+    record_ids = None if values is None else id_column(table, records)
+    if values is None or record_ids is None:
+        return [plan_put(table, record, ttl) for record in records]
+    ttl_s = ms_to_seconds(to_ttl_ms(ttl))
+    return [*map(RecordPut, record_ids, values, repeat(ttl_s), repeat(False), repeat(False))]  # noqa: FBT003
 
 
 def entry_ttl(record_ttl_s: float) -> float | None:
@@ -117,6 +131,8 @@ async def _put_records(tx: AsyncRawTransaction, table: TableSchema[Any], puts: S
     indexes = copy.definition.maintained()
     has_unique = any(index.unique for index in indexes.values())
     try:
+        if len(puts) >= COLUMN_RECORDS_MIN and await _insert_columns(tx, table, copy, puts):
+            return
         changes = await _plan_changes(tx, table, copy, puts)
         await _require_agreement(tx, table, copy, changes)
         await note_records(tx, table, copy, [put.record_id for put in puts])
@@ -133,6 +149,63 @@ async def _put_records(tx: AsyncRawTransaction, table: TableSchema[Any], puts: S
     except (InvalidArgument, KeyTooLarge, UniqueViolation):
         await tx._check_required()  # the index that refuses the put may have been dropped long ago
         raise
+
+
+async def _insert_columns(
+    tx: AsyncRawTransaction, table: TableSchema[Any], copy: DefinitionCopy, puts: Sequence[RecordPut]
+) -> bool:
+    """Write many records at once, if they and their unique values are all new. Returns whether it has done so."""
+    record_ids = [put.record_id for put in puts]
+    values = [put.data for put in puts]
+    ttl_s = puts[0].ttl_s
+    if any(put.keep_ttl or put.ttl_s != ttl_s for put in puts):
+        return False
+    columns = _entry_columns(tx._store, table, copy, record_ids, values)
+    if columns is None:
+        return False
+    keys = [*map(table.keys.prefix.__add__, record_ids)]
+    claimed = keys.copy()
+    entries: dict[bytes, bytes] = {}
+    for name, column in columns.items():
+        entries.update(zip(column, record_ids, strict=True))
+        if (index := copy.definition.indexes[name]).unique:
+            claimed += [entry for entry in column if is_exclusive(index, entry)]
+    if max(map(len, entries), default=0) > tx._store._layers.key_bytes_max:
+        return False
+    found = await tx.get_many(claimed)
+    if [*found.values()].count(None) < len(claimed):  # also if two of the records claim one key
+        return False
+    await note_records(tx, table, copy, record_ids)
+    records = dict(zip(keys, values, strict=True))
+    if ttl_s == inf:
+        tx.put_many(entries | records)
+    else:  # if a limit refuses the records, readers skip the entries
+        tx.put_many(entries, ttl=entry_ttl(ttl_s))
+        tx.put_many(records, ttl=ttl_s)
+    return True
+
+
+def _entry_columns(
+    store: AsyncRawStore, table: TableSchema[Any], copy: DefinitionCopy, record_ids: list[bytes], values: list[bytes]
+) -> dict[str, list[bytes]] | None:
+    """Return the entries of new records, by index. None: `_plan_changes` has more to do, or may refuse a record."""
+    indexes = copy.definition.maintained()
+    positions = None if _renamed_fields(table, indexes) else position_columns(table, indexes, record_ids, values)
+    if positions is None:  # also if a record lacks an indexed field
+        return None
+    columns = {}
+    records = None
+    for name, index in indexes.items():
+        if table.declares(name, index) and table.reading_mark(name, index):
+            if index.unique and not is_checked(store, table, name, copy):
+                return None
+            records = records or table.codec.decode_all(values)
+            if not records or table.position_column(name, records, record_ids) != positions[name]:
+                return None
+        if (column := entry_column(table, index, positions[name], record_ids)) is None:
+            return None
+        columns[name] = column
+    return columns
 
 
 async def _plan_changes(

@@ -12,7 +12,7 @@ from shardkv.errors import BatchTooLarge, InvalidArgument, InvalidRecord, ShardK
 from shardkv.layers.blocking import RawStore, RawTransaction
 from shardkv.tables.blocking.definitions import stored_copy
 from shardkv.tables.blocking.steps import end_of
-from shardkv.tables.blocking.writes import RecordPut, plan_put, put_records
+from shardkv.tables.blocking.writes import RecordPut, plan_put, plan_puts, put_records
 from shardkv.tables.definition import MigrationProgress, parse_document, parse_migration
 from shardkv.tables.history import mark_of
 from shardkv.tables.readings import describe_function
@@ -21,7 +21,7 @@ from shardkv.tables.reports import OnProgress, TableProgress
 from shardkv.tables.schema import TableSchema, check_name
 from shardkv.units import Ttl, to_ttl_ms
 
-LOAD_RECORDS = 500
+LOAD_RECORDS = 1000
 MIGRATE_RECORDS = 100
 """Records in one transaction. After a conflict, the writers of these records wait for it."""
 
@@ -46,7 +46,7 @@ def load_records(
     size = LOAD_RECORDS
     done = 0
     try:
-        while puts := puts + [plan_put(table, record, ttl) for record in islice(remaining, max(0, size - len(puts)))]:
+        while puts := puts + plan_puts(table, [*islice(remaining, max(0, size - len(puts)))], ttl):
             step = puts[:size]
             try:
                 store.transact(put_records, table, step)

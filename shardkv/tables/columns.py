@@ -1,0 +1,77 @@
+"""Computes the ids and index entries of many new records at once, field by field. Pure.
+
+Invariant: each function returns what its twin for one record would, or None. After None, the caller uses that twin,
+which handles every other case, and has the errors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import date, datetime
+from itertools import repeat
+from operator import add, attrgetter, itemgetter
+from typing import Any
+from uuid import UUID
+
+import msgspec
+
+from shardkv.errors import InvalidArgument
+from shardkv.tables.definition import IndexDefinition, KeyField, join_columns
+from shardkv.tables.keys import NONE, encode_column
+from shardkv.tables.schema import TableSchema
+
+_COLUMN_TYPES = {"datetime": list[datetime | None], "date": list[date | None], "uuid": list[UUID | None]}
+_decode_document = msgspec.json.Decoder(dict[str, Any]).decode
+
+
+def id_column(table: TableSchema[Any], records: Sequence[object]) -> list[bytes] | None:
+    """Return `id_of` each record."""
+    fields = zip(table.key_names, table.declared.key, strict=True)
+    try:
+        columns = [encode_column([*map(attrgetter(name), records)], field.kind) for name, field in fields]
+    except InvalidArgument:
+        return None
+    return None if any(NONE in column for column in columns) else join_columns(columns, tag=table.declared.tag)
+
+
+def position_columns(
+    table: TableSchema[Any], indexes: dict[str, IndexDefinition], record_ids: list[bytes], values: list[bytes]
+) -> dict[str, list[bytes]] | None:
+    """Return, by index, the one position that `positions_in` gives the JSON of each record."""
+    fields = {field for index in indexes.values() for field in index.fields}
+    if any(field.path for field in fields):
+        return None
+    try:
+        documents = [*map(_decode_document, values)] if fields else []
+        parts = {field: _parts_in(field, documents) for field in fields}
+    except (InvalidArgument, KeyError, ValueError, RecursionError):  # msgspec's errors are ValueErrors
+        return None
+    return {
+        name: table.keys.position_column(name, index, [parts[field] for field in index.fields], record_ids)
+        for name, index in indexes.items()
+    }
+
+
+def _parts_in(field: KeyField, documents: list[dict[str, Any]]) -> list[str]:
+    values = [*map(itemgetter(field.name), documents)]
+    if field.folded or (field.kind == "number" and str in map(type, values)):
+        return [*map(field.part_of_json, values)]
+    if field.kind in _COLUMN_TYPES:
+        values = msgspec.convert(values, _COLUMN_TYPES[field.kind])
+    return encode_column(values, field.kind)
+
+
+def entry_column(
+    table: TableSchema[Any], index: IndexDefinition, positions: list[bytes], record_ids: list[bytes]
+) -> list[bytes] | None:
+    """Return the one entry that `entries_at` gives each position."""
+    if index.tag or index.layout == "spread":
+        return positions
+    if index.layout == "both":
+        return None
+    if index.unique:
+        return [table.keys.entries_at(index, [at], each)[0] for at, each in zip(positions, record_ids, strict=True)]
+    if table.declared.tag:
+        heads = map(itemgetter(0), map(bytes.partition, record_ids, repeat(b"}")))
+        return [*map(b"%s%s}".__mod__, zip(positions, heads, strict=True))]
+    return [*map(add, positions, map((b"{" + table.keys.prefix + b"%s}").__mod__, record_ids))]

@@ -1,0 +1,99 @@
+"""Many new records are written field by field. That stores and refuses just what puts one by one do."""
+
+from dataclasses import dataclass, replace
+from datetime import date, datetime
+from decimal import Decimal
+from uuid import UUID
+
+import pytest
+
+from shardkv import InvalidArgument, InvalidRecord, KeyTooLarge, Table, UniqueViolation
+from shardkv.tables.blocking import writes
+from tests.shardkv.tables.shop import ORDERS, Order, day
+from tests.shardkv.tables.users import UNIQUE, User, Validated, open_table
+
+MANY = [Order("ann", number, invoice=f"R-{number}") for number in range(10)]
+
+
+@dataclass
+class Mixed:
+    owner: str
+    number: int
+    at: datetime
+    due: date | None
+    token: UUID
+    price: Decimal
+    share: float
+    is_paid: bool
+    code: str | None
+
+
+@pytest.mark.parametrize("ttl", [None, 3600])
+@pytest.mark.parametrize("options", [{}, {"tag": True, "tag_indexes": ["due", "code"]}, {"initial_format": 1}])
+def test_the_same_keys_are_stored(engine, monkeypatch, options, ttl):
+    def stored():
+        rows = engine.scan(with_ttl=True)
+        return [(key, value, min(left, 9999) // 100) for key, value, left in rows if b"!definition" not in key]
+
+    indexes = {name: name for name in Mixed.__annotations__ if name != "code"} | {"both": ("owner", "at")}
+    indexes |= {} if "initial_format" in options else {"folded": "casefold(code)"}
+    table = engine.table(
+        Table("t", Mixed, key=("owner", "number"), indexes=indexes, unique={"code": "code"}, **options)
+    )
+    records = [
+        Mixed(
+            f"{{A {n % 3}}}",
+            n,
+            day(n),
+            day(n).date() if n % 2 else None,
+            UUID(int=n),
+            Decimal(n) / 4,
+            -n / 8,
+            n > 3,
+            code,
+        )
+        for n, code in enumerate([None, None, *"ABCDEFGH"])
+    ]
+    for record in records:
+        table.put(record, ttl=ttl)
+    wanted = stored()
+    table.drop()
+    monkeypatch.setattr(writes, "_plan_changes", None)
+    monkeypatch.setattr(writes, "plan_put", None)
+    table.load(records, ttl=ttl)
+    assert stored() == wanted
+
+
+@pytest.mark.parametrize(
+    ("last", "error"),
+    [
+        (Order("bob", 1, invoice="R-1"), UniqueViolation),
+        (Order("bob", 1, invoice="taken"), UniqueViolation),
+        (Order("bob", 1, "x" * 70_000), KeyTooLarge),
+        (Order("bob", "1"), InvalidArgument),
+        (Order("bob", 1, placed=day(1).isoformat()), InvalidArgument),
+        (("bob", 1), InvalidArgument),
+    ],
+)
+def test_one_wrong_record_among_many_is_refused(engine, last, error):
+    orders = engine.table(ORDERS)
+    orders.put(Order("cy", 1, invoice="taken"))
+    with pytest.raises(error):
+        orders.put_many([*MANY, last])
+    assert orders.count() == 1
+
+
+def test_records_that_exist_or_come_twice_leave_no_stale_entries(engine):
+    orders = engine.table(ORDERS)
+    orders.load([*MANY, replace(MANY[0], state="paid", invoice=None)])
+    assert orders.verify().ok
+    orders.load([replace(order, state="sent", invoice=None) for order in MANY])
+    assert orders.verify().ok
+
+
+def test_many_records_leave_notes_and_wait_for_them(engine):
+    new = open_table(engine, Validated, **UNIQUE)
+    new.add_index("email")
+    open_table(engine, User, **UNIQUE).load(User(id=number, email=f"A{number}") for number in range(10))
+    with pytest.raises(InvalidRecord, match="migrate"):
+        new.load(Validated(id=10 + number, email=f"a{number}") for number in range(10))
