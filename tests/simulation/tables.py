@@ -156,13 +156,13 @@ class TableUsers:
             self.expect(found == [item], f"The index hides a record that old code has stored as {state}.")
 
     async def _find_lowered(self, lowered, state):
-        try:
-            return (await lowered.index("by_state").page(state)).items
-        except errors.InvalidRecord as error:
-            stored = json.loads(error.detail["value"])["state"]
-            self.expect(stored != stored.lower(), f"A read is refused, although {stored} is read as it is stored.")
-        await lowered.migrate()
-        return (await lowered.index("by_state").page(state)).items
+        while True:  # a migration that resumes misses what was written behind it
+            try:
+                return (await lowered.index("by_state").page(state)).items
+            except errors.InvalidRecord as error:
+                stored = json.loads(error.detail["value"])["state"]
+                self.expect(stored != stored.lower(), f"A read is refused, although {stored} is read as it is stored.")
+            await lowered.migrate()
 
     async def count_and_get_many(self, db, table):
         owner = self._key()[0]

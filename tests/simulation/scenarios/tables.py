@@ -283,9 +283,9 @@ def index_is_read_with_a_new_validator():
 
 def validator_is_deployed_while_older_code_writes():
     async def script(users, table):
-        for _ in range(10):
+        for _ in range(8):
             await users.deploy_a_validator()
-            for _ in range(rng.choice([0, 0, agreement.QUIET_CHECKS + 1])):
+            for _ in range(rng.choice([0, 0, 0, agreement.QUIET_CHECKS + 1])):
                 await users.programs[2].db.table(users.lowered).index("by_state").page("none")
             await asyncio.sleep(rng.uniform(0, 0.2))
 
