@@ -7,7 +7,7 @@ own acknowledgement follows as usual, and is needed for a task that never starts
 
 from __future__ import annotations
 
-from functools import partial
+from functools import cache, partial
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -28,6 +28,7 @@ _workers: WeakSet[Any] = WeakSet()
 _clients: WeakKeyDictionary[Any, Client[bytes]] = WeakKeyDictionary()
 
 
+@cache
 def connect_signals() -> None:
     """Follow the workers that start in this process from now on. A second call does nothing."""
     worker_init.connect(_add_worker)
@@ -60,10 +61,22 @@ def acknowledges_early(task_name: object) -> bool:
     return False
 
 
+class _Receipt(list[Any]):
+    """The queue, key and version of a job, and the keys to delete. All are JSON values, like other properties."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _unpickle_receipt, (list(self),)
+
+
+def _unpickle_receipt(fields: list[Any]) -> list[Any]:
+    """Runs in a process of the pool. If that was spawned instead of forked, nothing else connects its signals."""
+    connect_signals()
+    return fields
+
+
 def receipt_of(job: QueueJob[bytes]) -> list[Any]:
-    """Return JSON values, as the other properties are."""
     deletes = job_changes.remove(job._keys, job._stored).deletes
-    return [job.queue, job._stored.key.decode(), job._stored.version, [key.decode() for key in deletes]]
+    return _Receipt([job.queue, job._stored.key.decode(), job._stored.version, [key.decode() for key in deletes]])
 
 
 def _store_early_acknowledgement(task: Any, **_: Any) -> None:

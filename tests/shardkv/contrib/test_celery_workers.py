@@ -214,13 +214,13 @@ def test_tls_a_login_and_the_grants_of_the_manual(new_world, tmp_path):
                 admin.grant("shop", "write", keyspace="jobs", prefix=prefix)
         routers = ",".join(cluster.addresses * 2)
         url = f"shardkvs://shop:{quote(password, safe='')}@{routers}/jobs?ca_file={cluster.ca_file}"
-        world = new_world(url)
+        world = new_world(url, broker_connection_timeout=WAIT_S)  # a login is slow on a busy machine
         world.start("a")
         assert chord([world.task("add", [1], [2])])(world.task("add", [3])).get(WAIT_S) == [[1, 2], 3]
         inspect = world.app.control.inspect(timeout=WAIT_S, limit=1)
         assert "secret" not in f"{inspect.stats()} {inspect.conf()} {world.log('a')}"
         with pytest.raises(AuthError):
-            new_world(url.replace("shop:top", "shop:wrong")).send("add", 1, 1)
+            new_world(url.replace("shop:top", "shop:wrong"), broker_connection_timeout=WAIT_S).send("add", 1, 1)
 
 
 @long
@@ -257,6 +257,13 @@ def test_the_renewer_is_replaced_and_does_not_serve_a_lost_worker(new_world, url
     assert rival.take(wait=WAIT_S) is not None
     worker.kill()
     until(lambda: not renewer.is_running() or renewer.status() == "zombie")
+
+
+@long
+def test_a_spawned_process_of_the_pool_stores_an_early_acknowledgement(new_world, url):
+    world = new_world(url, worker_pool_start_method="spawn")
+    world.start("a", "-c", "1")
+    assert [world.send("running_jobs").get(WAIT_S) for _ in range(20)] == [0] * 20
 
 
 @long
