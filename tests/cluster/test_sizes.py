@@ -116,3 +116,13 @@ def test_a_redis_database_is_a_cache_in_commands_metrics_and_backups(tmp_path):
             notices = [report.notice for report in moment.reports]
         assert "Leaving out keyspace '1': caches are not backed up." in notices
         assert any("changes of keyspace 'default' every" in notice for notice in notices)
+
+        world.admin.drop_keyspace("1")
+        remedies = world.admin.restore_backup(location, replace=True).remedies
+        assert "`shardkv keyspace create 1 --cache --max-size SIZE`" in remedies[0].text
+
+        world.admin.create_keyspace("pages", shards=1)
+        with following(world, location):
+            assert {each.keyspace for each in world.admin.history()} == {"default", "pages"}
+            world.admin.set_size("pages", "1M", cache=True)
+            until(lambda: {each.keyspace for each in world.admin.history()} == {"default"})

@@ -31,6 +31,7 @@ from shardkv.backup.cluster import RETRIED, Cluster
 from shardkv.backup.create import checked_keyspaces
 from shardkv.backup.cut import Cut, CutBudget, caches_of, check_chosen, cut_patiently, saved_keyspaces, take_cut
 from shardkv.backup.following.confirming import confirm
+from shardkv.backup.following.history import stop_recording
 from shardkv.backup.following.series_upkeep import (
     BackupIndex,
     Checked,
@@ -272,6 +273,8 @@ class BackupFollower:
                     self._end(name, str(error), starts_over=name in names)
             if keyspace.writer is None and name not in names:
                 del self._keyspaces[name]
+                if name in self._caches:  # or its writes would crowd the history of the others, until `keep` ends
+                    BackgroundCall(partial(stop_recording, self._cluster, name, self._context.keep_ms))
         if not names:
             raise ShardUnavailable("There is no keyspace to follow.")
 

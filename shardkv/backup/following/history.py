@@ -87,6 +87,11 @@ def unfollow(cluster: Cluster, keep_ms: int) -> None:
     cluster.change("follow_ended")
 
 
+def stop_recording(cluster: Cluster, keyspace: str, keep_ms: int) -> None:
+    """Let the nodes free the changes of a keyspace that `follow` no longer stores."""
+    _end_ranges(cluster, {keyspace: [_range_of_follow(keep_ms)]})
+
+
 def _end_ranges(cluster: Cluster, by_keyspace: Mapping[str, list[RangeName]]) -> None:
     def attempt() -> None:
         with ExitStack() as stack:

@@ -209,6 +209,8 @@ class _RestoreRun:
             self.cluster.change("restore_end", names=batch)
         keyspaces = [each.result() for each in targets]
         remedies += _unset_limits(topology, targets)
+        if self.request.keyspace is None:
+            remedies += _missing_caches(topology, self.manifest)
         return Restored(self.manifest.id, self.manifest.taken_ms, keyspaces, users, unreached, remedies)
 
     def _load_changes(self, targets: list[_Target]) -> None:
@@ -486,6 +488,16 @@ def _unset_limits(topology: Topology, targets: list[_Target]) -> Iterator[Advice
             yield Advice(
                 f"Keyspace {target.name} has no maximum size. For the one that it had in the backup, run "
                 f"`shardkv keyspace set {target.name} {options}`."
+            )
+
+
+def _missing_caches(topology: Topology, manifest: Manifest) -> Iterator[Advice]:
+    """A Redis client would otherwise create such a keyspace again, without a limit."""
+    for name in manifest.caches:
+        if name not in topology.keyspaces:
+            yield Advice(
+                f"The backup has left out the cache {name}. Before its programs start, run "
+                f"`shardkv keyspace create {name} --cache --max-size SIZE`."
             )
 
 
