@@ -35,6 +35,8 @@ INLINE_BYTES_MAX = 2048
 PUT_BYTES_MAX = 4 << 20
 """Of one write of new jobs, unless it has only one."""
 LEASE_ENDED = "The lease ended before the job was finished. Its worker has died, or was too slow."
+NO_ROOM = "The keyspace had no room for the error of this job."
+"""It is shorter than the key of the lease, so a dead letter with it is smaller than its running job."""
 
 
 class JobChange(Struct, gc=False):

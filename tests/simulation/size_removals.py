@@ -2,6 +2,7 @@
 
 from shardkv.control.commands import restore, sizes
 from shardkv.topology import history
+from shardkv_node.sizes import admission
 from shardkv_node.sizes.admission import SizeAdmission
 from shardkv_node.sizes.evictor import Evictor
 from shardkv_node.sizes.keyspace import KeyspaceSize
@@ -12,6 +13,7 @@ from tests.simulation.invariants import FINDING
 
 EVICTED = "Keys were evicted"
 FULL = "writes_meet_a_full_keyspace"
+ROOM = "room_is_made_on_another_node"
 
 SIZE_REMOVALS = {
     "Z1": (
@@ -58,9 +60,16 @@ SIZE_REMOVALS = {
     "Z7/whole": (FULL, "exceeds the maximum", (Home._commit_across, "(locked, growths)", "(locked, ())")),
     "Z7/reserve": (
         "queue_is_drained_in_a_full_keyspace",
-        "cannot be drained",
+        "has its error",
         (SizeAdmission.refusal, "growth.deletes and", "False and"),
     ),
+    "Z7/leases": (
+        "queue_is_drained_in_a_full_keyspace",
+        "cannot be drained",
+        (admission.growth_of_write, "has_leases and", "False and"),
+    ),
+    "Z9/write": (ROOM, "there is room", (SizeService._admit_one, "item.has_fresh_sizes or", "True or")),
+    "Z9/commit": (ROOM, "there is room", (SizeService.wait_for_room, " or keyspace.admission.may_refuse(size)", "")),
     "sizes/count": (
         "cache_stays_full_through_changes_and_faults",
         FINDING,

@@ -31,6 +31,8 @@ Z7  A write is refused only if it adds bytes, and only after its write id was lo
     that was applied, or a transaction is torn.
 Z8  While a keyspace has a limit, no node or router of an earlier version may join, or start in the directory of a
     node. It would ignore the limit.
+Z9  A write is refused only after an exchange that began after its arrival. Otherwise it is refused although its sender
+    has just made room on another node.
 
 The tests are in tests/node/sizes/ and tests/cluster/test_sizes.py, and the removals in
 tests/simulation/size_removals.py.

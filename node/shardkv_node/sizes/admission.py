@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from functools import partial
+from itertools import compress
 from typing import NamedTuple
 
 from shardkv.errors import KeyspaceFull, Overloaded, ShardFenced, ShardKVError, StorageError
@@ -18,8 +19,9 @@ from shardkv.topology.documents import SizeLimit
 from shardkv.transport.admission import overloaded
 from shardkv.units import size_text
 from shardkv.wire.transactions import Growth
-from shardkv_node.engine.rows.columns import DELETE, expand_kinds
+from shardkv_node.engine.rows.columns import DELETE, expand_kinds, expand_u64
 from shardkv_node.engine.writes.write_request import WriteRequest
+from shardkv_node.sizes.live_bytes import is_fleeting
 from shardkv_node.sizes.shard import ShardSize
 from shardkv_node.writes.committer import Committer
 from shardkv_node.writes.queued_write import QueuedWrite
@@ -27,7 +29,7 @@ from shardkv_node.writes.queued_write import QueuedWrite
 MARGIN = 1 / 20
 """Of the maximum."""
 RESERVE_BYTES_MIN = 16 * 1024
-"""So that the jobs of a queue can be taken in a keyspace of any size."""
+"""So that the jobs of a queue can change their state in a keyspace of any size."""
 WAIT_S = 1.0
 RETRY_AFTER_S = 0.05
 
@@ -49,7 +51,7 @@ class SizeAdmission:
         self.step_bytes = 0
         """What this node may add between two exchanges."""
         self.grown_bytes = 0
-        """What it has added since the last one."""
+        """What it has added since the last one. Deletes give no credit, since other nodes may use that room."""
         self.is_unsure = False
         """Whether writes wait because `total` lacks a shard that is about to be counted."""
         self._reserve_used = 0
@@ -57,6 +59,8 @@ class SizeAdmission:
         self._waiting_keys: set[bytes] = set()
         self._opened = asyncio.Event()
         self._waiting_commits = 0
+        self._exchanges = 0
+        """How many have begun."""
 
     @property
     def is_closed(self) -> bool:
@@ -74,7 +78,7 @@ class SizeAdmission:
 
     def charge(self, size: int) -> None:
         """Take bytes from what this node may add."""
-        self.grown_bytes += size
+        self.grown_bytes = max(0, self.grown_bytes + size)
         self._use_reserve(size)
 
     def set_total(self, total: int) -> None:
@@ -126,15 +130,23 @@ class SizeAdmission:
         self._waiting_keys.update(item.write.touched_keys)
 
     async def wait_until_open(self) -> None:
-        """Let a commit wait, before it takes a lock. Raises Overloaded."""
+        """Let a commit wait for a new exchange, before it takes a lock. Raises Overloaded."""
+        exchanges = self._exchanges
         self._waiting_commits += 1
         try:
             async with asyncio.timeout(WAIT_S):
-                await self._opened.wait()
+                while self._exchanges == exchanges:
+                    await self._opened.wait()
         except TimeoutError:
             raise self._overloaded() from None
         finally:
             self._waiting_commits -= 1
+
+    def begin_exchange(self) -> None:
+        """Note that the sizes of the next `review` are newer than all writes that wait now (Z9)."""
+        self._exchanges += 1
+        for waiter in self._waiting:
+            waiter.item.has_fresh_sizes = True
 
     def review(self) -> None:
         """Submit the waiting writes again if they may continue, or else refuse those whose time is over."""
@@ -185,9 +197,24 @@ def growth_of(shard: ShardSize, keys: Iterable[bytes], kinds: Iterable[int], val
     return growth
 
 
-def growth_of_write(shard: ShardSize, write: WriteRequest) -> Growth:
-    """Return the same for a write that is not sequenced yet. A counter that exists may always get more digits."""
+def growth_of_write(shard: ShardSize, write: WriteRequest, now_ms: int) -> Growth:
+    """Return the same for a write that is not sequenced yet, without what never needs room.
+
+    That is: more digits of a counter, rows that expire at once, and leases. A *lease* is an empty row with a TTL, in a
+    write that requires the version of an existing key. Without leases, no job of a full queue could be taken.
+    """
     if write.deletes_only or write.keeps_value:
         return Growth()
-    growth = growth_of(shard, write.keys, expand_kinds(write.kinds, len(write.keys)), write.values)
+    count = len(write.keys)
+    has_leases = any(version for _, version in write.conditions)
+    needs_room = [
+        not (is_fleeting(expiry_ms, now_ms) or (has_leases and expiry_ms and not value))
+        for value, expiry_ms in zip(write.values, expand_u64(write.expiries, count), strict=True)
+    ]
+    growth = growth_of(
+        shard,
+        compress(write.keys, needs_room),
+        compress(expand_kinds(write.kinds, count), needs_room),
+        compress(write.values, needs_room),
+    )
     return Growth() if write.add is not None and growth.bytes < write.size else growth

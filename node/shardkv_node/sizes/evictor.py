@@ -11,19 +11,22 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from itertools import compress, repeat
+from operator import add
 
 from shardkv.errors import ShardFenced
 from shardkv.wire.sizes import EvictionOrder
 from shardkv_node.engine.rows.columns import DELETE, VERSION_MAX
 from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.runtime.node_context import NodeContext
-from shardkv_node.sizes.recency import Reads
+from shardkv_node.sizes.recency import Oldest, Reads
 from shardkv_node.sizes.shard import ShardSize
 from shardkv_node.writes.claims.queue import Claim, Purpose
 from shardkv_node.writes.queued_write import QueuedWrite
 
 WRITE_KEYS_MAX = 2000
 """Of one eviction. It takes a few milliseconds."""
+OLDEST_KEPT_MS = 1000
+"""For how long it reports the same oldest rows, unless it evicts. Sorting its sample costs more than an exchange."""
 
 Turn = Callable[[], AbstractAsyncContextManager[None]]
 """Runs one step of a scan, within the node's budget."""
@@ -47,6 +50,8 @@ class Evictor:
         """Rows that were used later stay."""
         self._ordered_bytes = 0
         self._target_bytes = 0
+        self._oldest: Oldest | None = None
+        self._oldest_until_ms = 0
 
     @property
     def owed_bytes(self) -> int:
@@ -65,7 +70,10 @@ class Evictor:
     def oldest(self) -> tuple[int, int]:
         """Return the size of the rows that it would evict next, and for how many ms they have not been used."""
         shard, now_ms = self._shard, self._store.time_ms()
-        oldest = shard.sample.oldest(self._reads, now_ms)
+        if self._oldest is None or now_ms >= self._oldest_until_ms:
+            self._oldest = shard.sample.oldest(self._reads, now_ms)
+            self._oldest_until_ms = now_ms + OLDEST_KEPT_MS
+        oldest = self._oldest
         if oldest is None:
             return shard.live.total, 0
         return round(oldest.share * shard.live.total), shard.timeline.idle_ms(oldest.stamp, now_ms)
@@ -78,6 +86,7 @@ class Evictor:
         write.refusal = nothing_to_do = ShardFenced("No key may be evicted now.")
         self._committer.submit(QueuedWrite(write, is_claimed=True))  # `fill` omits the keys that others have claimed
         await done.wait()
+        self._oldest = None
         if write.error is not None and write.error is not nothing_to_do:
             raise write.error
         return len(write.keys)
@@ -103,10 +112,13 @@ class Evictor:
         if page is None:
             return False
         assert page.versions is not None and page.expiries is not None
-        is_old = map(self._stamp_max.__ge__, self._reads.stamps(page.keys, page.versions))
-        for key, value, expiry_ms in compress(zip(page.keys, page.values, page.expiries, strict=True), is_old):
-            if key not in shard.last_rows:  # its write may be in flight
-                shard.candidates[key] = len(key) + len(value), expiry_ms
+        is_old = [*map(self._stamp_max.__ge__, page.versions)]
+        keys = [*compress(page.keys, is_old)]
+        sizes = map(add, map(len, keys), map(len, compress(page.values, is_old)))
+        rows = zip(keys, zip(sizes, compress(page.expiries, is_old), strict=True), strict=True)
+        shard.candidates.update(compress(rows, map(self._stamp_max.__ge__, self._reads.stamps(keys, repeat(0)))))
+        for key in shard.last_rows.keys() & keys:  # their write is in flight
+            shard.candidates.pop(key, None)
         self._hand = page.frontier or b""
         if page.frontier is None:
             shard.sample.widen()

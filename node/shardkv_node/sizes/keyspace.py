@@ -1,9 +1,9 @@
 """`KeyspaceSize`: a keyspace with a limit, on a node that serves some of its shards.
 
 Shards have no fixed shares, since the keys of a range keyspace or of one `{tag}` may all be in one. Instead the
-primaries *exchange* the sizes of their shards: when a node has used half of what it may add (Z6), when room was freed
-in a full keyspace, and each second if anything has changed. A node that finds the total above the maximum orders the
-shards with the oldest keys to evict, with its next exchange.
+primaries *exchange* the sizes of their shards: when a node has used half of what it may add (Z6), before it refuses
+a write (Z9), and each second if anything has changed. A node that then finds the total above the maximum orders the
+shards with the oldest keys to evict.
 
 Invariant: the total has no guess. It has the last size that was reported for each shard, and nothing for others.
 """
@@ -32,6 +32,7 @@ from shardkv_node.sizes.evictor import Evictor, Turn
 from shardkv_node.sizes.recency import Reads
 from shardkv_node.sizes.shard import Row, ShardSize
 from shardkv_node.transactions.peers import Answer, Peers
+from shardkv_node.writes.queued_write import QueuedWrite
 
 log = logging.getLogger(__name__)
 
@@ -93,7 +94,6 @@ class KeyspaceSize:
         self._ceiling = inf
         """The total when this node last got a new step. While it does not grow, a lowered maximum stops no writes."""
         self._unsure_until = 0.0
-        self._orders: list[EvictionOrder] = []
         self._calls: dict[str, Answer] = {}
         """By node: the call that it has not answered yet."""
         self._silent: set[str] = set()
@@ -127,7 +127,6 @@ class KeyspaceSize:
         if document.size_changes != self.document.size_changes or document.limit != self.admission.limit:
             self.admission.limit = document.limit
             self._ceiling = inf
-            self._orders = []
             self._told = {}
             for shard in self.shards.values():
                 shard.evictor = None
@@ -144,6 +143,7 @@ class KeyspaceSize:
         self._tasks.cancel()
         for shard in self.shards.values():
             shard.tasks.cancel()
+        self.admission.begin_exchange()  # no other one will come
         self.admission.release()
 
     # Writes
@@ -151,22 +151,18 @@ class KeyspaceSize:
     def on_rows(self, shard: ServedShard, rows: dict[bytes, Row]) -> None:
         """Count what a group writes in one shard."""
         try:
-            self._note_growth(shard.size.write(rows))
+            self.admission.note_growth(shard.size.write(rows))
         except StorageError as error:
             self._store.scrub.report(error)
             shard.size.start_over()
             shard.has_work.set()
-
-    def _note_growth(self, size: int) -> None:
-        admission = self.admission
-        admission.note_growth(size)
-        max_bytes = admission.limit.max_bytes
-        if admission.limit.evicts:
-            is_urgent = admission.total - self._owed_bytes > max_bytes
-        else:  # other nodes may be refusing writes
-            is_urgent = size < 0 and admission.total - size > (1 - 2 * MARGIN) * max_bytes
-        if is_urgent or 2 * abs(admission.grown_bytes) > admission.step_bytes:
+        if 2 * self.admission.grown_bytes > self.admission.step_bytes:
             self._is_due.set()
+
+    def hold(self, item: QueuedWrite) -> None:
+        """Let a write wait for an exchange."""
+        self.admission.hold(item)
+        self.hurry()
 
     def hurry(self) -> None:
         """Exchange sizes now, since a write waits for that."""
@@ -205,12 +201,12 @@ class KeyspaceSize:
     async def _evict(self, evictor: Evictor) -> None:
         count = await evictor.evict_some(self._tools.turn)
         self._tools.on_evicted(self.document.name, count)
-        if not evictor.owed_bytes:
-            self._is_due.set()
-        elif not count:  # other shards may have keys that are not claimed
+        if evictor.owed_bytes and not count:  # other shards may have keys that are not claimed
             await asyncio.sleep(RETRY_S)
             evictor.cancel()
             self._is_due.set()
+        elif not evictor.owed_bytes and self.admission.total > (1 + MARGIN) * self.admission.limit.max_bytes:
+            self._is_due.set()  # the next orders must not wait for further writes
 
     # The exchange
 
@@ -288,6 +284,7 @@ class KeyspaceSize:
                     await self._is_due.wait()
             is_due = is_closed or self._is_due.is_set()
             self._is_due.clear()
+            self.admission.begin_exchange()
             await self._exchange(with_all=is_due)
             self._decide()
             await asyncio.sleep(PAUSE_S)
@@ -301,15 +298,18 @@ class KeyspaceSize:
         called = [node for node in sorted(nodes) if with_all or self._told.get(node) != sizes]
         if not called:
             return
-        request = ExchangeSizes(self.document.name, self.document.size_changes, self._own_uses(), self._orders)
-        self._orders = []
-        for node in called:
-            if node not in self._calls:
-                call = self._calls[node] = self._tools.peers.call(node, Op.EXCHANGE_SIZES, request, CALL_TIMEOUT_S)
-                call.add_done_callback(partial(self._on_answer, node, sizes, self._loop.time()))
+        request = ExchangeSizes(self.document.name, self.document.size_changes, self._own_uses(), [])
+        self._call(called, request)
         if awaited := [call for node, call in self._calls.items() if node not in self._silent]:
             await asyncio.wait(awaited, timeout=PATIENCE_S)
         self._silent.update(self._calls)
+
+    def _call(self, nodes: Iterable[str], request: ExchangeSizes) -> None:
+        sizes = {use.shard: use.bytes for use in request.uses}
+        for node in nodes:
+            if node not in self._calls:
+                call = self._calls[node] = self._tools.peers.call(node, Op.EXCHANGE_SIZES, request, CALL_TIMEOUT_S)
+                call.add_done_callback(partial(self._on_answer, node, sizes, self._loop.time()))
 
     def _on_answer(self, node: str, sizes: dict[int, int], sent_at: float, call: Answer) -> None:
         del self._calls[node]
@@ -339,11 +339,11 @@ class KeyspaceSize:
     def _order_evictions(self, uses: list[ShardUse]) -> None:
         own = {use.shard: use for use in self._own_uses()}
         excess = self.admission.total - self._owed_bytes - int((1 - EVICTED_SHARE) * self.admission.limit.max_bytes)
-        self._orders = eviction_orders([own.get(use.shard, use) for use in uses], excess)
-        self._owed_bytes += sum(order.bytes for order in self._orders)
-        self._take_orders(self._orders)
-        if any(order.shard not in own for order in self._orders):
-            self._is_due.set()
+        orders = eviction_orders([own.get(use.shard, use) for use in uses], excess)
+        self._take_orders(orders)
+        if nodes := {self._views.newest.shards[order.shard].node for order in orders} - {self._node}:
+            request = ExchangeSizes(self.document.name, self.document.size_changes, self._own_uses(), orders)
+            self._call(sorted(nodes), request)
 
 
 def eviction_orders(uses: Iterable[ShardUse], excess_bytes: int) -> list[EvictionOrder]:

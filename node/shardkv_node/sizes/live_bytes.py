@@ -3,7 +3,8 @@
 An expiry is no write, and an entry for each row would take too much memory. So sizes are summed in buckets, by their
 expiry rounded down to a power of two that is at most 1/256 of the TTL. There are some hundred buckets for each power.
 
-Invariant: the total is never too high. A row stops counting at most 1/256 of its TTL before it expires.
+Invariant: the total is never too high. A row stops counting at most 1/256 of its TTL before it expires, and a row
+that `is_fleeting` never counts.
 """
 
 from __future__ import annotations
@@ -27,8 +28,9 @@ class LiveBytes:
     def add(self, size: int, expiry_ms: int, now_ms: int) -> None:
         if not expiry_ms:
             self.total += size
-        elif expiry_ms > now_ms:
-            self.has_had_ttls = True
+            return
+        self.has_had_ttls = True
+        if not is_fleeting(expiry_ms, now_ms):
             self.total += size
             shift = _shift_for(expiry_ms - now_ms)
             time_ms = expiry_ms >> shift << shift
@@ -59,6 +61,11 @@ class LiveBytes:
         """Remove the rows whose time has come."""
         while self._times and self._times[0] <= now_ms:
             self.total -= self._buckets.pop(heappop(self._times))
+
+
+def is_fleeting(expiry_ms: int, now_ms: int) -> bool:
+    """Return whether a row expires at once, like the message of a topic. It is written only for watches."""
+    return 0 < expiry_ms <= now_ms + 1
 
 
 def _shift_for(ttl_ms: int) -> int:

@@ -17,7 +17,7 @@ from zlib import crc32
 SLOTS = 1 << 20
 """Of 8 bytes each. Keys that share a slot share their reads."""
 SAMPLE_MAX = 128
-OLDEST_SHARE = 1 / 3
+OLDEST_SHARE = 1 / 2
 """Only this share of a shard may be evicted at a time. A smaller one is closer to LRU, but scans more for each key."""
 MARKS_MAX = 256
 
@@ -59,6 +59,8 @@ class RowSampler:
         self._rows: dict[bytes, tuple[int, int, int]] = {}
         """By key: version, size and expiry."""
         self._hashes_below = 1 << 32
+        self._lacks_rows = True
+        """Whether a scan may find rows that belong to it. Otherwise the writes keep it whole."""
 
     def put(self, key: bytes, version: int, size: int, expiry_ms: int) -> None:
         if crc32(key) < self._hashes_below:
@@ -68,7 +70,9 @@ class RowSampler:
         self._rows.pop(key, None)
 
     def chosen(self, keys: Sequence[bytes]) -> list[int]:
-        """Return the places of the keys that belong to it."""
+        """Return the places of the scanned keys that it may lack."""
+        if not self._lacks_rows:
+            return []
         below = self._hashes_below
         return [place for place, value in enumerate(map(crc32, keys)) if value < below]
 
@@ -82,7 +86,9 @@ class RowSampler:
 
     def widen(self) -> None:
         """Take more keys from now on if the shard has shrunk. Call this before a scan of all keys."""
-        self._hashes_below = min(1 << 32, self._hashes_below * max(1, SAMPLE_MAX // 2 // (1 + len(self._rows))))
+        below = min(1 << 32, self._hashes_below * max(1, SAMPLE_MAX // 2 // (1 + len(self._rows))))
+        self._lacks_rows = below > self._hashes_below
+        self._hashes_below = below
 
     def oldest(self, reads: Reads, now_ms: int) -> Oldest | None:
         """Return the oldest rows, at least one. None: the sample is empty."""

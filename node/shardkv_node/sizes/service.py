@@ -91,7 +91,12 @@ class SizeService:
     def _on_begin(self, period: ServingPeriod) -> None:
         topology = self._context.views.newest
         shard = topology.shards.get(period.shard) if self.limited else None
-        if shard is None or shard.dropped or shard.keyspace not in self.limited.keys() & topology.keyspaces.keys():
+        if (
+            shard is None
+            or shard.dropped
+            or shard.keyspace not in self.limited
+            or shard.keyspace not in topology.keyspaces
+        ):
             return
         document = self.limited[shard.keyspace]
         if shard.keyspace not in self._keyspaces:
@@ -165,15 +170,17 @@ class SizeService:
         keyspace, shard = self._served[write.tablet]
         admission = keyspace.admission
         if admission.must_wait(write):
-            admission.hold(item)
-            keyspace.hurry()
+            keyspace.hold(item)
             return False
         if not admission.may_refuse(admitted[keyspace] + write.size):
             admitted[keyspace] += write.size
             return True
-        growth = growth_of_write(shard.size, write)
+        growth = growth_of_write(shard.size, write, self._context.store.time_ms())
         if (refusal := admission.refusal(growth, admitted[keyspace])) is None:
             admitted[keyspace] += max(0, growth.bytes)  # its condition may fail
+        elif not (item.has_fresh_sizes or admission.limit.evicts):  # Z9
+            keyspace.hold(item)
+            return False
         else:
             write.refusal = refusal  # a retry still gets its earlier result (Z7)
             write.again = False  # there may be room for a later copy, so this is not recorded
@@ -197,9 +204,9 @@ class SizeService:
 
     # Transactions
 
-    async def wait_for_room(self, tablet: int) -> None:
+    async def wait_for_room(self, tablet: int, size: int) -> None:
         keyspace, _ = self._served[tablet]
-        if keyspace.admission.is_closed:
+        if keyspace.admission.is_closed or keyspace.admission.may_refuse(size):  # Z6, Z9
             keyspace.hurry()
             await keyspace.admission.wait_until_open()
 

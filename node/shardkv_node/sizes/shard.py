@@ -29,6 +29,7 @@ class ShardSize:
     def __init__(self, context: NodeContext, period: ServingPeriod) -> None:
         self.period = period
         self._views = context.views
+        self._committer = context.committer
         self._store: Store = context.store
         self._tablet = context.store.tablets.find(period.tablet)
         self.live = LiveBytes()
@@ -37,7 +38,7 @@ class ShardSize:
         self.is_damaged = False
         """Whether rows could not be read. Writes do not wait for its count then."""
         self.last_rows: Mapping[bytes, Row] = {}
-        """What the last group writes."""
+        """What the last group writes. A scan empties it once that group has ended."""
         self.candidates: dict[bytes, Row] = {}
         """Rows that were chosen for eviction, and not written since."""
         self.sample = RowSampler()
@@ -97,6 +98,8 @@ class ShardSize:
         tablets = [self.period.tablet]
         if not self._store.ready_to_scan(tablets):
             return None
+        if not any(self.period.tablet in write.tablets for write in self._committer.in_flight_for(self.period.tablet)):
+            self.last_rows = {}
         page = self._store.scan_page(
             tablets,
             start,

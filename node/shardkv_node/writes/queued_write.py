@@ -33,6 +33,8 @@ class QueuedWrite(msgspec.Struct, eq=False):
     """Only for plain writes from several frames."""
     size: int = 0
     """Its approximate memory in bytes. The queue that holds it sets this."""
+    has_fresh_sizes: bool = False
+    """Whether the node has asked the others for the size of its keyspace since it arrived."""
 
     def apart(self) -> list[QueuedWrite]:
         """Return an item for each single write, so that each can wait or fail alone."""

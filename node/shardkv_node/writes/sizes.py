@@ -22,8 +22,8 @@ class Sizes(Protocol):
     def on_sequenced(self, entries: Sequence[RowsEntry]) -> None:
         """Count the rows of a group, before they are applied."""
 
-    async def wait_for_room(self, tablet: int) -> None:
-        """Wait until a commit may start. Raises Overloaded."""
+    async def wait_for_room(self, tablet: int, size: int) -> None:
+        """Wait until a commit with this many bytes may start. Raises Overloaded."""
 
     def growth_of(self, tablet: int, keys: Sequence[bytes], kinds: bytes, values: Sequence[bytes]) -> Growth:
         """Return what a locked part would add."""

@@ -32,11 +32,12 @@ def change_size(admin: Admin, name: str, changes: dict[str, Any], *, yes: bool) 
     """Change the limit of a keyspace. Ask first if it starts to evict, or backups start to leave it out."""
     current = next((each for each in admin.keyspaces() if each.name == name), None)
     if current is not None and (changes["max_bytes"] or (current.max_bytes and changes["max_bytes"] is None)):
-        where = f"Keyspace {name} at {selected_address()}"
+        evicts = f"Keyspace {name} at {selected_address()} will delete keys to stay within its size"
+        also = "That includes those of locks, queues and tables."
         if changes["cache"] and not current.cache:
-            confirm(f"{where} will delete keys to stay within its size, and backups will leave it out.", yes=yes)
+            confirm(f"{evicts}, and backups will leave it out. {also}", yes=yes)
         elif changes["when_full"] == "evict" and current.when_full != "evict":
-            confirm(f"{where} will delete keys to stay within its size.", yes=yes)
+            confirm(f"{evicts}. {also}", yes=yes)
     changed = admin.set_size(name, **changes)
     show(plain(changed), limit_text(changed) or f"Keyspace {name} has no maximum size.")
 

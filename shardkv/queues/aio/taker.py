@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
-from shardkv.errors import OutcomeUnknown, ShardKVError, UnsupportedFormat
+from shardkv.errors import KeyspaceFull, OutcomeUnknown, ShardKVError, UnsupportedFormat
 from shardkv.queues import job_changes
 from shardkv.queues.aio.background import AsyncWakeup, spawn
 from shardkv.queues.aio.moves import AsyncQueueMover, Deletes
@@ -28,6 +28,7 @@ from shardkv.wire.moves import Moved, RowMove
 
 SWEEP_AGAIN_S = 0.05
 """After another worker has changed one of the jobs whose lease had ended."""
+SWEEP_WHEN_FULL_S = 1.0
 GIVE_BACK_WAIT_S = 1.0
 """How long a cancelled take waits for the return of its jobs."""
 
@@ -213,8 +214,12 @@ class AsyncQueueTaker:
         next_end_s = min((left_s for left_s in leases_s.values() if left_s is not None), default=math.inf)
         for first in range(0, len(ended), JOBS_PER_WRITE_MAX):
             jobs = await store.jobs_at(ended[first : first + JOBS_PER_WRITE_MAX], are_close=True)
-            if not await store.try_apply([job_changes.reclaim(store.keys, job, policy, wall_us()) for job in jobs]):
-                next_end_s = SWEEP_AGAIN_S
+            changes = [job_changes.reclaim(store.keys, job, policy, wall_us()) for job in jobs]
+            try:
+                if not await store.try_apply(changes):
+                    next_end_s = SWEEP_AGAIN_S
+            except KeyspaceFull:  # the take must go on, since finished jobs make the room for these
+                next_end_s = min(next_end_s, SWEEP_WHEN_FULL_S)
             self.on_new_jobs()
         return len(leases_s) - len(ended), next_end_s
 

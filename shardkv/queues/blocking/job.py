@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Generic, Literal, Self
 
-from shardkv.errors import InvalidArgument, LeaseLost, ShardKVError
+from shardkv.errors import InvalidArgument, KeyspaceFull, LeaseLost, ShardKVError
 from shardkv.layers.blocking import RawStore
 from shardkv.queues import job_changes
 from shardkv.queues.arguments import RetryPolicy, to_delay_s, to_lease_s
@@ -107,8 +107,11 @@ class QueueJob(Generic[Payload]):
         if retry and not self._policy.is_exhausted(attempts):
             pause_s = self._policy.pause_s(attempts, random.random())
             self._end(job_changes.retry(self._keys, self._stored, pause_s, wall_us()))
-        else:
+            return
+        try:
             self._end(job_changes.bury(self._keys, self._stored, text, wall_us()))
+        except KeyspaceFull:
+            self._end(job_changes.bury(self._keys, self._stored, job_changes.NO_ROOM, wall_us()))
 
     def release(self, *, delay: Ttl = 0) -> None:
         """Return the job to its place in the queue, or delay it by this many seconds. The attempt does not count."""

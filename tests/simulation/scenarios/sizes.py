@@ -190,18 +190,71 @@ def writes_meet_a_full_keyspace():
     return s.end()
 
 
+def room_is_made_on_another_node():
+    s = Stage()
+    s.admin.set_size("default", 20_000)
+    for write in (lambda: s.db.write(s.b, bytes(9000))), (lambda: s.db.commit({s.b: put(bytes(9000))})):
+        s.db.put(s.a, bytes(15_000))
+        scheduler.run(1.5)
+        assert isinstance(write().wait(), errors.KeyspaceFull)
+        s.db.put(s.a, b"")
+        expect(write().succeeds, "A write is refused although there is room.")
+        s.db.put(s.b, b"")
+        s.db.put(s.a, bytes(15_000), ttl_ms=200)
+        scheduler.run(0.2)
+        expect(write().succeeds, "A write is refused although there is room, since a key has expired.")
+        s.db.put(s.b, b"")
+    s.admin.set_size("default", 0)
+    return s.end()
+
+
+def one_batch_is_larger_than_a_cache():
+    """Its rows are the last ones of each shard, and no further write is admitted until some of them are gone."""
+    full = FullKeyspace(_quiet_story(), cache=True)
+    full.db.put_many(full.new_rows(600))
+    scheduler.run(2)
+    size = sum(len(key) + len(value) for key, value in full.db.scan())
+    expect(0.9 * MAX_BYTES < size <= MAX_BYTES, f"A cache stays at {size} bytes.")
+    return full.end()
+
+
 def queue_is_drained_in_a_full_keyspace():
+    """Dead letters use up the reserve, leases end, and one take has more leases than the reserve has room for."""
     story = _quiet_story()
     full = FullKeyspace(story)
     with Client(ROUTERS, keyspace=NAME, timeout=10) as db:
-        queue = db.queue("jobs")
-        queue.put_many([bytes(500)] * 150)
+        queue = db.queue("jobs", max_attempts=1)
+        queue.put_many([b"job"] * 600)
         story.admin.set_size(NAME, MAX_BYTES // 10)
         expect(isinstance(attempt(queue.put, b"more"), errors.KeyspaceFull), "A job exceeds the maximum.")
 
         def drain():
-            while jobs := queue.take_many(25, wait=0):
+            for length in [4000] * 5 + [1000] * 4 + [200] * 8:
+                queue.take(wait=0).fail("x" * length)
+            late, *_ = [queue.take(lease=1, wait=0) for _ in range(10)]
+            scheduler.run(1.5)
+            late.extend(60)
+            late.finish()
+            while jobs := queue.take_many(400, wait=2):
                 queue.finish_many(jobs)
 
-        expect(attempt(drain) is None and attempt(queue.put, b"more") is None, "A full queue cannot be drained.")
+        expect(attempt(drain) is None, "A full queue cannot be drained.")
+        errors_kept = [len(each.error) for each in queue.dead_letters()]
+        expect(len(errors_kept) == 17 + 9, "A job is lost, or stays with a worker that has died.")
+        expect(4000 in errors_kept, "No dead letter has its error.")
+    return full.end()
+
+
+def messages_are_published_in_full_keyspaces():
+    story = _quiet_story()
+    full = FullKeyspace(story)
+    keys = full.fill(MAX_BYTES * 3 // 4)
+    topic, message = full.db.topic("news"), bytes(MAX_BYTES)
+    with topic.subscribe() as subscription:
+        for when_full in "refuse", "evict":
+            story.admin.set_size(NAME, when_full=when_full)
+            expect(attempt(topic.publish, message) is None, "A message needs room.")
+            expect([each.payload for each in subscription.poll(5)] == [message], "A message is lost.")
+    scheduler.run(2)
+    expect(keys == full.keys(), "A message has pushed out keys.")
     return full.end()
