@@ -175,8 +175,8 @@ class QueueStore:
         The row of the schedule only grows, in the write that adds the job. So no period gets two.
         """
         key = self.keys.period_key(periodic.name)
+        now_us = wall_us()  # once, or a call whose writes take longer than a period would never return
         while True:
-            now_us = wall_us()
             row = self.db.get(key, with_version=True)
             if row is None:  # a new schedule owes no job for the periods before it
                 change = JobChange(versions={key: 0}, puts=[(key, encode_period(now_us))])
@@ -184,10 +184,10 @@ class QueueStore:
                 change = JobChange(versions={key: row[1]})
                 change.puts = [(key, encode_period(due[0])), *self._rows_of_period(periodic, codec, due[0])]
             else:
-                if (ahead_s := (decode_period(key, row[0]) - now_us) / 1e6) > CLOCK_AHEAD_S:
+                if (ahead_s := (decode_period(key, row[0]) - wall_us()) / 1e6) > CLOCK_AHEAD_S:
                     hint = "A worker's clock was ahead. Delete this key to restart the schedule."
                     log.warning("schedule_is_ahead key=%r seconds=%d hint=%r", key, ahead_s, hint)
-                return (periodic._next_after(now_us) - now_us) / 1e6
+                return max(0, periodic._next_after(now_us) - wall_us()) / 1e6
             self.try_apply([change])
 
     def _rows_of_period(

@@ -82,6 +82,22 @@ def test_a_bad_schedule_is_refused_at_once(options, message):
         Periodic("job", **options)
 
 
+def test_a_put_returns_although_each_write_takes_longer_than_a_period(engine, set_clock, monkeypatch):
+    queue, periodic = engine.queue("q"), Periodic("tick", every=1)
+    set_clock(100)
+    queue.put_periodic(periodic)
+    set_clock(101)
+    later_times = [104, 103, 102]
+
+    def apply_slowly(changes, apply=queue._store.try_apply):
+        set_clock(later_times.pop())
+        return apply(changes)
+
+    monkeypatch.setattr(queue._store, "try_apply", apply_slowly)
+    assert queue.put_periodic(periodic) == 0
+    assert periods(queue) == [101]
+
+
 def test_a_schedule_that_a_wrong_clock_has_advanced_says_what_to_delete(engine, set_clock, caplog):
     for now in 10**6, 0:
         set_clock(now)
