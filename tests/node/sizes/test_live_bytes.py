@@ -19,5 +19,5 @@ def test_a_row_counts_until_it_is_removed_or_about_to_expire(ttl_ms_max):
             rows.append((rng.randrange(1, 1000), rng.choice([0, *[now_ms + rng.randrange(1, ttl_ms_max)] * 9])))
             live.add(*rows[-1], now_ms)
         live.expire(now_ms)
-        certain = sum(size for size, expiry_ms in rows if not 0 < expiry_ms <= now_ms + ttl_ms_max // 256)
+        certain = sum(size for size, expiry_ms in rows if not 0 < expiry_ms <= now_ms + max(1, ttl_ms_max // 256))
         assert certain <= live.total <= sum(size for size, _ in rows)

@@ -15,5 +15,5 @@ def backend():
         connection_ids=iter([1]),
         features=FeatureGate(),
         options=RouterSection(),
-        redis=SimpleNamespace(totals=RedisTotals(), marks=Marks()),
+        redis=SimpleNamespace(totals=RedisTotals(), marks=Marks(), audiences=None),
     )

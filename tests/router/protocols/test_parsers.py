@@ -148,7 +148,9 @@ def say(rng, peer, data):
 
 
 def talk_redis(rng, address):
-    names = rng.choices([name for name in COMMANDS if name not in (b"QUIT", b"SELECT")] + [b"MULTI", b"EXEC"] * 3, k=10)
+    # The commands for subscriptions have a reply for each channel.
+    usable = [name for name in COMMANDS if name not in (b"QUIT", b"SELECT") and not name.endswith(b"SUBSCRIBE")]
+    names = rng.choices(usable + [b"MULTI", b"EXEC"] * 3, k=10)
     commands = [
         [*name.split(b"|"), *rng.choices(ARGUMENTS, k=6)][: abs(COMMANDS[name].arity) + rng.choice([0, 0, 0, 1, 2])]
         for name in names

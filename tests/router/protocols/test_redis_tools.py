@@ -106,7 +106,7 @@ def test_randomkey_reaches_every_part_of_a_database(redis):
     ids=["default", "configured", "without login"],
 )
 async def test_idle_text_connections_stay_open(limits, requires_users, stays):
-    redis = SimpleNamespace(totals=RedisTotals(), clients={})
+    redis = SimpleNamespace(totals=RedisTotals(), clients={}, audiences=None)
     backend = SimpleNamespace(options=RouterSection(), connection_ids=iter([1]), redis=redis)
     service = SimpleNamespace(on_closed=lambda _: None)
     server = Server(service, me=lambda: Identity("router", "r"), limits=limits, requires_users=requires_users)

@@ -117,7 +117,8 @@ def test_the_manual_lists_exactly_the_metrics(world):
     record_followed(world, 1)
     record_backup(world, 1)
     until(lambda: world.web.total("last_backup_age_seconds") and world.web.total("queue_up"))
-    assert listed == set(re.findall(r"^# TYPE shardkv_(\w+)", world.web.get("/metrics"), re.M))
+    only_with_a_size = {"keyspace_max_bytes", "keyspace_used_bytes", "evicted_keys_total"}  # see test_sizes.py
+    assert listed == set(re.findall(r"^# TYPE shardkv_(\w+)", world.web.get("/metrics"), re.M)) | only_with_a_size
 
 
 @needs_prometheus
