@@ -49,7 +49,7 @@ class RedisConnectionState:
     @property
     def only_listens(self) -> bool:
         """Whether it is subscribed in RESP2, where the reply to another command would look like a message."""
-        return self.link.is_subscribed and self.protocol == 2
+        return self.subscriber.count > 0 and self.protocol == 2
 
     def answer_ping(self, words: Words) -> bytes | str | list[bytes]:
         """PING [text]"""
