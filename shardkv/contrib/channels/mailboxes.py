@@ -29,6 +29,10 @@ class ChannelMailboxes:
         """With the time of their arrival. No entry is empty."""
         self._waiters: dict[str, set[asyncio.Future[None]]] = {}
 
+    def __contains__(self, channel: str) -> bool:
+        """Return whether a channel has a message, which may have expired."""
+        return channel in self._messages
+
     def add(self, messages: Iterable[tuple[str, bytes]]) -> list[str]:
         """Add messages to their channels. Return the channel of each one that was dropped because it is full."""
         now = time.monotonic()

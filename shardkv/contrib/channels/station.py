@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack
 from typing import Any, TypeVar
+from weakref import WeakValueDictionary
 
 from shardkv.client.aio.client import AsyncClient
 from shardkv.contrib.channels.format import LayerKeys, decode_envelope, encode_envelope, process_of
@@ -62,8 +63,9 @@ class ChannelStation:
         self._next_warning_at = 0.0
         self._subscribing = asyncio.Lock()
         self._listener: asyncio.Task[None] | None = None
-        self._pops: set[asyncio.Task[bool]] = set()
-        """An event loop refers to its tasks only weakly."""
+        self._fetching: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._pops: dict[str, asyncio.Task[bool]] = {}
+        """The pop in progress of each normal channel."""
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._serve, name="shardkv-channels", daemon=True)
         self._thread.start()
@@ -188,14 +190,20 @@ class ChannelStation:
     # Normal channels
 
     async def fetch(self, channel: str) -> None:
-        """Move the next message of a normal channel to its mailbox. Wait for one, also through an outage."""
-        while True:
-            try:
-                await self._fetch(channel)
-                return
-            except (TryAgain, OutcomeUnknown, CursorExpired) as error:
-                log.warning("channel_not_read channel=%r reason=%r", channel, error.message)
-                await asyncio.sleep(RETRY_PAUSE_S)
+        """Wait until the mailbox of a normal channel has a message, also through an outage.
+
+        Callers take turns. Otherwise one could wait for the cluster while a cancelled one leaves it a message here.
+        """
+        async with self._fetching.setdefault(channel, asyncio.Lock()):
+            if channel in self._pops:
+                await asyncio.wait([self._pops[channel]])
+            while channel not in self.mailboxes:
+                try:
+                    await self._fetch(channel)
+                    return
+                except (TryAgain, OutcomeUnknown, CursorExpired) as error:
+                    log.warning("channel_not_read channel=%r reason=%r", channel, error.message)
+                    await asyncio.sleep(RETRY_PAUSE_S)
 
     async def _fetch(self, channel: str) -> None:
         prefix = self._keys.messages_of(channel)
@@ -204,9 +212,7 @@ class ChannelStation:
             while True:
                 keys = [key async for key in self._db.scan(prefix=prefix, keys_only=True, limit=CANDIDATES)]
                 for key in keys:
-                    popping = asyncio.create_task(self._pop(key))
-                    self._pops.add(popping)
-                    popping.add_done_callback(self._pops.discard)
+                    popping = self._pops[channel] = asyncio.create_task(self._pop(channel, key))
                     if await asyncio.shield(popping):
                         return
                 if keys:
@@ -218,9 +224,12 @@ class ChannelStation:
                 while not any(event.kind == "put" for event in await watch.poll()):
                     pass
 
-    async def _pop(self, key: bytes) -> bool:
+    async def _pop(self, channel: str, key: bytes) -> bool:
         """Take a message, unless another receiver was first. It reaches the mailbox even if its caller is cancelled."""
-        data = await self._db.pop(key)
+        try:
+            data = await self._db.pop(key)
+        finally:
+            del self._pops[channel]
         if data is not None:
             self._deliver([data])
         return data is not None

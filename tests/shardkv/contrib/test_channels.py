@@ -5,6 +5,7 @@ import itertools
 import os
 import subprocess
 import sys
+import threading
 from pathlib import Path
 
 import pytest
@@ -124,6 +125,29 @@ async def test_a_cancelled_receive_loses_nothing(new_layer, is_normal):
         if not receiving.cancel():
             received.append(receiving.result()["n"])
     assert sorted(received + await numbers(layer, channel, 10 - len(received))) == list(range(10))
+
+
+async def test_a_message_on_its_way_to_a_cancelled_receive_reaches_the_next(new_layer, monkeypatch):
+    layer = new_layer()
+    pop = layer._station._db.pop
+    popped = threading.Event()
+    answered = threading.Event()
+
+    async def slow_pop(key):
+        data = await pop(key)
+        popped.set()
+        await asyncio.to_thread(answered.wait, 60)
+        return data
+
+    monkeypatch.setattr(layer._station._db, "pop", slow_pop)
+    await layer.send("work", {"n": 1})
+    first = asyncio.ensure_future(layer.receive("work"))
+    await asyncio.to_thread(popped.wait, 60)
+    first.cancel()
+    second = asyncio.ensure_future(layer.receive("work"))
+    await layer.group_add("any", "work")  # by now, it has found its mailbox empty
+    answered.set()
+    assert await asyncio.wait_for(second, 20) == {"n": 1}
 
 
 async def test_a_normal_channel_has_a_capacity(new_layer, caplog):
