@@ -20,6 +20,9 @@ from typing import Any
 
 __all__ = ["register"]
 
+_SCHEMES = ("shardkv", "shardkvs")
+_TRANSPORT = "shardkv.contrib.celery.transport:ShardKVTransport"
+
 
 def register() -> None:
     """Let Celery and kombu use `shardkv://` and `shardkvs://` URLs.
@@ -30,10 +33,13 @@ def register() -> None:
 
     from celery.app.backends import BACKEND_ALIASES
     from celery.signals import worker_init
+    from kombu.transport import TRANSPORT_ALIASES
 
-    from shardkv.contrib.celery.plugin import SCHEMES  # the import adds the transport
+    from shardkv.contrib.celery.urls import let_kombu_mask_urls
 
-    for scheme in SCHEMES:
+    let_kombu_mask_urls()
+    for scheme in _SCHEMES:
+        TRANSPORT_ALIASES[scheme] = _TRANSPORT
         BACKEND_ALIASES[scheme] = "shardkv.contrib.celery.results:ShardKVResultBackend"
     worker_init.connect(_allow_mingle)
     if "celery.worker.consumer" in sys.modules:  # a green worker loads its transport after `worker_init`

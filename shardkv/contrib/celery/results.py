@@ -26,7 +26,7 @@ from shardkv.client.blocking.client import Client
 from shardkv.contrib.celery.chords import ChordProgress
 from shardkv.contrib.celery.result_options import read_options
 from shardkv.contrib.celery.result_values import ResultValues
-from shardkv.contrib.celery.urls import masked
+from shardkv.contrib.celery.urls import let_kombu_mask_urls, masked
 from shardkv.contrib.clients import shared_client
 from shardkv.errors import OutcomeUnknown, TryAgain
 from shardkv.server.logs import event
@@ -34,15 +34,15 @@ from shardkv.units import counted
 
 log = logging.getLogger(__name__)
 
-WORKER_TIMEOUT_S = 30.0
+DEFAULT_TIMEOUT_S = 30.0
 """Far longer than a failover: Celery fails a task whose result it cannot store."""
-CALLER_TIMEOUT_S = 10.0
-"""For programs that send tasks or read results. Longer than a failover, but far below the limit of a web request."""
+SENDING_TIMEOUT_S = 15.0
+"""For the `delay` of a chord outside a worker, as in the broker. It is below the limit of a web request."""
 POLL_INTERVAL_MIN_S = 0.002
 POLL_SHARE = 0.1
 """A waiter pauses for this share of the time that it has waited, so polling adds at most that much to its wait."""
 POLL_TIMEOUT_S = 2.0
-"""Of each read of a waiter. During an outage, it notices its own timeout at most this late."""
+"""Of a waiter's read, unless the last one has failed. In an outage, it notices its own timeout at most this late."""
 
 Meta = dict[str, Any]
 """Celery's record of a task: its `status`, `result` and more."""
@@ -63,15 +63,15 @@ class ShardKVResultBackend(KeyValueStoreBackend):
             raise ImproperlyConfigured("The result backend needs a URL, such as shardkv://127.0.0.1:7400.")
         self._options = read_options(app.conf)
         timeout_s = self._options.timeout_s
-        self._worker_db = shared_client(url, timeout=WORKER_TIMEOUT_S if timeout_s is None else timeout_s)
-        self._caller_db = shared_client(url, timeout=CALLER_TIMEOUT_S if timeout_s is None else timeout_s)
+        self._db = shared_client(url, timeout=DEFAULT_TIMEOUT_S if timeout_s is None else timeout_s)
+        self._values = ResultValues(self._db, root=self.task_keyprefix.decode())
+        let_kombu_mask_urls()  # with another broker, nothing has called `register`
 
     @property
-    def _db(self) -> Client[bytes]:
-        return self._caller_db if get_current_worker_task() is None else self._worker_db
-
-    def _values(self, db: Client[bytes]) -> ResultValues:
-        return ResultValues(db, root=self.task_keyprefix.decode())
+    def _sending_db(self) -> Client[bytes]:
+        if self._options.timeout_s is None and get_current_worker_task() is None:
+            return shared_client(self.url, timeout=SENDING_TIMEOUT_S)
+        return self._db
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
@@ -85,18 +85,17 @@ class ShardKVResultBackend(KeyValueStoreBackend):
     # Keys and values
 
     def get(self, key: bytes) -> bytes | None:
-        return self._values(self._db).get(key)
+        return self._values.get(key)
 
     def mget(self, keys: list[bytes]) -> list[bytes | None]:
         found = self._db.get_many(keys)
-        values = self._values(self._db)
-        return [values.expand(key, found[key]) for key in keys]
+        return [self._values.expand(key, found[key]) for key in keys]
 
     def set(self, key: bytes, value: bytes | str) -> None:
-        self._values(self._db).put(key, value, self._ttl())
+        self._values.put(key, value, self._ttl())
 
     def delete(self, key: bytes) -> None:
-        self._values(self._db).delete(key)
+        self._values.delete(key)
 
     def _ttl(self, setting: str | None = None) -> float | None:
         """Return the seconds in `setting`, by default those in `result_expires`. None: never."""
@@ -109,7 +108,7 @@ class ShardKVResultBackend(KeyValueStoreBackend):
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
         meta["task_id"] = task_id.decode() if isinstance(task_id, bytes) else task_id
         ttl = self._ttl("result_failure_expires" if state == states.FAILURE else None)
-        self._values(self._worker_db).put(self.get_key_for_task(task_id), self.encode(meta), ttl, self._is_success)
+        self._values.put(self.get_key_for_task(task_id), self.encode(meta), ttl, self._is_success)
         return result
 
     def _is_success(self, data: bytes) -> bool:
@@ -140,10 +139,11 @@ class ShardKVResultBackend(KeyValueStoreBackend):
         """
         waiting: dict[str, bytes | None] = dict.fromkeys(task_ids)
         started = time.monotonic()
+        read_s = POLL_TIMEOUT_S
         for iteration in itertools.count(1):
             outage = None
             try:
-                changes = self._read_changes(waiting, None if max_iterations else POLL_TIMEOUT_S)
+                changes = self._read_changes(waiting, None if max_iterations else read_s)
             except TryAgain as error:
                 if max_iterations:
                     raise
@@ -163,15 +163,16 @@ class ShardKVResultBackend(KeyValueStoreBackend):
             left_s = math.inf if timeout is None else timeout - waited_s
             if left_s <= 0:
                 raise self.TimeoutError(f"{counted(len(waiting), 'task')} not ready after {timeout} s.") from outage
+            # Large results may need longer than one read gets, however often it is repeated.
+            read_s = max(POLL_TIMEOUT_S, 0 if outage is None else min(2 * read_s, left_s, self._db._timeout_s))
             time.sleep(min(max(waited_s * POLL_SHARE, POLL_INTERVAL_MIN_S), interval or 0.5, left_s))
 
     def _read_changes(self, seen: dict[str, bytes | None], timeout: float | None) -> list[tuple[str, Meta]]:
         """Return the tasks whose stored record differs from that in `seen`, and update it."""
         ids = {self.get_key_for_task(task_id): task_id for task_id in seen}
-        values = self._values(self._db)
         found = self._db.get_many(ids, timeout=timeout)
         # `seen` changes only after the last read, which may fail.
-        changed = {key: values.expand(key, stored) for key, stored in found.items() if stored != seen[ids[key]]}
+        changed = {key: self._values.expand(key, stored) for key, stored in found.items() if stored != seen[ids[key]]}
         changes = []
         for key, data in changed.items():
             seen[ids[key]] = found[key]
@@ -189,18 +190,18 @@ class ShardKVResultBackend(KeyValueStoreBackend):
         # The header of a generator must stay lazy, and its results stay flat, as with Celery's Redis backend.
         is_nested = not isinstance(results, _regen) and any(isinstance(result, GroupResult) for result in results)
         header = self.encode(self.app.GroupResult(*header_result_args).as_tuple()) if is_nested else None
-        self._chord(group_id, self._db).start(header)
+        self._chord(group_id, self._sending_db).start(header)
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        self._chord(group_id, self._db).set_size(chord_size)
+        self._chord(group_id, self._sending_db).set_size(chord_size)
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
-        self._chord(chord_id, self._db).add_task()
+        self._chord(chord_id, self._sending_db).add_task()
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         if not (request.group and request.id):
             return
-        chord = self._chord(request.group, self._worker_db)
+        chord = self._chord(request.group, self._db)
         outcome = self.encode([request.group_index, request.id, state, self.encode_result(result, state)])
         retry = getattr(self, "_ensure_retryable", operator.call)  # Celery 5.5 retries only results
         retry(chord.record, request.id, request.group_index, outcome)

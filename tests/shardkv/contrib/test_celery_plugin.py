@@ -1,8 +1,10 @@
 """Celery knows shardkv's URLs by the entry points alone. After a change of pyproject.toml, install shardkv again."""
 
 import os
+import runpy
 import subprocess
 import sys
+from importlib.util import find_spec
 
 import pytest
 from kombu.utils import url as kombu_urls
@@ -17,7 +19,8 @@ import celery
 other = celery.Celery(broker="memory://", backend="cache+memory://")
 assert other.connection().transport and other.backend
 loaded = {name for name in sys.modules if name.startswith("shardkv")}
-assert len(loaded) <= 6, f"A program with another broker has loaded {loaded}."
+assert len(loaded) <= 5, f"A program with another broker has loaded {loaded}."
+assert sys.modules["kombu.utils.url"].sanitize_url.__module__ == "kombu.utils.url"
 
 os.environ["CELERY_BROKER_URL"] = os.environ["CELERY_RESULT_BACKEND"] = sys.argv[1]
 app = celery.Celery()
@@ -38,6 +41,13 @@ def run(directory, *words):
 @pytest.mark.long
 def test_a_url_in_the_environment_is_enough(tmp_path):
     assert run(tmp_path, "-c", PROGRAM, URL).split() == ["ShardKVTransport", "ShardKVResultBackend"]
+
+
+def test_the_entry_point_loads_with_a_kombu_that_has_changed(monkeypatch):
+    """kombu does not catch its errors, so they would stop every program that imports kombu."""
+    monkeypatch.delattr("kombu.transport.TRANSPORT_ALIASES")
+    monkeypatch.delattr("kombu.utils.url.sanitize_url")
+    assert runpy.run_path(find_spec("shardkv.contrib.celery.plugin").origin)["NO_SERIALIZER"][:2] == (None, None)
 
 
 @pytest.mark.long

@@ -14,7 +14,7 @@ from celery import states
 from celery.app.task import Context
 from celery.exceptions import ChordError, TimeoutError
 
-from shardkv import Limits, TryAgain, UnsupportedFormat
+from shardkv import DeadlineExceeded, Limits, TryAgain, UnsupportedFormat
 from shardkv.contrib.celery import result_options
 from shardkv.contrib.celery.chords import ChordProgress
 from shardkv.contrib.celery.result_values import ResultValues
@@ -333,11 +333,29 @@ def test_every_option_of_the_redis_backend_is_known():
 
 
 @pytest.mark.parametrize("options", [{}, {"retry_policy": {"timeout": 0.01}}], ids=["default", "retry_policy"])
-def test_a_caller_does_not_wait_as_long_as_a_worker(new_world, monkeypatch, options):
-    monkeypatch.setattr("shardkv.contrib.celery.results.WORKER_TIMEOUT_S", 3600)
-    monkeypatch.setattr("shardkv.contrib.celery.results.CALLER_TIMEOUT_S", 3600 if options else 0.01)
+def test_sending_a_chord_does_not_wait_as_long_as_a_worker(new_world, monkeypatch, options):
+    monkeypatch.setattr("shardkv.contrib.celery.results.DEFAULT_TIMEOUT_S", 3600)
+    monkeypatch.setattr("shardkv.contrib.celery.results.SENDING_TIMEOUT_S", 3600 if options else 0.01)
     world = new_world(f"shardkv://127.0.0.1:{free_port()}", result_backend_transport_options=options)
     with pytest.raises(TryAgain):
         world.app.backend.apply_chord(("group-id", []), None)
     with pytest.raises(TryAgain):
-        world.app.AsyncResult("id").ready()
+        world.app.backend.set_chord_size("group-id", 1)
+
+
+def test_a_read_waits_as_long_as_in_0_4_0(world):
+    assert world.app.backend._db._timeout_s == 30
+
+
+def test_a_waiter_gets_results_that_take_long_to_read(world, monkeypatch):
+    backend = world.app.backend
+    backend.mark_as_done("id", 1)
+    get_many = backend._db.get_many
+
+    def slow_get_many(keys, timeout):
+        if timeout < 10:
+            raise DeadlineExceeded("The answer is still on its way.")
+        return get_many(keys)
+
+    monkeypatch.setattr(backend._db, "get_many", slow_get_many)
+    assert world.app.AsyncResult("id").get(timeout=15) == 1
