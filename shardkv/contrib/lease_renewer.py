@@ -84,7 +84,7 @@ class LeaseRenewer:
                 self._start()
             except OSError as error:
                 self._stop()
-                self._start_at = time.monotonic() + START_AGAIN_S
+                self._start_at = time.monotonic() + (START_AGAIN_S if _has_interpreter() else float("inf"))
                 hint = "Until it runs, a task that holds the GIL for longer than its lease may run twice."
                 log.warning(event("lease_renewer_not_started", error=error, hint=hint))
 
@@ -106,6 +106,8 @@ class LeaseRenewer:
             self._stop()
 
     def _start(self) -> None:
+        if not _has_interpreter():
+            raise OSError("this program has no Python interpreter to start")
         # The worker may have found shardkv through a change of `sys.path`.
         paths = [os.environ.get("PYTHONPATH"), str(Path(__file__).parents[2])]
         self._process = subprocess.Popen(
@@ -135,6 +137,11 @@ class LeaseRenewer:
             process.wait()
             with suppress(OSError):
                 process.stdin.close()
+
+
+def _has_interpreter() -> bool:
+    """In a program that a tool such as PyInstaller has bundled, `sys.executable` would start another worker."""
+    return bool(sys.executable) and not getattr(sys, "frozen", False)
 
 
 def main() -> None:

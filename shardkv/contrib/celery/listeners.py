@@ -20,6 +20,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from celery import current_app
@@ -27,7 +28,7 @@ from msgspec.structs import replace
 
 from shardkv.client.blocking.client import Client
 from shardkv.contrib.celery.envelopes import reference_in
-from shardkv.contrib.celery.outages import OUTAGES, retried
+from shardkv.contrib.celery.outages import OUTAGES, RETRY_PAUSE_S, retried
 from shardkv.contrib.celery.parts import MessageParts
 from shardkv.contrib.celery.routes import BindingTable, MailboxTerms, MessageBox, StoredBinding
 from shardkv.errors import CursorExpired, UnsupportedFormat
@@ -72,7 +73,7 @@ def publish(db: Client[bytes], topic: str, payload: bytes) -> None:
 class TopicListener:
     """Collects the messages of one temporary queue in this process, from its first binding on.
 
-    Like a mailbox, it expires once it has had no consumer for as long as its bindings last.
+    Like a mailbox, it expires once it has had no consumer for `binding_ttl`.
     """
 
     def __init__(self, db: Client[bytes], table: BindingTable, prefix: str, queue: str, terms: MailboxTerms) -> None:
@@ -80,6 +81,10 @@ class TopicListener:
         self._table = table
         self._prefix = prefix
         self._terms = terms
+        self._keep_s = min(max(terms.message_ttl, KEEP_MIN_S), KEEP_MAX_S)
+        self._renewal_interval_s = terms.binding_ttl / 3
+        # Publishers skip a listener without a binding, so that must outlast each pause from which it can catch up.
+        self._stored_terms = replace(terms, binding_ttl=max(terms.binding_ttl, self._keep_s + self._renewal_interval_s))
         self._own_name = f"{queue}.{secrets.token_hex(8)}"
         self._bindings: dict[str, StoredBinding] = {}
         """By the key that they would have under the name of the queue."""
@@ -103,7 +108,8 @@ class TopicListener:
             topic = topic_name(self._prefix + binding.exchange, routing_key)
             self._topic = self._topic or topic
             # Further bindings use the mailbox, or a message that matches two of them could arrive twice.
-            row = replace(binding, queue=self._own_name, topic=topic if topic == self._topic else "")
+            topic = topic if topic == self._topic else ""
+            row = replace(binding, queue=self._own_name, mailbox=self._stored_terms, topic=topic)
             self._bindings[binding.key] = row
         self._start()
         self._table.add(row)
@@ -163,8 +169,8 @@ class TopicListener:
             return
         key = topic_key(self._topic)
         mail = MessageBox(self._db, self._prefix + self._own_name, self._terms).prefix.encode()
-        keep_s = min(max(self._terms.message_ttl, KEEP_MIN_S), KEEP_MAX_S)
-        self._watches = self._db._watch_set([(key, key + b"\0"), (mail, next_prefix(mail))], keep=keep_s, timeout=None)
+        spans = [(key, key + b"\0"), (mail, next_prefix(mail))]
+        self._watches = self._db._watch_set(spans, keep=self._keep_s, timeout=None)
         threading.Thread(target=self._run, args=[self._watches], name="shardkv-celery-listen", daemon=True).start()
 
     def _stop(self) -> None:
@@ -176,14 +182,16 @@ class TopicListener:
             watches.close()
 
     def _run(self, watches: Any) -> None:
-        interval_s = self._terms.binding_ttl / 3
-        renew_at = time.monotonic() + interval_s
+        renew_at = time.monotonic() + self._renewal_interval_s
         try:
             while watches is self._watches:
                 self._receive(watches, until=renew_at)
                 if time.monotonic() >= renew_at and watches is self._watches:
-                    renew_at = time.monotonic() + interval_s
-                    self._renew_or_expire()
+                    try:
+                        renew_at = time.monotonic() + self._renewal_interval_s
+                        self._renew_or_expire()
+                    except OUTAGES:
+                        renew_at = time.monotonic() + RETRY_PAUSE_S
         except Exception as error:  # noqa: BLE001
             if watches is self._watches:
                 self._stop()
@@ -219,12 +227,14 @@ class TopicListener:
             if not self._consumers and time.monotonic() > self._used_at + self._terms.binding_ttl:
                 self._stop()
                 return
-        with suppress(*OUTAGES):  # the next round tries again, before they expire
-            self._renew()
+        self._renew()
 
     def _renew(self) -> None:
-        for row in list(self._bindings.values()):
-            self._table.add(row)
+        for key, row in list(self._bindings.items()):
+            self._table.renew(row, is_wanted=partial(self._is_bound, key))
+
+    def _is_bound(self, key: str) -> bool:
+        return self._watches is not None and key in self._bindings
 
     def _add(self, messages: list[bytes | Exception]) -> None:
         with self._changed:
@@ -241,4 +251,7 @@ def whole_mail(db: Client[bytes], payload: bytes) -> bytes:
     reference = reference_in(payload)
     if reference is None:
         return payload
-    return retried(lambda: MessageParts(db, "").read(reference), "read") or payload
+    whole = retried(lambda: MessageParts(db, "").read(reference), "read")
+    if whole is None:
+        log.warning(event("messages_missed", reason="The parts of a large message have expired."))
+    return whole or payload

@@ -18,7 +18,9 @@ OUTAGES = (TryAgain, OutcomeUnknown)
 RETRY_PAUSE_S = 0.5
 PROBE_TIMEOUT_S = 0.5
 OPEN_S = 10.0
-"""How long a breaker stays open. Celery's three retries take about four seconds."""
+"""How long a breaker stays open after a failure. Celery's three retries take about four seconds."""
+OPEN_MAX_S = 60.0
+"""After this long, a call gets its whole timeout again. The cluster may be back, but too slow for the short reads."""
 
 Result = TypeVar("Result")
 
@@ -48,15 +50,20 @@ class OutageBreaker:
     def __init__(self, db: Client[bytes]) -> None:
         self._db = db
         self._open_until = -math.inf
+        self._opened_at = -math.inf
 
     def call(self, place: str, call: Callable[[], Result]) -> Result:
         """Return the result of `call`. `place`: a key in the shard that it needs."""
+        is_open = time.monotonic() < self._open_until
         try:
-            if time.monotonic() < self._open_until:
+            if is_open:
                 self._db.exists(place, timeout=PROBE_TIMEOUT_S)
             return call()
         except OUTAGES:
-            self._open_until = time.monotonic() + OPEN_S
+            now = time.monotonic()
+            if not is_open:
+                self._opened_at = now
+            self._open_until = min(now + OPEN_S, self._opened_at + OPEN_MAX_S)
             raise
 
     def ping(self, timeout_s: float | None) -> None:

@@ -15,12 +15,13 @@ Invariant: the parts of a task are deleted only on that proof. They have no TTL,
 from __future__ import annotations
 
 import secrets
+from collections.abc import Callable
 from typing import Any
 from urllib.parse import quote
 
 from shardkv.client.blocking.client import Client
 from shardkv.contrib.celery.envelopes import MARK_BYTES, PartsReference, encode_reference, marked
-from shardkv.errors import DeadlineExceeded
+from shardkv.errors import DeadlineExceeded, ValueTooLarge
 from shardkv.limits import DEFAULT_LIMITS
 
 WHOLE_BYTES_MAX = DEFAULT_LIMITS.value_bytes_max - MARK_BYTES - 64
@@ -33,15 +34,16 @@ UPLOAD_TTL_S = 600.0
 class MessageParts:
     """The parts of the large messages of one task queue, by its stored name. With "": those of mailboxes and topics."""
 
-    def __init__(self, db: Client[bytes], queue: str) -> None:
+    def __init__(self, db: Client[bytes], queue: str, part_bytes: int = PART_BYTES) -> None:
         self._db = db
+        self._part_bytes = part_bytes
         self._queue = queue
         self._prefix = f"celery-parts:{{{quote(queue, safe='@/')}}}:"
 
     def put_job(self, payload: bytes, *, is_marked: bool, delay: float, priority: int) -> None:
         """Store the parts of a task's message, and then its job."""
         self.sweep()  # the queue may have no worker that does it
-        reference = _new_reference(payload)
+        reference = self._new_reference(payload)
         upload = self._upload_key(reference.id)
         self._db.put(upload, b"", ttl=UPLOAD_TTL_S)
         for number in range(reference.count):
@@ -63,14 +65,14 @@ class MessageParts:
 
     def put_expiring(self, payload: bytes, ttl: float) -> bytes:
         """Store the parts of a message for a mailbox or topic, and return its reference."""
-        reference = _new_reference(payload)
+        reference = self._new_reference(payload)
         for number in range(reference.count):
             self._put_part(reference, number, payload, ttl=ttl + UPLOAD_TTL_S)
         return encode_reference(reference)
 
     def _put_part(self, reference: PartsReference, number: int, payload: bytes, ttl: float | None) -> None:
-        start = number * PART_BYTES
-        self._db.put(self._part_key(reference.id, number), payload[start : start + PART_BYTES], ttl=ttl)
+        start = number * self._part_bytes
+        self._db.put(self._part_key(reference.id, number), payload[start : start + self._part_bytes], ttl=ttl)
 
     def read(self, reference: PartsReference) -> bytes | None:
         """Return the message, or None if a part is missing."""
@@ -100,6 +102,16 @@ class MessageParts:
     def _upload_key(self, id: str) -> str:
         return f"{self._prefix}{id}:upload"
 
+    def _new_reference(self, payload: bytes) -> PartsReference:
+        return PartsReference(id=secrets.token_hex(16), count=-(-len(payload) // self._part_bytes))
 
-def _new_reference(payload: bytes) -> PartsReference:
-    return PartsReference(id=secrets.token_hex(16), count=-(-len(payload) // PART_BYTES))
+
+def store_in_any_size(payload: bytes, store: Callable[[int | None], object]) -> None:
+    """Call `store` with the size of a part, or with None for a whole message.
+
+    A cluster may have a lower limit for values than the default. Only its refusal tells that.
+    """
+    try:
+        store(PART_BYTES if len(payload) > WHOLE_BYTES_MAX else None)
+    except ValueTooLarge as refusal:
+        store(min(PART_BYTES, refusal.detail.get("limit", PART_BYTES)))

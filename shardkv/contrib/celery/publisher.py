@@ -6,9 +6,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from shardkv.contrib.celery import listeners, parts
+from shardkv.contrib.celery import listeners
 from shardkv.contrib.celery.envelopes import marked
-from shardkv.contrib.celery.parts import MessageParts
+from shardkv.contrib.celery.parts import MessageParts, store_in_any_size
 from shardkv.contrib.celery.routes import MessageBox, StoredBinding, exchange_prefix
 
 if TYPE_CHECKING:
@@ -61,22 +61,32 @@ def publish_to_exchange(
 
 def _put_job(transport: ShardKVTransport, stored_name: str, message: OutgoingMessage, *, is_marked: bool) -> None:
     queue = transport.stored_queue(stored_name)
-    put: Callable[..., object]
-    if len(message.payload) > parts.WHOLE_BYTES_MAX:
-        put = partial(MessageParts(transport.db, stored_name).put_job, message.payload, is_marked=is_marked)
-    else:
-        put = partial(queue.put, marked(message.payload) if is_marked else message.payload)
-    transport.guarded(queue._keys.move.decode(), partial(put, delay=message.delay_s, priority=message.priority))
+
+    def store(part_bytes: int | None) -> None:
+        put: Callable[..., object]
+        if part_bytes is None:
+            put = partial(queue.put, marked(message.payload) if is_marked else message.payload)
+        else:
+            parts = MessageParts(transport.db, stored_name, part_bytes)
+            put = partial(parts.put_job, message.payload, is_marked=is_marked)
+        transport.guarded(queue._keys.move.decode(), partial(put, delay=message.delay_s, priority=message.priority))
+
+    store_in_any_size(message.payload, store)
 
 
 def _put_mail(transport: ShardKVTransport, boxes: list[MessageBox], topics: set[str], message: OutgoingMessage) -> None:
     db = transport.db
-    payload = message.payload
-    if len(payload) > parts.WHOLE_BYTES_MAX and (boxes or topics):
-        ttl_s = max((box.terms.message_ttl for box in boxes), default=0)
-        payload = MessageParts(db, "").put_expiring(payload, ttl_s)
-    payload = marked(payload)
-    for topic in topics:
-        transport.guarded(listeners.topic_key(topic).decode(), partial(listeners.publish, db, topic, payload))
-    for box in boxes:
-        transport.guarded(box.prefix, partial(box.put, payload, ttl=message.ttl_s))
+
+    def store(part_bytes: int | None) -> None:
+        payload = message.payload
+        if part_bytes is not None:
+            ttl_s = max((box.terms.message_ttl for box in boxes), default=0)
+            payload = MessageParts(db, "", part_bytes).put_expiring(payload, ttl_s)
+        payload = marked(payload)
+        for topic in topics:  # first, since their values are the largest: a refusal precedes every delivery
+            transport.guarded(listeners.topic_key(topic).decode(), partial(listeners.publish, db, topic, payload))
+        for box in boxes:
+            transport.guarded(box.prefix, partial(box.put, payload, ttl=message.ttl_s))
+
+    if boxes or topics:
+        store_in_any_size(message.payload, store)

@@ -16,6 +16,7 @@ can read each other's bindings. A program with a prefix *inherits* what those of
 
 from __future__ import annotations
 
+import logging
 import secrets
 import time
 from collections.abc import Callable, Mapping
@@ -28,6 +29,9 @@ from msgspec.structs import replace
 
 from shardkv.client.blocking.client import Client
 from shardkv.errors import ConditionFailed
+from shardkv.server.logs import event
+
+log = logging.getLogger(__name__)
 
 FORMAT = 2
 DEFAULT_EXCHANGE = "amq.default"
@@ -90,12 +94,24 @@ class BindingTable:
         self._inherits = inherits
 
     def add(self, binding: StoredBinding) -> None:
-        """Store a binding, or renew it."""
         ttl = None if binding.mailbox is None else binding.mailbox.binding_ttl
         for row in self._rows(binding):
             self._db.put(row.key, msgspec.json.encode(row), ttl=ttl)
         if self._inherits and binding.mailbox is None:
             self._adopt(binding.key)
+
+    def renew(self, binding: StoredBinding, is_wanted: Callable[[], bool]) -> None:
+        """Restart the TTL of a binding. If it has expired, as in a long freeze or outage, say so and store it again.
+
+        `is_wanted` tells whether it should still exist: another thread may have removed it.
+        """
+        terms = binding.mailbox
+        if terms is None or all(self._db.expire(row.key, terms.binding_ttl) for row in self._rows(binding)):
+            return
+        if is_wanted():
+            reason = "Its binding had expired, so publishers have skipped it."
+            log.warning(event("messages_missed", exchange=binding.exchange, queue=binding.queue, reason=reason))
+            self.add(binding)
 
     def _adopt(self, key: str) -> None:
         """End the inheritance of a task queue's old binding. It never expires, and other sites must stop using it."""

@@ -173,7 +173,7 @@ class ShardKVTransport(virtual.Transport):
 
     def renew_bindings(self, queue: str) -> None:
         for binding in self.bindings_of(queue):
-            self.bindings.add(binding)
+            self.bindings.renew(binding, is_wanted=partial(self._bound.__contains__, binding.key))
 
     # Listeners
 

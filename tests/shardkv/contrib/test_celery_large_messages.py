@@ -1,11 +1,14 @@
 """Messages of Celery that exceed one value. Most tests lower that limit."""
 
+from functools import partial
+
 import pytest
 from kombu import Queue
 
-from shardkv import DeadlineExceeded
-from shardkv.contrib.celery import parts
+from shardkv import DeadlineExceeded, Limits
+from shardkv.contrib.celery import listeners, parts
 from shardkv.contrib.celery.parts import MessageParts
+from shardkv.contrib.clients import shared_client
 from tests.shardkv.contrib.kombu_calls import COMMANDS, TASKS, as_of_old_publisher, consume, counts, publish
 from tests.worlds.waiting import until
 
@@ -72,6 +75,26 @@ def test_mailboxes_and_topics_take_large_messages_whose_parts_expire(connect, db
         publish(connection, BODY, **route)
         assert receive().payload == BODY
     assert [ttl < 1000 for _, _, ttl in db.scan(prefix="celery-parts:", with_ttl=True)] == [True] * 6
+
+
+@pytest.mark.parametrize("whole_bytes_max", [1500, parts.WHOLE_BYTES_MAX])
+def test_a_lower_limit_of_values_does_not_limit_messages(connect, monkeypatch, whole_bytes_max):
+    limited = partial(shared_client, limits=Limits(value_bytes_max=1000))
+    monkeypatch.setattr("shardkv.contrib.celery.transport.shared_client", limited)
+    monkeypatch.setattr(parts, "WHOLE_BYTES_MAX", whole_bytes_max)
+    connection = connect()
+    publish(connection, BODY)
+    assert TASKS(connection).get(no_ack=True).payload == BODY
+    receive = consume(connection, COMMANDS, no_ack=True)
+    publish(connection, BODY, exchange="celery.pidbox")
+    assert receive().payload == BODY
+
+
+def test_a_command_whose_parts_have_expired_is_logged(connect, db, caplog):
+    receive = consume(connect(), COMMANDS, no_ack=True)
+    listeners.publish(db, "celery.pidbox/", b'{"shardkv":2,"parts":{"id":"a1","count":2}}')
+    publish(connect(), "next", exchange="celery.pidbox")
+    assert (receive().payload, caplog.text.count("messages_missed")) == ("next", 1)
 
 
 def test_format_1_of_the_parts_is_read_and_a_missing_part_makes_a_dead_letter(connect, db):

@@ -1,7 +1,7 @@
 """How long a publisher of Celery waits for a cluster that is down."""
 
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from types import SimpleNamespace
 
 import pytest
@@ -40,6 +40,21 @@ def test_after_a_timeout_only_short_reads_wait_until_the_cluster_is_back(monkeyp
     breaker.call("a", lambda: db.request("write"))
     short = [(key, PROBE_TIMEOUT_S) for key in ("b", "ping", "a")]
     assert db.calls == [("write", None), *short, ("write", None), ("write", None)]
+
+
+def test_steady_calls_do_not_keep_a_breaker_open_on_a_cluster_that_is_only_slow(monkeypatch):
+    clock = SimpleNamespace(now=0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(outages, "time", clock)
+    db = FakeClient()  # it answers no short read in time
+    breaker = OutageBreaker(db)
+    with pytest.raises(DeadlineExceeded):
+        breaker.call("a", db.request)
+    written_at = []
+    for second in range(1, 63):
+        clock.now = second
+        with suppress(DeadlineExceeded):
+            written_at.append(breaker.call("a", clock.monotonic))
+    assert written_at == [60, 61, 62]
 
 
 @pytest.mark.long

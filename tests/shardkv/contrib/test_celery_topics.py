@@ -69,6 +69,23 @@ def test_a_listener_without_a_consumer_expires_and_a_consumer_revives_it(connect
     assert receive().payload == "ping"
 
 
+def test_the_binding_of_a_monitor_lasts_as_long_as_it_may_fall_behind(connect, db):
+    queue = Queue("celeryev.patient", EVENTS, "#", auto_delete=True, durable=False, message_ttl=600)
+    consume(connect(), queue, no_ack=True)
+    [(_, _, ttl)] = db.scan(prefix="celery-binding:{celeryev}:", with_ttl=True)
+    assert 600 < ttl <= 620
+
+
+@pytest.mark.parametrize("name", ["celeryev.stalled", "broadcast"])
+def test_a_consumer_whose_binding_has_expired_logs_the_gap(connect, db, monkeypatch, caplog, name):
+    monkeypatch.setattr("shardkv.contrib.celery.routes.BINDING_TTL_MIN_S", 0.6)
+    exchange = Exchange(name.partition(".")[0], "topic")
+    consume(connect(), Queue(name, exchange, "#", auto_delete=True, durable=False), no_ack=True)
+    db.delete_range(prefix="celery-binding:")  # as if its process had been frozen
+    until(lambda: db.count(prefix=f"celery-binding:{{{exchange.name}}}:"))
+    assert "messages_missed" in caplog.text
+
+
 def test_format_1_of_the_topics_and_format_2_of_the_bindings(connect, db):
     receive = consume(connect(), events("golden"), no_ack=True)
     message = as_of_old_publisher("stored")
