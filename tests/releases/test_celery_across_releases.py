@@ -7,7 +7,9 @@ import sys
 from contextlib import closing
 
 import pytest
+from celery import chord
 
+from tests.releases.mixed_cluster import MixedCluster
 from tests.shardkv.contrib.celery_world import ROOT, WAIT_S, CeleryWorld
 from tests.worlds.releases import FIFTH, release
 from tests.worlds.waiting import until
@@ -62,3 +64,17 @@ def test_commands_replies_events_broadcasts_and_tasks_cross_in_both_directions(
         late = "from both import app; app.send_task('note', ['late'], countdown=1)"
         subprocess.check_call([old.python, "-c", late], cwd=old.source, env=environment)
         until(lambda: world.runs("late") == 1, timeout_s=WAIT_S)
+
+
+def test_a_new_worker_runs_on_old_servers(tmp_path):
+    with closing(MixedCluster(tmp_path, partition="hash", nodes=1, routers=1, config="")) as cluster:
+        cluster.commit = FIFTH
+        cluster.start()
+        with closing(CeleryWorld(f"shardkv://{cluster.addresses[0]}", tmp_path)) as world:
+            world.start("new", "-P", "threads")
+            assert world.send("running_jobs").get(WAIT_S) == 0
+            assert chord([world.task("add", n, 0) for n in range(200)])(world.task("total")).get(4 * WAIT_S) == 19_900
+            assert world.send("length", "x" * 13_000_000).get(WAIT_S) == 13_000_000
+            assert world.app.control.ping(timeout=WAIT_S, limit=1) == [{"new@test": {"ok": "pong"}}]
+            until(lambda: world.db.count(prefix="celery-parts:") + world.db.count(prefix="queue:") == 0)
+            assert "task_may_run_again" not in world.log("new")
