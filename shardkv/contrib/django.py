@@ -7,6 +7,7 @@ Invariant: no call touches a key outside the prefix.
 
 from __future__ import annotations
 
+import logging
 import math
 import pickle
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -23,16 +24,18 @@ from django.utils.module_loading import import_string
 from shardkv.contrib.clients import shared_client
 from shardkv.contrib.django_lock import CacheLock
 from shardkv.contrib.django_outages import outages_of
-from shardkv.errors import ConditionFailed, ConfigError, InvalidArgument, InvalidNumber
+from shardkv.errors import ConditionFailed, ConfigError, InvalidArgument, InvalidNumber, ShardKVError
 from shardkv.globs import Glob
 from shardkv.transactions.blocking import Transaction
 from shardkv.units import LEAST, MOST, format_number, in_range, parse_number
+
+log = logging.getLogger(__name__)
 
 DEFAULT_PREFIX = "django:"
 CLIENT_OPTIONS = ("keyspace", "timeout", "user", "password", "ca_file", "direct", "connections_max", "limits")
 OWN_OPTIONS = ("prefix", "serializer", "IGNORE_EXCEPTIONS")
 CULLING_OPTIONS = ("MAX_ENTRIES", "CULL_FREQUENCY")
-"""Django reads these for every backend. They have no effect here: keys leave only by their timeout."""
+"""Django reads these for every backend. They have no effect here: the keyspace decides whether keys are evicted."""
 KEYS_PER_DELETE = 1000
 KEY_MARK = "Any-Key-7f3a9c"
 """Shows where the KEY_FUNCTION puts a key."""
@@ -101,7 +104,11 @@ class ShardKVCache(BaseCache):
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         stored_key = self._key(key, version)
-        data = self._attempt(lambda wait: self._db.get(stored_key, timeout=wait), None)
+        try:
+            data = self._attempt(lambda wait: self._db.get(stored_key, timeout=wait), None)
+        except ShardKVError as error:  # Django's sessions swallow it, and log the user out without a trace
+            log.warning("cache_read_failed reason=%r", error.message)
+            raise
         return default if data is None else self._serializer.loads(data)
 
     def has_key(self, key: Any, version: int | None = None) -> bool:

@@ -13,7 +13,7 @@ from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 from shardkv.client.blocking.client import Client
-from shardkv.errors import OutcomeUnknown, TryAgain
+from shardkv.errors import KeyspaceFull, OutcomeUnknown, TryAgain
 
 log = logging.getLogger("shardkv.contrib.django")
 
@@ -22,6 +22,7 @@ Result = TypeVar("Result")
 SHORT_TIMEOUT_SHARE = 0.05
 SHORT_PERIOD_S = 30.0
 """Only a call with the full timeout starts such a period. So it ends even on a cluster that is merely slow."""
+FULL_WARNING_PAUSE_S = 30.0
 
 
 class CacheOutages:
@@ -30,12 +31,18 @@ class CacheOutages:
     def __init__(self, timeout_s: float) -> None:
         self._short_timeout_s = timeout_s * SHORT_TIMEOUT_SHARE
         self._short_until = 0.0
+        self._quiet_until = 0.0
 
     def attempt(self, call: Callable[[float | None], Result], fallback: Result) -> Result:
         """Return the result of `call`, which takes a timeout, or `fallback` if the cluster is unavailable."""
         is_short = time.monotonic() < self._short_until
         try:
             return call(self._short_timeout_s if is_short else None)
+        except KeyspaceFull as error:  # it came at once, so the next calls need no short timeout
+            if time.monotonic() >= self._quiet_until:
+                self._quiet_until = time.monotonic() + FULL_WARNING_PAUSE_S
+                log.warning("cache_full reason=%r", error.message)
+            return fallback
         except (TryAgain, OutcomeUnknown) as error:
             if not is_short and time.monotonic() >= self._short_until:
                 self._short_until = time.monotonic() + SHORT_PERIOD_S

@@ -15,7 +15,7 @@ from unittest.mock import Mock, patch
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 
-from shardkv import Client, InvalidArgument, LockHeld, LockLost, RouterUnavailable, ShardUnavailable
+from shardkv import Client, InvalidArgument, KeyspaceFull, LockHeld, LockLost, RouterUnavailable, ShardUnavailable
 from shardkv.contrib import django_outages
 from shardkv.contrib.django import ShardKVCache
 from tests.worlds.ports import free_port
@@ -199,6 +199,15 @@ def test_an_outage_can_be_a_miss(caplog):
         cache.lock("k").acquire(blocking=False)
     with pytest.raises(RouterUnavailable):
         ShardKVCache(location, {"OPTIONS": {"timeout": 0.1}}).get("k")
+    assert "cache_read_failed" in caplog.text
+
+
+def test_a_write_without_room_is_no_outage(caplog):
+    outages = django_outages.CacheOutages(10)
+    call = Mock(side_effect=KeyspaceFull("No room."))
+    assert [outages.attempt(call, "ignored") for _ in range(2)] == ["ignored"] * 2
+    assert [each.args[0] for each in call.call_args_list] == [None, None]
+    assert caplog.messages == ["cache_full reason='No room.'"]
 
 
 def test_only_one_call_in_a_period_waits_for_the_whole_timeout(monkeypatch):

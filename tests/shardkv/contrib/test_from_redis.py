@@ -49,6 +49,10 @@ BEFORE = f"""{LOG_IN}
 double.apply_async((3,), task_id="tomorrow", countdown=86400)
 assert double.apply_async((1,), task_id="finished").get({WAIT_S}) == 2
 """
+WITH_A_PREFIX = """
+app.conf.broker_transport_options = {"global_keyprefix": "shop:"}
+double.apply_async((5,), task_id="prefixed")
+"""
 AFTER = f"""
 import sys
 from asgiref.sync import async_to_sync
@@ -56,7 +60,7 @@ from channels.layers import get_channel_layer
 from django.core.cache import cache
 
 print(*(SessionStore(key).get("user") for key in sys.argv[1:]))
-print(*(app.AsyncResult(id).get({WAIT_S}) for id in ("finished", "queued")), double.delay(4).get({WAIT_S}))
+print(*(app.AsyncResult(id).get({WAIT_S}) for id in ("finished", "queued", "prefixed")), double.delay(4).get({WAIT_S}))
 cache.set("page", "cached")
 async_to_sync(get_channel_layer().send)("room", {{"type": "sent"}})
 print(cache.get("page"), async_to_sync(get_channel_layer().receive)("room")["type"])
@@ -106,17 +110,19 @@ def test_sessions_results_and_queued_tasks_move(tmp_path):
         with site.worker():
             sessions += site.python("-c", IMPORTS + BEFORE).split()
         site.python("-c", IMPORTS + "double.apply_async((2,), task_id='queued')")
+        site.python("-c", IMPORTS + WITH_A_PREFIX)
 
         for command in blocks(page, "sh").splitlines():
             if command:
                 site.python("-m", *shlex.split(command))
+        site.deploy(blocks(page, "python"))
+        assert site.python("-c", blocks(page, "py").replace("mysite.celery", "mysite")) == "1 tasks moved\n"
         with redis.Redis("127.0.0.1", port) as old:
-            assert not old.exists("celery", "unacked")
+            assert not old.exists("celery", "shop:celery", "unacked")
             old.shutdown(nosave=True)
 
-        site.deploy(blocks(page, "python"))
         with site.worker(), Client(f"shardkv://{cluster.address}/site", timeout=WAIT_S) as db:
-            assert site.python("-c", IMPORTS + AFTER, *sessions).splitlines() == ["ann ann", "2 4 8", "cached sent"]
+            assert site.python("-c", IMPORTS + AFTER, *sessions).splitlines() == ["ann ann", "2 4 10 8", "cached sent"]
             until(lambda: db.queue("celery").counts().running == 0)
             assert db.queue("celery").counts().delayed == 1
             assert all(ttl < 15 * 86_400 for _, _, ttl in db.scan(prefix="session:", with_ttl=True))
