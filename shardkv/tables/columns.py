@@ -7,9 +7,10 @@ which handles every other case, and has the errors.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import date, datetime
 from itertools import repeat
-from operator import add, attrgetter, itemgetter
+from operator import add, itemgetter
 from typing import Any
 from uuid import UUID
 
@@ -24,14 +25,14 @@ _COLUMN_TYPES = {"datetime": list[datetime | None], "date": list[date | None], "
 _decode_document = msgspec.json.Decoder(dict[str, Any]).decode
 
 
-def id_column(table: TableSchema[Any], records: Sequence[object]) -> list[bytes] | None:
-    """Return `id_of` each record."""
-    fields = zip(table.key_names, table.declared.key, strict=True)
-    try:
-        columns = [encode_column([*map(attrgetter(name), records)], field.kind) for name, field in fields]
-    except InvalidArgument:
-        return None
-    return None if any(NONE in column for column in columns) else join_columns(columns, tag=table.declared.tag)
+def id_column(table: TableSchema[Any], keys: Sequence[tuple[Any, ...]]) -> list[bytes]:
+    """Return the `id` for the values of each key, of which there is at least one. Raises what `id` does."""
+    fields = zip(table.declared.key, zip(*keys, strict=True), strict=True)
+    with suppress(InvalidArgument):
+        columns = [encode_column(values, field.kind) for field, values in fields]
+        if not any(NONE in column for column in columns):
+            return join_columns(columns, tag=table.declared.tag)
+    return [*map(table.id, keys)]
 
 
 def position_columns(
@@ -44,7 +45,7 @@ def position_columns(
     try:
         documents = [*map(_decode_document, values)] if fields else []
         parts = {field: _parts_in(field, documents) for field in fields}
-    except (InvalidArgument, KeyError, ValueError, RecursionError):  # msgspec's errors are ValueErrors
+    except (InvalidArgument, KeyError, ValueError, RecursionError, msgspec.DecodeError):
         return None
     return {
         name: table.keys.position_column(name, index, [parts[field] for field in index.fields], record_ids)

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from copy import copy as shallow_copy
 from datetime import datetime
 from decimal import Decimal
+from functools import cached_property
 from operator import attrgetter
 from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar, Union
 
@@ -87,6 +88,8 @@ class RecordCodec(Generic[Record]):
             copy = self._decode(data)
         except (ValueError, msgspec.DecodeError) as error:
             raise InvalidArgument(f"This {name} has a wrong value: {error!s:.500}.") from None
+        if self._values_of(record) == self._values_of(copy):  # the usual case, without a Python call for each field
+            return data
         for field in self.fields:
             given, returned = getattr(record, field), getattr(copy, field)
             if not _is_same(given, returned):
@@ -96,20 +99,9 @@ class RecordCodec(Generic[Record]):
                 )
         return data
 
-    def encode_all(self, records: list[Record]) -> list[bytes] | None:
-        """Return what `encode` does for each record. None: some need `encode`, which may refuse them."""
-        if {*map(type, records)} != {self._type}:
-            return None
-        try:
-            may_lack_fields = dataclasses.is_dataclass(self._type) and hasattr(records[0], "__dict__")
-            if may_lack_fields and not all(map(set(self.fields).issubset, map(vars, records))):
-                return None  # see `_with_defaults`
-            values = [*map(self._encode, records)]
-            copies = [*map(self._decode, values)]
-            fields_of = attrgetter(*self.fields)
-            return values if [*map(fields_of, records)] == [*map(fields_of, copies)] else None
-        except Exception:  # noqa: BLE001 - a validator may raise anything
-            return None
+    @cached_property
+    def _values_of(self) -> Callable[[Record], object]:
+        return attrgetter(*self.fields)
 
     def _with_defaults(self, record: Record) -> Record:
         """Set all fields of a dataclass. msgspec leaves defaults to the class, and then does not encode them."""

@@ -45,9 +45,6 @@ class _JsonCodec:
     def encode(self, record: bytes) -> bytes:
         return record
 
-    def encode_all(self, records: list[bytes]) -> None:
-        return None
-
     def decode(self, data: bytes) -> bytes:
         try:
             parse_document(data)

@@ -98,3 +98,16 @@ def test_notes_need_no_right_that_readers_and_writers_of_records_lack(world):
         with pytest.raises(InvalidRecord):
             reader.table(new).index("email").get("ann@x")
         writer.delete_range(prefix="noted:")
+
+
+def test_a_reader_that_cannot_request_notes_reads_them_once_another_program_has(world):
+    logins = world.new_user("read", "write", prefix="late:"), world.new_user("read", prefix="late:")
+    old, new = (Table("late", kind, key="id", **UNIQUE) for kind in (User, Validated))
+    with Client(world.addresses, **logins[0]) as writer, Client(world.addresses, **logins[1]) as reader:
+        writer.table(old).put(User(id=1, email="bob@x"))
+        assert reader.table(new).index("email").count() == 1
+        writer.table(new).add_index("email")
+        writer.table(old).put(User(id=2, email="Ann@x"))
+        with pytest.raises(InvalidRecord):
+            reader.table(new).index("email").get("ann@x")
+        writer.delete_range(prefix="late:")

@@ -46,7 +46,7 @@ async def load_records(
     size = LOAD_RECORDS
     done = 0
     try:
-        while puts := puts + plan_puts(table, [*islice(remaining, max(0, size - len(puts)))], ttl):
+        while puts := puts + plan_puts(table, islice(remaining, max(0, size - len(puts))), ttl):
             step = puts[:size]
             try:
                 await store.transact(put_records, table, step)

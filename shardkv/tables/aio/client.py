@@ -239,6 +239,9 @@ class AsyncTableIndex(AsyncTableReader[Record]):
         while True:
             copy = await self._ready_copy()
             record_id = await self._reader.get(entry)
+            # Since the check, old code may have stored the same values, as this program reads them, in another form.
+            if record_id is None and not await require_agreement(self._store, table, name, copy):
+                continue
             rows = await self._entries.with_records(copy, [] if record_id is None else [(entry, record_id)], entry)
             if rows is None:
                 continue
@@ -337,7 +340,7 @@ class AsyncTableStore(AsyncTableRecords[Record]):
     async def put_many(self, records: Iterable[Record], *, ttl: Ttl | None = None) -> None:
         """Store all records or none. They and their index entries must fit into one transaction of 10,000 keys."""
         self._require_many(records)
-        puts = plan_puts(self._table, [*records], ttl)
+        puts = plan_puts(self._table, records, ttl)
         try:
             await self._store.transact(put_records, self._table, puts)
         except BatchTooLarge as error:

@@ -47,7 +47,7 @@ class DefinitionCopy(NamedTuple):
     """By key: a version that proves that the indexes are those of this copy, and when it was read. A conflict removes
     the one that it has used."""
     agreed: set[str]
-    """The marks of the readings that are alone, and whose last notes this client has seen compared."""
+    """The marks of the readings that are alone and whose last notes are compared, or that a client may not check."""
 
 
 class _Copies(dict[str, DefinitionCopy]):
@@ -217,7 +217,9 @@ async def replace_readings(
     """Change or remove some readings, unless the definition has changed since `copy`, or is not stored."""
     if copy.version:
         history = copy.definition.history.with_readings(changes)
-        await replace_definition(store, table, copy, replace(copy.definition, history=history))
+        # Format 1 has no stamp, so a state that returns would otherwise look as if it had never changed.
+        revision = copy.definition.revision + 1
+        await replace_definition(store, table, copy, replace(copy.definition, history=history, revision=revision))
 
 
 def change_definition(tx: AsyncRawTransaction, table: TableSchema[Any], definition: TableDefinition) -> None:

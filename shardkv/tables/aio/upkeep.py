@@ -69,7 +69,7 @@ class AsyncTableUpkeep:
             self._declared(name, has_fences=copy.definition.stamp is not None)
             return False
         self._table.require_like(name, self._undropped(name, index))
-        return index.state == "ready" and not needs_all_records(self._store, self._table, name, copy)
+        return index.state == "ready" and not needs_all_records(self._table, name, copy)
 
     def _declared(self, name: str, *, has_fences: bool) -> IndexDefinition:
         index = self._table.index(name)

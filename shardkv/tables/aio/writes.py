@@ -6,14 +6,15 @@ Invariant: every check comes before the first write, so a program that catches a
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import repeat
 from math import inf
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from shardkv.errors import ConditionFailed, InvalidArgument, InvalidRecord, KeyTooLarge, TableMismatch, UniqueViolation
-from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
+from shardkv.layers.aio import AsyncRawTransaction
 from shardkv.tables.aio.agreement import is_checked, require_agreement
 from shardkv.tables.aio.definitions import DefinitionCopy, definition_for_writes, read_copy
 from shardkv.tables.aio.notes import note_records
@@ -29,7 +30,7 @@ from shardkv.tables.columns import entry_column, id_column, position_columns
 from shardkv.tables.definition import IndexDefinition, KeyField, TableDefinition, is_exclusive, parse_document
 from shardkv.tables.former_names import with_former_names
 from shardkv.tables.later_fields import USE_LATER_TYPE, LaterFields, unknown_paths
-from shardkv.tables.records import Record
+from shardkv.tables.records import Record, RecordCodec
 from shardkv.tables.schema import TableSchema
 from shardkv.units import TTL_MS_MAX, Ttl, ms_to_seconds, to_ttl_ms
 
@@ -78,12 +79,17 @@ def plan_put(
     return RecordPut(record_id, data, ms_to_seconds(to_ttl_ms(ttl)), keep_ttl, if_absent)
 
 
-def plan_puts(table: TableSchema[Record], records: list[Record], ttl: Ttl | None) -> list[RecordPut]:
-    """Return `plan_put` of each record."""
-    values = table.codec.encode_all(records) if len(records) >= COLUMN_RECORDS_MIN else None
-    record_ids = None if values is None else id_column(table, records)
-    if values is None or record_ids is None:
+def plan_puts(table: TableSchema[Record], records: Iterable[Record], ttl: Ttl | None) -> list[RecordPut]:
+    """Return `plan_put` of each record. Each is encoded before the next is taken, as an iterator may reuse objects."""
+    if not isinstance(table.codec, RecordCodec):  # untyped records have their keys only in their JSON
         return [plan_put(table, record, ttl) for record in records]
+    encode = table.codec.encode
+    key_of = attrgetter(*table.key_names)
+    rows = [(encode(record), key_of(record)) for record in records]
+    if not rows:
+        return []
+    values, keys = zip(*rows, strict=True)
+    record_ids = id_column(table, keys if len(table.key_names) > 1 else [*zip(keys, strict=True)])
     ttl_s = ms_to_seconds(to_ttl_ms(ttl))
     return [*map(RecordPut, record_ids, values, repeat(ttl_s), repeat(False), repeat(False))]  # noqa: FBT003
 
@@ -160,7 +166,7 @@ async def _insert_columns(
     ttl_s = puts[0].ttl_s
     if any(put.keep_ttl or put.ttl_s != ttl_s for put in puts):
         return False
-    columns = _entry_columns(tx._store, table, copy, record_ids, values)
+    columns = _entry_columns(table, copy, record_ids, values)
     if columns is None:
         return False
     keys = [*map(table.keys.prefix.__add__, record_ids)]
@@ -186,7 +192,7 @@ async def _insert_columns(
 
 
 def _entry_columns(
-    store: AsyncRawStore, table: TableSchema[Any], copy: DefinitionCopy, record_ids: list[bytes], values: list[bytes]
+    table: TableSchema[Any], copy: DefinitionCopy, record_ids: list[bytes], values: list[bytes]
 ) -> dict[str, list[bytes]] | None:
     """Return the entries of new records, by index. None: `_plan_changes` has more to do, or may refuse a record."""
     indexes = copy.definition.maintained()
@@ -197,7 +203,7 @@ def _entry_columns(
     records = None
     for name, index in indexes.items():
         if table.declares(name, index) and table.reading_mark(name, index):
-            if index.unique and not is_checked(store, table, name, copy):
+            if index.unique and not is_checked(table, name, copy):
                 return None
             records = records or table.codec.decode_all(values)
             if not records or table.position_column(name, records, record_ids) != positions[name]:
@@ -338,11 +344,15 @@ async def _require_agreement(
     for name, index in copy.definition.indexes.items():
         if not (index.unique and index.state == "ready" and table.declares(name, index)):
             continue
-        if is_checked(tx._store, table, name, copy):
+        if is_checked(table, name, copy):
             continue
         for put, old_data, _, old_entries, entries in changes:
             is_remedy = put.is_migration or (old_data and is_misread(table, name, index, put.record_id, old_data))
-            if any(entries[entry] == name for entry in entries.keys() - old_entries) and not is_remedy:
+            taken = [entry for entry in entries if entries[entry] == name and entry not in old_entries]
+            if taken and not is_remedy:
+                # First the entries: if old code gives up one later, for another form of its values, that conflicts.
+                # A put of several records has read them all.
+                await tx.get_many([entry for entry in taken if is_exclusive(index, entry)])
                 await require_agreement(tx._store, table, name, copy)  # if the copy is outdated, the commit conflicts
                 break
 

@@ -27,7 +27,7 @@ OnStep = Callable[[], None]
 
 
 class _Unrecorded(set[tuple[str, str]]):
-    """The tables and readings whose check this client has no right to make or to record."""
+    """The tables and readings that this client has compared as far as its grants allow, without a record of that."""
 
 
 class _Stops(dict[tuple[str, str], bytes]):
@@ -46,17 +46,15 @@ class _QuietChecks(dict[tuple[str, str], _Quiet]):
     """By table and reading."""
 
 
-def is_checked(store: RawStore, table: TableSchema[Any], name: str, copy: DefinitionCopy) -> bool:
+def is_checked(table: TableSchema[Any], name: str, copy: DefinitionCopy) -> bool:
     """Return whether the program may rely on a stored index that it declares, for as long as the copy is current."""
     mark = table.reading_mark(name, copy.definition.indexes[name])
-    if mark is None or mark in copy.agreed:
-        return True
-    return (table.name, mark) in store._layers.state(_Unrecorded)
+    return mark is None or mark in copy.agreed
 
 
-def needs_all_records(store: RawStore, table: TableSchema[Any], name: str, copy: DefinitionCopy) -> bool:
+def needs_all_records(table: TableSchema[Any], name: str, copy: DefinitionCopy) -> bool:
     """Return whether `require_agreement` would compare all records, and not just the noted ones."""
-    if is_checked(store, table, name, copy):
+    if is_checked(table, name, copy):
         return False
     reading = copy.definition.history.readings.get(table.reading_mark(name, copy.definition.indexes[name]) or "")
     return reading is None or reading.state == "comparing"
@@ -70,20 +68,23 @@ def require_agreement(
     The check holds if a guard of the copy is unchanged afterwards. Returns False if that is known not to be so: the
     caller then needs a new copy, and must call this again.
     """
-    if is_checked(store, table, name, copy) or not copy.version:
+    if is_checked(table, name, copy) or not copy.version:
         return True
     index = copy.definition.indexes[name]
     mark = table.reading_mark(name, index) or ""
     try:
-        if needs_all_records(store, table, name, copy):
+        if needs_all_records(table, name, copy):
             _record_agreement(store, table, name, index, mark, on_step)
             return False
         reading = copy.definition.history.readings[mark]
         had_notes = compare_noted(store, table, name, index, reading)
     except AuthError:
-        with suppress(AuthError):
-            compare_records(store, table, name, index, on_step)
-        store._layers.state(_Unrecorded).add((table.name, mark))
+        unrecorded = store._layers.state(_Unrecorded)
+        if (table.name, mark) not in unrecorded:
+            with suppress(AuthError):
+                compare_records(store, table, name, index, on_step)
+            unrecorded.add((table.name, mark))
+        copy.agreed.add(mark)  # with the next definition, another program may have requested notes for it
         return True
     if reading.state == "alone":  # so no further note can come
         copy.agreed.add(mark)
@@ -150,6 +151,7 @@ def compare_records(
     stops = store._layers.state(_Stops)
     start, stop = table.keys.records
     position = stops.get((table.name, mark), start)
+    is_resumed = position != start  # other tasks change `stops` meanwhile
     count = 1  # a program that ignores the error gets it again for the cost of one row
     while rows := list(store.scan(position, stop, limit=count)):
         for key, data in rows:
@@ -163,6 +165,6 @@ def compare_records(
         count = CHECK_ROWS
         if on_step is not None:
             on_step()
-    if stops.pop((table.name, mark), None):
-        # The records before that stop were checked long ago.
+    stops.pop((table.name, mark), None)
+    if is_resumed:  # the records before that stop were checked long ago
         compare_records(store, table, name, index, on_step)

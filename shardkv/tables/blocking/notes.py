@@ -34,6 +34,10 @@ class _MayNote(dict[str, bool]):
     """By table: whether the grants of a client let it write notes."""
 
 
+class _OpenNotes(dict[bytes, tuple[bytes, list[bytes]]]):
+    """By the prefix of a reading: the key and the ids of an attempt's last note. Each note uses up one of its keys."""
+
+
 def note_records(
     tx: RawTransaction, table: TableSchema[Any], copy: DefinitionCopy, record_ids: Sequence[bytes]
 ) -> None:
@@ -46,11 +50,20 @@ def note_records(
         if any(reading.state == "alone" for reading in others.values()):
             _share(store, table)  # so this attempt conflicts, and the next one follows the new definition
     tag = tag_beside(table.keys.prefix + record_ids[0])  # in the shard of the fence, which the commit needs anyway
+    open_notes = tx._layers.state(_OpenNotes)
     for mark, reading in others.items():
         prefix = table.keys.notes(reading.notes)
+        key, noted = open_notes.get(prefix, (b"", []))
+        if key and len(noted) + len(record_ids) <= NOTE_RECORDS:
+            noted += record_ids
+            tx.put(key, b"\n".join(noted))
+            continue
         for first in range(0, len(record_ids), NOTE_RECORDS):
             name = os.urandom(NAME_BYTES).hex().encode()
-            tx.put(prefix + name + tag, b"\n".join(record_ids[first : first + NOTE_RECORDS]))
+            key = prefix + name + tag
+            noted = [*record_ids[first : first + NOTE_RECORDS]]
+            tx.put(key, b"\n".join(noted))
+            open_notes[prefix] = key, noted
             if name.startswith(SAMPLE):
                 with suppress(ShardKVError):  # the write does not depend on it
                     if store.count(prefix=prefix + SAMPLE) >= SAMPLES_MAX:
@@ -116,7 +129,7 @@ def compare_noted(
         batch = WriteBatch()
         for key, _ in notes:
             batch.delete(key)
-        with suppress(AuthError):  # then it compares them each time, until another program deletes them
+        with suppress(ShardKVError):  # without the grant, or on a read-only disk, a later check compares them again
             store.write(batch)
         start = notes[-1][0] + b"\0"
         if len(notes) < NOTES_PER_READ:

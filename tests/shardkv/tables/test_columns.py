@@ -97,3 +97,22 @@ def test_many_records_leave_notes_and_wait_for_them(engine):
     open_table(engine, User, **UNIQUE).load(User(id=number, email=f"A{number}") for number in range(10))
     with pytest.raises(InvalidRecord, match="migrate"):
         new.load(Validated(id=10 + number, email=f"a{number}") for number in range(10))
+
+
+@pytest.mark.parametrize("count", [3, 10])
+@pytest.mark.parametrize("call", ["put_many", "load"])
+def test_an_iterator_may_change_a_record_after_it_has_yielded_it(engine, call, count):
+    @dataclass
+    class Row:
+        id: int
+        seen: list[int]
+
+    def rows():
+        row = Row(0, [])
+        for row.id in range(count):
+            row.seen.append(row.id)
+            yield row
+
+    table = open_table(engine, Row)
+    getattr(table, call)(rows())
+    assert list(table.scan()) == [Row(number, [*range(number + 1)]) for number in range(count)]

@@ -1,12 +1,14 @@
 """Old code writes beside a program with a new validator: no record is hidden, and none is compared twice."""
 
 import json
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 import pytest
 
-from shardkv import Client, InvalidRecord, Table
+from shardkv import Client, DiskFull, InvalidRecord, Table, UniqueViolation
 from shardkv.tables.blocking import agreement, notes
+from shardkv_node.engine import Engine
 from tests.shardkv.tables.users import UNIQUE, User, Validated, open_table
 
 
@@ -124,3 +126,89 @@ def test_a_transaction_is_the_first_to_read_several_indexes(options):
     with Client(**options, timeout=60) as db:
         db.table(Table("t", Plain, key="id", indexes=indexes)).put(Plain(1, "text"))
         assert db.transact(count_all) == [1] * 4
+
+
+def after_the_next_check(monkeypatch, action):
+    """Stand for a program that freezes just after it has looked for notes."""
+
+    def check_and_act(*arguments, check=agreement.compare_noted):
+        monkeypatch.setattr(agreement, "compare_noted", check)
+        had_notes = check(*arguments)
+        action()
+        return had_notes
+
+    monkeypatch.setattr(agreement, "compare_noted", check_and_act)
+
+
+def in_another_thread(function):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(function).result()
+
+
+@pytest.mark.parametrize("call", ["put", "get"])
+def test_a_unique_value_that_old_code_respells_during_a_call_is_not_free(deploy, monkeypatch, call):
+    _, old, new = deploy
+    old.put(User(id=3, email="cy@x"))
+    assert new.index("email").get("cy@x")
+    after_the_next_check(monkeypatch, lambda: in_another_thread(lambda: old.update(1, email="Bob@x")))
+    with pytest.raises((InvalidRecord, UniqueViolation)):
+        new.put(Validated(id=2, email="bob@x")) if call == "put" else new.index("email").get("bob@x")
+
+
+def test_a_reader_of_format_1_notices_that_a_state_has_changed_and_returned(options, monkeypatch):
+    with Client(**options, timeout=60) as first, Client(**options, timeout=60) as second:
+        idle, busy = (open_table(db, Validated, initial_format=1, **UNIQUE) for db in (first, second))
+        old = open_table(second, User, initial_format=1, **UNIQUE)
+        busy.add_index("email")
+        old.migrate()  # so that its type is in the definition
+        assert idle.index("email").count() == 0
+        old.put(User(id=1, email="bob@x"))
+        assert busy.index("email").count() == 1
+        monkeypatch.setattr(agreement, "_is_quiet", lambda *arguments, had_notes: not had_notes)
+        after_the_next_check(monkeypatch, lambda: old.put(User(id=2, email="Ann@x")))
+        for table in busy, idle:
+            with pytest.raises(InvalidRecord):
+                table.index("email").page("ann@x")
+
+
+def test_a_resumed_comparison_is_complete_even_if_another_task_resumes_it_too(engine, monkeypatch):
+    def compare_twice(*arguments, is_misread=agreement.is_misread):
+        monkeypatch.setattr(agreement, "is_misread", is_misread)
+        with pytest.raises(InvalidRecord, match="t:a1#"):
+            new.index("email").count()
+        stops = engine._layers.state(agreement._Stops)
+        stops.clear()  # as while the other task is still on its way to that record
+        return is_misread(*arguments)
+
+    old, new = open_table(engine, User, **UNIQUE), open_table(engine, Validated, **UNIQUE)
+    old.put_many([User(id=1, email="ann@x"), User(id=2, email="Bob@x")])
+    with pytest.raises(InvalidRecord, match="t:a2#"):
+        new.index("email").count()
+    engine.put_many({"t:a1#": '{"id":1,"email":"Ann@x"}', "t:a2#": '{"id":2,"email":"bob@x"}'})  # no notes, like 0.4.0
+    monkeypatch.setattr(agreement, "is_misread", compare_twice)
+    with pytest.raises(InvalidRecord, match="t:a1#"):
+        new.index("email").page("ann@x")
+
+
+def test_the_puts_of_a_transaction_share_their_notes(engine, monkeypatch):
+    def put_all(tx):
+        for number in range(7):
+            open_table(tx, User, **UNIQUE).put(User(id=number, email=f"{number}@x"))
+
+    monkeypatch.setattr(notes, "NOTE_RECORDS", 3)
+    open_table(engine, Validated, **UNIQUE).add_index("email")
+    engine.transact(put_all)
+    noted = sorted(value for _, value in engine.scan(prefix="t:!note"))
+    assert noted == [b"a0#\na1#\na2#", b"a3#\na4#\na5#", b"a6#"]
+
+
+def test_an_index_is_read_while_its_notes_cannot_be_deleted(engine, monkeypatch):
+    def refuse(*arguments, **options):
+        raise DiskFull("The disk is read-only.")
+
+    new = open_table(engine, Validated, **UNIQUE)
+    new.add_index("email")
+    open_table(engine, User, **UNIQUE).put(User(id=1, email="bob@x"))
+    monkeypatch.setattr(Engine, "write", refuse)
+    assert new.index("email").get("bob@x").id == 1
+    assert engine.count(prefix="t:!note") == 1
