@@ -120,6 +120,7 @@ class World:
         self.store = self.engine._store
         self.runner = PausedRunner(self.store.catalog._vfs)  # type: ignore[arg-type]
         self.store.jobs.runner = self.runner
+        self.store.log._syncer.close()  # or its thread would outlive the engine
         self.store.log._syncer = InlineSyncer()
         self.tasks = PausedTasks()
         self.store.freezer._background = self.store._releaser._background = self.tasks
