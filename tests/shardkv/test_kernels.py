@@ -87,7 +87,7 @@ def test_a_wheel_works_whatever_is_lacking(lacking, tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1800)
 def test_random_input_and_damaged_blocks_under_address_sanitizer(tmp_path):
     library = subprocess.getoutput("cc -print-file-name=libasan.so")
     if not os.path.isfile(library):

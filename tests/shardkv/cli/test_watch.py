@@ -109,7 +109,7 @@ def test_it_says_when_the_cluster_is_out_of_reach_and_when_it_is_back(tmp_path):
         command = shardkv("watch", "--initial", "--router", world.addresses[0], "--timeout", "60")
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
             try:
-                assert process.stdout.readline() == "ready\n"
+                assert "ready\n" in process.stdout  # a slow start says first that it waits
                 world.kill("router-1")
                 assert process.stdout.readline().startswith("Waiting for ")
                 world.restart("router-1")

@@ -9,6 +9,7 @@ import signal
 from collections.abc import Iterator
 from typing import Any
 
+import psutil
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -26,6 +27,7 @@ from shardkv.topology.tokens import TOKEN_OF
 from tests.cases import examples, long_only
 from tests.shardkv.client.faces import DIRECT_FACES, FACES, open_face
 from tests.worlds.cluster import ClusterWorld, cluster_world
+from tests.worlds.waiting import until
 
 CUTS = ["city:F", "city:S", "k"]
 """Where the shards of the range keyspaces begin, among the keys of these tests."""
@@ -228,8 +230,10 @@ async def test_a_call_that_no_router_answers_times_out_also_if_its_node_is_down(
             await asyncio.gather(*(db.get(key, timeout=30) for key in PROBES))
         world.kill("launcher", number=signal.SIGSTOP)
         try:
+            node = psutil.Process(world.pid("node-2"))
             world.kill("node-2")
-            await asyncio.sleep(0.1)
+            await asyncio.to_thread(until, lambda: node.status() == psutil.STATUS_ZOMBIE and node.num_threads() == 1)
+            await asyncio.sleep(0.1)  # for the client to read the end of its connection
             world.kill(*routers, number=signal.SIGSTOP)
             with pytest.raises(DeadlineExceeded):
                 await db.get(lost, timeout=0.3)
