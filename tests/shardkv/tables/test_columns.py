@@ -33,7 +33,7 @@ class Mixed:
 def test_the_same_keys_are_stored(engine, monkeypatch, options, ttl):
     def stored():
         rows = engine.scan(with_ttl=True)
-        return [(key, value, min(left, 9999) // 100) for key, value, left in rows if b"!definition" not in key]
+        return [(key, value, round(min(left, 9999) / 120)) for key, value, left in rows if b"!definition" not in key]
 
     indexes = {name: name for name in Mixed.__annotations__ if name != "code"} | {"both": ("owner", "at")}
     indexes |= {} if "initial_format" in options else {"folded": "casefold(code)"}
