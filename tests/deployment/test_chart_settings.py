@@ -36,4 +36,4 @@ def test_a_switch_means_the_same_as_a_string(name, sign):
 def test_the_image_has_every_extra():
     extras = tomllib.loads((PROJECT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     installed = re.search(r"pip install .*'\.\[(.*)\]'", (PROJECT / "configs" / "Dockerfile").read_text())[1]
-    assert set(installed.split(",")) == extras.keys() - {"test", "bench"}
+    assert set(installed.split(",")) == extras.keys() - {"test", "bench", "docs"}
