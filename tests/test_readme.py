@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.worlds.cluster import ClusterWorld, cluster_world
-from tests.worlds.documents import DOCUMENTS, ROOT
+from tests.worlds.documents import DOCUMENTS, ROOT, console_steps
 
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 GUIDE = (ROOT / "docs" / "getting-started.md").read_text(encoding="utf-8")
@@ -21,19 +21,8 @@ GUIDE = (ROOT / "docs" / "getting-started.md").read_text(encoding="utf-8")
 TUTORIAL = ROOT / "docs" / "tutorial"
 PYTHON_BLOCKS = re.findall(r"^```python\n(.*?)^```", GUIDE, re.M | re.S)
 
-NOT_RUN = "$ pip install"
+NOT_RUN = "pip install"
 """The environment of the test run is used as it is."""
-
-
-def steps() -> Iterator[tuple[str, str]]:
-    """(command, output) of every console block: `$ ` starts a command, `> ` continues it."""
-    for block in re.findall(r"^```console\n(.*?)^```", GUIDE, re.M | re.S):
-        for part in re.split(r"^(?=\$ )", block, flags=re.M):
-            if part and not part.startswith(NOT_RUN):
-                lines = part.splitlines()
-                command = [line[2:] for line in lines if line.startswith(("$ ", "> ")) or line == ">"]
-                output = [line for line in lines if not line.startswith(("$ ", "> ")) and line != ">"]
-                yield "\n".join(command), "\n".join(output)
 
 
 @pytest.fixture(scope="module")
@@ -48,7 +37,9 @@ def test_the_tutorial_prints_what_it_shows(world: ClusterWorld, tmp_path: Path) 
     shutil.copytree(TUTORIAL, tmp_path, dirs_exist_ok=True)
     environment = {**os.environ, "SHARDKV_ROUTER": world.address, "PATH": f"{binaries}:{os.environ['PATH']}"}
     seen = 0
-    for command, output in steps():
+    for command, output in console_steps(GUIDE):
+        if command.startswith(NOT_RUN):
+            continue
         done = subprocess.run(
             ["bash", "-c", command],
             cwd=tmp_path,

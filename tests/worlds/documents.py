@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
@@ -42,3 +43,12 @@ def matches(shown: str, printed: str) -> bool:
 
 def blocks(text: str, language: str) -> str:
     return "\n".join(re.findall(rf"^```{language}\n(.*?)^```", text, re.M | re.S))
+
+
+def console_steps(text: str) -> Iterator[tuple[str, str]]:
+    """(command, output) of every console block: `$ ` starts a command, `> ` continues it."""
+    for part in re.split(r"^(?=\$ )", blocks(text, "console"), flags=re.M):
+        if lines := part.splitlines():
+            command = [line[2:] for line in lines if line.startswith(("$ ", "> ")) or line == ">"]
+            output = [line for line in lines if not line.startswith(("$ ", "> ")) and line != ">"]
+            yield "\n".join(command), "\n".join(output)
