@@ -1,4 +1,4 @@
-"""Writes docs/command-line.md and docs/admin.md from the help texts, signatures and docstrings.
+"""Writes docs/command-line.md, docs/admin.md and docs/api-*.md from the help texts, signatures and docstrings.
 
     python -m tests.make_reference
 
@@ -13,7 +13,7 @@ import textwrap
 from collections import Counter
 from itertools import zip_longest
 from pathlib import Path
-from typing import Literal, get_origin
+from typing import Literal, get_origin, get_overloads
 
 import click
 import msgspec
@@ -49,6 +49,20 @@ that end in `_ms` are times in milliseconds, and those that end in `_bytes` are 
 RESULTS_INTRODUCTION = """
 The methods and functions return these immutable objects. Sizes are in bytes. A field has its default if there is
 nothing to report, or if the process that answered is too old to know the field.
+"""
+API_PAGES = {
+    "client": ("Client API", "[client guide](client-guide.md)", ("Client", "Transaction", "WriteBatch", "Snapshot")),
+    "tables": ("Tables API", "[guide to tables](tables.md)", ("Table", "TableClient", "TableIndex")),
+    "queues": ("Queues API", "[guide to queues](queues.md)", ("Queue", "QueueJob", "TransactionQueue")),
+    "topics": ("Topics API", "[guide to topics](topics.md)", ("Topic", "TopicSubscription")),
+}
+"""For each package: the title, the guide, and the names that come first. `client` also gets all other packages."""
+CONSTRUCTED = {"Client", "Periodic", "Table", "WriteBatch"}
+"""The classes that a program calls. It gets the others from methods, so their constructors are not public."""
+API_INTRODUCTION = """
+Import these names from `shardkv`. The {guide} has examples.
+[Admin](admin.md#types-of-arguments) explains `Text`, `Ttl` and `FilePath`.
+Type parameters such as `In`, `Out`, `Value` and `Record` stand for your own keys and values.
 """
 
 
@@ -256,9 +270,79 @@ def admin():
         yield from (f"### {name}", *paragraphs(result.__doc__), field_table(result))
 
 
+def api_names(package):
+    """Return the public names of a page. Errors, `Admin` and the asyncio twins have no entry."""
+    first = API_PAGES[package][2]
+    names = list(first)
+    for name in shardkv.__all__:
+        home = getattr(shardkv, name).__module__.split(".")[1]
+        is_here = home == package or (package == "client" and home not in {*API_PAGES, "errors", "admin"})
+        if is_here and name not in first and not name.startswith("Async"):
+            names.append(name)
+    return names
+
+
+def api_text(docstring):
+    """Yield the paragraphs of a docstring. Arguments that each start a line become a list."""
+    argument = re.compile(r"(?:^|(?<=\.\n))(?=`\w+`(?:, `\w+`)*(?: \(.*?\))?: )")
+    for paragraph in paragraphs(docstring):
+        start, *arguments = argument.split(paragraph)
+        if len(arguments) < 2 or paragraph.startswith("```"):
+            yield paragraph
+        else:
+            items = ["- " + each.strip().replace("\n", "\n  ") for each in arguments]
+            yield "\n".join([start, *items]).strip()
+
+
+def api_signature(name, function):
+    """Return the signature. That of an overloaded function may return `object`, so show what its overloads return."""
+    text = signature(name, function).replace(repr(shardkv.Limits()), "Limits()")
+    if results := [each.__annotations__["return"] for each in get_overloads(function)]:
+        alternatives = [part for result in results for part in re.split(r" \| (?![^\[]*\])", result)]
+        text = re.sub(r"-> .*", "-> " + " | ".join(dict.fromkeys(alternatives)), text)
+    return text
+
+
+def api_class(kind, described):
+    """`described`: the heading of each method that the page already has. Classes share methods through their bases."""
+    name = kind.__name__
+    if name in CONSTRUCTED:
+        yield api_signature(name, kind.__init__)
+    yield from api_text(kind.__doc__)
+    if f"Async{name}" in shardkv.__all__:
+        yield f"With asyncio: `Async{name}`."
+    rows = {field: [f"`{field}`", f"`{shown}`", escaped(meaning)] for field, shown, meaning in fields(kind)}
+    if rows:
+        yield table(["attribute", "type", "meaning"], rows.values())
+    defined = (node.name for node in statements(kind) if isinstance(node, ast.FunctionDef))
+    methods = {each: getattr(kind, each) for each in defined if not each.startswith("_") and each not in rows}
+    new = {each: method for each, method in methods.items() if method not in described}
+    described.update({method: f"{name}.{each}" for each, method in new.items()})
+    if methods:
+        yield " ".join(link(each, described[method].replace(".", "")) for each, method in methods.items())
+    for each, method in new.items():
+        yield from (f"### {name}.{each}", api_signature(each, method), *api_text(inspect.getdoc(method)))
+
+
+def api(package):
+    title, guide, _ = API_PAGES[package]
+    names = api_names(package)
+    yield from (f"# {title}", NOTICE, API_INTRODUCTION.format(guide=guide).strip())
+    yield " ".join(link(name, name) for name in names)
+    described = {}
+    for name in names:
+        public = getattr(shardkv, name)
+        yield f"## {name}"
+        if inspect.isclass(public):
+            yield from api_class(public, described)
+        else:
+            yield from (api_signature(name, public), *api_text(public.__doc__))
+
+
 def pages():
     """Return the text of each page by its path."""
     parts = {"command-line.md": command_line(), "admin.md": admin()}
+    parts |= {f"api-{package}.md": api(package) for package in API_PAGES}
     return {DOCS / name: "\n\n".join(each) + "\n" for name, each in parts.items()}
 
 
