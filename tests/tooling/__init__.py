@@ -1,0 +1,1 @@
+"""Tests of what surrounds a release: the lock, the workflows, the site and the release notes."""
