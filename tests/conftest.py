@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import gc
 import importlib
-import inspect
 import os
 import signal
 import sys
@@ -19,6 +17,7 @@ from hypothesis.internal.conjecture import providers
 
 from shardkv import Admin
 from tests.worlds.cluster import SMALL_ENGINE, ClusterWorld, cluster_world
+from tests.worlds.coroutines import pytest_pyfunc_call  # noqa: F401
 from tests.worlds.forked import FORKS
 
 # A shell starts what runs in the background with SIGINT ignored, and every program we start would inherit that.
@@ -97,16 +96,6 @@ def pytest_pycollect_makeitem(collector: pytest.Module | pytest.Class, name: str
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Imports would take a fifth of the default run. The long battery starts its processes as users do."""
     FORKS.enabled = not any(item.get_closest_marker(name) for name in ("long", "new_interpreters"))
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Run a test that is a coroutine function in an event loop of its own."""
-    if not inspect.iscoroutinefunction(pyfuncitem.obj):
-        return None
-    arguments = {name: pyfuncitem.funcargs[name] for name in inspect.signature(pyfuncitem.obj).parameters}
-    asyncio.run(pyfuncitem.obj(**arguments))
-    return True
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -45,6 +45,7 @@ if [ "${1:-}" = --long ]; then
     from_debian prometheus-redis-exporter prometheus-redis-exporter
     from_debian sysctl procps
     from_debian systemd-nspawn systemd-container
+    from_conda_forge actionlint actionlint
     from_conda_forge helm kubernetes-helm
     from_conda_forge kube-apiserver kubernetes-server=1.34
     from_conda_forge weed seaweedfs

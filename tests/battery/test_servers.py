@@ -31,7 +31,7 @@ def test_only_what_is_missing_is_installed(tmp_path):
 def test_the_long_battery_also_needs_conda_forge_and_npm(tmp_path):
     calls, _ = install(tmp_path, [*DEFAULT_PROGRAMS, "apt-get", "micromamba", "npm", "helm"], "--long")
     assert calls[-3].endswith(" systemd-container")
-    assert calls[-2].endswith("--override-channels -c conda-forge kubernetes-server=1.34 seaweedfs")
+    assert calls[-2].endswith("--override-channels -c conda-forge actionlint kubernetes-server=1.34 seaweedfs")
     assert calls[-1].startswith(f"npm install --silent --prefix {tmp_path}/.venv/servers/npm ioredis")
 
 
