@@ -21,6 +21,14 @@ GUIDE = (ROOT / "docs" / "getting-started.md").read_text(encoding="utf-8")
 TUTORIAL = ROOT / "docs" / "tutorial"
 PYTHON_BLOCKS = re.findall(r"^```python\n(.*?)^```", GUIDE, re.M | re.S)
 
+AFTER_THE_EXAMPLE = """
+try:
+    db.transact(lambda tx: (place(tx, Order(8, "cake")), 1 / 0))
+except ZeroDivisionError:
+    print(list(db.table(Table("orders", Order, key="id")).scan()), db.get("cache:last-item"), db.queue("ship").take())
+"""
+"""A second order fails after its three writes, and must leave none of them."""
+
 NOT_RUN = "pip install"
 """The environment of the test run is used as it is."""
 
@@ -59,12 +67,10 @@ def test_the_tutorial_prints_what_it_shows(world: ClusterWorld, tmp_path: Path) 
 
 def test_the_example_of_the_readme_runs(world: ClusterWorld, tmp_path: Path) -> None:
     (code,) = re.findall(r"^```python\n(.*?)^```", README, re.M | re.S)
-    code = code.replace("127.0.0.1:7400", world.address)
+    assert len([line for line in code.splitlines() if line]) == 10
+    code = code.replace("127.0.0.1:7400", world.address) + AFTER_THE_EXAMPLE
     done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, check=True)
-    assert done.stdout.splitlines() == [
-        "b'Alice'",
-        *(f"b'user:{number}' b'{name}'" for number, name in ((1000, "Alice"), (1001, "Bob"), (1002, "Carol"))),
-    ]
+    assert done.stdout.splitlines() == ["{'order': 7}", "[Order(id=7, item='tea')] b'tea' None"]
 
 
 @pytest.mark.parametrize("script", sorted(TUTORIAL.glob("*.py")), ids=lambda path: path.name)

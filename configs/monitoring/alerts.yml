@@ -1,4 +1,4 @@
-# Prometheus alert rules for shardkv. The thresholds are starting points; docs/monitoring.md explains the metrics.
+# Prometheus alert rules for shardkv. The thresholds are starting points; docs/metrics.md explains the metrics.
 
 groups:
   - name: shardkv
@@ -170,7 +170,7 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "Some queues may not be counted, so their alerts cannot fire."
-          description: "The card Queues on the status page says why. docs/monitoring.md has the limits."
+          description: "The card Queues on the status page says why. docs/metrics.md has the limits."
 
       - alert: ShardkvBackupOld
         expr: min by (job) (shardkv_last_backup_age_seconds) > 26 * 3600

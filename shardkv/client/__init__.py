@@ -14,7 +14,7 @@ To add a method or an option:
 
   1. Build its call in core/requests.py, and add the method to aio/client.py.
   2. Run `python -m tests.make_client`. Never edit a generated file.
-  3. Test it in tests/shardkv/client/, add an operation to tests/model/, and describe it in docs/client-reference.md.
+  3. Test it in tests/shardkv/client/, add an operation to tests/model/, and run `python -m tests.make_reference`.
 
 The loggers have the names of the first releases, such as `shardkv.client.watch`, because programs configure them.
 """

@@ -1,4 +1,4 @@
-"""A snapshot as Prometheus metrics. docs/monitoring.md lists them; a name or label is never changed once released.
+"""A snapshot as Prometheus metrics. docs/metrics.md lists them; a name or label is never changed once released.
 
 Invariants: a silent process has `shardkv_up 0` and no other series. No label names a shard, a key or a user, and
 the survey of the queues has a limit, so the number of series is bounded whatever the data.

@@ -47,6 +47,6 @@ def test_a_section_does_what_it_shows(
 
 
 def test_the_reference_lists_every_call_of_the_client() -> None:
-    (table,) = [section for section in PAGES["client-reference.md"] if section.startswith("The calls\n")]
+    page = (DOCS / "api-client.md").read_text(encoding="utf-8")
     calls = [name for name in dir(Client) if not name.startswith("_") and callable(getattr(Client, name))]
-    assert [name for name in calls if f"`{name}(" not in table] == []
+    assert [name for name in calls if f"### Client.{name}\n" not in page] == []

@@ -23,7 +23,6 @@ PAGES = {
         "client-guide.md",
         "client-reference.md",
         "recipes.md",
-        "data-modeling.md",
         "transactions.md",
         "watch.md",
         "tables.md",

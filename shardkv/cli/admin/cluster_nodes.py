@@ -219,7 +219,7 @@ def forget(admin: Admin, name: str) -> None:
 @job_options
 @with_admin
 def rebalance(admin: Admin, *, dry_run: bool, max_moves: int | None, rate_bytes_s: int, no_wait: bool) -> int:
-    """Move shards until all nodes have about the same amount of data and load. A difference of 10% is tolerated.
+    """Spread replicas over zones, give each node data in proportion to its disk (within 10%), and even out load.
 
     \b
     Example:

@@ -21,7 +21,7 @@ from shardkv.contrib.django import ShardKVCache
 from tests.worlds.ports import free_port
 from tests.worlds.waiting import until
 
-PAGE = Path(__file__).parents[3] / "docs" / "web-applications.md"
+PAGES = [Path(__file__).parents[3] / "docs" / name for name in ("web-applications.md", "django-reference.md")]
 RUN_PAGE = r"""
 import doctest, re, sys
 from django.conf import settings
@@ -58,7 +58,7 @@ def db(url):
 
 
 def test_the_manual_shows_what_happens(url):
-    page = PAGE.read_text(encoding="utf-8").replace("shardkv://127.0.0.1:7400", url)
+    page = "\n".join(path.read_text(encoding="utf-8") for path in PAGES).replace("shardkv://127.0.0.1:7400", url)
     done = subprocess.run([sys.executable, "-c", RUN_PAGE], input=page, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 

@@ -111,7 +111,7 @@ def test_a_start_that_cannot_work_says_what_to_do(world, capsys, monkeypatch):
 
 
 def test_the_manual_lists_exactly_the_metrics(world):
-    section = (ROOT / "docs" / "monitoring.md").read_text().partition("### Metrics")[2].partition("\n## ")[0]
+    section = (ROOT / "docs" / "metrics.md").read_text().partition("\n## ")[0]
     listed = set(re.findall(r"`(\w+)`", "".join(re.findall(r"^\|[^|]+", section, re.M))))
     assert listed >= {name for name, _ in DETAILS.values()}
     record_followed(world, 1)
