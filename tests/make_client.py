@@ -17,6 +17,12 @@ from pathlib import Path
 FOLDER = Path(__file__).resolve().parents[1] / "shardkv"
 TWINS = (
     "client/blocking/client.py",
+    "client/blocking/client_base.py",
+    "client/blocking/client_batches.py",
+    "client/blocking/client_layers.py",
+    "client/blocking/client_ranges.py",
+    "client/blocking/client_transactions.py",
+    "client/blocking/client_watches.py",
     "client/blocking/runner.py",
     "client/blocking/snapshot.py",
     "layers/blocking.py",

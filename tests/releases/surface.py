@@ -180,7 +180,7 @@ def _modules():
         if importlib.util.find_spec(module):
             yield from _python(f"python {path}", getattr(importlib.import_module(module), name))
     for owner, name in RETURNED:
-        facts = _python(f"python {name}", getattr(sys.modules[owner.__module__], name))
+        facts = _python(f"python {name}", getattr(sys.modules[owner.scan.__module__], name))
         yield from (fact for fact in facts if ".__init__" not in fact)
     yield from (f"program {module}" for module in PROGRAMS if importlib.util.find_spec(module))
     yield from (f"pickle {kind.__module__}.{kind.__name__}" for kind in PICKLED)

@@ -1,6 +1,9 @@
 """`AsyncClient` and its connections. Files with the same name in `blocking` are their twins.
 
     client, snapshot  the public classes
+    client_batches, client_ranges, client_watches, client_transactions, client_layers
+                      the client's methods on more than one key, by subject
+    client_base       the state that those parts share
     runner            runs calls until they have a result
     transport         sends them to routers and nodes
     request_batcher   combines the requests of the tasks of one tick
@@ -9,6 +12,6 @@
 
 Invariant: cancelling one call affects no other call.
 
-After a change of client.py, runner.py or snapshot.py, run `python -m tests.make_client`, which generates their twins.
-The twins of transport.py and watch.py are written by hand.
+After a change of the client, its parts, runner.py or snapshot.py, run `python -m tests.make_client`, which generates
+their twins. The twins of transport.py and watch.py are written by hand.
 """

@@ -1,7 +1,8 @@
 """`Client` and its connections.
 
-    client, runner, snapshot        generated from their twins in `aio`: change those, and run `python -m
-                                    tests.make_client`
+    client, client_*, runner, snapshot
+                                    generated from their twins in `aio`: change those, and run
+                                    `python -m tests.make_client`
     transport                       sends calls to routers and nodes
     connection_pool, connection     connections that one thread uses at a time
     shared_connection, green_turns  what a thread, or a green thread, does if none is free

@@ -1,6 +1,8 @@
 """The embedded engine: an ordered map for the threads of a program. See docs/embedded.md.
 
-    engine, reader            `Engine` and its snapshots, which are public
+    engine                    `Engine`, which is public: opening, closing, and the start of layers and transactions
+    reader, writer            its reads and snapshots; its writes
+    maintenance               its `flush`, `compact` and `stats`
     group_commit, fast_path   writes of several threads that share a sync; single puts without a group
     transactions, turns, lock_waiters
                               transactions and locks

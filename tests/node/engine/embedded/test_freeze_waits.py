@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from shardkv_node.engine import Engine
-from shardkv_node.engine.embedded import engine as embedded
+from shardkv_node.engine.embedded import maintenance
 from shardkv_node.engine.files.cleanup import ThreadTasks
 from shardkv_node.engine.freezer import Freezer
 
@@ -55,9 +55,9 @@ def test_they_grow_by_a_quarter_at_most(deleting):
 
 def test_a_flush_waits_too_while_writes_continue(deleting, monkeypatch):
     engine, may_delete, frozen_bytes = deleting
-    is_waiting, wait = threading.Event(), embedded.StoreGate.wait
-    monkeypatch.setattr(embedded, "REMOVAL_WAIT_S", 3600)
-    monkeypatch.setattr(embedded.StoreGate, "wait", lambda *arguments: is_waiting.set() or wait(*arguments))
+    is_waiting, wait = threading.Event(), maintenance.StoreGate.wait
+    monkeypatch.setattr(maintenance, "REMOVAL_WAIT_S", 3600)
+    monkeypatch.setattr(maintenance.StoreGate, "wait", lambda *arguments: is_waiting.set() or wait(*arguments))
     put_rows(engine, 0, 1)
     with ThreadPoolExecutor(1) as pool:
         flush = pool.submit(engine.flush)
@@ -71,7 +71,7 @@ def test_a_flush_waits_too_while_writes_continue(deleting, monkeypatch):
 
 def test_a_flush_does_not_wait_forever(deleting, monkeypatch):
     engine, _, frozen_bytes = deleting
-    monkeypatch.setattr(embedded, "REMOVAL_WAIT_S", 0.01)
+    monkeypatch.setattr(maintenance, "REMOVAL_WAIT_S", 0.01)
     put_rows(engine, 0, 1)
     engine.flush()
     assert frozen_bytes

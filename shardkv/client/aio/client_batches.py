@@ -1,0 +1,151 @@
+"""The methods of `AsyncClient` that read and write many keys in one call."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from typing import Any, Literal, overload
+
+from shardkv.client.aio.client_base import AsyncClientBase, Key, Value
+from shardkv.client.core import requests
+from shardkv.client.core.arguments import Out
+from shardkv.client.core.partial import PartialDict, wants_partial
+from shardkv.transactions.aio import drive
+from shardkv.units import Ttl, Ttls
+from shardkv.write_batch import In, Text, WriteBatch
+
+
+class AsyncClientBatches(AsyncClientBase[Out, Value, In]):
+    """The part of a client for batches."""
+
+    async def put_many(
+        self, mapping: Mapping[Key, In], *, ttl: Ttl | None = None, timeout: float | None = None
+    ) -> None:
+        """Store all pairs of `mapping`. Not atomic; many pairs are sent in several requests.
+
+        `ttl`: as in `put`, for all keys. If it fails, the error's `detail` has the number of pairs that were `applied`,
+        `refused` and `unknown`, and the `shards` that failed.
+        """
+        await self._run(requests.put_many(mapping, self._limits, ttl=ttl, codec=self._codec), timeout)
+
+    async def batch_put(
+        self,
+        keys: Sequence[Text],
+        values: Sequence[In],
+        *,
+        ttl: Ttls | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """Store `values[i]` under `keys[i]`, like `put_many`. If a key occurs twice, its last value is stored.
+
+        `ttl`: as in `put`, for all keys, or a list with one TTL for each key.
+        """
+        await self._run(requests.batch_put(keys, values, self._limits, ttl=ttl, codec=self._codec), timeout)
+
+    @overload
+    async def get_many(
+        self,
+        keys: Iterable[Key],
+        *,
+        with_version: Literal[False] = ...,
+        on_shard_error: Literal["fail"] = ...,
+        timeout: float | None = ...,
+    ) -> dict[Key, Value | None]: ...
+    @overload
+    async def get_many(
+        self,
+        keys: Iterable[Key],
+        *,
+        with_version: Literal[True],
+        on_shard_error: Literal["fail"] = ...,
+        timeout: float | None = ...,
+    ) -> dict[Key, tuple[Value, int] | None]: ...
+    @overload
+    async def get_many(
+        self,
+        keys: Iterable[Key],
+        *,
+        with_version: Literal[False] = ...,
+        on_shard_error: Literal["partial"],
+        timeout: float | None = ...,
+    ) -> PartialDict[Key, Value | None]: ...
+    @overload
+    async def get_many(
+        self,
+        keys: Iterable[Key],
+        *,
+        with_version: Literal[True],
+        on_shard_error: Literal["partial"],
+        timeout: float | None = ...,
+    ) -> PartialDict[Key, tuple[Value, int] | None]: ...
+    async def get_many(
+        self,
+        keys: Iterable[Key],
+        *,
+        with_version: bool = False,
+        on_shard_error: Literal["fail", "partial"] = "fail",
+        timeout: float | None = None,
+    ) -> dict[Key, Value | None] | dict[Key, tuple[Value, int] | None]:
+        """Return the values of `keys` as a dict, in the order of `keys`; a key that does not exist has the value None.
+
+        `with_version`: return (value, version) for each key. `on_shard_error`: "partial" leaves out the keys of
+        unavailable shards and does not wait for them; the `missing` attribute of the dict lists these shards, with the
+        reasons. By default the call fails.
+        """
+        key_list, partial = requests.to_key_list(keys), wants_partial(on_shard_error)
+        calls = requests.get_many(key_list, self._limits, with_version=with_version, partial=partial)
+        await self._run(calls, timeout)
+        return requests.by_key(key_list, calls, self._decode_value, with_version=with_version, partial=partial)
+
+    async def delete_many(self, keys: Iterable[Text], *, timeout: float | None = None) -> int:
+        """Delete all `keys` and return how many existed. Not atomic."""
+        calls = requests.delete_many(keys, self._limits)
+        await self._run(calls, timeout)
+        return requests.count_existed(calls)
+
+    async def write(
+        self,
+        batch: WriteBatch[In],
+        *,
+        if_versions: Mapping[str, int] | Mapping[bytes, int] | None = None,
+        atomic: bool = False,
+        timeout: float | None = None,
+    ) -> int | None:
+        """Apply `batch` in one request, atomically per shard, and return the version of its operations.
+
+        Returns None if the batch spans several shards or is empty; an empty batch is not sent and its conditions are
+        not checked. `if_versions`: apply the batch only if each of these keys has this version (0: does not exist).
+        The keys need not be in the batch. `atomic`: apply all of the batch or nothing, as a transaction, whatever
+        shards its keys and conditions are in. Without it, conditions require that all keys are in one shard, for
+        example through a common {tag}.
+
+        Raises BatchTooLarge if the batch does not fit in one request, ConditionFailed if a version differs, and
+        InvalidArgument, with the keys, if `if_versions` is used across shards without `atomic`.
+        """
+        if atomic:
+            changes, conditions = requests.atomic_write(batch, self._limits, if_versions=if_versions)
+            if self._codec is not None:
+                batch.require_codec()
+            return await drive(self._retries(timeout).write(changes, conditions), self._send)
+        calls = requests.write(batch, self._limits, if_versions=if_versions)
+        if self._codec is not None:
+            batch.require_codec()
+        await self._run(calls, timeout)
+        return requests.common_version(calls)
+
+    @asynccontextmanager
+    async def batch(
+        self,
+        *,
+        if_versions: Mapping[str, int] | Mapping[bytes, int] | None = None,
+        atomic: bool = False,
+        timeout: float | None = None,
+    ) -> AsyncIterator[WriteBatch[In]]:
+        """Collect puts and deletes, and apply them at exit, atomically per shard. An exception discards them.
+
+        `if_versions`, `atomic`: as in `write`.
+        """
+        self._check_open()
+        batch: WriteBatch[Any] = WriteBatch(codec=self._codec)
+        yield batch
+        await self.write(batch, if_versions=if_versions, atomic=atomic, timeout=timeout)

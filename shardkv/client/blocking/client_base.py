@@ -1,0 +1,52 @@
+"""Generated from client/aio/client_base.py by `python -m tests.make_client`: change that file."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any, Generic
+
+from typing_extensions import TypeVar
+
+from shardkv.client.blocking.runner import BlockingRunner
+from shardkv.client.core.arguments import Decode, Out
+from shardkv.client.core.transaction_calls import Owners, call_for
+from shardkv.limits import Limits
+from shardkv.transactions.cluster import ClusterBackend
+from shardkv.transactions.marks import Marks
+from shardkv.transactions.retries import Retries
+from shardkv.units import to_timeout_s
+from shardkv.value_codec import CheckedCodec
+from shardkv.wire.frames import Message
+from shardkv.write_batch import In
+
+Key = TypeVar("Key", str, bytes)
+Value = TypeVar("Value", default=Out)
+"""The type of the values that a program reads."""
+
+
+class ClientBase(BlockingRunner, Generic[Out, Value, In]):
+    """Base of the parts of a client. The client's constructor sets the attributes."""
+
+    _limits: Limits
+    _codec: CheckedCodec | None
+    _decode: Decode[Out]
+    """Converts a key that was read."""
+    _decode_value: Callable[[bytes], Any]
+    _is_watched: Callable[[bytes], object] | None
+    """Chooses the keys that a watch reports. None: all."""
+    _owners: Owners
+    _marks: Marks
+
+    # Besides transactions, `put` with `keep_ttl` and an atomic `write` commit through these two.
+
+    def _retries(self, timeout: float | None) -> Retries:
+        self._check_open()
+        timeout_s = to_timeout_s(timeout, self._timeout_s)
+        backend = ClusterBackend(self._owners.new(), self._limits, timeout_s, self._marks)
+        return Retries(backend, self._limits, timeout_s, time.monotonic)
+
+    def _send(self, request: Message, timeout_s: float) -> Any:
+        call = call_for(request)
+        self._run_one(call, timeout_s)
+        return call.result

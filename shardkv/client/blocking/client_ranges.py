@@ -1,0 +1,222 @@
+"""Generated from client/aio/client_ranges.py by `python -m tests.make_client`: change that file."""
+
+from __future__ import annotations
+
+from typing import Any, Literal, overload
+
+from shardkv.client.blocking.client_base import ClientBase, Value
+from shardkv.client.core import requests
+from shardkv.client.core.arguments import Out
+from shardkv.client.core.partial import PartialCount, wants_partial
+from shardkv.client.core.scan import (
+    Scan,
+    expiring_of,
+    keys_of,
+    pairs_of,
+    plan_range,
+    plan_scan,
+    versioned_of,
+)
+from shardkv.write_batch import In, Text
+
+
+class ClientRanges(ClientBase[Out, Value, In]):
+    """The part of a client for ranges."""
+
+    @overload
+    def scan(
+        self,
+        start: Text = ...,
+        stop: Text | None = ...,
+        *,
+        prefix: Text | None = ...,
+        limit: int | None = ...,
+        reverse: bool = ...,
+        keys_only: Literal[False] = ...,
+        cursor: str | None = ...,
+        on_shard_error: Literal["fail", "partial"] = ...,
+        with_ttl: Literal[False] = ...,
+        with_version: Literal[False] = ...,
+        timeout: float | None = ...,
+    ) -> Scan[tuple[Out, Value]]: ...
+    @overload
+    def scan(
+        self,
+        start: Text = ...,
+        stop: Text | None = ...,
+        *,
+        prefix: Text | None = ...,
+        limit: int | None = ...,
+        reverse: bool = ...,
+        keys_only: Literal[True],
+        cursor: str | None = ...,
+        on_shard_error: Literal["fail", "partial"] = ...,
+        with_ttl: Literal[False] = ...,
+        with_version: Literal[False] = ...,
+        timeout: float | None = ...,
+    ) -> Scan[Out]: ...
+    @overload
+    def scan(
+        self,
+        start: Text = ...,
+        stop: Text | None = ...,
+        *,
+        prefix: Text | None = ...,
+        limit: int | None = ...,
+        reverse: bool = ...,
+        keys_only: Literal[False] = ...,
+        cursor: str | None = ...,
+        on_shard_error: Literal["fail", "partial"] = ...,
+        with_ttl: Literal[True],
+        with_version: Literal[False] = ...,
+        timeout: float | None = ...,
+    ) -> Scan[tuple[Out, Value, float]]: ...
+    @overload
+    def scan(
+        self,
+        start: Text = ...,
+        stop: Text | None = ...,
+        *,
+        prefix: Text | None = ...,
+        limit: int | None = ...,
+        reverse: bool = ...,
+        keys_only: Literal[False] = ...,
+        cursor: str | None = ...,
+        on_shard_error: Literal["fail", "partial"] = ...,
+        with_ttl: Literal[False] = ...,
+        with_version: Literal[True],
+        timeout: float | None = ...,
+    ) -> Scan[tuple[Out, Value, int]]: ...
+    def scan(
+        self,
+        start: Text = b"",
+        stop: Text | None = None,
+        *,
+        prefix: Text | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        cursor: str | None = None,
+        on_shard_error: Literal["fail", "partial"] = "fail",
+        with_ttl: bool = False,
+        with_version: bool = False,
+        timeout: float | None = None,
+    ) -> Scan[Any]:
+        """Iterate over (key, value) of every key in [start, stop), in key order.
+
+        `prefix`: only keys with this prefix. `limit`: at most this many keys. `reverse`: start with the highest key.
+        `keys_only`: return only the keys. `with_ttl`: return (key, value, ttl), with the TTL as `ttl` returns it.
+        `with_version`: return (key, value, version); see `put`.
+        `cursor`: resume from the `cursor` of an earlier scan by any client. A cursor alone chooses the range, so pass
+        the range too if it comes from outside your program: the scan then never leaves that range.
+        `on_shard_error`: "partial" skips unavailable shards and does not wait for them; the scan's `missing` lists
+        them. By default the scan fails.
+
+        Rows are read in pages, and `timeout` applies to each page. From the second page on, the next page is fetched
+        while the current one is used.
+        """
+        self._check_open()
+        plan = plan_scan(
+            start,
+            stop,
+            prefix=prefix,
+            limit=limit,
+            reverse=reverse,
+            keys_only=keys_only,
+            cursor=cursor,
+            on_shard_error=on_shard_error,
+            with_ttl=with_ttl,
+            with_version=with_version,
+            keyspace=self.keyspace,
+            limits=self._limits,
+        )
+        pages = self._pages(plan, timeout)
+        if with_ttl:
+            return Scan(plan, pages, expiring_of(self._decode, self._decode_value))
+        if with_version:
+            return Scan(plan, pages, versioned_of(self._decode, self._decode_value))
+        if keys_only:
+            return Scan(plan, pages, keys_of(self._decode))
+        return Scan(plan, pages, pairs_of(self._decode, self._decode_value))
+
+    def get_range(
+        self,
+        start: Text,
+        last: Text,
+        *,
+        limit: int | None = None,
+        reverse: bool = False,
+        timeout: float | None = None,
+    ) -> Scan[tuple[Out, Value]]:
+        """Iterate over (key, value) of every key from `start` to `last`, both included, in key order."""
+        self._check_open()
+        plan = plan_range(
+            start, last, limit=limit, reverse=reverse, keys_only=False, keyspace=self.keyspace, limits=self._limits
+        )
+        return Scan(plan, self._pages(plan, timeout), pairs_of(self._decode, self._decode_value))
+
+    @overload
+    def count(
+        self,
+        start: Text = ...,
+        stop: Text | None = ...,
+        *,
+        prefix: Text | None = ...,
+        on_shard_error: Literal["fail"] = ...,
+        timeout: float | None = ...,
+    ) -> int: ...
+    @overload
+    def count(
+        self,
+        start: Text = ...,
+        stop: Text | None = ...,
+        *,
+        prefix: Text | None = ...,
+        on_shard_error: Literal["partial"],
+        timeout: float | None = ...,
+    ) -> PartialCount: ...
+    def count(
+        self,
+        start: Text = b"",
+        stop: Text | None = None,
+        *,
+        prefix: Text | None = None,
+        on_shard_error: Literal["fail", "partial"] = "fail",
+        timeout: float | None = None,
+    ) -> int | PartialCount:
+        """Return the number of keys in [start, stop). The nodes count; no keys are transferred.
+
+        `prefix`: only keys with this prefix. A key that is written or deleted during the call may or may not be
+        counted. `on_shard_error`: "partial" skips unavailable shards; the `missing` attribute of the result lists them.
+        By default the call fails.
+        """
+        partial = wants_partial(on_shard_error)
+        calls = requests.count(start, stop, prefix, self._limits, partial=partial)
+        self._run(calls, timeout)
+        return requests.counted(calls, partial=partial)
+
+    def delete_range(
+        self,
+        start: Text = b"",
+        stop: Text | None = None,
+        *,
+        prefix: Text | None = None,
+        limit: int | None = None,
+        all: bool = False,
+        timeout: float | None = None,
+    ) -> int:
+        """Delete the keys in [start, stop) and return how many existed. Not atomic.
+
+        `prefix`: only keys with this prefix. `limit`: delete at most this many keys: the first ones in a range
+        keyspace, any in a hash keyspace. `all`: allow a range without `start` or `stop`, and an empty prefix, which
+        otherwise raise InvalidRange: `delete_range(all=True)` deletes every key, `delete_range("m", all=True)` every
+        key from "m" on.
+
+        The nodes delete in steps of about 1,000 keys per shard; a key that is written during the call may or may not be
+        deleted. If the call fails, the error's `detail["deleted"]` is the number of keys deleted so far; call it again
+        to continue. A step whose answer is lost is retried, and the keys it had already deleted are not counted; with a
+        `limit` it is not retried, and the call raises OutcomeUnknown.
+        """
+        calls = requests.delete_range(start, stop, prefix, limit, self._limits, open_wanted=all)
+        self._run(calls, timeout)
+        return sum(call.deleted for call in calls)

@@ -1,0 +1,94 @@
+"""Generated from client/aio/client_transactions.py by `python -m tests.make_client`: change that file."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from shardkv.client.blocking.client_base import ClientBase, Value
+from shardkv.client.blocking.snapshot import Snapshot
+from shardkv.client.core import snapshot_calls
+from shardkv.client.core.arguments import Out
+from shardkv.transactions.arguments import Conversion
+from shardkv.transactions.backend import Arguments, Result
+from shardkv.transactions.blocking import Transaction, TransactionLoop
+from shardkv.units import Ttl
+from shardkv.write_batch import In, Text
+
+
+class ClientTransactions(ClientBase[Out, Value, In]):
+    """The part of a client for transactions."""
+
+    def transact(
+        self,
+        function: Callable[[Transaction[Out, Value, In], *Arguments], Result],
+        /,
+        *args: *Arguments,
+        timeout: float | None = None,
+    ) -> Result:
+        """Call `function(tx, *args)`, commit its writes to `tx`, and return its result:
+
+            def transfer(tx, source, target, amount):
+                if tx.incr(source, -amount) < 0:
+                    raise ValueError("not enough money")
+                tx.add(target, amount)
+
+            db.transact(transfer, "account:ann", "account:bob", 10)
+
+        Transactions are strictly serializable across all shards. An error of the function passes through, and nothing
+        is written. After a conflict the function is called again, so it should have no other effects. Calls on `db`
+        are not part of the transaction; one that changes what the function has read raises InvalidArgument in the
+        next attempt. `timeout` applies to each request, and no attempt starts after it.
+
+        Raises TransactionConflict if every attempt has met a conflict. After OutcomeUnknown, all writes are applied or
+        none.
+        """
+        return self.transaction(timeout=timeout).run(function, *args)
+
+    def transaction(self, *, timeout: float | None = None) -> TransactionLoop[Out, Value, In]:
+        """Return the attempts of a transaction, like `transact` without a function:
+
+            for attempt in db.transaction():
+                with attempt as tx:
+                    tx.put("total", tx.get("subtotal"))
+                    tx.commit()
+
+        The loop repeats the block after a conflict. Leaving the block with writes, but without `commit` or `abort`,
+        raises InvalidArgument.
+        """
+        conversion = Conversion(self._decode, self._decode_value, self._codec)
+        return TransactionLoop(
+            self._retries(timeout),
+            self._send,
+            conversion,
+            self,
+        )
+
+    def snapshot(
+        self,
+        start: Text = b"",
+        stop: Text | None = None,
+        *,
+        prefix: Text | None = None,
+        keep: Ttl = 60,
+        timeout: float | None = None,
+    ) -> Snapshot[Out, Value]:
+        """Return the keys in [start, stop) as they are at one moment of this call, with whole transactions:
+
+            with db.snapshot(prefix="account:") as snapshot:
+                total = sum([int(balance) for _, balance in snapshot.scan()])
+
+        `prefix`: only keys with this prefix. `keep`: it ends this many seconds after its last read, at most 3,600.
+        Close it sooner: until then, the nodes keep the rows that were overwritten since. Taking it pauses the writes to
+        its range for a moment. Raises Overloaded if a node has too many snapshots.
+        """
+        call = snapshot_calls.open_call(start, stop, prefix, keep, self._limits)
+        self._run_one(call, timeout)
+        return Snapshot(
+            call.result,
+            self._run,
+            self._pages,
+            keyspace=self.keyspace,
+            limits=self._limits,
+            decode=self._decode,
+            decode_value=self._decode_value,
+        )
