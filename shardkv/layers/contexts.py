@@ -61,7 +61,7 @@ class StoreContext(_StateKeeper):
     takes_timeouts: bool = False
     """Its calls take `timeout`."""
     orders_lock_waiters: bool = False
-    """It has `_ask_lock_turn`."""
+    """It has `_ask_lock_position`."""
     lock_wakeups: LockWakeups | None = None
     key_bytes_max: int = DEFAULT_LIMITS.key_bytes_max
 

@@ -1,6 +1,6 @@
 """`LockQueues`: the order in which waiters may try to take locks. Pure. A node has one, and so does an engine.
 
-The order is advice. Only the lock's key excludes other holders, so a waiter that ignores its turn, such as a client of
+The order is advice. Only the lock's key excludes other holders, so a waiter that ignores the order, such as a client of
 0.3.0, is unfair but safe. Nothing is stored: each request has the waiter's age, which restores its place after a
 failover, or after it was dropped.
 """
@@ -71,7 +71,7 @@ class LockQueues:
             self._remove(lock, waiter)
 
     def first(self, lock: Hashable) -> bytes | None:
-        """Return the waiter whose turn is next."""
+        """Return the waiter that is next."""
         return self._queues[lock].order[0][1] if lock in self._queues else None
 
     def _forget_silent(self, now: float) -> None:

@@ -4,11 +4,11 @@ A waiter asks for its position in the lock's queue (queues.py), and tries to cre
 or its time is over. It never writes to a key that is held. Without an answer from the queue, as from servers of 0.3.0,
 it counts as first.
 
-It pauses twice, and then watches the key: it sleeps until its turn has come, or the TTL is over. A watch takes no
+It pauses twice, and then watches the key: it sleeps until it is first, or the TTL is over. A watch takes no
 connection from the pool. Without a watch, as during an upgrade, it keeps polling. An engine wakes it directly.
 
 Of the threads or tasks of one client, only the first few wait like that. The others stand in a line behind them and
-send nothing, so the cost of a turn does not grow with their number.
+send nothing, so the cost of a handover does not grow with their number.
 """
 
 from __future__ import annotations
@@ -155,7 +155,7 @@ class LockWaiter:
 
     def _ask(self) -> Calls[None]:
         if self._context.orders_lock_waiters:
-            ask = self._store._ask_lock_turn
+            ask = self._store._ask_lock_position
             waited_s = time.monotonic() - self._started_at
             was_queued = self._is_queued
             self._is_queued = True  # in case the request is cancelled
@@ -187,7 +187,7 @@ class LockWaiter:
         if watch is not None:
             yield watch.close
         if self._is_queued:
-            yield partial(self._store._ask_lock_turn, self._key, self._id, None, **self._wanted.options)
+            yield partial(self._store._ask_lock_position, self._key, self._id, None, **self._wanted.options)
             self._is_queued = False
 
     def _held_error(self) -> LockHeld:

@@ -14,7 +14,7 @@ The protocol and its rules, which have the letter T, are in node/shardkv_node/tr
                                three ways to read without checking again (T22, T23, T24)
     unfinished, inner_writes   catch common mistakes in a function
 
-An operation is a generator, `Steps`: it yields requests, and gets their answers or errors from a driver.
+An operation is a generator, `TransactionSteps`: it yields requests, and gets their answers or errors from a driver.
 
 Invariants: the function sees one moment, even in an attempt that fails. An attempt that met a conflict is repeated,
 whatever the function did with the error.

@@ -12,7 +12,7 @@ from shardkv.wire.messages import Page, ScanRequest
 
 Arguments = TypeVarTuple("Arguments")
 Result = TypeVar("Result")
-Steps: TypeAlias = Generator[tuple[Message, float], Any, Result]
+TransactionSteps: TypeAlias = Generator[tuple[Message, float], Any, Result]
 """An operation. It yields each request with its timeout in seconds; the driver sends in the answer, or throws in the
 error. The driver retries as it does for plain calls, but never after a TransactionConflict."""
 
@@ -23,23 +23,23 @@ class Backend(Protocol):
     write_bytes_max: int | None
     """The limit for the keys and values that an attempt writes. None: there is none."""
 
-    def read(self, keys: list[bytes]) -> Steps[list[StoredRow]]:
+    def read(self, keys: list[bytes]) -> TransactionSteps[list[StoredRow]]:
         """Return the row of each key. The rows of several keys may be outdated until `verify` has checked them all."""
         ...
 
-    def page(self, scan: ScanRequest) -> Steps[Page]:
+    def page(self, scan: ScanRequest) -> TransactionSteps[Page]:
         """Return the first page of a scan."""
         ...
 
-    def verify(self, footprint: Footprint, omitted: Collection[bytes]) -> Steps[None]:
+    def verify(self, footprint: Footprint, omitted: Collection[bytes]) -> TransactionSteps[None]:
         """Check that all reads show one moment. `omitted`: a key that was read alone, after all others."""
         ...
 
-    def commit(self, footprint: Footprint) -> Steps[int | None]:
+    def commit(self, footprint: Footprint) -> TransactionSteps[int | None]:
         """Apply the writes if all reads still hold. Returns their version, if they have a common one."""
         ...
 
-    def reserve(self, footprint: Footprint, last_attempt_s: float, timeout_s: float) -> Steps[bool]:
+    def reserve(self, footprint: Footprint, last_attempt_s: float, timeout_s: float) -> TransactionSteps[bool]:
         """Hold back other writers of these keys and ranges for the next attempt. Returns whether that succeeded.
 
         `timeout_s`: what is left of the timeout of the call.
@@ -47,12 +47,12 @@ class Backend(Protocol):
         """
         ...
 
-    def release(self) -> Steps[None]:
+    def release(self) -> TransactionSteps[None]:
         """End an attempt, and its reservation."""
         ...
 
 
-def immediately(result: Result) -> Steps[Result]:
+def immediately(result: Result) -> TransactionSteps[Result]:
     """Return the steps of an operation that needs no request."""
     yield from ()
     return result

@@ -15,7 +15,7 @@ from contextlib import suppress
 
 from shardkv.errors import ShardKVError
 from shardkv.limits import MIB
-from shardkv.transactions.backend import Steps
+from shardkv.transactions.backend import TransactionSteps
 from shardkv.transactions.footprint import Footprint, changed, merged
 from shardkv.wire.checks import next_prefix
 from shardkv.wire.frames import WANT_NO_VALUES, WANT_VERSIONS, Message, Read, Values
@@ -50,7 +50,7 @@ class PinnedRows:
         """Number of the footprint's first reads that agree with it."""
 
     @classmethod
-    def open(cls, footprint: Footprint, timeout_s: float) -> Steps[PinnedRows | None]:
+    def open(cls, footprint: Footprint, timeout_s: float) -> TransactionSteps[PinnedRows | None]:
         """Take a snapshot around the reads of an attempt. Returns None if that fails."""
         prefix = _prefix_around(footprint)
         try:
@@ -59,13 +59,13 @@ class PinnedRows:
             return None
         return cls(name, timeout_s)
 
-    def read(self, read: Read) -> Steps[Values]:
+    def read(self, read: Read) -> TransactionSteps[Values]:
         self._name.check_keys(read.keys)
         answer: Values = yield PinnedRequest(self._name, read), self._timeout_s
         self._versions.update(zip(read.keys, answer.versions or (), strict=True))
         return answer
 
-    def page(self, scan: ScanRequest) -> Steps[Page]:
+    def page(self, scan: ScanRequest) -> TransactionSteps[Page]:
         self._name.check_range(scan.start, scan.stop)
         page: Page = yield PinnedRequest(self._name, scan), self._timeout_s
         return page
@@ -75,7 +75,7 @@ class PinnedRows:
         self._versions.update(zip(page.keys, page.versions or (), strict=True))
         self._ranges = merged([*self._ranges, span])
 
-    def compare(self, footprint: Footprint) -> Steps[None]:
+    def compare(self, footprint: Footprint) -> TransactionSteps[None]:
         """Check that an attempt has read what the snapshot shows. Raises TransactionConflict."""
         count = len(footprint.versions)
         versions = footprint.reads_after(self._matched)
@@ -91,7 +91,7 @@ class PinnedRows:
     def _unshown(self, ranges: Iterable[Range]) -> list[Range]:
         return [span for span in ranges if merged([*self._ranges, span]) != self._ranges]
 
-    def _compare_range(self, footprint: Footprint, span: Range) -> Steps[None]:
+    def _compare_range(self, footprint: Footprint, span: Range) -> TransactionSteps[None]:
         start: bytes | None = span[0]
         while start is not None:
             scan = ScanRequest(
@@ -104,7 +104,7 @@ class PinnedRows:
             start = page.frontier
         self._ranges = merged([*self._ranges, span])
 
-    def close(self) -> Steps[None]:
+    def close(self) -> TransactionSteps[None]:
         with suppress(ShardKVError):
             yield PinnedRequest(self._name, None), CLOSE_TIMEOUT_S
 

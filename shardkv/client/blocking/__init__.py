@@ -5,7 +5,7 @@
                                     `python -m tests.make_client`
     transport                       sends calls to routers and nodes
     connection_pool, connection     connections that one thread uses at a time
-    shared_connection, green_turns  what a thread, or a green thread, does if none is free
+    shared_connection, green_slots  what a thread, or a green thread, does if none is free
     dialer, sockets, tls_socket     open a connection
     watch, threads                  the loop of a `Watch`; the background threads
 

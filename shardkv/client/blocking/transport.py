@@ -27,7 +27,7 @@ import msgspec
 from shardkv.client.blocking.connection import BlockingConnection
 from shardkv.client.blocking.connection_pool import QUIET_S, Pool
 from shardkv.client.blocking.dialer import Dialer
-from shardkv.client.blocking.green_turns import GreenTurns, threads_are_green
+from shardkv.client.blocking.green_slots import GreenSlots, threads_are_green
 from shardkv.client.blocking.shared_connection import SharedConnection
 from shardkv.client.core.calls import CallState, ClientCall, RowsCall, complete
 from shardkv.client.core.direct import (
@@ -73,8 +73,8 @@ class BlockingTransport:
         self.addresses = ",".join(format_address(*address) for address in addresses)
         """Addresses of the routers, separated by commas."""
         dialer = Dialer(addresses, me=me, keyspace=keyspace, limits=limits, patient=not retry_writes)
-        self._turns = GreenTurns(to_routers) if threads_are_green() else None
-        pooled = to_routers if self._turns else max(1, to_routers - 1)  # the last one is shared
+        self._slots = GreenSlots(to_routers) if threads_are_green() else None
+        pooled = to_routers if self._slots else max(1, to_routers - 1)  # the last one is shared
         self._routers = Pool(dialer, size=pooled)
         self._shared = SharedConnection(dialer)
         self._nodes = NodePools(self._routers, size=connections_max) if direct else None
@@ -104,11 +104,11 @@ class BlockingTransport:
             calls = self._nodes.exchange(calls, deadline)
             if not calls:
                 return
-        if self._turns is None:
+        if self._slots is None:
             self._exchange_with_router(calls, timeout_s, deadline)
             return
         try:
-            with self._turns.turn(timeout_s, deadline):
+            with self._slots.slot(timeout_s, deadline):
                 self._exchange_with_router(calls, timeout_s, deadline)
         except DeadlineExceeded as error:
             for call in calls:
@@ -121,7 +121,7 @@ class BlockingTransport:
                 if not threads_are_green():
                     self._shared.exchange(calls, timeout_s, deadline)
                     return
-                connection = self._routers.uncounted(timeout_s, deadline)  # a scan has one without a turn
+                connection = self._routers.uncounted(timeout_s, deadline)  # a scan has one without a slot
         except ShardKVError as error:
             for call in calls:
                 call.abort(error)

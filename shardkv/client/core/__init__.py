@@ -8,7 +8,7 @@
     scan, range_delete, partial  operations that take several requests, and results that lack shards
     watch, watch_groups, watch_cursor, watch_state
                                  watches; the node's watch/WATCH.md has the rules
-    transaction_calls, inner_calls, snapshot_calls, lock_turns
+    transaction_calls, inner_calls, snapshot_calls, lock_positions
                                  the calls of transactions, snapshots and locks
 
 Invariant: a write that may have been applied is retried only with its write id. Without an answer or a final refusal,

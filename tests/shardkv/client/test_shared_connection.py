@@ -129,7 +129,7 @@ def test_green_threads_take_turns_on_the_pool_and_get_no_event_loop(router, monk
             assert sorted(threads.map(db.incr, ["n"] * 60)) == [*range(1, 61)]
         assert len(router.used_connections) <= 2
         assert db._transport._shared._background is None
-        turn = partial(db._transport._turns.turn, 30, time.monotonic() + 30)
-        with turn(), turn(), pytest.raises(DeadlineExceeded, match="connections of this client"):
+        slot = partial(db._transport._slots.slot, 30, time.monotonic() + 30)
+        with slot(), slot(), pytest.raises(DeadlineExceeded, match="connections of this client"):
             db.put("n", "0", timeout=0.05)
         assert db.incr("n") == 61

@@ -21,7 +21,7 @@ from tests.worlds.waiting import until
 def patient_queues(monkeypatch):
     """On a busy machine, a late answer must not make a client skip the queue."""
     for module in ("aio.client", "blocking.client"):
-        monkeypatch.setattr(f"shardkv.client.{module}.TURN_TIMEOUT_S", 60)
+        monkeypatch.setattr(f"shardkv.client.{module}.POSITION_TIMEOUT_S", 60)
 
 
 @pytest.fixture(params=["engine", "client"])
@@ -41,7 +41,7 @@ def async_db(shared_cluster):
 
 
 def test_waiters_take_turns_and_leave_the_key_alone(db, monkeypatch):
-    ask, positions, order = db._ask_lock_turn, set(), []
+    ask, positions, order = db._ask_lock_position, set(), []
 
     def ask_and_note(*arguments, **options):
         positions.add(position := ask(*arguments, **options))
@@ -51,7 +51,7 @@ def test_waiters_take_turns_and_leave_the_key_alone(db, monkeypatch):
         with db.lock("l", ttl=600):
             order.append(number)
 
-    monkeypatch.setattr(db, "_ask_lock_turn", ask_and_note)
+    monkeypatch.setattr(db, "_ask_lock_position", ask_and_note)
     monkeypatch.setattr("shardkv.locks.queues.GRACE_S", 60)
     with ThreadPoolExecutor(4) as pool:
         with db.lock("l", ttl=600) as lock:
@@ -88,7 +88,7 @@ async def test_many_tasks_are_served_in_order_at_a_cost_that_does_not_grow(async
 
 def test_a_dead_waiter_is_passed_over_and_never_makes_a_free_lock_look_held(db):
     with db.lock("l", ttl=600):
-        assert db._ask_lock_turn(b"l", b"dead", 100) == 1
+        assert db._ask_lock_position(b"l", b"dead", 100) == 1
     for wait in (0, 0.01, None):
         with db.lock("l", ttl=600, wait=wait):
             assert db.exists("l")
@@ -212,11 +212,11 @@ def test_a_thread_that_entered_a_block_for_another_request_waits(db, has_context
 async def test_a_cancelled_waiter_leaves_the_queue(async_db):
     async with async_db, async_db.lock("l", ttl=600):
         waiter = asyncio.create_task(async_db.lock("l", ttl=600).acquire())
-        while await async_db._ask_lock_turn(b"l", b"probe", 0) == 1:
-            await async_db._ask_lock_turn(b"l", b"probe", None)
+        while await async_db._ask_lock_position(b"l", b"probe", 0) == 1:
+            await async_db._ask_lock_position(b"l", b"probe", None)
         waiter.cancel()
         await asyncio.wait([waiter])
-        assert await async_db._ask_lock_turn(b"l", b"probe", 0) == 1
+        assert await async_db._ask_lock_position(b"l", b"probe", 0) == 1
 
 
 def save(tx, lock, text):

@@ -4,7 +4,7 @@
     reader, writer            its reads and snapshots; its writes
     maintenance               its `flush`, `compact` and `stats`
     group_commit, fast_path   writes of several threads that share a sync; single puts without a group
-    transactions, turns, lock_waiters
+    transactions, reservations, lock_waiters
                               transactions and locks
     expiry_guard, interrupts  protect short steps from an expiry, and from Ctrl-C
 

@@ -242,7 +242,7 @@ class Engine(EngineWriter[Value, In], EngineMaintenance):
 
     subscribe = topic
 
-    def _ask_lock_turn(self, key: bytes, waiter: bytes, waited_s: float | None) -> int:
+    def _ask_lock_position(self, key: bytes, waiter: bytes, waited_s: float | None) -> int:
         return self._lock_waiters.ask(key, waiter, waited_s, is_free=not self.exists(key))
 
     # --- transactions ---

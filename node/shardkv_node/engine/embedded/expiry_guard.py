@@ -6,8 +6,8 @@ waits for the group and runs again.
 A read without the mutex can only be wrong about a key that it did not find. It notes `finished` first, and after a miss
 compares it with `started`: if they are equal, no group that could extend a key overlapped the read.
 
-A transaction that keeps meeting expiries *stops the clock* for its turn: it may then commit although rows of its
-snapshot have expired, provided that no read has seen that. So reads wait for the turn, as writes do.
+A transaction that keeps meeting expiries *stops the clock* for its reservation: it may then commit although rows
+of its snapshot have expired, provided that no read has seen that. So reads wait for the reservation, as writes do.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from contextlib import AbstractContextManager
 from typing import ParamSpec, TypeVar
 
 from shardkv_node.engine.embedded.fast_path import StoreGate
-from shardkv_node.engine.embedded.turns import TransactionTurns, Turn
+from shardkv_node.engine.embedded.reservations import Reservation, Reservations
 from shardkv_node.engine.store import Store
 
 Arguments = ParamSpec("Arguments")
@@ -27,25 +27,38 @@ Result = TypeVar("Result")
 class ExpiryGuard:
     """The guard of one store. `paused` waits for the group in flight, and holds back further ones."""
 
-    __slots__ = ("_gate", "_paused", "_store", "_turns", "finished", "started", "stopped_by", "writes_since_stop")
+    __slots__ = (
+        "_gate",
+        "_paused",
+        "_reservations",
+        "_store",
+        "finished",
+        "started",
+        "stopped_by",
+        "writes_since_stop",
+    )
 
     def __init__(
-        self, store: Store, gate: StoreGate, turns: TransactionTurns, paused: Callable[[], AbstractContextManager[None]]
+        self,
+        store: Store,
+        gate: StoreGate,
+        reservations: Reservations,
+        paused: Callable[[], AbstractContextManager[None]],
     ) -> None:
-        self._turns = turns
+        self._reservations = reservations
         self._store = store
         self._gate = gate
         self._paused = paused
         self.started = self.finished = 0
         """Number of groups with conditions, TTLs, or writes that need a current value, and of stops."""
-        self.stopped_by: Turn | None = None
+        self.stopped_by: Reservation | None = None
         self.writes_since_stop = 0
         """Also those that failed: a condition shows an expiry as a read does, and changes no version."""
 
-    def stop_clock(self, turn: Turn) -> None:
-        """Requires: the mutex is held, no group is in flight, and the turn takes its snapshot next."""
+    def stop_clock(self, reservation: Reservation) -> None:
+        """Requires: the mutex is held, no group is in flight, and the reservation takes its snapshot next."""
         self.started += 1
-        self.stopped_by = turn
+        self.stopped_by = reservation
         self.writes_since_stop = 0
 
     def restart_clock(self) -> None:
@@ -55,12 +68,12 @@ class ExpiryGuard:
             self.finished = self.started
 
     def wait_for_clock(self) -> None:
-        """Wait for the turn that has stopped the clock. If it has not ended then, it loses that right.
+        """Wait for the reservation that has stopped the clock. If it has not ended then, it loses that right.
 
         Requires: the mutex is held.
         """
         with self._gate:
-            self._turns.wait_to_write()
+            self._reservations.wait_to_write()
         self.restart_clock()
 
     def is_overdue(self) -> bool:

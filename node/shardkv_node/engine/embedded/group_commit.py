@@ -22,7 +22,7 @@ from itertools import pairwise
 from shardkv.errors import ShardKVError, StorageError
 from shardkv_node.engine.embedded.expiry_guard import ExpiryGuard
 from shardkv_node.engine.embedded.fast_path import FastPutPath, StoreGate
-from shardkv_node.engine.embedded.turns import TransactionTurns
+from shardkv_node.engine.embedded.reservations import Reservations
 from shardkv_node.engine.log.syncer import attempt
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import WriteRequest
@@ -67,9 +67,9 @@ class GroupCommit:
         self._pauses = 0
         self._closed = False
         self._synced = store.options.durability == "always"
-        self.turns = TransactionTurns(gate)
-        self.guard = ExpiryGuard(store, gate, self.turns, self.paused)
-        self._turns = self.turns.queue
+        self.reservations = Reservations(gate)
+        self.guard = ExpiryGuard(store, gate, self.reservations, self.paused)
+        self._reservations = self.reservations.queue
 
     def put(self, key: bytes, value: bytes) -> int:
         """Write one row immediately and without a group, if possible. Returns its version, or 0: then use `submit`.
@@ -77,7 +77,7 @@ class GroupCommit:
         Requires: the mutex is not held; key and value have valid sizes. Raises `StorePoisoned`.
         """
         with self._mutex:
-            if self._leading or self._pauses or self._closed or self._turns:
+            if self._leading or self._pauses or self._closed or self._reservations:
                 return 0
             if self._synced:
                 return self._put_synced(key, value)
@@ -123,8 +123,8 @@ class GroupCommit:
         queued = _QueuedWrite(write)
         try:
             with self._mutex, self._store_gate:
-                if self._turns:
-                    self.turns.wait_to_write()
+                if self._reservations:
+                    self.reservations.wait_to_write()
                 self._queue.append(queued)
                 if not (self._leading or self._pauses):
                     self._lead(queued)
@@ -163,7 +163,7 @@ class GroupCommit:
                 self._pass_on()
 
     def wait_until_idle(self, deadline: float) -> None:
-        """Wait until all queued writes are complete. Requires: the mutex and a turn are held."""
+        """Wait until all queued writes are complete. Requires: the mutex and a reservation are held."""
         while (self._leading or self._queue) and (left_s := deadline - time.monotonic()) > 0:
             self._store_gate.wait(self._idle, left_s)
 
@@ -214,7 +214,7 @@ class GroupCommit:
             next_leader.leads = True
             if next_leader.gate is not None:
                 next_leader.gate.release()
-        elif self._pauses or self._turns:
+        elif self._pauses or self._reservations:
             self._idle.notify_all()
 
     def _withdraw(self, queued: _QueuedWrite) -> None:

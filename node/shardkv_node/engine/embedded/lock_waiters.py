@@ -29,7 +29,7 @@ class LockWaiters:
             return position
 
     def pause(self, waiter: bytes, seconds: float) -> None:
-        """Sleep for this long, or until the waiter's turn."""
+        """Sleep for this long, or until the waiter is next."""
         if wakeup := self._wakeups.get(waiter):
             wakeup.wait(seconds)
             wakeup.clear()

@@ -18,7 +18,7 @@ T = TypeVar("T")
 _OPS: dict[type, Op] = {ClaimRequest: Op.CLAIM, Release: Op.RELEASE, ScanRequest: Op.SCAN}
 
 
-def sent(db: Database, steps: backend.Steps[T]) -> Steps[T]:
+def sent(db: Database, steps: backend.TransactionSteps[T]) -> Steps[T]:
     """Send the requests of an operation, and return its result."""
     try:
         request, timeout_s = next(steps)

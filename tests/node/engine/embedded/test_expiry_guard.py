@@ -90,7 +90,7 @@ def test_a_transaction_commits_although_its_keys_keep_expiring_and_reads_wait_fo
         def read_in_other_threads():
             reads = [lambda: engine.get("hold:2"), lambda: engine.snapshot().get("hold:2"), engine.count]
             reading.extend(map(threads.submit, reads))
-            until(lambda: len(engine._commits.turns.queue) - 1 + sum(one.done() for one in reading) == 3)
+            until(lambda: len(engine._commits.reservations.queue) - 1 + sum(one.done() for one in reading) == 3)
 
         engine.transact(holds.book, read_in_other_threads, timeout=60)
         assert holds.counts == [9, 8, 7]

@@ -1,4 +1,4 @@
-"""What is special about the transactions of an engine: groups of writes, and turns."""
+"""What is special about the transactions of an engine: groups of writes, and reservations."""
 
 import gc
 import itertools
@@ -10,7 +10,7 @@ import pytest
 
 from shardkv import StoreClosed
 from shardkv_node.engine import Engine
-from shardkv_node.engine.embedded import turns
+from shardkv_node.engine.embedded import reservations
 from tests.worlds.waiting import until
 
 
@@ -58,23 +58,23 @@ def test_a_commit_sees_the_writes_ahead_of_it_in_its_group(engine, threads):
 
 
 def test_other_threads_wait_from_the_third_attempt_on(engine, threads, monkeypatch):
-    monkeypatch.setattr(turns, "TURN_S", 600)
+    monkeypatch.setattr(reservations, "RESERVATION_S", 600)
     writes = []
 
     def function(tx):
         number = tx.incr("n")
         writes.append(threads.submit(engine.put, b"n", b"%d" % (100 * (len(writes) + 1))))
-        until(lambda: writes[-1].done() or len(engine._commits.turns.queue) == 2)
+        until(lambda: writes[-1].done() or len(engine._commits.reservations.queue) == 2)
         engine.put("own", "passes")
         return number
 
     assert engine.transact(function, timeout=600) == 201
     writes[-1].result()
-    assert len(writes) == 3 and engine.get("n") == b"300" and not engine._commits.turns.queue
+    assert len(writes) == 3 and engine.get("n") == b"300" and not engine._commits.reservations.queue
 
 
-def test_a_turn_runs_out(engine, threads, monkeypatch):
-    monkeypatch.setattr(turns, "TURN_S", 0.01)
+def test_a_reservation_runs_out(engine, threads, monkeypatch):
+    monkeypatch.setattr(reservations, "RESERVATION_S", 0.01)
     seen = []
 
     def function(tx):
@@ -86,7 +86,7 @@ def test_a_turn_runs_out(engine, threads, monkeypatch):
     assert seen == [1, 2, 3, 4]
 
 
-def test_no_attempt_leaves_a_snapshot_or_a_turn(engine, threads):
+def test_no_attempt_leaves_a_snapshot_or_a_reservation(engine, threads):
     runs = []
 
     def function(tx):
@@ -97,7 +97,7 @@ def test_no_attempt_leaves_a_snapshot_or_a_turn(engine, threads):
 
     with pytest.raises(KeyboardInterrupt):
         engine.transact(function, timeout=600)
-    assert not engine._store._snapshots and not engine._commits.turns.queue
+    assert not engine._store._snapshots and not engine._commits.reservations.queue
 
 
 def is_interrupted(run, *, at_call):

@@ -1,4 +1,4 @@
-"""`GreenTurns`: lets the green threads of gevent and eventlet wait for a pooled connection, in order.
+"""`GreenSlots`: lets the green threads of gevent and eventlet wait for a pooled connection, in order.
 
 They cannot use a `SharedConnection`. Its event loop would be a green thread too: all the others would take it for
 their own running loop, a second client could not start one, and a forked child would keep reading the parent's replies.
@@ -23,8 +23,8 @@ def threads_are_green() -> bool:
     return str(getattr(start, "__module__", "")).startswith(("gevent", "eventlet"))
 
 
-class GreenTurns:
-    """Gives a turn to `size` callers at a time: the first ones in its line."""
+class GreenSlots:
+    """Gives a slot to `size` callers at a time: the first ones in its line."""
 
     def __init__(self, size: int) -> None:
         self._size = size
@@ -36,8 +36,8 @@ class GreenTurns:
         self._line: deque[threading.Event] = deque()
 
     @contextmanager
-    def turn(self, timeout_s: float, deadline: float) -> Iterator[None]:
-        """Wait for a turn until `deadline` (monotonic), and keep it during the block. Raises DeadlineExceeded."""
+    def slot(self, timeout_s: float, deadline: float) -> Iterator[None]:
+        """Wait for a slot until `deadline` (monotonic), and keep it during the block. Raises DeadlineExceeded."""
         line, is_due = self._line, threading.Event()
         try:
             with self._lock:

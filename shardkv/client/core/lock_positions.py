@@ -1,4 +1,4 @@
-"""`TurnCalls`: a client's requests to the queues of locks. Without I/O.
+"""`PositionCalls`: a client's requests to the queues of locks. Without I/O.
 
 A queue only makes a lock fair. So after a failure, as with servers of 0.3.0 or without a router, the client takes its
 locks without asking for a while, and they depend on nothing but their keys.
@@ -10,11 +10,11 @@ from shardkv.client.core.calls import ClientCall
 from shardkv.wire.lock_turns import LockTurn
 from shardkv.wire.messages import Op, decode_any
 
-TURN_TIMEOUT_S = 1.0
+POSITION_TIMEOUT_S = 1.0
 REST_S = 5.0
 
 
-class TurnCalls:
+class PositionCalls:
     """The requests of one client. Times are monotonic."""
 
     def __init__(self) -> None:

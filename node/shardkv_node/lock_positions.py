@@ -1,4 +1,4 @@
-"""`LockTurns`: answers LOCK_TURN from the queues that a node keeps in memory. See `shardkv.locks.queues`."""
+"""`LockPositions`: answers LOCK_TURN from the queues that a node keeps in memory. See `shardkv.locks.queues`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from shardkv_node.engine.store import Store
 from shardkv_node.ownership import Ownership
 
 
-class LockTurns:
+class LockPositions:
     """The waiters for the locks in a node's shards. An answer is only advice, so no follower confirms it."""
 
     def __init__(self, store: Store, ownership: Ownership, limits: Limits) -> None:
@@ -27,16 +27,18 @@ class LockTurns:
         self._queues = LockQueues()
 
     def handle(self, connection: ServerConnection, call: Call, deadline: float | None) -> None:
-        turn = LockTurn.decode(call.payload)
-        check_keys([turn.key], self._limits)
+        request = LockTurn.decode(call.payload)
+        check_keys([request.key], self._limits)
         if call.route is None:
             raise InvalidArgument("A request to a node must name its shard.", hint="Send it to a router.")
         period = self._ownership.period_at(call.route)
-        is_free = not self._store.tablets.find(period.tablet).version_of(turn.key)
-        lock = period.shard, xxhash.xxh3_128_intdigest(turn.key)  # a key may have 64 KiB
+        is_free = not self._store.tablets.find(period.tablet).version_of(request.key)
+        lock = period.shard, xxhash.xxh3_128_intdigest(request.key)  # a key may have 64 KiB
         position = 0
-        if turn.waited_ms is None:
-            self._queues.leave(lock, turn.waiter, is_free=is_free)
+        if request.waited_ms is None:
+            self._queues.leave(lock, request.waiter, is_free=is_free)
         else:
-            position = self._queues.ask(lock, turn.waiter, turn.waited_ms / 1000, is_free=is_free, now=monotonic())
+            position = self._queues.ask(
+                lock, request.waiter, request.waited_ms / 1000, is_free=is_free, now=monotonic()
+            )
         connection.answer(Answer(call.id, 0, position))
