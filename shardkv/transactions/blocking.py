@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, Generic, Literal, Self, cast, overload
+from typing import Any, Generic, Literal, Self, Unpack, cast, overload
 
 from typing_extensions import TypeVar
 
 from shardkv.errors import InvalidArgument
+from shardkv.keywords import RangeKeywords
 from shardkv.layers.blocking import RawStore, RawTransaction
 from shardkv.layers.contexts import AttemptContext
 from shardkv.layers.views import copy_with
@@ -119,10 +120,7 @@ class Transaction(Generic[Out, Value, In]):
         self,
         start: Text = ...,
         stop: Text | None = ...,
-        *,
-        prefix: Text | None = ...,
-        limit: int | None = ...,
-        reverse: bool = ...,
+        **keywords: Unpack[RangeKeywords],
     ) -> Iterator[tuple[Out, Value]]: ...
     @overload
     def scan(
@@ -130,10 +128,8 @@ class Transaction(Generic[Out, Value, In]):
         start: Text = ...,
         stop: Text | None = ...,
         *,
-        prefix: Text | None = ...,
-        limit: int | None = ...,
-        reverse: bool = ...,
         keys_only: Literal[True],
+        **keywords: Unpack[RangeKeywords],
     ) -> Iterator[Out]: ...
     @overload
     def scan(
@@ -141,10 +137,8 @@ class Transaction(Generic[Out, Value, In]):
         start: Text = ...,
         stop: Text | None = ...,
         *,
-        prefix: Text | None = ...,
-        limit: int | None = ...,
-        reverse: bool = ...,
         with_ttl: Literal[True],
+        **keywords: Unpack[RangeKeywords],
     ) -> Iterator[tuple[Out, Value, float]]: ...
     @overload
     def scan(
@@ -152,10 +146,8 @@ class Transaction(Generic[Out, Value, In]):
         start: Text = ...,
         stop: Text | None = ...,
         *,
-        prefix: Text | None = ...,
-        limit: int | None = ...,
-        reverse: bool = ...,
         with_version: Literal[True],
+        **keywords: Unpack[RangeKeywords],
     ) -> Iterator[tuple[Out, Value, int]]: ...
     def scan(
         self,

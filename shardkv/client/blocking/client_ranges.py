@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal, overload
+from typing import Any, Literal, Unpack, overload
 
 from shardkv.client.blocking.client_base import ClientBase, Value
 from shardkv.client.core import requests
@@ -17,6 +17,7 @@ from shardkv.client.core.scan import (
     plan_scan,
     versioned_of,
 )
+from shardkv.keywords import ScanKeywords
 from shardkv.write_batch import In, Text
 
 
@@ -29,15 +30,10 @@ class ClientRanges(ClientBase[Out, Value, In]):
         start: Text = ...,
         stop: Text | None = ...,
         *,
-        prefix: Text | None = ...,
-        limit: int | None = ...,
-        reverse: bool = ...,
         keys_only: Literal[False] = ...,
-        cursor: str | None = ...,
-        on_shard_error: Literal["fail", "partial"] = ...,
         with_ttl: Literal[False] = ...,
         with_version: Literal[False] = ...,
-        timeout: float | None = ...,
+        **keywords: Unpack[ScanKeywords],
     ) -> Scan[tuple[Out, Value]]: ...
     @overload
     def scan(
@@ -45,15 +41,10 @@ class ClientRanges(ClientBase[Out, Value, In]):
         start: Text = ...,
         stop: Text | None = ...,
         *,
-        prefix: Text | None = ...,
-        limit: int | None = ...,
-        reverse: bool = ...,
         keys_only: Literal[True],
-        cursor: str | None = ...,
-        on_shard_error: Literal["fail", "partial"] = ...,
         with_ttl: Literal[False] = ...,
         with_version: Literal[False] = ...,
-        timeout: float | None = ...,
+        **keywords: Unpack[ScanKeywords],
     ) -> Scan[Out]: ...
     @overload
     def scan(
@@ -61,15 +52,10 @@ class ClientRanges(ClientBase[Out, Value, In]):
         start: Text = ...,
         stop: Text | None = ...,
         *,
-        prefix: Text | None = ...,
-        limit: int | None = ...,
-        reverse: bool = ...,
         keys_only: Literal[False] = ...,
-        cursor: str | None = ...,
-        on_shard_error: Literal["fail", "partial"] = ...,
         with_ttl: Literal[True],
         with_version: Literal[False] = ...,
-        timeout: float | None = ...,
+        **keywords: Unpack[ScanKeywords],
     ) -> Scan[tuple[Out, Value, float]]: ...
     @overload
     def scan(
@@ -77,15 +63,10 @@ class ClientRanges(ClientBase[Out, Value, In]):
         start: Text = ...,
         stop: Text | None = ...,
         *,
-        prefix: Text | None = ...,
-        limit: int | None = ...,
-        reverse: bool = ...,
         keys_only: Literal[False] = ...,
-        cursor: str | None = ...,
-        on_shard_error: Literal["fail", "partial"] = ...,
         with_ttl: Literal[False] = ...,
         with_version: Literal[True],
-        timeout: float | None = ...,
+        **keywords: Unpack[ScanKeywords],
     ) -> Scan[tuple[Out, Value, int]]: ...
     def scan(
         self,

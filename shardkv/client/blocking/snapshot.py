@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Generic, Literal, Self, overload
+from typing import Any, Generic, Literal, Self, Unpack, overload
 
 from typing_extensions import TypeVar
 
@@ -14,6 +14,7 @@ from shardkv.client.core.arguments import Decode, Out
 from shardkv.client.core.calls import ClientCall, ReadCall
 from shardkv.client.core.scan import Scan, ScanPlan, keys_of, pairs_of, plan_range, plan_scan, versioned_of
 from shardkv.errors import ShardKVError
+from shardkv.keywords import PageKeywords
 from shardkv.limits import Limits
 from shardkv.wire.messages import Page
 from shardkv.wire.snapshot import SnapshotName, snapshot_lost
@@ -122,12 +123,7 @@ class Snapshot(Generic[Out, Value]):
         self,
         start: Text = ...,
         stop: Text | None = ...,
-        *,
-        prefix: Text | None = ...,
-        limit: int | None = ...,
-        reverse: bool = ...,
-        cursor: str | None = ...,
-        timeout: float | None = ...,
+        **keywords: Unpack[PageKeywords],
     ) -> Scan[tuple[Out, Value]]: ...
     @overload
     def scan(
@@ -135,12 +131,8 @@ class Snapshot(Generic[Out, Value]):
         start: Text = ...,
         stop: Text | None = ...,
         *,
-        prefix: Text | None = ...,
-        limit: int | None = ...,
-        reverse: bool = ...,
-        cursor: str | None = ...,
         keys_only: Literal[True],
-        timeout: float | None = ...,
+        **keywords: Unpack[PageKeywords],
     ) -> Scan[Out]: ...
     @overload
     def scan(
@@ -148,12 +140,8 @@ class Snapshot(Generic[Out, Value]):
         start: Text = ...,
         stop: Text | None = ...,
         *,
-        prefix: Text | None = ...,
-        limit: int | None = ...,
-        reverse: bool = ...,
-        cursor: str | None = ...,
         with_ttl: Literal[True],
-        timeout: float | None = ...,
+        **keywords: Unpack[PageKeywords],
     ) -> Scan[tuple[Out, Value, float]]: ...
     @overload
     def scan(
@@ -161,12 +149,8 @@ class Snapshot(Generic[Out, Value]):
         start: Text = ...,
         stop: Text | None = ...,
         *,
-        prefix: Text | None = ...,
-        limit: int | None = ...,
-        reverse: bool = ...,
-        cursor: str | None = ...,
         with_version: Literal[True],
-        timeout: float | None = ...,
+        **keywords: Unpack[PageKeywords],
     ) -> Scan[tuple[Out, Value, int]]: ...
     def scan(
         self,

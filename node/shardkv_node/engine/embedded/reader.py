@@ -11,11 +11,12 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
-from typing import Any, Generic, Literal, Self, cast, overload
+from typing import Any, Generic, Literal, Self, Unpack, cast, overload
 
 from typing_extensions import TypeVar
 
 from shardkv.errors import InvalidArgument, InvalidRange
+from shardkv.keywords import RangeKeywords
 from shardkv.limits import Limits
 from shardkv.platform.forks import SAME_PROCESS, notice_fork
 from shardkv.platform.paths import expand_home
@@ -139,12 +140,10 @@ class EngineReader(ABC, Generic[Value]):
         start: Text = b"",
         stop: Text | None = None,
         *,
-        prefix: Text | None = None,
-        limit: int | None = None,
-        reverse: bool = False,
         keys_only: Literal[False] = False,
         with_ttl: Literal[False] = False,
         with_version: Literal[False] = False,
+        **keywords: Unpack[RangeKeywords],
     ) -> Iterator[tuple[bytes, Value]]: ...
 
     @overload
@@ -153,12 +152,10 @@ class EngineReader(ABC, Generic[Value]):
         start: Text = b"",
         stop: Text | None = None,
         *,
-        prefix: Text | None = None,
-        limit: int | None = None,
-        reverse: bool = False,
         keys_only: Literal[True],
         with_ttl: Literal[False] = False,
         with_version: Literal[False] = False,
+        **keywords: Unpack[RangeKeywords],
     ) -> Iterator[bytes]: ...
 
     @overload
@@ -167,12 +164,10 @@ class EngineReader(ABC, Generic[Value]):
         start: Text = b"",
         stop: Text | None = None,
         *,
-        prefix: Text | None = None,
-        limit: int | None = None,
-        reverse: bool = False,
         keys_only: Literal[False] = False,
         with_ttl: Literal[True],
         with_version: Literal[False] = False,
+        **keywords: Unpack[RangeKeywords],
     ) -> Iterator[tuple[bytes, Value, float]]: ...
     @overload
     def scan(
@@ -180,12 +175,10 @@ class EngineReader(ABC, Generic[Value]):
         start: Text = b"",
         stop: Text | None = None,
         *,
-        prefix: Text | None = None,
-        limit: int | None = None,
-        reverse: bool = False,
         keys_only: Literal[False] = False,
         with_ttl: Literal[False] = False,
         with_version: Literal[True],
+        **keywords: Unpack[RangeKeywords],
     ) -> Iterator[tuple[bytes, Value, int]]: ...
 
     def scan(
