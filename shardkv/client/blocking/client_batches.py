@@ -10,6 +10,7 @@ from shardkv.client.blocking.client_base import ClientBase, Key, Value
 from shardkv.client.core import requests
 from shardkv.client.core.arguments import Out
 from shardkv.client.core.partial import PartialDict, wants_partial
+from shardkv.transactions.arguments import to_keys
 from shardkv.transactions.blocking import drive
 from shardkv.units import Ttl, Ttls
 from shardkv.write_batch import In, Text, WriteBatch
@@ -90,7 +91,7 @@ class ClientBatches(ClientBase[Out, Value, In]):
         unavailable shards and does not wait for them; the `missing` attribute of the dict lists these shards, with the
         reasons. By default the call fails.
         """
-        key_list, partial = requests.to_key_list(keys), wants_partial(on_shard_error)
+        key_list, partial = to_keys(keys), wants_partial(on_shard_error)
         calls = requests.get_many(key_list, self._limits, with_version=with_version, partial=partial)
         self._run(calls, timeout)
         return requests.by_key(key_list, calls, self._decode_value, with_version=with_version, partial=partial)

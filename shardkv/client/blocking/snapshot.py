@@ -16,6 +16,7 @@ from shardkv.client.core.scan import Scan, ScanPlan, keys_of, pairs_of, plan_ran
 from shardkv.errors import ShardKVError
 from shardkv.keywords import PageKeywords
 from shardkv.limits import Limits
+from shardkv.transactions.arguments import to_keys
 from shardkv.wire.messages import Page
 from shardkv.wire.snapshot import SnapshotName, snapshot_lost
 from shardkv.write_batch import Text
@@ -114,7 +115,7 @@ class Snapshot(Generic[Out, Value]):
         self, keys: Iterable[Key], *, with_version: bool = False, timeout: float | None = None
     ) -> dict[Key, Any]:
         """Return the values of `keys` as a dict; a key that did not exist has the value None."""
-        key_list = requests.to_key_list(keys)
+        key_list = to_keys(keys)
         calls = self._read(requests.get_many(key_list, self._limits, with_version=with_version), timeout)
         return requests.by_key(key_list, calls, self._decode_value, with_version=with_version)
 

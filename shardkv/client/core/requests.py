@@ -182,13 +182,6 @@ def _expected(if_version: int | None, *, if_absent: bool = False) -> list[int | 
     return None if if_version is None else [to_version(if_version)]
 
 
-def to_key_list(keys: Iterable[Key]) -> list[Key]:
-    """Copy the keys of a `get_many` to a list. Raises InvalidArgument for a single str or bytes."""
-    if isinstance(keys, str | bytes | bytearray | memoryview) or not isinstance(keys, Iterable):
-        raise InvalidArgument(f"Expected a list of keys, got {type(keys).__name__}.")
-    return list(keys)
-
-
 def get_many(
     keys: Sequence[str] | Sequence[bytes], limits: Limits, *, with_version: bool = False, partial: bool = False
 ) -> list[ReadCall]:

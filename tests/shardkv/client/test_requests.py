@@ -17,6 +17,7 @@ from shardkv.errors import (
     ValueTooLarge,
 )
 from shardkv.limits import DEFAULT_LIMITS, KIB, MIB
+from shardkv.transactions.arguments import to_keys
 from shardkv.wire.frames import Values, Write, Written
 from shardkv.write_batch import WriteBatch
 
@@ -43,8 +44,8 @@ def test_text_and_bytes_are_the_same_key():
         (lambda: requests.put("k", bytes(16 * MIB + 1), LIMITS), ValueTooLarge, "16777217"),
         (lambda: requests.put_many([("k", "v")], LIMITS), InvalidArgument, "mapping"),
         (lambda: requests.batch_put(["a", "b"], ["1"], LIMITS), InvalidArgument, "2 keys but 1 values"),
-        (lambda: requests.to_key_list("abc"), InvalidArgument, "Expected a list of keys"),
-        (lambda: requests.to_key_list(7), InvalidArgument, "Expected a list of keys"),
+        (lambda: to_keys("abc"), InvalidArgument, "Expected a list of keys"),
+        (lambda: to_keys(7), InvalidArgument, "Expected a list of keys"),
         (lambda: requests.delete_many("abc", LIMITS), InvalidArgument, "Expected a list of keys"),
         (lambda: requests.delete_many(["a", 1], LIMITS), InvalidArgument, "not int"),
         (lambda: requests.write({"k": "v"}, LIMITS), InvalidArgument, "WriteBatch"),
