@@ -6,7 +6,6 @@ Each has one copy, and syncs every write. Payloads have 100 bytes. A worker is a
 finishes them. Contenders take turns. `--scale` multiplies the number of jobs.
 """
 
-import argparse
 import multiprocessing
 import statistics
 import time
@@ -15,7 +14,8 @@ from contextlib import ExitStack
 from shardkv import Client, Queue
 from tests.bench import cluster_servers, postgres
 from tests.bench.replica_worlds import TIMEOUT_S, cluster, nodes_cpu_s, scratch, show
-from tests.bench.report import LESS, RATE, WITHIN, heading, machine, machine_lines
+from tests.bench.report import LESS, RATE, WITHIN
+from tests.bench.runner import run_parts
 
 ROUNDS = 3
 WORKS = [(1, 1, 1000, 0.45), (8, 1, 3000, 0.35), (1, 50, 15_000, 0.75), (8, 50, 30_000, 0.7)]
@@ -228,21 +228,5 @@ def empty(scale):
 PARTS = {part.__name__: part for part in (peers, backlog, idle, empty)}
 
 
-def main():
-    parser = argparse.ArgumentParser(
-        description=__doc__,
-        epilog="\n".join(f"{name:<10}{part.__doc__}" for name, part in PARTS.items()),
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    parser.add_argument("parts", nargs="*", default=list(PARTS), metavar="PART")
-    parser.add_argument("--scale", type=float, default=1)
-    options = parser.parse_args()
-    if unknown := set(options.parts) - PARTS.keys():
-        parser.error(f"unknown parts: {', '.join(unknown)}")
-    print(*machine_lines(machine(), {}, []), heading("", ["ours", "other"]), sep="\n")
-    for name in options.parts:
-        PARTS[name](options.scale)
-
-
 if __name__ == "__main__":
-    main()
+    run_parts(__doc__, PARTS)

@@ -5,7 +5,6 @@
 `--scale` multiplies sizes and durations, for a quick trial. See also failover.py.
 """
 
-import argparse
 import json
 import signal
 import subprocess
@@ -22,7 +21,8 @@ from tests.bench.replica_changes import pauses, refill
 from tests.bench.replica_groups import groups
 from tests.bench.replica_speed import etcd, leases, put_many, single
 from tests.bench.replica_worlds import TIMEOUT_S, VALUE, cluster, nodes_cpu_s, scratch, show
-from tests.bench.report import LESS, WITHIN, heading, machine, machine_lines
+from tests.bench.report import LESS, WITHIN
+from tests.bench.runner import run_parts
 from tests.worlds.cluster import shardkv
 from tests.worlds.ports import free_port
 from tests.worlds.releases import THIRD, release
@@ -118,23 +118,5 @@ PARTS = {
 }
 
 
-def main():
-    parser = argparse.ArgumentParser(
-        description=__doc__,
-        epilog="\n".join(f"{name:<12}{part.__doc__}" for name, part in PARTS.items()),
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    parser.add_argument("parts", nargs="*", default=list(PARTS), metavar="PART")
-    parser.add_argument("--scale", type=float, default=1)
-    options = parser.parse_args()
-    if unknown := set(options.parts) - PARTS.keys():
-        parser.error(f"unknown parts: {', '.join(unknown)}")
-    print(*machine_lines(machine(), {}, []), heading("", ["ours", "other"]), sep="\n")
-    for name in options.parts:
-        started = time.monotonic()
-        PARTS[name](options.scale)
-        print(f"({name}: {time.monotonic() - started:.0f} s)", flush=True)
-
-
 if __name__ == "__main__":
-    main()
+    run_parts(__doc__, PARTS, timed=True)

@@ -5,7 +5,6 @@
 All sync every write. Values have 100 bytes; contenders take turns. `--scale` multiplies the duration of a round.
 """
 
-import argparse
 import asyncio
 import itertools
 import time
@@ -18,7 +17,8 @@ from shardkv.topology.tokens import hash_token
 from tests.bench import postgres
 from tests.bench.replica_speed import CALLS, calls_per_s
 from tests.bench.replica_worlds import KEYS, TIMEOUT_S, VALUE, cluster, scratch, show
-from tests.bench.report import LESS, RATE, WITHIN, heading, machine, machine_lines
+from tests.bench.report import LESS, RATE, WITHIN
+from tests.bench.runner import run_parts
 from tests.bench.transaction_contenders import Etcd, Ours, Postgres
 from tests.worlds.etcd import etcd_world
 from tests.worlds.releases import release
@@ -163,21 +163,5 @@ def pause(scale):
 PARTS = {part.__name__: part for part in (peers, beside, plain, pause)}
 
 
-def main():
-    parser = argparse.ArgumentParser(
-        description=__doc__,
-        epilog="\n".join(f"{name:<10}{part.__doc__}" for name, part in PARTS.items()),
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    parser.add_argument("parts", nargs="*", default=list(PARTS), metavar="PART")
-    parser.add_argument("--scale", type=float, default=1)
-    options = parser.parse_args()
-    if unknown := set(options.parts) - PARTS.keys():
-        parser.error(f"unknown parts: {', '.join(unknown)}")
-    print(*machine_lines(machine(), {}, []), heading("", ["ours", "other"]), sep="\n")
-    for name in options.parts:
-        PARTS[name](options.scale)
-
-
 if __name__ == "__main__":
-    main()
+    run_parts(__doc__, PARTS)

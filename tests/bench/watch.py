@@ -5,7 +5,6 @@
 Both sync every write. Values have 100 bytes; contenders take turns. One process writes and watches.
 """
 
-import argparse
 import asyncio
 import itertools
 import statistics
@@ -19,7 +18,8 @@ from shardkv import AsyncClient
 from shardkv.loadgen.cpu import cpu_s
 from shardkv.wire.watch import WAIT_MS_MAX
 from tests.bench.replica_worlds import TIMEOUT_S, VALUE, cluster, scratch, show
-from tests.bench.report import LESS, RATE, WITHIN, heading, machine, machine_lines
+from tests.bench.report import LESS, RATE, WITHIN
+from tests.bench.runner import run_parts
 from tests.worlds.etcd import HOST, etcd_world
 
 ROUNDS, ROUND_S = 5, 0.4
@@ -260,21 +260,5 @@ async def _puts_per_s(db, seconds):
 PARTS = {part.__name__: part for part in (one, three, idle)}
 
 
-def main():
-    parser = argparse.ArgumentParser(
-        description=__doc__,
-        epilog="\n".join(f"{name:<10}{part.__doc__}" for name, part in PARTS.items()),
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    parser.add_argument("parts", nargs="*", default=list(PARTS), metavar="PART")
-    parser.add_argument("--scale", type=float, default=1)
-    options = parser.parse_args()
-    if unknown := set(options.parts) - PARTS.keys():
-        parser.error(f"unknown parts: {', '.join(unknown)}")
-    print(*machine_lines(machine(), {}, []), heading("", ["ours", "other"]), sep="\n")
-    for name in options.parts:
-        PARTS[name](options.scale)
-
-
 if __name__ == "__main__":
-    main()
+    run_parts(__doc__, PARTS)
