@@ -56,6 +56,7 @@ def test_the_workflows_pass_actionlint():
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="this is not a git checkout")
 def test_exactly_the_generated_files_are_marked():
     command = ["git", "ls-files", ":(attr:linguist-generated)"]
     marked = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.split()
