@@ -33,9 +33,9 @@ from shardkv.topology.scatter import as_read, scatter
 from shardkv.topology.shard_map import ShardMap
 from shardkv.topology.view import KeyspaceView, Topology
 from shardkv.wire.checks import check_range, check_read
-from shardkv.wire.cut_hold import CutHold
+from shardkv.wire.cut_hold import HOLD_S, CutHold
 from shardkv.wire.frames import Call, Read, Values
-from shardkv.wire.messages import Count, Op, ScanRequest, raw
+from shardkv.wire.messages import NOTHING, Count, Op, ScanRequest, raw
 from shardkv.wire.rows import Gathered
 from shardkv.wire.snapshot import (
     ID_BYTES,
@@ -95,12 +95,12 @@ class Snapshots:
 
     async def _cut(self, keyspace: str, request: OpenSnapshot, answer_by: float) -> CutPlan:
         """Make one attempt. A node that is known to be unavailable fails it before any write is held."""
+        hold_s = await self._next_hold_s(keyspace, request, answer_by)
         view = self._calls.topology.keyspace(keyspace)
         shards = view.shards_in(request.start, request.stop)
         name = SnapshotName(request.start, request.stop, os.urandom(ID_BYTES))
         described = [CutShard(shard.id, shard.epoch, shard.node, shard.start, shard.stop) for shard in shards]
         started = self._loop.time()
-        hold_s = self._hold.next_s(answer_by - started)
         plan = CutPlan(name, keyspace, view.partition, request.keep_ms, described, hold_ms=int(1000 * hold_s))
         by_node = _by_node(shards)
         for node, owned in by_node.items():
@@ -120,6 +120,23 @@ class Snapshots:
         finally:
             self._hold.note(hold_s, self._loop.time() - started)
         return plan
+
+    async def _next_hold_s(self, keyspace: str, request: OpenSnapshot, answer_by: float) -> float:
+        """Return the hold for an attempt. It is a long one only if the nodes of all in-sync replicas answer.
+
+        A long hold is for slow nodes. Spent on a frozen one, it pauses the writes of the others for nothing, and they
+        then refuse snapshots for nine times as long, also after the failover.
+        """
+        hold_s = self._hold.next_s(answer_by - self._loop.time())
+        if hold_s <= HOLD_S:
+            return hold_s
+        shards = self._calls.topology.keyspace(keyspace).shards_in(request.start, request.stop)
+        peers = filter(None, map(self._links.usable, sorted({node for shard in shards for node in shard.isr})))
+        try:
+            await gather_all([peer.call(Op.PING, NOTHING, timeout_s=hold_s) for peer in peers])
+        except ShardKVError:
+            return HOLD_S
+        return hold_s
 
     def _tell(self, nodes: Iterable[str], keep: Keep) -> None:
         """Send KEEP without waiting. Pins that it does not reach end by themselves."""

@@ -35,6 +35,11 @@ CUT_REMOVALS = {
         (HoldBudget.wait_s, "-self._left_s", "0"),
     ),
     "T17/slow": ("snapshot_beside_slow_commits", "fails on slow disks", (CutHold.note, "GROWTH *", "0 *")),
+    "T17/frozen": (
+        "snapshot_after_a_patient_one_met_a_frozen_node",
+        "long after a failover",
+        (Snapshots._next_hold_s, "hold_s <= HOLD_S", "True"),
+    ),
     "T17/doubt": (
         "cut_does_not_wait_longer_for_a_commit_in_doubt",
         "holds writes",

@@ -154,6 +154,17 @@ def snapshots_without_end_leave_writers_most_of_the_time():
     return s.end()
 
 
+def snapshot_after_a_patient_one_met_a_frozen_node():
+    """A long hold that waits for a frozen node would use up the share of the other nodes for the next 13 seconds."""
+    s = Stage(3)
+    s.faults.pause(s.node_of(s.b), 10)
+    _open(s.db, deadline_ms=60_000)
+    run(6)
+    opened = _open(Sender("router-2"), deadline_ms=1000)
+    expect(opened.succeeds, f"A snapshot is refused long after a failover: {opened.wait()!r}")
+    return s.end()
+
+
 def disk_fills_or_node_stops_under_a_snapshot():
     s = Stage(3)
     opened = _open(s.db)
