@@ -34,7 +34,7 @@ CONSTANTS = {
     "shardkv_router.bulk_window": {"WINDOW_DIVISOR": 1024},
     "shardkv_router.combining": {"ROWS_MAX": 8},
     "shardkv_router.ranges": {"SHARDS_AT_ONCE": 2, "STEP_KEYS": 7},
-    "shardkv_router.scanner": {"NODE_PAGE_BYTES_MIN": 500},
+    "shardkv.topology.pages": {"NODE_PAGE_BYTES_MIN": 500},
     "shardkv.client.core.direct": {"CALLS_BEFORE_DIRECT": 2},
     "shardkv.client.aio.request_batcher": {"JOINED_ROWS_MAX": 4},
     "shardkv.client.core.requests": {"REQUEST_OPERATIONS": 16},

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -39,9 +39,11 @@ from shardkv.client.core.direct import (
     NodeDirectory,
     goes_direct,
     left_for_router,
+    page_of_all_nodes,
     request_to_one_node,
     scatter_direct,
 )
+from shardkv.client.core.direct_page import DirectPage
 from shardkv.client.core.outcome import Outcome
 from shardkv.errors import InvalidArgument, RouterUnavailable, ShardKVError, UnavailableError
 from shardkv.limits import Limits
@@ -134,7 +136,7 @@ class AsyncTransport:
         if nodes is None or not nodes.has_routes:
             await self._exchange_with_router(calls, timeout_s, deadline)
             return
-        direct_calls: list[tuple[ClientCall, asyncio.Future[Outcome]]] = []
+        direct_calls: list[tuple[ClientCall, Awaitable[Outcome]]] = []
         for_router: list[ClientCall] = []
         unfinished: list[ClientCall] = []
         for call in calls:
@@ -142,6 +144,8 @@ class AsyncTransport:
                 direct_calls.append((call, self._outgoing.send(nodes, call.request(), deadline)))
             elif (direct := nodes.request_to_one(call)) is not None:
                 direct_calls.append((call, self._outgoing.send(*direct, deadline)))
+            elif (page := nodes.page_of_all(call)) is not None:
+                direct_calls.append((call, self._send_page(*page, deadline)))
             else:
                 for_router.append(call)
         for call, pending_outcome in direct_calls:
@@ -156,6 +160,16 @@ class AsyncTransport:
             for_router += nodes.refused(unfinished)
         if for_router:
             await self._exchange_with_router(for_router, timeout_s, deadline)
+
+    async def _send_page(self, page: DirectPage, channels: Sequence[Channel], deadline: float) -> Outcome:
+        """Send each part of a page over its channel, and return the outcome of the whole."""
+        pending = [
+            (part, self._outgoing.send(channel, part.request, deadline))
+            for part, channel in zip(page.parts, channels, strict=True)
+        ]
+        outcomes = [page.take(part, await outcome) for part, outcome in pending]
+        assert outcomes[-1] is not None
+        return outcomes[-1]
 
     async def _exchange_with_router(self, calls: Sequence[ClientCall], timeout_s: float, deadline: float) -> None:
         try:
@@ -338,6 +352,14 @@ class NodeChannels(NodeDirectory[Channel]):
         node, request = direct
         channel = self.channel_to(node)
         return None if channel is None else (channel, request)
+
+    def page_of_all(self, call: ClientCall) -> tuple[DirectPage, list[Channel]] | None:
+        """Return the parts of a page over several shards, with their channels. None: it must go through a router."""
+        page = page_of_all_nodes(call, self._known[0]) if self._known is not None else None
+        if page is None:
+            return None
+        channels = [channel for part in page.parts if (channel := self.channel_to(part.node)) is not None]
+        return (page, channels) if len(channels) == len(page.parts) else None
 
     # Used by the batcher
 

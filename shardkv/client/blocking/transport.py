@@ -37,8 +37,10 @@ from shardkv.client.core.direct import (
     NodeDirectory,
     direct_rows,
     left_for_router,
+    page_of_all_nodes,
     request_to_one_node,
 )
+from shardkv.client.core.direct_page import DirectPage, NodeScan
 from shardkv.client.core.outcome import Outcome
 from shardkv.errors import DeadlineExceeded, Draining, InvalidArgument, ShardKVError
 from shardkv.limits import Limits
@@ -324,7 +326,8 @@ class NodePools(NodeDirectory[NodePool]):
         """Like `exchange`, for the most common case: one call for one node, so nothing is split or gathered."""
         direct = request_to_one_node(call, routes)
         if direct is None:
-            return (call,)
+            page = page_of_all_nodes(call, routes)
+            return (call,) if page is None else self._exchange_page(call, page, pools, deadline)
         node, request = direct
         connection = self._acquire(node, pools)
         if connection is None:
@@ -333,12 +336,34 @@ class NodePools(NodeDirectory[NodePool]):
             complete(call, connection.request(request, deadline))
         finally:
             pools[node].give_back(connection)
-        if call.state is CallState.DONE or not left_for_router((call,)):
+        return () if call.state is CallState.DONE else self._left_for_router(call)
+
+    def _exchange_page(self, call: ClientCall, page: DirectPage, pools: Pools, deadline: float) -> Sequence[ClientCall]:
+        """Like `exchange`, for a page that several nodes contribute to."""
+        lent: dict[str, BlockingConnection] = {}
+        try:
+            if not self._acquire_all(page.parts, pools, lent):
+                return (call,)
+            for part in page.parts:
+                lent[part.node].send([part.request], deadline)
+            for part in page.parts:
+                if (whole := page.take(part, lent[part.node].receive(deadline)[0])) is not None:
+                    complete(call, whole)
+        finally:
+            for node, connection in lent.items():
+                pools[node].give_back(connection)
+        return self._left_for_router(call)
+
+    def _left_for_router(self, call: ClientCall) -> Sequence[ClientCall]:
+        """Return a call that was sent to nodes, if a router has to get it now."""
+        if not left_for_router((call,)):
             return ()
         self._request_newer_routes()
         return (call,)
 
-    def _acquire_all(self, parts: Iterable[NodeRows], pools: Pools, lent: dict[str, BlockingConnection]) -> bool:
+    def _acquire_all(
+        self, parts: Iterable[NodeRows | NodeScan], pools: Pools, lent: dict[str, BlockingConnection]
+    ) -> bool:
         """Take a connection for each node that has none in `lent` yet. Returns False if a node has none available.
 
         It tries all nodes even then, so that the background thread opens all missing connections after one call.

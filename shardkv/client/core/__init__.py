@@ -4,7 +4,7 @@
     requests                     turns an operation into calls, and their results into what users get
     calls, outcome               the state of one call, and what a reply or a lost connection means for it
     retries, connecting          when a call is sent again; deadlines, and the errors of a failed connect
-    direct                       the calls that bypass the router
+    direct, direct_page          the calls that bypass the router
     scan, range_delete, partial  operations that take several requests, and results that lack shards
     watch, watch_groups, watch_cursor, watch_state
                                  watches; the node's watch/WATCH.md has the rules

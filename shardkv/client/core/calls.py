@@ -266,16 +266,27 @@ class PageCall(_RangeCall):
     """One page of a scan. If its values do not fit in a frame, the retry requests a single row."""
 
     _message: ScanRequest
+    went_to_nodes = False
+    """Whether the last request bypassed the routers."""
 
     def __init__(self, scan: ScanRequest) -> None:
         super().__init__(Op.SCAN, scan, Page.decode)
         self.may_go_direct = not scan.partial
+
+    @property
+    def scan(self) -> ScanRequest:
+        return self._message
+
+    def request(self) -> Request:
+        self.went_to_nodes = False
+        return super().request()
 
     def request_to_node(self, view: KeyspaceView) -> NodeRequest | None:
         scan = self._message
         shard = self._select_shard(view, scan.start, scan.stop)
         if shard is None:
             return None
+        self.went_to_nodes = True
         return shard.node, call_frame(Op.SCAN, msgspec.structs.replace(scan, shards=with_epochs([shard])))
 
     def on_result(self, result: Page) -> None:
@@ -284,7 +295,7 @@ class PageCall(_RangeCall):
         super().on_result(result)
 
     def on_refusal(self, error: ShardKVError) -> None:
-        if isinstance(error, BatchTooLarge) and self._shard is not None:
+        if isinstance(error, BatchTooLarge) and self.went_to_nodes:
             self.may_go_direct = False  # a router knows the size of pages that the cluster's frames allow
         elif isinstance(error, BatchTooLarge) and self._message.limit > 1:
             self._message = msgspec.structs.replace(self._message, limit=1)

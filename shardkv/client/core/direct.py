@@ -1,9 +1,9 @@
 """Direct calls: those that a client sends directly to the nodes, with one request per node. Without I/O.
 
 Reads and writes go to the nodes that own their keys according to the newest known routes. So do the pages of a scan and
-the steps of a count within one shard, and a transaction's checks within one node. All other calls go through a
-router. So do retries after a node refused a shard that it does not own, or after a connection was lost: the router
-waits for shards that move and nodes that restart.
+the steps of a count within one shard, short pages over all shards, and a transaction's checks within one node. All
+other calls go through a router. So do retries after a node refused a shard that it does not own, or after a connection
+was lost: the router waits for shards that move and nodes that restart.
 
 Invariants: a request goes entirely to nodes or entirely through a router. `calls` interprets the combined outcome like
 the answer of a router; a write that may have been applied has an unknown outcome.
@@ -20,7 +20,8 @@ from typing import Generic, TypeVar, cast
 import msgspec
 
 from shardkv.backoff import backoff_s
-from shardkv.client.core.calls import CallState, ClientCall, NodeRequest, RowsCall
+from shardkv.client.core.calls import CallState, ClientCall, NodeRequest, PageCall, RowsCall
+from shardkv.client.core.direct_page import DirectPage, direct_page
 from shardkv.client.core.outcome import ConnectionLost, Outcome
 from shardkv.errors import (
     DeadlineExceeded,
@@ -94,6 +95,11 @@ def direct_rows(call: ClientCall, routes: Routes) -> DirectRows | None:
     rows = cast(Rows, call.request())
     parts = scatter_direct(routes, rows)
     return DirectRows(rows, parts) if parts else None
+
+
+def page_of_all_nodes(call: ClientCall, routes: Routes) -> DirectPage | None:
+    """Split a page for which `request_to_one_node` has found no node. Returns None if it must go through a router."""
+    return direct_page(call, routes.view) if isinstance(call, PageCall) and goes_direct(call) else None
 
 
 def request_to_one_node(call: ClientCall, routes: Routes) -> NodeRequest | None:

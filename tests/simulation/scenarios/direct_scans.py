@@ -99,3 +99,50 @@ def primary_dies_in_mid_scan():
 
 def primary_freezes_in_mid_scan():
     return _change_in_mid_scan(_freeze, replicas=3)
+
+
+def _change_between_short_pages(change, replicas):
+    story = Story(Shape(nodes=3, shards=4, replicas=replicas, partition="hash"))
+    story.clients.stop()
+    loop = scheduler.Loop("scanner")
+    db = Client(ROUTERS, timeout=20)
+    async_db = AsyncClient(ROUTERS, timeout=20)
+    keys = [b"page:%02d" % number for number in range(40)]
+
+    async def async_page():
+        return [key async for key in async_db.scan(prefix=b"page:", limit=20, reverse=True, keys_only=True)]
+
+    def wait(coroutine):
+        task = loop.create_task(coroutine)
+        story.wait(task.done, seconds=30)
+        return task.result()
+
+    def check_pages():
+        expect([*db.scan(prefix=b"page:", limit=20, keys_only=True)] == keys[:20], "A page misses or repeats keys.")
+        expect(wait(async_page()) == keys[:19:-1], "A reverse page misses or repeats keys.")
+
+    db.put_many(dict.fromkeys(keys, b"v"))
+    for _ in range(CALLS_BEFORE_DIRECT + 10):
+        check_pages()
+        wait(asyncio.sleep(0.02))
+
+    started_at = scheduler.peek()
+    for router in ("router-1", "router-2"):
+        story.faults.pause(router, 1)
+    check_pages()
+    expect(scheduler.peek() < started_at + 0.5, "A short page over all shards passes a router.")
+
+    change(story, story.cluster.topology.keyspaces["default"].shards[-1])
+    check_pages()
+    db.delete_range(prefix=b"page:")
+    db.close()
+    wait(async_db.close())
+    return story
+
+
+def shard_is_split_between_short_pages():
+    return _change_between_short_pages(_split, replicas=1)
+
+
+def primary_freezes_between_short_pages():
+    return _change_between_short_pages(_freeze, replicas=3)

@@ -3,8 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
+from shardkv.topology.pages import frontier_after, merge_pages
 from shardkv.wire.messages import Page
-from shardkv_router.scanner import frontier_after, merge_pages
 
 ROWS = st.dictionaries(st.binary(min_size=1, max_size=3), st.integers(0, 2), max_size=60)
 

@@ -1,0 +1,96 @@
+"""A page of a scan over the shards of a hash keyspace: what each node is asked for, and how their pages merge. Pure.
+
+Routers and direct clients both use it, so a page is the same whichever way it takes.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
+from itertools import accumulate
+from operator import add, itemgetter
+from typing import TypeVar
+
+from shardkv.topology.documents import ShardDocument
+from shardkv.wire.messages import Page, ScanRequest
+from shardkv.wire.targets import merged_targets
+
+NODE_PAGE_BYTES_MIN = 16 * 1024
+PAGE_MARGIN = 1.1
+"""Factor by which each node's part of a page exceeds its share, so that an uneven distribution still fills the page."""
+
+Item = TypeVar("Item")
+
+
+def shards_by_node(shards: Sequence[ShardDocument]) -> dict[str, list[ShardDocument]]:
+    by_node: dict[str, list[ShardDocument]] = {}
+    for shard in shards:
+        by_node.setdefault(shard.node, []).append(shard)
+    return by_node
+
+
+def node_page_bytes(page_bytes: int, nodes: int) -> int:
+    """Return the size of the page that each of the nodes is asked for."""
+    return max(NODE_PAGE_BYTES_MIN, int(page_bytes / nodes * PAGE_MARGIN))
+
+
+def page_for(scan: ScanRequest, pages: Sequence[Page], page_bytes: int) -> Page:
+    """Return the answer to a scan, from the pages of its nodes."""
+    bytes_max = max(page_bytes, NODE_PAGE_BYTES_MIN)
+    page = merge_pages(pages, reverse=scan.reverse, limit=scan.limit, bytes_max=bytes_max, keys_only=scan.keys_only)
+    if scan.follow is not None:
+        page.targets = merged_targets(page, pages, bytes_max)
+    return page
+
+
+def merge_pages(pages: Sequence[Page], *, reverse: bool, limit: int, bytes_max: int, keys_only: bool) -> Page:
+    """Merge pages to one of at most `limit` rows, in scan order. Their keys must be distinct, as shards are disjoint.
+
+    The merged page covers only the range that all pages cover. Rows past its frontier, the end of that range, are left
+    for the next page, so no key is missed or returned twice.
+
+    The result has at most `bytes_max` bytes, but at least one row if there is any. A forward page covers the keys up to
+    its frontier, exclusive; a reverse page those down to its frontier, inclusive.
+    """
+    frontiers = [page.frontier for page in pages if page.frontier is not None]
+    frontier = max(frontiers, default=None) if reverse else min(frontiers, default=None)
+    keys: list[bytes] = []
+    values: list[bytes] = []
+    ttls: list[int] = []
+    versions: list[int] = []
+    for page in pages:
+        count = len(page.keys) if frontier is None else _count_covered(page.keys, frontier, reverse=reverse)
+        keys += page.keys[:count]
+        if not keys_only:
+            values += (page.values or ())[:count]
+        ttls += (page.ttls or ())[:count]
+        versions += (page.versions or ())[:count]
+    order = sorted(range(len(keys)), key=keys.__getitem__, reverse=reverse)
+    keys, values, ttls = _in_order(keys, order), _in_order(values, order), _in_order(ttls, order)
+    versions = _in_order(versions, order)
+    row_count = min(limit, _rows_within(keys, values, bytes_max))
+    if row_count < len(keys):
+        keys, values, ttls, versions = keys[:row_count], values[:row_count], ttls[:row_count], versions[:row_count]
+        frontier = frontier_after(keys[-1], reverse=reverse)
+    return Page(keys, None if keys_only else values, frontier, None, [], ttls or None, versions or None)
+
+
+def frontier_after(key: bytes, *, reverse: bool) -> bytes:
+    """Return the frontier of a page whose last row is `key`."""
+    return key if reverse else key + b"\x00"
+
+
+def _rows_within(keys: list[bytes], values: list[bytes], bytes_max: int) -> int:
+    """Return how many of the first rows fit in `bytes_max`; at least one."""
+    sizes = map(add, map(len, keys), map(len, values)) if values else map(len, keys)
+    return max(1, bisect_right(list(accumulate(sizes)), bytes_max))
+
+
+def _count_covered(keys: list[bytes], frontier: bytes, *, reverse: bool) -> int:
+    """Return how many of a page's keys are before the frontier."""
+    return bisect_left(keys, 1, key=frontier.__gt__) if reverse else bisect_left(keys, frontier)
+
+
+def _in_order(column: list[Item], order: list[int]) -> list[Item]:
+    """Return the items of a column in this order. The column may be empty."""
+    return list(itemgetter(*order)(column)) if len(column) > 1 else column
