@@ -59,6 +59,16 @@ API_PAGES = {
 """For each package: the title, the guide, and the names that come first. `client` also gets all other packages."""
 CONSTRUCTED = {"Client", "Periodic", "Table", "WriteBatch"}
 """The classes that a program calls. It gets the others from methods, so their constructors are not public."""
+INTERNAL = {
+    "Watch.pages",
+    "Watch.start",
+    "WriteBatch.keys",
+    "WriteBatch.kinds",
+    "WriteBatch.require_codec",
+    "WriteBatch.ttls_ms",
+    "WriteBatch.values",
+}
+"""Members that only shardkv itself needs. They keep their names because releases had them, but get no entry."""
 API_INTRODUCTION = """
 Import these names from `shardkv`. The {guide} has examples.
 [Admin](admin.md#types-of-arguments) explains `Text`, `Ttl` and `FilePath`.
@@ -187,13 +197,20 @@ def signature(name, function):
     return f"```python\n{line}\n```"
 
 
+def with_constructors(body):
+    """Yield the statements of a class, with those of `__init__` in its place."""
+    for node in body:
+        yield from node.body if isinstance(node, ast.FunctionDef) and node.name == "__init__" else [node]
+
+
 def fields(kind):
-    """Yield (name, type, meaning) for each field and property."""
-    body = statements(kind)
+    """Yield (name, type, meaning) for each field and property, and each attribute that `__init__` annotates."""
+    body = list(with_constructors(statements(kind)))
     for node, following in zip_longest(body, body[1:]):
         if isinstance(node, ast.AnnAssign):
-            name, annotation = node.target.id, node.annotation
-            meaning = following.value.value if isinstance(following, ast.Expr) else ""
+            name, annotation = ast.unparse(node.target).removeprefix("self."), node.annotation
+            is_described = isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant)
+            meaning = following.value.value if is_described else ""
         elif isinstance(node, ast.FunctionDef) and isinstance(getattr(kind, node.name), property):
             name, annotation, meaning = node.name, node.returns, ast.get_docstring(node) or ""
         else:
@@ -303,6 +320,10 @@ def api_signature(name, function):
     return text
 
 
+def is_listed(kind, member):
+    return not member.startswith("_") and f"{kind.__name__}.{member}" not in INTERNAL
+
+
 def api_class(kind, described):
     """`described`: the heading of each method that the page already has. Classes share methods through their bases."""
     name = kind.__name__
@@ -311,11 +332,12 @@ def api_class(kind, described):
     yield from api_text(kind.__doc__)
     if f"Async{name}" in shardkv.__all__:
         yield f"With asyncio: `Async{name}`."
-    rows = {field: [f"`{field}`", f"`{shown}`", escaped(meaning)] for field, shown, meaning in fields(kind)}
+    attributes = [each for each in fields(kind) if is_listed(kind, each[0])]
+    rows = {field: [f"`{field}`", f"`{shown}`", escaped(meaning)] for field, shown, meaning in attributes}
     if rows:
         yield table(["attribute", "type", "meaning"], rows.values())
     defined = (node.name for node in statements(kind) if isinstance(node, ast.FunctionDef))
-    methods = {each: getattr(kind, each) for each in defined if not each.startswith("_") and each not in rows}
+    methods = {each: getattr(kind, each) for each in defined if is_listed(kind, each) and each not in rows}
     new = {each: method for each, method in methods.items() if method not in described}
     described.update({method: f"{name}.{each}" for each, method in new.items()})
     if methods:

@@ -30,9 +30,11 @@ def has_meaning(text):
 
 def test_every_public_field_and_setting_has_a_meaning():
     exported = [getattr(shardkv, name) for name in shardkv.__all__]
-    kinds = [Settings, *dict(result_types()).values(), *filter(is_record, exported)]
+    jobs = [shardkv.DeadLetter, shardkv.JobInfo, shardkv.QueueJob]
+    kinds = [Settings, *dict(result_types()).values(), *filter(is_record, exported), *jobs]
     meanings = {f"{kind.__name__}.{name}": meaning for kind in kinds for name, _, meaning in fields(kind)}
     assert {"ControllerSettings.split_bytes", "Node.ops_s", "Event.kind", "QueueCounts.dead"} <= meanings.keys()
+    assert {"DeadLetter.error", "JobInfo.cursor", "QueueJob.attempt"} <= meanings.keys()
     assert [name for name, meaning in meanings.items() if not has_meaning(meaning)] == []
     assert [kind.__name__ for kind in kinds if not kind.__doc__] == []
 

@@ -16,7 +16,7 @@ from shardkv.units import Ttl, to_seconds
 
 DEFAULT_LEASE_S = 30.0
 DEFAULT_GRACE_S = 25.0
-"""Less than the 30 seconds after which Kubernetes kills a process that it has told to stop."""
+"""Less than the 30 seconds after which Kubernetes kills a process to which it has sent SIGTERM."""
 CONCURRENCY_MAX = 10_000
 JOBS_PER_WRITE_MAX = 1000
 """A change has up to five operations for each job, and a request at most 10,000."""

@@ -44,19 +44,21 @@ class JobInfo(Generic[Payload]):
         payload: StoredPayload | None = None,
         codec: CheckedCodec | None = None,
     ) -> None:
-        self.id = job.id.decode()
-        self.state = state
-        """As in `QueueCounts`."""
-        self.priority = job.header.priority
-        self.attempts = job.header.attempts
+        self.id: str = job.id.decode()
+        """The id that `put` returned."""
+        self.state: JobState = state
+        """Its state, as `QueueCounts` defines them."""
+        self.priority: int = job.header.priority
+        """From 0 to 255; higher ones are taken first."""
+        self.attempts: int = job.header.attempts
         """The attempts that it has used, including one that is running."""
-        self.since = job.header.since_us / 1e6
+        self.since: float = job.header.since_us / 1e6
         """When it became ready, will become ready, or died, in seconds since 1970."""
-        self.error = job.header.error
+        self.error: str = job.header.error
         """The last error of a dead letter. Empty for other jobs."""
-        self.unique = job.header.unique or None
-        """The key with which it was put."""
-        self.cursor = job.key.removeprefix(keys.prefix).decode(errors="replace")
+        self.unique: str | None = job.header.unique or None
+        """The unique key with which it was put, if any."""
+        self.cursor: str = job.key.removeprefix(keys.prefix).decode(errors="replace")
         """Pass this to `jobs` as `after`, to list the jobs that follow."""
         self._payload = payload
         self._codec = codec
@@ -76,12 +78,14 @@ class DeadLetter(Generic[Payload]):
     """A job that has used up its attempts."""
 
     def __init__(self, job: StoredJob, payload: StoredPayload, codec: CheckedCodec | None) -> None:
-        self.id = job.id.decode()
-        self.attempts = job.header.attempts
-        self.error = job.header.error
+        self.id: str = job.id.decode()
+        """The id that `put` returned."""
+        self.attempts: int = job.header.attempts
+        """The attempts that it has used."""
+        self.error: str = job.header.error
         """The last error. For an exception: its type and message, then its traceback, then its causes."""
-        self.died_at = job.header.since_us / 1e6
-        """In seconds since 1970."""
+        self.died_at: float = job.header.since_us / 1e6
+        """When it became a dead letter, in seconds since 1970."""
         self._payload = payload
         self._codec = codec
 

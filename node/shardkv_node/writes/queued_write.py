@@ -34,7 +34,7 @@ class QueuedWrite(msgspec.Struct, eq=False):
     size: int = 0
     """Its approximate memory in bytes. The queue that holds it sets this."""
     has_fresh_sizes: bool = False
-    """Whether the node has asked the others for the size of its keyspace since it arrived."""
+    """Whether the node has queried the other nodes for the size of its keyspace since it arrived."""
 
     def apart(self) -> list[QueuedWrite]:
         """Return an item for each single write, so that each can wait or fail alone."""

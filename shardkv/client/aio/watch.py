@@ -80,7 +80,7 @@ class AsyncWatch(WatchState, Generic[Key, Value]):
         return self._plan.next_event(self._loop.time())
 
     def catch_up(self) -> None:
-        """Ask all shards for what was written so far: see `is_caught_up`. Any task or thread may call this."""
+        """Request all writes so far from every shard: see `is_caught_up`. Any task or thread may call this."""
         self._plan.catch_up()
         if self._woken is not None:
             self._loop.call_soon_threadsafe(self._wake)

@@ -95,7 +95,7 @@ class Watch(WatchState, Generic[Key, Value]):
         return self._plan.next_event(time.monotonic())
 
     def catch_up(self) -> None:
-        """Ask all shards for what was written so far: see `is_caught_up`. Any thread may call this."""
+        """Request all writes so far from every shard: see `is_caught_up`. Any thread may call this."""
         self._start_round(None)
 
     def wait_caught_up(self, timeout: Ttl) -> None:

@@ -42,7 +42,7 @@ class PartialDict(dict[Key, Value]):
 
     def __init__(self, items: Iterable[tuple[Key, Value]] = (), missing: Sequence[Missing] = ()) -> None:
         super().__init__(items)
-        self.missing = list(missing)
+        self.missing: list[Missing] = list(missing)
         """Shards with requested keys that could not be read, each shard once. Empty: all keys were read."""
 
 

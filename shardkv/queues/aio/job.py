@@ -55,12 +55,14 @@ class AsyncQueueJob(Generic[Payload]):
         lease_s: float,
         leased_at: float,
     ) -> None:
-        self.id = stored.id.decode()
-        self.queue = workers.store.keys.name
+        self.id: str = stored.id.decode()
+        """The id that `put` returned."""
+        self.queue: str = workers.store.keys.name
         """The name of its queue."""
-        self.attempt = stored.header.attempts + stored.header.ended_leases
+        self.attempt: int = stored.header.attempts + stored.header.ended_leases
         """1 for the first. Every lease that has ended raises it, also one that did not count toward `max_attempts`."""
-        self.priority = stored.header.priority
+        self.priority: int = stored.header.priority
+        """From 0 to 255; higher ones are taken first."""
         self._stored = stored
         self._payload = payload
         self._decoded: list[Payload] = []

@@ -25,7 +25,7 @@ from shardkv.queues.aio.taker import AsyncQueueTaker
 from shardkv.queues.format import prefix_of
 
 FEW_QUEUES = 4
-"""Up to this many queues are watched and asked one by one."""
+"""Up to this many queues are watched and polled separately."""
 IDLE_CHECK_S = 5.0
 WATCH_KEEP_S = 10
 WATCH_TIMEOUT_S = 2.0

@@ -243,7 +243,7 @@ class AsyncQueue(Generic[Payload]):
         stop: StopFlag | None = None,
         grace: Ttl = DEFAULT_GRACE_S,
     ) -> None:
-        """Call `handler(job)` for each job, until it is told to stop. It continues through outages.
+        """Call `handler(job)` for each job, until you stop it. It continues through outages.
 
         A job is finished when its handler returns, and fails if that raises an exception or runs for longer than
         `time_limit` seconds. `concurrency`: the number of jobs at a time. `lease`: how soon the jobs return if this

@@ -67,7 +67,7 @@ async def take_first(
 ) -> list[AsyncQueueJob[Payload]]:
     """Take jobs, or return none after the wait. To end that early, make `is_stopped` true, and then set `wakeup`.
 
-    Few queues are asked one by one, and so are many if the caller does not wait. Otherwise, a watch tells which to ask.
+    It polls each queue if there are few, or if the caller does not wait. Otherwise, a watch reports which to poll.
     `trusts_watch`: it does so for few queues too. That saves empty takes, but a new job may be noticed a little later.
     """
     asks_each = len(queues) <= FEW_QUEUES and not trusts_watch
