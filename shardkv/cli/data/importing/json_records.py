@@ -23,8 +23,9 @@ DEPTH_MAX = 10_000
 LONG_CHARACTERS = 2 * COLUMNS_MAX
 """The columns of a longer record are checked before it is parsed, which takes up to 30 times its size."""
 _NOT_SPACE = re.compile(rb"[^ \t\r\n]")
-_FLAT = rb'[^"{}]++|"(?:[^"\\]++|\\.)*+"'
-_TO_BRACE = re.compile(rb"(?:%b|\{(?:%b)*+\})*+([{}])" % (_FLAT, _FLAT), re.DOTALL)
+# A group before `*+` or `++` is atomic: otherwise Python 3.11.2 keeps what a failed repetition has matched.
+_FLAT = rb'[^"{}]++|"(?>[^"\\]++|\\.)*+"'
+_TO_BRACE = re.compile(rb"(?>%b|\{(?>%b)*+\})*+([{}])" % (_FLAT, _FLAT), re.DOTALL)
 """Text up to the next brace that is neither in a string nor part of an innermost object."""
 
 

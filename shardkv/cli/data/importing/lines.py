@@ -18,7 +18,8 @@ from shardkv.errors import InvalidArgument
 BOM = "\ufeff"
 ROW_BYTES_MAX = 24 * 1024 * 1024
 """Enough for a value of the maximum size as base64."""
-_ENDS_WITH_CR = re.compile(rb'(?:[^"\r\n]++|"[^"]*+")*+\r++[^\n]')
+# A group before `*+` or `++` is atomic: otherwise Python 3.11.2 keeps what a failed repetition has matched.
+_ENDS_WITH_CR = re.compile(rb'(?>[^"\r\n]++|"[^"]*+")*+\r++[^\n]')
 
 
 class BadRow(InvalidArgument):

@@ -237,7 +237,8 @@ class DelimitedFile:
         if not self._quoting or '"' not in line:
             return line.count(self._delimiter)
         delimiter, spaces = re.escape(self._delimiter), " *+" * self._skips_spaces
-        cell = re.compile(f'{spaces}(?:(?:"[^"]*+")++|(?!")[^{delimiter}]*+){delimiter}')
+        # A group before `*+` or `++` is atomic: otherwise Python 3.11.2 keeps what a failed repetition has matched.
+        cell = re.compile(f'{spaces}(?:(?>"[^"]*+")++|(?!")[^{delimiter}]*+){delimiter}')
         count = position = 0
         while count < COLUMNS_MAX and (found := cell.match(line, position)):
             count, position = count + 1, found.end()
