@@ -15,7 +15,7 @@ Invariant: the parts of a task are deleted only on that proof. They have no TTL,
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 from urllib.parse import quote
 
@@ -29,6 +29,8 @@ WHOLE_BYTES_MAX = DEFAULT_LIMITS.value_bytes_max - MARK_BYTES - 64
 PART_BYTES = 4 << 20
 UPLOAD_TTL_S = 600.0
 """Renewed with each part. If a publisher dies, its parts can be deleted after this long."""
+SAMPLE_KEYS = 8
+"""Each put checks whether the messages of this many parts are still needed."""
 
 
 class MessageParts:
@@ -42,8 +44,8 @@ class MessageParts:
 
     def put_job(self, payload: bytes, *, is_marked: bool, delay: float, priority: int) -> None:
         """Store the parts of a task's message, and then its job."""
-        self.sweep()  # the queue may have no worker that does it
         reference = self._new_reference(payload)
+        self._sweep_sample(reference.id)  # the queue may have no worker that sweeps
         upload = self._upload_key(reference.id)
         self._db.put(upload, b"", ttl=UPLOAD_TTL_S)
         for number in range(reference.count):
@@ -91,7 +93,17 @@ class MessageParts:
 
     def sweep(self) -> None:
         """Delete the parts that a dead publisher or worker has left, and those of cancelled and purged jobs."""
-        keys = self._db.scan(prefix=self._prefix, keys_only=True)
+        self._sweep_keys(self._db.scan(prefix=self._prefix, keys_only=True))
+
+    def _sweep_sample(self, random_id: str) -> None:
+        """Like `sweep`, but only for the few keys after a random place, so its cost does not grow with the queue."""
+        place = self._prefix + random_id
+        keys = list(self._db.scan(start=place, prefix=self._prefix, limit=SAMPLE_KEYS, keys_only=True))
+        if len(keys) < SAMPLE_KEYS:
+            keys += self._db.scan(stop=place, prefix=self._prefix, limit=SAMPLE_KEYS - len(keys), keys_only=True)
+        self._sweep_keys(keys)
+
+    def _sweep_keys(self, keys: Iterable[bytes]) -> None:
         for id in {key[len(self._prefix) :].partition(b":")[0] for key in keys}:
             if id.isalnum():
                 self.delete_if_unused(id.decode())

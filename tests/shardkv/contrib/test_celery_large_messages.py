@@ -67,6 +67,20 @@ def test_a_publisher_that_stops_half_way_leaves_nothing(connect, db, monkeypatch
     until(lambda: stored_parts(db) == 0)
 
 
+def test_a_put_checks_only_a_few_waiting_tasks_and_deletes_unused_parts(db, monkeypatch):
+    def put():
+        MessageParts(db, "tasks").put_job(b"large", is_marked=False, delay=0, priority=0)
+
+    db.put_many({f"celery-parts:{{tasks}}:{id}:00000000": b"" for id in ("0", "g")})  # before and after all others
+    put()
+    assert stored_parts(db) == 1
+    db.put_many({f"celery-parts:{{tasks}}:{number:02x}:00000000": b"" for number in range(256)})
+    checked = []
+    monkeypatch.setattr(MessageParts, "delete_if_unused", lambda _, id: checked.append(id))
+    put()
+    assert 0 < len(checked) < 10
+
+
 @pytest.mark.usefixtures("small_values")
 def test_mailboxes_and_topics_take_large_messages_whose_parts_expire(connect, db):
     connection = connect()
