@@ -109,6 +109,7 @@ class QueueTaker:
         """Send one take. If the caller will not get its jobs, they are given back."""
         leased_at = time.monotonic()
         moved = None
+        targets = [move.target]
         try:
             moved = self._mover.move(move, wanted.lease_s, deletes)
             on_deleted()
@@ -116,18 +117,20 @@ class QueueTaker:
             if jobs and wanted.count > 1:
                 jobs = self._before_suspects(jobs, policy, is_solo=move.limit == 1)
             if jobs and not policy.max_interruptions:
-                jobs = self._count_attempts(jobs, wanted.lease_s)
+                token = os.urandom(8).hex().encode()
+                targets.append(self.store.keys.running_key(token, b""))
+                jobs = self._count_attempts(jobs, token, wanted.lease_s)
             take = QueueTake(jobs, self.store.payloads_of(jobs), leased_at)
         except UnsupportedFormat:
             raise
         except ShardKVError as error:
             if moved is not None or isinstance(error, OutcomeUnknown):
-                self._give_back(move)
+                self._give_back(targets, move.limit)
             raise
         except (Exception, GeneratorExit):
             raise
         except BaseException:  # a cancellation or Ctrl-C, after which the program may soon close its client
-            self._give_back(move).wait(GIVE_BACK_WAIT_S)
+            self._give_back(targets, move.limit).wait(GIVE_BACK_WAIT_S)
             raise
         if jobs:
             with self._mutex:
@@ -161,23 +164,27 @@ class QueueTaker:
         self._release(jobs[first:])
         return jobs[:first]
 
-    def _count_attempts(self, jobs: list[StoredJob], lease_s: float) -> list[StoredJob]:
+    def _count_attempts(self, jobs: list[StoredJob], token: bytes, lease_s: float) -> list[StoredJob]:
         """Store running jobs in format 1, so that their attempts count even if a worker of 0.4.0 reclaims them."""
-        token = os.urandom(8).hex().encode()
         retakes = [job_changes.retake(self.store.keys, job, token, lease_s) for job in jobs]
         self.store.apply_each([change for change, _ in retakes])
         found = {job.key: job for job in self.store.jobs_at([key for _, key in retakes], are_close=True)}
         return [found[key] for _, key in retakes if key in found]
 
-    def _give_back(self, move: RowMove) -> Wakeup:
-        """Release the jobs that a failed take may have leased, in the background. Returns an event for its end."""
+    def _give_back(self, targets: list[bytes], limit: int) -> Wakeup:
+        """Release the jobs that a failed take may have leased, in the background. Returns an event for its end.
+
+        `targets`: the prefix of their keys after each write, in order. A late write then finds its jobs released, or
+        moves them to a prefix that is still to be read.
+        """
         done = Wakeup()
 
         def give_back() -> None:
             try:
                 with suppress(ShardKVError):  # then they return when their leases end
                     self.store.db.delete(self.store.keys.move)  # waits for a MOVE that the node has queued
-                    self._release(self.store.jobs(move.target, start=move.target, limit=move.limit))
+                    for target in targets:
+                        self._release(self.store.jobs(target, start=target, limit=limit))
             finally:
                 done.set()
 

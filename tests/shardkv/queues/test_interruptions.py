@@ -121,6 +121,23 @@ def test_a_take_with_an_unknown_outcome_gives_its_job_back(connect):
     assert queue.take(wait=WAIT_S).attempt == 1
 
 
+@pytest.mark.parametrize("step", ["apply_each", "jobs_at", "payloads_of"])
+def test_a_take_that_fails_after_its_second_write_gives_its_job_back(connect, step):
+    queue = connect().queue("q", max_attempts=1, max_interruptions=0)
+    queue.put("job")
+    store = queue._workers().taker.store
+
+    def lose_answer(*arguments, **options):
+        delattr(store, step)
+        getattr(store, step)(*arguments, **options)
+        raise OutcomeUnknown("The answer is lost.")
+
+    setattr(store, step, lose_answer)
+    with pytest.raises(OutcomeUnknown):
+        queue.take(lease=600)
+    assert queue.take(wait=WAIT_S).attempt == 1
+
+
 async def test_a_cancelled_take_gives_its_job_back(shared_cluster, keyspace, connect):
     async with AsyncClient(shared_cluster.address, keyspace=keyspace, timeout=60) as db:
         move = db._move

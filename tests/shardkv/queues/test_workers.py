@@ -215,8 +215,9 @@ def test_a_kept_job_learns_that_it_is_lost(connect):
     db = connect()
     db.queue("q").put("job")
     job = db.queue("q").take(lease=0.1)
+    assert connect().queue("q").take(wait=WAIT_S, lease=600)  # before the renewals start, which it would have to outrun
+    assert "lost" not in repr(job)
     job.keep()
-    until(lambda: end_leases(db) or connect().queue("q").take())
     until(lambda: "lost" in repr(job))
     with pytest.raises(LeaseLost, match="is lost"):
         job.check()
