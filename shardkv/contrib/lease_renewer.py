@@ -41,6 +41,9 @@ CHECK_INTERVAL_S = 1.0
 RETRY_S = 0.1
 START_AGAIN_S = 10.0
 """After the program has failed to start."""
+START_WAIT_S = 30.0
+SEND_WAIT_S = 5.0
+"""How long a take waits for a program that does not start or read. Then the worker goes on without it."""
 _FROZEN = (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
 
 
@@ -63,80 +66,140 @@ class _News(msgspec.Struct, array_like=True):
 
 
 class LeaseRenewer:
-    """The worker's side. It starts the program again if that has died."""
+    """The worker's side. It starts the program again if that has died.
+
+    Only one thread uses the program's pipes, and it holds no lock meanwhile. So a frozen program stops no other thread.
+    """
 
     def __init__(self, url: str, client_options: dict[str, Any], lease_s: float) -> None:
         self._settings = _Settings(os.getpid(), url, client_options, lease_s)
         self._held: dict[str, _HeldJob] = {}
-        self._lock = threading.Lock()
+        self._changed = threading.Condition()
         self._process: subprocess.Popen[bytes] | None = None
         self._start_at = 0.0
+        self._unsent: set[str] = set()
+        """The keys that were added to `_held` or removed from it since the last news."""
+        self._requested = 0
+        """Counts the changes that a caller waits for."""
+        self._sent = 0
+        """The value of `_requested` as of the last news that the program has got."""
+        self._is_stalled = False
 
     def ensure_running(self) -> None:
         """Start the program unless it runs, and wait until it is ready. Call this before each take."""
-        if (self._process is not None and self._process.poll() is None) or time.monotonic() < self._start_at:
-            return
-        with self._lock:
-            if self._process is not None and self._process.poll() is None:
+        with self._changed:
+            if (self._process is not None and self._process.poll() is None) or time.monotonic() < self._start_at:
                 return
             self._stop()
+            self._start_at = time.monotonic() + (START_AGAIN_S if _has_interpreter() else float("inf"))
             try:
-                self._start()
+                self._process = _start_program()
             except OSError as error:
-                self._stop()
-                self._start_at = time.monotonic() + (START_AGAIN_S if _has_interpreter() else float("inf"))
-                hint = "Until it runs, a task that holds the GIL for longer than its lease may run twice."
-                log.warning(event("lease_renewer_not_started", error=error, hint=hint))
+                _warn("lease_renewer_not_started", error=error)
+                return
+            self._unsent = set(self._held)
+            self._is_stalled = False
+            threading.Thread(target=self._feed, args=[self._process], name="shardkv-renewer-feed", daemon=True).start()
+            self._wait_until_sent(START_WAIT_S)
 
     def hold(self, jobs: Iterable[QueueJob[Any]]) -> None:
+        """Have these leases renewed. It waits for the news to be sent, since a task may then stop all threads."""
         held = [_HeldJob(job.queue, job._stored.key.decode(), job._stored.version) for job in jobs]
-        with self._lock:
+        with self._changed:
             self._held.update((job.key, job) for job in held)
-            self._send(_News(held, []))
+            self._unsent.update(job.key for job in held)
+            self._wait_until_sent(SEND_WAIT_S)
 
     def drop(self, jobs: Iterable[QueueJob[Any]]) -> None:
-        with self._lock:
-            keys = [job._stored.key.decode() for job in jobs]
-            if ended := [key for key in keys if self._held.pop(key, None)]:
-                self._send(_News([], ended))
+        keys = [job._stored.key.decode() for job in jobs]
+        with self._changed:
+            # The program need not hear of a job that has ended before it was sent.
+            self._unsent ^= {key for key in keys if self._held.pop(key, None)}
+            if self._unsent:
+                self._changed.notify_all()
 
     def close(self) -> None:
-        with self._lock:
+        with self._changed:
             self._start_at = float("inf")
             self._stop()
 
-    def _start(self) -> None:
-        if not _has_interpreter():
-            raise OSError("this program has no Python interpreter to start")
-        # The worker may have found shardkv through a change of `sys.path`.
-        paths = [os.environ.get("PYTHONPATH"), str(Path(__file__).parents[2])]
-        self._process = subprocess.Popen(
-            [sys.executable, "-P", "-m", "shardkv.contrib.lease_renewer"],
-            env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, paths))},
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-        )
-        assert self._process.stdout is not None
-        self._send(self._settings)  # not as an argument, where other users could read the password
-        with self._process.stdout as output:
-            if not output.read(1):
-                raise OSError("it has exited")
-        self._send(_News(list(self._held.values()), []))
+    def _wait_until_sent(self, timeout_s: float) -> None:
+        """Requires the lock, and releases it meanwhile. After a timeout, nobody waits until the program reads again."""
+        self._requested += 1
+        requested = self._requested
+        self._changed.notify_all()
+        if self._is_stalled:
+            return
+        if not self._changed.wait_for(lambda: self._process is None or self._sent >= requested, timeout_s):
+            # It is not killed: it may only be slow, and still renew the leases that it knows.
+            self._is_stalled = True
+            _warn("lease_renewer_stalled", waited_s=timeout_s)
 
-    def _send(self, message: _Settings | _News) -> None:
-        if self._process is not None and self._process.stdin is not None:
-            with suppress(OSError):  # it has died, and its successor gets all jobs
-                self._process.stdin.write(msgspec.json.encode(message) + b"\n")
-                self._process.stdin.flush()
+    def _feed(self, process: subprocess.Popen[bytes]) -> None:
+        """Talk to one run of the program, until it ends."""
+        assert process.stdin is not None and process.stdout is not None
+        is_ready = False
+        with suppress(OSError), process.stdin as lines, process.stdout as output:  # a successor gets all jobs
+            _send(lines, self._settings)  # not as an argument, where other users could read the password
+            is_ready = bool(output.read(1))
+            if is_ready:
+                self._send_news(process, lines)
+        with self._changed:
+            if self._process is process:
+                self._stop()
+                if not is_ready:
+                    self._start_at = time.monotonic() + START_AGAIN_S
+                    _warn("lease_renewer_not_started", error="it has exited")
+        process.wait()
+
+    def _send_news(self, process: subprocess.Popen[bytes], lines: IO[bytes]) -> None:
+        while True:
+            with self._changed:
+                self._changed.wait_for(
+                    lambda: self._process is not process or self._unsent or self._sent < self._requested
+                )
+                if self._process is not process:
+                    return
+                self._start_at = 0.0  # it has started, so a successor need not wait
+                requested = self._requested
+                held = [self._held[key] for key in self._unsent if key in self._held]
+                ended = [key for key in self._unsent if key not in self._held]
+                self._unsent.clear()
+            _send(lines, _News(held, ended))
+            with self._changed:
+                if self._process is process:
+                    self._sent = requested
+                    self._is_stalled = False
+                    self._changed.notify_all()
 
     def _stop(self) -> None:
-        process = self._process
-        self._process = None
-        if process is not None and process.stdin is not None:
-            process.kill()
-            process.wait()
-            with suppress(OSError):
-                process.stdin.close()
+        if self._process is not None:
+            self._process.kill()
+            self._process = None
+            self._changed.notify_all()
+
+
+def _start_program() -> subprocess.Popen[bytes]:
+    if not _has_interpreter():
+        raise OSError("this program has no Python interpreter to start")
+    # The worker may have found shardkv through a change of `sys.path`.
+    paths = [os.environ.get("PYTHONPATH"), str(Path(__file__).parents[2])]
+    return subprocess.Popen(
+        [sys.executable, "-P", "-m", "shardkv.contrib.lease_renewer"],
+        env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, paths))},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+    )
+
+
+def _send(lines: IO[bytes], message: _Settings | _News) -> None:
+    lines.write(msgspec.json.encode(message) + b"\n")
+    lines.flush()
+
+
+def _warn(name: str, **fields: object) -> None:
+    hint = "Until it runs, a task that holds the GIL for longer than its lease may run twice."
+    log.warning(event(name, **fields, hint=hint))
 
 
 def _has_interpreter() -> bool:
