@@ -248,13 +248,15 @@ def _must_stop(supervisor: Supervisor, signals: _Signals) -> bool:
 def _wait_until_ready(
     plan: ClusterPlan, supervisor: Supervisor, signals: _Signals, start_time: float, *, adopted: bool
 ) -> HealthReport | None:
-    """Wait until all processes serve, or `ready_timeout_ms` is over. Returns None after a stop signal.
+    """Wait until all processes serve, or no further one has for `ready_timeout_ms`. Returns None after a stop signal.
 
     Raises LaunchError if the processes that serve are not enough for a cluster and none was `adopted`.
     """
     from shardkv.launcher.readiness import check_health
 
     timeout_s = plan.config.launcher.ready_timeout_ms / 1000
+    give_up_at = start_time + timeout_s
+    answered: set[str] = set()
     while not _must_stop(supervisor, signals):
         restore_folder(plan.layout, plan.file.sockets)
         supervisor.watch(signals.fd, timeout_s=READY_POLL_INTERVAL_S)
@@ -263,9 +265,12 @@ def _wait_until_ready(
         problems = health.problems or _routing_problems(plan, supervisor, health)
         if not problems:
             return health
+        if health.addresses.keys() - answered:  # only the first answer counts, or a crash loop would never end the wait
+            answered.update(health.addresses)
+            give_up_at = time.monotonic() + timeout_s
         failed = {child.spec.name: child.record.problem for child in supervisor.failed}
         can_succeed = supervisor.is_cluster(supervisor.children.keys() - failed.keys())
-        if can_succeed and problems.keys() - failed.keys() and time.monotonic() < start_time + timeout_s:
+        if can_succeed and problems.keys() - failed.keys() and time.monotonic() < give_up_at:
             continue
         if adopted or supervisor.is_cluster(health.addresses.keys()):
             crashes = _crash_reasons(supervisor)
@@ -276,7 +281,8 @@ def _wait_until_ready(
             raise LaunchError(f"{name} cannot start. {problem}", hint=f"Its directory is {plan.layout.directory}.")
         reasons = " ".join(f"{name}: {problem}" for name, problem in (problems | _crash_reasons(supervisor)).items())
         raise LaunchError(
-            f"The cluster is not ready after {timeout_s:g} s. {reasons}", hint=f"See the logs in {plan.layout.logs}."
+            f"The cluster is not ready after {time.monotonic() - start_time:.0f} s. {reasons}",
+            hint=f"See the logs in {plan.layout.logs}. On a slow machine, wait longer with --timeout.",
         )
     return None
 

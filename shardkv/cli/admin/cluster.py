@@ -97,6 +97,12 @@ def cluster() -> None:
 @click.option("--memtable-bytes", type=size, help="Memory per node for unflushed writes.  [default: 64M]")
 @durability_option
 @config_option
+@click.option(
+    "--timeout",
+    type=click.IntRange(0, 86_400),
+    metavar="SECONDS",
+    help="Time to wait for the next process to start.  [default: 30]",
+)
 @click.option("--detach", is_flag=True, help="Run in the background; return once the cluster is ready.")
 @json_option("With --detach, print the cluster's status as JSON.")
 def up(
@@ -105,6 +111,7 @@ def up(
     memtable_bytes: int | None,
     durability: str | None,
     lua: bool | None,
+    timeout: int | None,
     detach: bool,
     **cluster_options: Any,
 ) -> int:
@@ -133,6 +140,7 @@ def up(
         cluster_options["web"] = True
     options = {f"cluster.{key}": value for key, value in cluster_options.items()}
     options |= {"engine.memtable_bytes_max": memtable_bytes, "engine.durability": durability, "router.lua": lua}
+    options["launcher.ready_timeout_ms"] = None if timeout is None else 1000 * timeout
     config = load_config(config_file, options)
     if warning := lua_warning(config):
         click.echo(warning, err=True)

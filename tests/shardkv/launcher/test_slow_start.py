@@ -1,0 +1,49 @@
+"""How long `cluster up` waits for its processes."""
+
+from unittest.mock import MagicMock
+
+import pytest
+
+from shardkv.errors import LaunchError
+from shardkv.launcher import up
+from shardkv.launcher.readiness import HealthReport
+from tests.worlds.commands import forked_command
+
+NAMES = ["meta", "node-1", "router-1"]
+
+
+def wait_for_processes(monkeypatch, ready_after_s):
+    """Wait with a timeout of 30 s, on a clock that advances by a second with each check."""
+    clock, plan, supervisor = MagicMock(), MagicMock(), MagicMock()
+    clock.monotonic.return_value = 0
+    plan.config.launcher.ready_timeout_ms = 30_000
+    supervisor.children = {name: MagicMock() for name in NAMES}
+    supervisor.is_cluster = lambda names: len(names) == len(NAMES)
+
+    def check_health(*_, **__):
+        clock.monotonic.return_value += 1
+        health = HealthReport()
+        for name, seconds in zip(NAMES, ready_after_s, strict=True):
+            (health.addresses if clock.monotonic() >= seconds else health.problems)[name] = "some text"
+        return health
+
+    monkeypatch.setattr("shardkv.launcher.readiness.check_health", check_health)
+    monkeypatch.setattr(up, "time", clock)
+    for name in ("_must_stop", "restore_folder", "_routing_problems"):
+        monkeypatch.setattr(up, name, lambda *_: None)
+    return up._wait_until_ready(plan, supervisor, MagicMock(), 0, adopted=False)
+
+
+def test_the_wait_starts_again_with_each_process_that_answers(monkeypatch):
+    assert not wait_for_processes(monkeypatch, [25, 50, 75]).problems
+    with pytest.raises(LaunchError, match="not ready after 55 s"):
+        wait_for_processes(monkeypatch, [25, 60, 60])
+
+
+def test_timeout_limits_the_wait_and_the_error_names_it(tmp_path):
+    data = ["--data-dir", str(tmp_path)]
+    try:
+        code, output = forked_command("cluster", "up", "--detach", "--nodes=1", "--port=0", "--timeout=0", *data)
+    finally:
+        forked_command("cluster", "down", *data)
+    assert code == 3 and "is not ready after" in output and "--timeout" in output, output
