@@ -36,6 +36,7 @@ ORDER = (
     *("tests/simulation/", "tests/model/", "tests/test_", "tests/cluster/", "tests/security/", "tests/releases/"),
     *(f"tests/shardkv/{part}/" for part in ("launcher", "backup", "web", "admin", "cli", "client")),
     *("tests/router/", "tests/node/engine/test_", "tests/node/replication/"),
+    *(f"tests/shardkv/{part}" for part in ("tables/test_notes", "locks/", "queues/", "transactions/")),
 )
 """First the longest files, then those that wait for processes and disks."""
 ASK_FOR_SHARED_CLUSTER = tuple(f"tests/shardkv/{part}/" for part in ("locks", "queues", "tables", "transactions"))

@@ -11,8 +11,9 @@ from __future__ import annotations
 import ast
 import re
 import subprocess
-import sys
 from pathlib import Path
+
+from ruff.__main__ import find_ruff_bin
 
 FOLDER = Path(__file__).resolve().parents[1] / "shardkv"
 TWINS = (
@@ -93,9 +94,9 @@ def made(name: str) -> str:
     for pattern, replacement in CHANGES:
         text = re.sub(pattern, replacement, text, flags=re.DOTALL)
     text = HEAD.format(source) + text
-    ruff = [sys.executable, "-m", "ruff"]
+    ruff = find_ruff_bin()  # `python -m ruff` would take several times as long
     for command in (["check", "--fix", "--unsafe-fixes", "--select", "I,F401,F811,C416"], ["format"]):
-        arguments = [*ruff, *command, "--quiet", "--stdin-filename", str(FOLDER / name), "-"]
+        arguments = [ruff, *command, "--quiet", "--stdin-filename", str(FOLDER / name), "-"]
         text = subprocess.run(arguments, input=text, capture_output=True, text=True, check=True).stdout
     return text
 

@@ -94,12 +94,13 @@ def test_a_part_that_does_not_exist_is_rejected(project, part):
     assert "K from 1 to N" in project.part(part, code=pytest.ExitCode.USAGE_ERROR)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "source",
     [
         "def test_it(): pytest.skip('no server')",
-        pytest.param("pytest.skip('no server', allow_module_level=True)", marks=pytest.mark.long),
-        pytest.param("def test_it(): pytest.xfail('no server')", marks=pytest.mark.long),
+        "pytest.skip('no server', allow_module_level=True)",
+        "def test_it(): pytest.xfail('no server')",
     ],
 )
 def test_an_unexpected_skip_fails_a_part(project, source):

@@ -11,7 +11,6 @@ import pytest
 
 from shardkv import ConditionFailed, ShardKVError, StoreClosed, WriteBatch
 from shardkv_node.engine import Engine
-from tests.cases import long_only
 
 ACCOUNTS = [b"account:%02d" % number for number in range(20)]
 TINY: dict[str, Any] = {
@@ -35,7 +34,8 @@ def random_key(chance: random.Random) -> bytes:
     return b"key:%03d" % chance.randrange(300) + b"\0"
 
 
-@pytest.mark.parametrize("options", [*long_only({"workers": 0}), {"workers": 1, "filter_bits_per_key": 0}], ids=str)
+@pytest.mark.long
+@pytest.mark.parametrize("options", [{"workers": 0}, {"workers": 1, "filter_bits_per_key": 0}], ids=str)
 def test_the_engine_is_an_ordered_dict_through_flushes_compactions_and_restarts(
     tmp_path: Path, options: dict[str, Any]
 ) -> None:

@@ -113,6 +113,7 @@ def test_a_frozen_node_takes_only_its_shards_with_it(world: ClusterWorld) -> Non
     assert all_is_back(world)
 
 
+@pytest.mark.long
 def test_without_a_router_calls_end_in_time_and_name_it(world: ClusterWorld) -> None:
     with world.client(timeout=0.4) as db:
         db.get(KEYS[0], timeout=HANG_S)

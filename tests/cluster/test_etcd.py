@@ -158,6 +158,7 @@ def test_when_the_leader_dies_another_one_places_the_first_shards(tmp_path: Path
         assert world.leader() in world.metas
 
 
+@pytest.mark.long
 def test_a_leader_that_was_stopped_for_longer_than_its_lease_is_one_of_many_when_it_goes_on(world: EtcdCluster) -> None:
     until(lambda: world.leader() is not None)
     old = world.leader()

@@ -422,7 +422,7 @@ def megabyte(world: ClusterWorld) -> bytes:
     return b"0-megabyte"
 
 
-@pytest.mark.parametrize("name", ["router-1", "node-1"])
+@pytest.mark.parametrize("name", [pytest.param("router-1", marks=pytest.mark.long), "node-1"])
 def test_hundreds_of_big_gets_nobody_reads_are_not_kept(world: ClusterWorld, name: str, megabyte: bytes) -> None:
     asked = [read(megabyte, request_id=number) for number in range(1, 601)]
     with Memory(world) as memory, Stranger(world, name, greet=True) as greedy, world.client(timeout=20) as db:
@@ -520,7 +520,10 @@ def test_one_greedy_peer_does_not_hold_up_the_others(world: ClusterWorld, op: Op
 
 @pytest.mark.parametrize(
     ("op", "asked"),
-    [(Op.COUNT, Count(b"", None)), (Op.SCAN, ScanRequest(b"", None, False, True, 10_000, MIB, None))],
+    [
+        (Op.COUNT, Count(b"", None)),
+        pytest.param(Op.SCAN, ScanRequest(b"", None, False, True, 10_000, MIB, None), marks=pytest.mark.long),
+    ],
     ids=["counts", "scans"],
 )
 def test_hundreds_of_long_calls_do_not_hold_up_a_read(world: ClusterWorld, op: Op, asked: Any) -> None:

@@ -10,6 +10,7 @@ from tests.model.operations import operations_of, unused
 from tests.model.run import Setup, model_run
 
 ONLY_LONG = {
+    "calm",
     "paused_node",
     "slow_move",
     "merge",
@@ -34,7 +35,9 @@ def run(tmp_path_factory):
         yield found
 
 
-@pytest.mark.parametrize(("kind", "partition"), [(Client, "hash"), (AsyncClient, "range")])
+@pytest.mark.parametrize(
+    ("kind", "partition"), [pytest.param(Client, "hash", marks=pytest.mark.long), (AsyncClient, "range")]
+)
 def test_the_model_uses_every_public_method_and_option(run, kind, partition):
     """This caller has a whole keyspace, so its ranges can be open."""
     keyspace = f"whole-{partition}"

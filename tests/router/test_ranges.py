@@ -130,7 +130,7 @@ async def test_a_delete_with_a_limit_is_not_repeated_and_tells_what_was_deleted(
         assert len(two.asked) == 1
 
 
-@pytest.mark.parametrize("partition", PARTITIONS)
+@pytest.mark.parametrize("partition", ["hash", pytest.param("range", marks=pytest.mark.long)])
 async def test_what_was_deleted_before_an_error_is_told(partition: Partition) -> None:
     shards = Shards(s1="AB", s2="efgh")
     one, two = two_nodes(shards)

@@ -9,7 +9,7 @@ from shardkv.wire.moves import RowMove
 from tests.worlds.waiting import until
 
 
-@pytest.mark.parametrize("direct", [True, False])
+@pytest.mark.parametrize("direct", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_a_move_needs_the_right_to_write_its_whole_prefix(world, direct):
     owner, other = (world.new_user("read", "write", prefix=prefix) for prefix in ("{m}", "{m}own"))
     with Client(world.addresses, **owner) as db, Client(world.addresses, direct=direct, **other) as limited:

@@ -53,6 +53,7 @@ def test_a_grant_for_one_tenant_reads_its_records(world):
         writer.delete_range(prefix="shared:")
 
 
+@pytest.mark.long
 def test_a_tenant_reads_its_part_of_an_index(world):
     prefixes = "tagged:{ann#}", "tagged:!definition", "tagged:!fence.", "tagged:!own:{ann#}"
     table = Table("tagged", Order, key=KEY, indexes={"own": ("customer", "state")}, tag=True)
@@ -100,6 +101,7 @@ def test_notes_need_no_right_that_readers_and_writers_of_records_lack(world):
         writer.delete_range(prefix="noted:")
 
 
+@pytest.mark.long
 def test_a_reader_that_cannot_request_notes_reads_them_once_another_program_has(world):
     logins = world.new_user("read", "write", prefix="late:"), world.new_user("read", prefix="late:")
     old, new = (Table("late", kind, key="id", **UNIQUE) for kind in (User, Validated))

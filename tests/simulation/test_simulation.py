@@ -59,6 +59,7 @@ def test_a_seed_replays_exactly_also_after_another_one_and_with_its_trace():
     assert assert_no_finding(1, "--seed", 1, "--seeds", 1, "--kind", "busy", "--length", 1, "--trace") == traces[1:]
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_a_scenario_replays_exactly_also_after_another_one_and_with_its_trace():
     chosen = {"reverted_primary_meets_a_stale_follower", "rebuild_during_a_split"}

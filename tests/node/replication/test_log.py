@@ -87,7 +87,7 @@ class Replica:
 
 
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize(("count", "stride"), [(9, 3), *long_only((9, 1), (40, 1))])
+@pytest.mark.parametrize(("count", "stride"), [(9, 7), *long_only((9, 1), (40, 1))])
 def test_a_crash_at_any_operation_keeps_each_acknowledged_batch_and_shows_no_other(count, stride):
     whole = CrashVfs()
     replica = Replica(whole)

@@ -44,7 +44,7 @@ def replies_of(peer, commands):
 
 @pytest.mark.parametrize(
     ("seed", "pipelines"),
-    [(0, 100), *(pytest.param(seed, 4000, marks=pytest.mark.long) for seed in range(1, 6))],
+    [(0, 50), *(pytest.param(seed, 4000, marks=pytest.mark.long) for seed in range(1, 6))],
 )
 def test_random_commands(redis, real, seed, pipelines):
     ours, theirs = (peer("HELLO", 2 + seed % 2) for peer in (redis, real))

@@ -37,7 +37,7 @@ def marks(location, keyspace="default"):
     return [format_time(each.taken_ms) for each in marked if keyspace in changes.header(each).cursors]
 
 
-@pytest.mark.parametrize("name", ["changes-1", "changes-2"])
+@pytest.mark.parametrize("name", [pytest.param("changes-1", marks=pytest.mark.long), "changes-2"])
 def test_the_golden_changes_are_restored_exactly(world, name):
     location = GOLDEN_CHANGES.with_name(name)
     for at, keyspaces in json.loads(location.with_suffix(".json").read_text()).items():

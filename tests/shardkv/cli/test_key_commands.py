@@ -292,7 +292,7 @@ def test_the_shell_helps_with_one_command_and_with_a_word_too_many(run, router):
     assert "Omit the first word." in run("shell", stdin=b"shardkv get a").err
 
 
-@pytest.mark.parametrize("workload", ["fill", "read", "mixed", "scan"])
+@pytest.mark.parametrize("workload", ["fill", pytest.param("read", marks=pytest.mark.long), "mixed", "scan"])
 def test_bench_runs_every_workload(workload, run, router):
     done = run("bench", "--workload", workload, "--keys", "300", "--operations", "200", "--clients", "2",
                "--pipeline", "3", "--value-bytes", "10", "--json")  # fmt: skip

@@ -63,7 +63,7 @@ def test_what_the_kernel_does_not_take_at_once_is_sent_in_pieces(
     assert connection.usable and connection.quiet()
 
 
-@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize("count", [pytest.param(1, marks=pytest.mark.long), 2])
 def test_what_a_peer_does_not_read_was_not_sent_at_the_deadline(
     pair: tuple[BlockingConnection, socket.socket], count: int
 ) -> None:

@@ -175,6 +175,7 @@ def node_of_each_probe(world: ClusterWorld) -> dict[str, str]:
     return {key: [shard.node for shard in shards if shard.start <= token_of(key.encode())][-1] for key in PROBES}
 
 
+@pytest.mark.long
 def test_a_node_that_hangs_holds_up_only_its_own_shards(world: ClusterWorld) -> None:
     nodes = node_of_each_probe(world)
     hung = [key for key in PROBES if nodes[key] == "node-2"]

@@ -145,6 +145,7 @@ def test_a_killed_process_is_started_again(world: ClusterWorld, name: str) -> No
     assert told["restarts"] >= 1
 
 
+@pytest.mark.long
 def test_a_paused_process_is_told_as_not_answering(world: ClusterWorld, run: Run) -> None:
     world.kill("node-2", number=signal.SIGSTOP)
     try:

@@ -12,7 +12,7 @@ from shardkv_node.engine import Engine
 from tests.shardkv.tables.users import UNIQUE, User, Validated, open_table
 
 
-@pytest.fixture(params=["engine", "format 1", "format 2"])
+@pytest.fixture(params=["engine", pytest.param("format 1", marks=pytest.mark.long), "format 2"])
 def deploy(request):
     """A store, and the table of an old and of a new program. The new one has compared all records."""
     declared = {"indexes": {"any": ("email", "id")}, **UNIQUE, "initial_format": 1 if "1" in request.param else 2}
@@ -118,6 +118,7 @@ class Stripped(Plain):
         self.text = self.text.strip()
 
 
+@pytest.mark.long
 def test_a_transaction_is_the_first_to_read_several_indexes(options):
     def count_all(tx):
         return [open_table(tx, Stripped, indexes=indexes).index(name).count() for name in indexes]

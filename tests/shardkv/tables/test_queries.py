@@ -26,7 +26,7 @@ POOLS = {"owner": ["", "a", "a b", "ab", "}"], "number": [-1, 0, 9, 10], "rank":
 FIELDS = {None: ("owner", "number"), "own": ("owner", "rank"), "other": ("label", "rank")}
 
 
-@pytest.mark.parametrize("tag", [False, True])
+@pytest.mark.parametrize("tag", [pytest.param(False, marks=pytest.mark.long), True])
 def test_queries_agree_with_a_sorted_list(engine, tag):
     rng, rows = Random(tag), {}
     indexes = {name: fields for name, fields in FIELDS.items() if name}

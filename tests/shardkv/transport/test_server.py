@@ -107,7 +107,13 @@ async def test_nobody_there_is_unavailable_with_the_reason() -> None:
     [
         (Identity("router", "r", "cluster-b"), None, ClusterMismatch, "belongs to cluster cluster-b"),
         (Identity("router", "r"), Identity("node", "node-2"), RemoteProtocolError, "met the node 'node-1'"),
-        (Identity("router", "r"), Identity("meta", ""), RemoteProtocolError, "Expected the meta"),
+        pytest.param(
+            Identity("router", "r"),
+            Identity("meta", ""),
+            RemoteProtocolError,
+            "Expected the meta",
+            marks=pytest.mark.long,
+        ),
         (Identity("stranger", "r"), None, RemoteProtocolError, "does not speak"),
     ],
 )

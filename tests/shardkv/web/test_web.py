@@ -110,6 +110,14 @@ def test_a_start_that_cannot_work_says_what_to_do(world, capsys, monkeypatch):
     assert "[web]'`" in capsys.readouterr().err
 
 
+def test_the_dashboard_uses_only_metrics_of_the_manual():
+    listed = set(re.findall(r"`(\w+)`", (ROOT / "docs" / "metrics.md").read_text()))
+    dashboard = (CONFIGS / "grafana-dashboard.json").read_text()
+    used = set(re.findall(r"shardkv_(\w+?)(?:_bucket|_count)?\b", dashboard))
+    assert len(used) > 20
+    assert used - listed == set()
+
+
 def test_the_manual_lists_exactly_the_metrics(world):
     section = (ROOT / "docs" / "metrics.md").read_text().partition("\n## ")[0]
     listed = set(re.findall(r"`(\w+)`", "".join(re.findall(r"^\|[^|]+", section, re.M))))
@@ -185,6 +193,7 @@ def prometheus(world, tmp_path):
             process.kill()
 
 
+@pytest.mark.long
 @needs_prometheus
 def test_prometheus_has_data_for_every_query_of_the_dashboard_and_the_alerts(world, prometheus):
     record_backup(world, 1), record_followed(world, 1)

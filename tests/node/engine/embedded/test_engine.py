@@ -468,7 +468,10 @@ def test_tables_are_merged_and_deleted_rows_give_their_space_back_once_writers_s
         assert engine.count() == 0
 
 
-@pytest.mark.parametrize("durability", ["always", "interval", "os"])
+@pytest.mark.parametrize(
+    "durability",
+    ["always", pytest.param("interval", marks=pytest.mark.long), pytest.param("os", marks=pytest.mark.long)],
+)
 def test_without_free_threads_writes_continue_or_the_open_fails(
     tmp_path: Path, durability: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

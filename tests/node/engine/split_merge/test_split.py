@@ -404,6 +404,7 @@ def test_a_split_ends_when_the_store_is_poisoned(jobs: int) -> None:
     assert scan(store, whole) == dict(sorted(rows.items())) and len(store.tablets.labels) == 2
 
 
+@pytest.mark.long
 def test_a_split_at_a_token_by_a_worker_process_on_a_real_disk(tmp_path: Path) -> None:
     posted: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
     store = Store.open(str(tmp_path / "store"), replace(DEEP, workers=1, durability="os"), post=posted.put)

@@ -24,7 +24,7 @@ from shardkv_node.engine.tables.rows_body import decode_rows
 from shardkv_node.engine.tables.sorted_run import SortedRun
 from shardkv_node.engine.tables.table_index import SSTableIndex
 from shardkv_node.engine.tables.writer import TableWriter
-from tests.cases import examples
+from tests.cases import combinations, examples
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.table_builders import (
     WRITERS,
@@ -154,8 +154,7 @@ def test_a_job_reads_each_partition_block_once(reverse: bool, monkeypatch: pytes
     assert sorted(numbers) == list(range(len(table.partition_ends())))
 
 
-@pytest.mark.parametrize("version", WRITERS)
-@pytest.mark.parametrize("alike", [True, pytest.param(False, marks=pytest.mark.long)])
+@pytest.mark.parametrize(("version", "alike"), combinations(WRITERS, (True, False), default=[(2, True)]))
 def test_every_flipped_byte_is_detected_or_harmless(version: int, alike: bool) -> None:
     vfs = CrashVfs()
     rows = dict.fromkeys(numbered(30), b"of one size") if alike else numbered(30)

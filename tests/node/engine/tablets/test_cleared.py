@@ -13,7 +13,7 @@ from shardkv_node.engine.options import Options
 from shardkv_node.engine.readable_store import ReadableStore
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.tablets import cleared
-from tests.cases import combinations, long_only
+from tests.cases import combinations, examples, long_only
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.store_driver import TINY, commit, open_store, plain_writes
 
@@ -60,7 +60,7 @@ def test_scans_find_every_row_whatever_was_deleted_and_written_again(
             store.writer.apply_group(store.writer.log_group([plain_writes(asked)]))
         rows.update(dict.fromkeys(keys, b"v"))
 
-    for _ in range(1500):
+    for _ in range(examples(1500)):
         keys = [b"k%03d" % chance.randrange(300) for _ in range(chance.choice((1, 1, 4)))]
         if chance.random() < 0.4:
             put(store, keys)
