@@ -125,6 +125,13 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S))
 
 
+def pytest_sessionfinish() -> None:
+    """The adapters never close their clients, and Python may warn about each open socket when it exits."""
+    if adapters := sys.modules.get("shardkv.contrib.clients"):
+        for client in adapters._clients.values():
+            client.close()
+
+
 @pytest.fixture(scope="session")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterWorld]:
     """The running cluster of all tests that leave one as they found it: three nodes, two routers, small memtables.

@@ -144,6 +144,7 @@ class Forks:
             server = subprocess.Popen(command, stdin=theirs, stdout=subprocess.DEVNULL, cwd="/", env=self._environment)
         atexit.register(server.wait)
         atexit.register(server.kill)
+        atexit.register(ours.close)
         return ours
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import itertools
 import os
 import socket
@@ -29,6 +30,7 @@ def _reserve_slot() -> tuple[int, socket.socket | None]:
         except OSError:
             holder.close()
         else:
+            atexit.register(holder.close)
             return slot, holder
     return int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:]) % TEST_PROCESSES_MAX, None
 
