@@ -68,6 +68,7 @@ def project(tmp_path):
     return Project(tmp_path)
 
 
+@pytest.mark.long
 def test_the_parts_hold_every_test_once_also_a_new_one(project):
     project.write("tests/unusual_test.py", "def test_it(): pass\n")
     parts = [project.part(part, "--collect-only", "-q").split() for part in ("1/2", "2/2")]

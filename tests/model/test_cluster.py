@@ -11,6 +11,7 @@ from tests.model.run import Setup, model_run
 
 ONLY_LONG = {
     "calm",
+    "stale_routes",
     "paused_node",
     "slow_move",
     "merge",

@@ -68,6 +68,7 @@ def disk_bytes(world: ClusterWorld, node: str = "*") -> int:
     return total
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("in_use")
 def test_overwritten_rows_give_their_space_back(world: ClusterWorld) -> None:
     overwrite(world)
