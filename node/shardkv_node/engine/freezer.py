@@ -15,6 +15,8 @@ from functools import partial
 from shardkv.errors import StorageError
 from shardkv_node.engine.compaction.flusher import Generation
 from shardkv_node.engine.store_core import StoreCore, StorePart
+from shardkv_node.engine.tables.row_cache import RowCache
+from shardkv_node.engine.tablets.tablet import Tablet
 from shardkv_node.engine.write_admission import WriteAdmission
 
 FREEZE_UNSYNCED_BYTES = 1024 * 1024
@@ -130,4 +132,9 @@ class Freezer(StorePart):
         self._groups.active_bytes = 0
         self._flusher.frozen.append(generation)
         for number in generation.memtables:
-            self._background.submit(self._catalog.row_cache(number).take_some)
+            self._background.submit(partial(_update_cache, self._catalog.row_cache(number), tablets[number]))
+
+
+def _update_cache(rows: RowCache, tablet: Tablet) -> bool:
+    """A background step. Once writes go on, caching the frozen rows would take the interpreter from them."""
+    return rows.take_some(is_idle=not len(tablet.active))

@@ -40,7 +40,7 @@ def test_outdated_rows_leave_the_cache_before_a_flush_is_installed(engine, monke
         left.append(len(rows.values))
         forget_flushed(rows, frozen)
 
-    monkeypatch.setattr(RowCache, "take_some", lambda rows: False)
+    monkeypatch.setattr(RowCache, "take_some", lambda rows, is_idle: False)
     engine.put_many(ROWS)
     engine.flush()
     assert engine.get_many(ROWS) == ROWS == engine._store.tablets.find(engine._tablet).rows.values

@@ -6,6 +6,7 @@ import os
 import random
 import weakref
 from pathlib import Path
+from types import SimpleNamespace
 from typing import cast
 
 import pytest
@@ -277,7 +278,7 @@ def test_the_rows_of_a_dropped_tablet_leave_the_cache_in_steps() -> None:
     for number in range(10_000):
         cache.hold(b"%04d" % number, b"v")
     cache.note_frozen([b"frozen"], lambda key: b"v")
-    assert cache.dismantle() and not cache.take_some()
+    assert cache.dismantle() and not cache.take_some(is_idle=True)
     left = [len(cache.values) for _ in iter(cache.dismantle, False)]
     assert len(left) > 2 and left == sorted(left, reverse=True)
     assert not cache.values and caches.blocks.charged_bytes == 0
@@ -288,7 +289,7 @@ def test_a_row_of_a_frozen_memtable_is_not_cached_in_place_of_a_newer_one() -> N
     cache = RowCaches(BlockCache(1_000_000)).new()
     cache.note_frozen([b"k"], lambda key: b"old")
     cache.note_frozen([b"k"], None)
-    while cache.take_some():
+    while cache.take_some(is_idle=True):
         pass
     assert not cache.values
 
@@ -300,7 +301,26 @@ def test_a_frozen_memtable_replaces_rows_in_place() -> None:
         rows.hold(key, b"old")
     frozen = {b"added": b"v", b"replaced": b"newer", b"deleted": None}
     rows.note_frozen(frozen, frozen.get)
-    while rows.take_some():
+    while rows.take_some(is_idle=True):
         pass
     assert [*rows.values.items()] == [(b"replaced", b"newer"), (b"kept", b"old"), (b"added", b"v")]
     assert blocks.charged_bytes == sum(row_bytes(*row) for row in rows.values.items())
+
+
+def test_flushed_rows_are_cached_only_while_no_write_follows(monkeypatch) -> None:
+    with open_engine(CrashVfs()) as engine:
+        steps = []
+        monkeypatch.setattr(engine._store.freezer, "_background", SimpleNamespace(submit=steps.append))
+        engine.put("k", "v")
+        engine.flush()
+        rows = engine._store.tablets.find(engine._tablet).rows
+
+        def cached_after_freeze(frozen):
+            rows.note_frozen(frozen, frozen.get)
+            while steps[0]():
+                pass
+            return rows.values
+
+        assert cached_after_freeze({b"k": b"v"}) == {b"k": b"v"}
+        engine.put("other", "v")
+        assert cached_after_freeze({b"k": b"newer", b"added": b"v"}) == {}
