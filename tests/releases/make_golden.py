@@ -4,6 +4,9 @@
 
 The archive also has `expected.json`: what that release itself read before it was killed. From 0.4.0 on, the keyspace
 `layers` has a table, a queue and the values of Celery and Django, and `backups` has what the keyspace `lost` has lost.
+From 0.5.0 on, two keyspaces have a maximum size, and the queue `reports` has a unique job and a schedule.
+
+Formats whose data expires or is large, and encrypted backups, have their golden copies beside their own tests.
 """
 
 import json
@@ -32,6 +35,8 @@ KEYS = [*(f"k{number:03}" for number in range(300)), "counter", "lasting", "expi
 EVENTS = len(KEYS[1:300:50] + KEYS[:300:3] + KEYS[3:300:17])
 """The watched writes: those of the transaction, and of turn 3."""
 HAS_LAYERS = hasattr(Client, "table")
+HAS_SIZES = hasattr(Admin, "set_size")
+MAX_BYTES = 1 << 20
 CACHED = {"number": 7, "pickled": {"day": date(2027, 1, 31)}}
 PAYLOADS = [{"to": "ann"}, "text", b"large" * 20_000]
 """In the order of their priorities. The last one has a key of its own."""
@@ -123,6 +128,19 @@ def fill_layers(admin, address):
     app.send_task("add", (2, 3), queue=Queue("sums", Exchange("math", "topic"), "sum.#"), routing_key="sum.small")
 
 
+def fill_sizes_and_reports(admin, address):
+    """Return the id of the unique job."""
+    from shardkv import Periodic
+
+    for name, options in {"limited": {"when_full": "refuse"}, "cache": {"cache": True}}.items():
+        admin.create_keyspace(name, shards=1, max_bytes=MAX_BYTES, **options)
+        with Client(address, keyspace=name, timeout=60) as db:
+            db.put("large", bytes(MAX_BYTES // 4))
+    with Client(address, keyspace="layers", timeout=60) as db:
+        db.queue("reports").put_periodic(Periodic("cleanup", "due", every=1))
+        return db.queue("reports").put("unique", unique="january", delay=CENTURY_S / 2)
+
+
 def lose_followed_keyspace(admin, address):
     """Leave stored changes, and an accepted loss of the rows that they have."""
     admin.create_keyspace("lost", shards=1, replicas=1)
@@ -169,6 +187,7 @@ def fill_cluster(address, node):
             admin.wait_ready()
             fill_layers(admin, address)
             lose_followed_keyspace(admin, address)
+        unique_job = fill_sizes_and_reports(admin, address) if HAS_SIZES else None
         cursors = {name: watched_transaction(db) for name, db in clients.items() if hasattr(db, "watch")}
         for db in clients.values():
             write(db, 3)
@@ -177,7 +196,8 @@ def fill_cluster(address, node):
             name: {"cursor": each, "events": watched(clients[name], each, EVENTS)} for name, each in cursors.items()
         }
         shards = [[shard.id, shard.node, shard.epoch] for shard in admin.shards()]
-        return {"rows": {name: read(db) for name, db in clients.items()}, "shards": shards, "watches": watches}
+        rows = {name: read(db) for name, db in clients.items()}
+        return {"rows": rows, "shards": shards, "watches": watches, "unique_job": unique_job}
 
 
 def make(archive, node):

@@ -20,6 +20,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import time
 from itertools import pairwise
 from pathlib import Path
 from unittest.mock import Mock
@@ -62,13 +63,17 @@ KEY_COMMANDS = (
     "export {work}/rows.jsonl; import {work}/rows.jsonl; pop b; delete a; delete-range --prefix c --yes; "
     "bench --workload read --keys 5 --operations 5 --clients 1; shard list; "
     "queue list; queue show mail; queue retry mail --all; queue purge mail --all --yes; "
+    "queue put news 1 --unique one; queue jobs news; queue find news {job}; queue cancel news {job}; "
+    "queue purge-dead news --all --yes; queue purge-waiting news --yes; "
+    "table list; table query users --count; table verify users; "
+    "table export users {work}/users.jsonl; table import users {work}/users.jsonl; "
     "cluster history; cluster free-history --all --yes"
 )
 OTHER_COMMANDS = (
     "keyspace list; cluster settings; cluster status --data-dir {data}; cluster rebalance --dry-run; "
     "store verify {work}/store; store inspect {work}/store; store inspect {log}; store compact {work}/store; "
     "store stats {work}/store; store upgrade {work}/store; store repair {work}/store --to {work}/repaired; "
-    "keyspace drop surface --yes"
+    "backup new-key {work}/backup.key; keyspace drop surface --yes"
 )
 CHANGING_COMMANDS = (
     "cluster up --detach --nodes=1 --shards=2 --port={port} --web-port={web_port}; "
@@ -84,7 +89,7 @@ CHANGING_COMMANDS = (
     "cluster add-node --no-rebalance; cluster set-replicas 3 --no-wait; cluster down"
 )
 """They need a cluster of their own."""
-GROUPS = ("keyspace", "cluster", "store", "shard", "job", "meta", "backup", "user", "queue")
+GROUPS = ("keyspace", "cluster", "store", "shard", "job", "meta", "backup", "user", "queue", "table")
 SERVED = ("http ", "metric ", "info ")
 """Kinds of facts that come from `_served`."""
 USERS_NAMES = ("keyspaces", "before", "after", "asked")
@@ -105,7 +110,7 @@ def declared():
 
 
 def adapters():
-    """Return the facts about `shardkv.contrib`, which needs Celery and Django."""
+    """Return the facts about `shardkv.contrib`, which needs Celery, Channels, and Django with its tasks."""
     if not importlib.util.find_spec("shardkv.contrib"):
         return set()
     from celery import Celery
@@ -129,7 +134,23 @@ def adapters():
         scheme = url.partition(":")[0]
         facts |= {f"contrib celery {scheme} broker option {name}" for name in broker.read}
         facts |= {f"contrib celery {scheme} result option {name}" for name in results.read}
-    return facts
+    return {*facts, *_tasks_and_channels()}
+
+
+def _tasks_and_channels():
+    if not importlib.util.find_spec("shardkv.contrib.tasks"):
+        return
+    from shardkv.contrib.channels import layer
+    from shardkv.contrib.tasks import ShardKVTaskBackend, options
+    from shardkv.contrib.tasks.management.commands.shardkv_worker import Command
+
+    of_layer = _python("contrib channels.ShardKVChannelLayer", layer.ShardKVChannelLayer)
+    yield from (fact for fact in of_layer if ".on_fork" not in fact)  # only shardkv calls it
+    yield from _python("contrib tasks.ShardKVTaskBackend", ShardKVTaskBackend)
+    for adapter, module in {"channels": layer, "tasks": options}.items():
+        yield from (f"contrib {adapter} option {name}" for name in module.CLIENT_OPTIONS + module.OWN_OPTIONS)
+    Command().add_arguments(parser := Mock())
+    yield from (f"contrib shardkv_worker {call.args[0]}" for call in parser.add_argument.call_args_list)
 
 
 class _ReadOptions(dict):
@@ -269,14 +290,18 @@ def printed(address, data, work):
     paths, facts = {"work": work, "data": data, "log": max((work / "store/wal").iterdir())}, set()
     in_keyspace = [f"{line} --keyspace surface" for line in KEY_COMMANDS.split("; ")]
     for line in ("keyspace create surface --shards 1", *in_keyspace, *OTHER_COMMANDS.split("; ")):
-        words = [word.format(**paths) for word in line.split()]
-        if not _exists(words):
+        if not _exists(line.split()):
             continue
+        words = [word.format(**paths) for word in line.split()]
         if words[:2] == ["queue", "list"]:
             _make_dead_letter(address)
+        if words[:2] == ["table", "list"]:
+            _make_table(address)
         result = CliRunner().invoke(main.cli, [*words, "--json"], env={"SHARDKV_ROUTER": address})
         assert result.stdout, (line, result.output, result.exception)
         facts.update(_output(words, result.stdout))
+        if words[:2] == ["queue", "put"]:
+            paths["job"] = json.loads(result.stdout)["id"]
     return facts
 
 
@@ -292,6 +317,12 @@ def _make_dead_letter(address):
     with Client(address, keyspace="surface", timeout=60) as db:
         db.queue("mail").put({})
         db.queue("mail").take().fail("refused", retry=False)
+
+
+def _make_table(address):
+    user = msgspec.defstruct("User", [("id", int), ("email", str)])
+    with Client(address, keyspace="surface", timeout=60) as db:
+        db.table(shardkv.Table("users", user, key="id", unique={"email": "email"})).put(user(1, "ann@example.org"))
 
 
 def printed_in_changes(work):
@@ -328,6 +359,8 @@ def _served(port, web_port):
     """Yield the HTTP routes, the metrics with their labels, and the fields of Redis's INFO."""
     with Client(f"127.0.0.1:{port}", direct=False, timeout=60) as db:
         db.put("a", "1")
+    if hasattr(shardkv.Admin, "set_size"):
+        _show_queue_and_size(port, web_port)
     routes = [("router", port, "/ready"), *(("web", web_port, path) for path in ("/", "/metrics?local=1", "/metrics"))]
     for process, at, path in routes:
         with contextlib.closing(http.client.HTTPConnection("127.0.0.1", at, timeout=60)) as connection:
@@ -340,6 +373,21 @@ def _served(port, web_port):
             yield from (f"metric {name} {label}" for label in re.findall(r'(\w+)="', labels))
     with redis.Redis("127.0.0.1", port) as db:
         yield from (f"info {field}" for field in db.info("default") if field != "db0")
+
+
+def _show_queue_and_size(port, web_port):
+    """Create a queue and a maximum size, and wait for their metrics, which are gathered in the background."""
+    with shardkv.Admin(f"127.0.0.1:{port}", timeout=60) as admin, Client(f"127.0.0.1:{port}", timeout=60) as db:
+        admin.set_size("default", "1G", when_full="evict")
+        db.queue("mail").put({})
+    deadline = time.monotonic() + 60
+    text = ""
+    while not all(re.search(pattern, text, re.MULTILINE) for pattern in (r'queue="mail"', r"^\w+_evict")):
+        assert time.monotonic() < deadline, text
+        time.sleep(0.5)
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", web_port, timeout=60)) as connection:
+            connection.request("GET", "/metrics")
+            text = connection.getresponse().read().decode()
 
 
 def command_of(words):

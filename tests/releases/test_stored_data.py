@@ -8,19 +8,21 @@ from pathlib import Path
 
 import pytest
 
-from shardkv import Admin
+from shardkv import Admin, KeyspaceFull, Periodic, __version__
 from shardkv.contrib.celery.chords import ChordProgress
 from shardkv_node.engine import Engine
 from tests.releases import make_golden
-from tests.releases.make_golden import CENTURY_S, read, watched
+from tests.releases.make_golden import CENTURY_S, MAX_BYTES, read, watched
 from tests.worlds.cluster import ClusterWorld
 from tests.worlds.releases import FIRST, SECOND, THIRD
+
+GOLDEN = Path(__file__).with_name("golden")
 
 
 @contextmanager
 def checked_cluster(release, directory):
     """Start the cluster of an archive, check what all releases store, and yield it with its `Admin`."""
-    subprocess.run(["tar", "-xf", Path(__file__).with_name("golden") / f"{release}.tar.gz"], cwd=directory, check=True)
+    subprocess.run(["tar", "-xf", GOLDEN / f"{release}.tar.gz"], cwd=directory, check=True)
     expected = json.loads((directory / "expected.json").read_text())
     with Engine.open(directory / "embedded", workers=0) as store:
         assert read(store) == expected["embedded"]
@@ -44,8 +46,12 @@ def test_the_data_of_a_release_opens_whole(release, tmp_path):
         assert admin.status().default_replicas == 1
 
 
-def test_the_data_of_0_4_0_opens_whole_with_its_layers_and_stored_changes(tmp_path):
-    with checked_cluster("0.4.0", tmp_path) as (world, admin):
+@pytest.mark.parametrize("release", ["0.4.0", pytest.param("0.5.0", marks=pytest.mark.long)])
+def test_the_data_of_a_release_opens_whole_with_its_layers_and_stored_changes(release, tmp_path):
+    with checked_cluster(release, tmp_path) as (world, admin):
+        if release != "0.4.0":
+            check_sizes(world, admin)
+            check_reports(world, json.loads((tmp_path / "expected.json").read_text())["unique_job"])
         status, settings = admin.status(), admin.settings()
         assert status.default_replicas == 3 and status.followed is not None
         assert (settings.auto_balance, settings.balance_after_ms) == (False, 12_345)
@@ -60,6 +66,31 @@ def test_the_data_of_0_4_0_opens_whole_with_its_layers_and_stored_changes(tmp_pa
             assert db.count() == 0
             admin.restore_backup(tmp_path / "backups", lost=True)
             assert dict(db.scan()) == make_golden.LOST_ROWS
+
+
+def test_this_release_has_golden_data():
+    assert (GOLDEN / f"{__version__}.tar.gz").exists(), "Run tests/releases/make_golden.py."
+
+
+def check_sizes(world, admin):
+    limits = {each.name: (each.max_bytes, each.when_full, each.cache) for each in admin.status().keyspaces}
+    assert (limits["limited"], limits["cache"]) == ((MAX_BYTES, "refuse", False), (MAX_BYTES, "evict", True))
+    with world.client(keyspace="cache", timeout=30) as db:
+        assert db.get("large") == bytes(MAX_BYTES // 4)
+    with world.client(keyspace="limited", timeout=30) as db:
+        assert db.get("large") == bytes(MAX_BYTES // 4)
+        with pytest.raises(KeyspaceFull):
+            for number in range(5):  # only together with the stored value do they exceed the maximum
+                db.put(f"more{number}", bytes(MAX_BYTES // 5 - 100))
+
+
+def check_reports(world, unique_job):
+    with world.client(keyspace="layers", timeout=30) as db:
+        reports = db.queue("reports")
+        assert reports.put("again", unique="january") == unique_job
+        assert reports.find(unique_job).payload == "unique"
+        reports.put_periodic(Periodic("cleanup", "due", every=1))  # a new schedule would add no job yet
+        assert reports.take().payload == "due"
 
 
 def check_table(orders):

@@ -21,7 +21,8 @@ def test_no_name_argument_command_flag_key_or_wire_field_is_gone():
 @pytest.mark.long
 def test_no_name_or_option_of_the_adapters_is_gone():
     pytest.importorskip("celery")
-    pytest.importorskip("django")
+    pytest.importorskip("channels")
+    pytest.importorskip("shardkv.contrib.tasks", exc_type=ImportError)
     assert OF_ADAPTERS and sorted(OF_ADAPTERS - surface.adapters()) == []
 
 

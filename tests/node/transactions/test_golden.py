@@ -4,15 +4,17 @@ import subprocess
 from contextlib import closing
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from shardkv.wire.checks import DELETE, PUT
 from shardkv.wire.features import TRANSACTIONS, WATCH
 from shardkv.wire.frames import KEEP_TTL
+from shardkv.wire.transactions import CommitTime
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.store import Store
 from shardkv_node.state_files import NodeIdentity
-from shardkv_node.transactions.stored import PartRows, Slots
+from shardkv_node.transactions.stored import CommitRecord, PartRows, Slots, StoredPart
 from tests.node.transactions.make_golden import AFTER, CENTURY_S
 from tests.worlds.cluster import ClusterWorld
 
@@ -36,6 +38,17 @@ def test_the_part_the_record_and_the_identity_are_read(node):
     assert part.expiring == [b"m-counter"]
     keys, ttls = [b"m-counter", b"m-deleted", b"m-expiring"], [KEEP_TTL, 0, CENTURY_S * 1000]
     assert part.changes == PartRows(keys, bytes([PUT, DELETE, PUT]), [b"42", b"", b"new"], ttls)
+
+
+def test_the_times_that_0_5_0_has_added_are_read():
+    """Never change these bytes: they are what nodes have stored."""
+    part = bytes.fromhex("98 c40174 c40161 c40168 90 90 90 94 91c4016b c40101 91c40176 9164 cd03e8")
+    record = bytes.fromhex("93 c40161 91 92c4016dc40174 92cd07d005")
+    rows = PartRows([b"k"], bytes([PUT]), [b"v"], [100])
+    expected = StoredPart(b"t", b"a", b"h", [], [], [], rows, prepared_ms=1000)
+    assert msgspec.msgpack.decode(part, type=StoredPart) == expected
+    time = CommitTime(clock_ms=2000, prepare_ms=5)
+    assert msgspec.msgpack.decode(record, type=CommitRecord) == CommitRecord(b"a", [(b"m", b"t")], time=time)
 
 
 @pytest.mark.long
