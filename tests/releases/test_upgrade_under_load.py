@@ -1,15 +1,20 @@
-"""A secured, replicated 0.3.0 is upgraded in place, under transactions, watchers and `backup follow`."""
+"""Secured, replicated clusters are upgraded in place, under load.
+
+0.3.0 has transactions, watchers and `backup follow`. 0.4.0 has a table, a queue and Celery's workers.
+"""
 
 import base64
 import http.client
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import time
 from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime, timedelta
+from urllib.parse import quote
 
 import pytest
 import redis
@@ -17,8 +22,9 @@ import redis
 from shardkv import Admin, Client, LockHeld, __version__
 from tests.releases import upgrade_load
 from tests.releases.launched_cluster import old_cluster
+from tests.shardkv.contrib.celery_world import CeleryWorld
 from tests.worlds.ports import free_port
-from tests.worlds.releases import FOURTH, release
+from tests.worlds.releases import FIFTH, FOURTH, ROOT, release
 from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
@@ -31,6 +37,13 @@ return keys
 PASSWORD = "a-password-for-the-test"
 INTERRUPTED_START = re.compile(r'Traceback .*\n(  .*\n)*  File .*/compaction/worker.py", .*<module>\n(  .*\n)*.*')
 """A storage worker that starts during the installation sees files of both releases. Its node starts another."""
+SHOP_PREFIXES = ("orders:", "queue:", "celery", "runs:", "notes")
+"""The grants that the manual of 0.4.0 names for a table, queues and Celery, and those for the keys of the tasks."""
+CELERY_SETTINGS = {
+    "task_acks_late": True,
+    "broker_transport_options": {"timeout": 60},
+    "result_backend_transport_options": {"timeout": 60},
+}
 
 
 @contextmanager
@@ -41,6 +54,29 @@ def ended(process):
             yield process
         finally:
             process.terminate()
+
+
+@contextmanager
+def running_load(python, *arguments):
+    """Start `upgrade_load.py`, and wait until all its parts have made progress."""
+    command = [python, "-I", upgrade_load.__file__, *arguments]
+    environment = os.environ | {"TEST_SETTINGS": json.dumps(CELERY_SETTINGS)}
+    with ended(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment)) as load:
+        assert load.stdout.readline() == b"running\n"
+        yield load
+
+
+def finish(load):
+    """Stop a load, none of whose calls or checks may have failed. Return what it prints at its end."""
+    printed, _ = load.communicate()
+    assert load.returncode == 0
+    return printed
+
+
+def check_logs(directory):
+    for log in (directory / "shardkv-data/logs").iterdir():
+        text = INTERRUPTED_START.sub("", log.read_text())
+        assert not re.findall(".*(?:Traceback|ImportError|ModuleNotFound).*", text), log
 
 
 def stored_moment(follower, db, name):
@@ -90,9 +126,7 @@ def test_nothing_is_lost_or_missed_and_moments_from_both_sides_restore(tmp_path)
         login = cluster.add_user("admin")
         db = stack.enter_context(Client(cluster.address, timeout=60, **login))
         admin = stack.enter_context(Admin(cluster.address, timeout=120, **login))
-        command = [release(FOURTH).python, "-I", upgrade_load.__file__, cluster.address, json.dumps(login)]
-        load = stack.enter_context(ended(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)))
-        assert load.stdout.readline() == b"running\n"
+        load = stack.enter_context(running_load(release(FOURTH).python, cluster.address, json.dumps(login)))
         holder = stack.enter_context(ended(cluster.start("lock --ttl 40 nightly -- cat")))
         until(lambda: db.exists("nightly"), timeout_s=60)
 
@@ -121,6 +155,62 @@ def test_nothing_is_lost_or_missed_and_moments_from_both_sides_restore(tmp_path)
                 assert restored.get("moment") == name.encode()
                 assert upgrade_load.check_state(restored) >= fewest_rows
         assert moments["before"][1] < moments["restarted"][1] < moments["after"][1], "the load has paused"
-    for log in (tmp_path / "shardkv-data/logs").iterdir():
-        text = INTERRUPTED_START.sub("", log.read_text())
-        assert not re.findall(".*(?:Traceback|ImportError|ModuleNotFound).*", text), log
+    check_logs(tmp_path)
+
+
+def add_shop_user(cluster, ca_file):
+    """Return the URL of a user who has only the rights that the shops needed in 0.4.0."""
+    token = cluster.run("user add shop").strip()
+    for prefix in SHOP_PREFIXES:
+        cluster.run(f"user grant shop write --prefix {prefix}")
+    return f"shardkvs://shop:{quote(token, safe='')}@{cluster.address}/default?ca_file={ca_file}"
+
+
+def wait_for_shop(db, shop):
+    """Wait until a shop has placed more orders and sent more tasks, and these are done."""
+    orders = upgrade_load.orders_in(db)
+    number = orders.count(shop) + 2
+    tasks = db.count(prefix=f"runs:{shop}:") + 2
+    until(lambda: getattr(orders.get(shop, number), "state", None) == "shipped", timeout_s=120)
+    until(lambda: db.exists(f"runs:{shop}:{tasks}"), timeout_s=120)
+
+
+def test_no_order_job_or_task_is_lost_or_doubled_in_an_upgrade_from_0_4_0(tmp_path):
+    """The workers and the new shop share the installation of the cluster. The old shop has its own."""
+    shutil.copy(ROOT / "tests/shardkv/contrib/celery_app.py", tmp_path)
+    with ExitStack() as stack:
+        cluster = stack.enter_context(old_cluster(FIFTH, tmp_path, "--replicas 3 --secure"))
+        python = cluster.installation.python
+        login = cluster.add_user("admin")
+        url = add_shop_user(cluster, login["ca_file"])
+        db = stack.enter_context(Client(cluster.address, timeout=60, **login))
+        workers = stack.enter_context(closing(CeleryWorld(url, tmp_path, **CELERY_SETTINGS)))
+        workers.start("old", app="celery_app", cwd=tmp_path, python=python)
+        old_shop = stack.enter_context(running_load(release(FIFTH).python, url, "--shop", "old"))
+        assert cluster.versions() == {"0.4.0"}
+
+        cluster.run("backup create backups")
+        cluster.installation.upgrade()
+        cluster.restart_as_documented()
+        wait_for_shop(db, "old")
+
+        workers.start("new", app="celery_app", cwd=tmp_path, python=python)
+        new_shop = stack.enter_context(running_load(python, url, "--shop", "new"))
+        until(lambda: " succeeded in " in workers.log("new"), timeout_s=120)
+        assert workers.shut_down("old").wait(120) == 0
+        wait_for_shop(db, "old")
+        reports = {"old": json.loads(finish(old_shop))}
+
+        assert upgrade_load.orders_in(db).upgrade(wait=0), "the table has left format 1 beside a client of 0.4.0"
+        wait_for_shop(db, "new")
+        reports["new"] = json.loads(finish(new_shop))
+        assert workers.shut_down("new").wait(120) == 0
+
+        print(reports)
+        assert [report["version"] for report in reports.values()] == ["0.4.0", __version__]
+        upgrade_load.check_shops(db, reports)
+        assert workers.counts() == {}
+        for name in ("old", "new"):
+            assert not re.findall(".*(?:Traceback|ERROR|task_may_run_again).*", workers.log(name))
+        cluster.run("cluster verify")
+    check_logs(tmp_path)

@@ -1,8 +1,9 @@
-"""Writes, transfers and a watcher, which check their own results. A client of 0.3.0 runs this until stdin closes.
+"""Loads that check their own results. A client of an earlier release runs one of them until stdin closes.
 
-    PYTHON -I upgrade_load.py ADDRESS LOGIN_AS_JSON
+    PYTHON -I upgrade_load.py ADDRESS LOGIN_AS_JSON    writes, transfers and watchers; from 0.3.0 on
+    PYTHON -I upgrade_load.py URL --shop NAME          a table, a queue and Celery's tasks; from 0.4.0 on
 
-It prints a line once all of them have made progress. Any error of a call is a failure.
+It prints a line once all its parts have made progress. Any error of a call is a failure.
 """
 
 import json
@@ -10,9 +11,12 @@ import os
 import random
 import sys
 import threading
+import time
 import traceback
 from collections import Counter
+from dataclasses import dataclass, replace
 
+import shardkv
 from shardkv import Client
 
 ACCOUNTS = [f"account{number}" for number in range(8)]
@@ -20,6 +24,7 @@ OPENING_BALANCE = 100
 PAUSE_S = 0.03
 WARM_UP = 30
 """Calls of each kind before the load counts as running."""
+WAIT_S = 120
 
 
 def row(number):
@@ -34,21 +39,41 @@ def check_state(reader):
     return len(rows)
 
 
-class UpgradeLoad:
+class RepeatedCalls:
+    """Threads that each repeat a call, in turn through a router and directly. They count the calls that returned."""
+
+    pause_s = PAUSE_S
+    warm_up = WARM_UP
+
     def __init__(self, address, login):
         self.clients = [Client(address, direct=direct, timeout=60, **login) for direct in (False, True)]
         self.acknowledged = Counter()
+        self.slowest_s = Counter()
         self.stopping = threading.Event()
         self.warm = threading.Semaphore(0)
 
+    def repeat_until_stdin_closes(self, calls):
+        callers = [start(self.repeat, *each) for each in calls.items()]
+        for _ in callers:
+            self.warm.acquire()
+        print("running", flush=True)
+        sys.stdin.read()
+        self.stopping.set()
+        for thread in callers:
+            thread.join()
+
     def repeat(self, name, call):
-        while not self.stopping.wait(PAUSE_S):
+        while not self.stopping.wait(self.pause_s):
             number = self.acknowledged[name]
+            started = time.monotonic()
             call(self.clients[number % 2], name, number)
+            self.slowest_s[name] = max(self.slowest_s[name], round(time.monotonic() - started, 2))
             self.acknowledged[name] += 1
-            if number == WARM_UP:
+            if number == self.warm_up:
                 self.warm.release()
 
+
+class UpgradeLoad(RepeatedCalls):
     def write(self, db, name, number):
         db.put(*row(number))
         assert db.incr(name) == number + 1
@@ -79,14 +104,7 @@ class UpgradeLoad:
         watches = [(client.watch(), []) for client in self.clients]
         watchers = [start(self.watch, *each) for each in watches]
         calls = {"writes": self.write, "transfers-a": self.transfer, "transfers-b": self.transfer}
-        callers = [start(self.repeat, *each) for each in calls.items()]
-        for _ in callers:
-            self.warm.acquire()
-        print("running", flush=True)
-        sys.stdin.read()
-        self.stopping.set()
-        for thread in callers:
-            thread.join()
+        self.repeat_until_stdin_closes(calls)
         db.put("end", "")
         for thread in watchers:
             thread.join()
@@ -104,6 +122,104 @@ class UpgradeLoad:
         assert sum(event.key.startswith(b"account") for event in events) == 2 * transfers
 
 
+@dataclass
+class Order:
+    shop: str
+    number: int
+    invoice: str
+    state: str = "placed"
+    shipments: int = 0
+
+
+def orders_in(db):
+    indexes = {"indexes": {"by_state": "state", "by_number": ("number", "shop")}, "unique": {"invoice": "invoice"}}
+    return db.table(shardkv.Table("orders", Order, key=("shop", "number"), **indexes))
+
+
+def ship_next(db):
+    """Finish a job of any shop, in one transaction with the change of its order. Return whether there was one."""
+
+    def ship(tx, job):
+        tx.queue("shipping").finish(job)
+        order = orders_in(tx).get(*job.payload)
+        orders_in(tx).put(replace(order, state="shipped", shipments=order.shipments + 1))
+
+    job = db.queue("shipping").take(wait=0.1, lease=WAIT_S)
+    if job is not None:
+        assert job.attempt == 1, f"the job {job.payload} was taken twice"
+        db.transact(ship, job)
+    return job is not None
+
+
+class ShopLoad(RepeatedCalls):
+    """One of several programs that share a table, a queue, and workers with the tasks of `celery_app.py`."""
+
+    pause_s = 0.5
+    warm_up = 2
+
+    def __init__(self, url, shop):
+        from celery import Celery
+
+        from shardkv.contrib.celery import register
+
+        super().__init__(url, {})
+        register()
+        self.shop = shop
+        self.app = Celery(broker=url, backend=url, set_as_current=False)
+        self.app.conf.update(json.loads(os.environ["TEST_SETTINGS"]))
+
+    def place(self, db, name, number):
+        order = Order(self.shop, number, f"{self.shop}-{number}")
+
+        def place(tx):
+            orders_in(tx).put(order, if_absent=True)
+            tx.queue("shipping").put([self.shop, number], delay=number % 3 / 10)
+
+        db.transact(place)
+        assert orders_in(db).index("invoice").get(order.invoice).number == number
+        assert [each.invoice for each in orders_in(db).index("by_number").scan(number, self.shop)] == [order.invoice]
+
+    def ship(self, db, name, number):
+        ship_next(db)
+
+    def send_task(self, db, name, number):
+        self.app.send_task("note", [f"{self.shop}:{number}"], countdown=number % 2 / 10).get(WAIT_S)
+
+    def send_chord(self, db, name, number):
+        from celery import chord
+
+        header = [self.app.signature("add", (number, each)) for each in range(3)]
+        assert chord(header, app=self.app)(self.app.signature("total")).get(WAIT_S) == 3 * number + 3
+
+    def run(self):
+        """At the end, print what was acknowledged, for `check_shops`."""
+        calls = {"orders": self.place, "takes": self.ship, "tasks": self.send_task, "chords": self.send_chord}
+        self.repeat_until_stdin_closes(calls)
+        print(json.dumps({"version": shardkv.__version__, **self.acknowledged, "slowest_s": self.slowest_s}))
+
+
+def check_shops(db, reports):
+    """Ship the remaining orders, and compare the keyspace with what each `ShopLoad` has printed, by its name."""
+    shipping = db.queue("shipping")
+    while ship_next(db) or (counts := shipping.counts()).ready + counts.delayed:
+        pass
+    assert (counts.running, counts.dead) == (0, 0)
+    expected = [
+        Order(shop, number, f"{shop}-{number}", "shipped", shipments=1)
+        for shop in sorted(reports)
+        for number in range(reports[shop]["orders"])
+    ]
+    orders = orders_in(db)
+    assert list(orders.scan()) == expected, "an order is lost, or was not shipped exactly once"
+    for name in ("by_state", "by_number", "invoice"):
+        found = sorted(orders.index(name).scan(), key=lambda order: (order.shop, order.number))
+        assert found == expected, f"the index {name} differs from the records"
+    assert orders.verify().ok
+    runs = {f"runs:{shop}:{number}": 1 for shop, report in reports.items() for number in range(report["tasks"])}
+    runs["runs:total"] = sum(report["chords"] for report in reports.values())
+    assert {key.decode(): int(count) for key, count in db.scan(prefix="runs:")} == runs, "a task did not run once"
+
+
 def start(function, *arguments):
     thread = threading.Thread(target=function, args=arguments, daemon=True)
     thread.start()
@@ -117,4 +233,7 @@ def fail(error):
 
 if __name__ == "__main__":
     threading.excepthook = fail
-    UpgradeLoad(sys.argv[1], json.loads(sys.argv[2])).run()
+    if sys.argv[2] == "--shop":
+        ShopLoad(sys.argv[1], sys.argv[3]).run()
+    else:
+        UpgradeLoad(sys.argv[1], json.loads(sys.argv[2])).run()
