@@ -176,6 +176,15 @@ def _check_ttls(write: Write, kinds: bytes) -> None:
             raise InvalidArgument("Only puts, increments and expires can have a TTL.")
 
 
+def to_expected(if_version: object, *, if_absent: bool = False) -> int:
+    """Return the version that a write with one of these conditions requires. Raises InvalidArgument."""
+    if if_absent and if_version is not None:
+        raise InvalidArgument(
+            "Pass if_absent or if_version, not both.", hint="if_version=0 is the same as if_absent=True."
+        )
+    return 0 if if_absent else to_version(if_version)
+
+
 def to_version(version: object) -> int:
     """Check a version: one returned by `get` with `with_version`, or 0 for "does not exist". Raises InvalidArgument."""
     if isinstance(version, bool) or not isinstance(version, int) or not 0 <= version <= VERSION_MAX:
@@ -228,13 +237,17 @@ def to_bounds(start: Text, stop: Text | None, prefix: Text | None, limits: Limit
     low = pack_text(start, "range start")
     high = None if stop is None else pack_text(stop, "range stop")
     check_range(low, high, limits)
-    if prefix is not None:
-        within = pack_text(prefix, "prefix")
-        check_range(within, None, limits)
-        end = next_prefix(within)
-        low = max(low, within)
-        high = end if high is None else high if end is None else min(high, end)
-    return low, high
+    if prefix is None:
+        return low, high
+    within = pack_text(prefix, "prefix")
+    check_range(within, None, limits)
+    return limited_to(within, low, high)
+
+
+def limited_to(prefix: bytes, start: bytes, stop: bytes | None) -> tuple[bytes, bytes | None]:
+    """Return the part of [start, stop) whose keys have a prefix. It may be empty, with stop <= start."""
+    end = next_prefix(prefix)
+    return max(start, prefix), end if stop is None else stop if end is None else min(stop, end)
 
 
 def check_bounded(

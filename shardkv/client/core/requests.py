@@ -27,7 +27,16 @@ from shardkv.transactions.arguments import changes_of, to_incr_ttl_ms, to_put_tt
 from shardkv.transactions.buffered_write import BufferedWrite
 from shardkv.units import Ttl, Ttls, format_number, ms_to_seconds, to_ttl_ms
 from shardkv.value_codec import CheckedCodec, Item
-from shardkv.wire.checks import check_bounded, check_keys, check_limit, check_values, to_amount, to_bounds, to_version
+from shardkv.wire.checks import (
+    check_bounded,
+    check_keys,
+    check_limit,
+    check_values,
+    to_amount,
+    to_bounds,
+    to_expected,
+    to_version,
+)
 from shardkv.wire.frames import (
     ONLY_EXISTING,
     WANT_EXISTED,
@@ -173,13 +182,7 @@ def incr_existing(key: Text, by: int, limits: Limits) -> WriteCall:
 
 
 def _expected(if_version: int | None, *, if_absent: bool = False) -> list[int | None] | None:
-    if if_absent and if_version is not None:
-        raise InvalidArgument(
-            "A put takes if_absent or if_version, not both.", hint="A version of 0 means absent, too."
-        )
-    if if_absent:
-        return [0]
-    return None if if_version is None else [to_version(if_version)]
+    return [to_expected(if_version, if_absent=if_absent)] if if_absent or if_version is not None else None
 
 
 def get_many(

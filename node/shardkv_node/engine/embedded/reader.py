@@ -20,9 +20,10 @@ from shardkv.keywords import RangeKeywords
 from shardkv.limits import Limits
 from shardkv.platform.forks import SAME_PROCESS, notice_fork
 from shardkv.platform.paths import expand_home
+from shardkv.transactions.arguments import to_keys
 from shardkv.units import ms_to_seconds
 from shardkv.value_codec import CheckedCodec, Item
-from shardkv.wire.checks import check_keys, check_limit, check_with_version, next_prefix, to_version
+from shardkv.wire.checks import check_keys, check_limit, check_with_version, limited_to
 from shardkv.write_batch import Text, pack_text, pack_texts
 from shardkv_node.engine.embedded.expiry_guard import ExpiryGuard
 from shardkv_node.engine.readable_store import Get, GetMany, ReadableStore, StoreSnapshot
@@ -118,7 +119,7 @@ class EngineReader(ABC, Generic[Value]):
 
         All values are from the same moment.
         """
-        given = keys if isinstance(keys, list) else list(as_keys(keys))
+        given = keys if isinstance(keys, list) else to_keys(keys)
         packed = pack_texts(given, "key")
         check_keys(packed, self._limits)
         self._check_usable()
@@ -325,13 +326,6 @@ class EngineSnapshot(EngineReader[Value]):
 Key = TypeVar("Key")
 
 
-def as_keys(keys: Iterable[Key]) -> Iterable[Key]:
-    """Return the keys unchanged. Raises `InvalidArgument` if this is a single key or not iterable."""
-    if isinstance(keys, str | bytes | bytearray | memoryview) or not isinstance(keys, Iterable):
-        raise InvalidArgument(f"Expected several keys, got {type(keys).__name__}.", hint="Pass a list of keys.")
-    return keys
-
-
 def pair_columns(items: Iterable[tuple[Text, Item]]) -> tuple[list[Text], list[Item]]:
     """Split (key, value) pairs into keys and values. Raises `InvalidArgument`."""
     if not isinstance(items, Iterable):
@@ -368,19 +362,5 @@ def pack_bounds(start: Text, stop: Text | None, prefix: Text | None) -> tuple[by
         )
     if prefix is None:
         return low, high
-    first = pack_text(prefix, "prefix")
-    after = next_prefix(first)
-    low = max(low, first)
-    high = after if high is None else high if after is None else min(high, after)
+    low, high = limited_to(pack_text(prefix, "prefix"), low, high)
     return low, high if high is None or high > low else low
-
-
-def pack_condition(key: bytes, version: object, *, if_absent: bool = False) -> tuple[bytes, int]:
-    """Return an item for `WriteRequest.conditions`. Raises `InvalidArgument`."""
-    if if_absent and version is not None:
-        raise InvalidArgument(
-            "Pass if_absent or if_version, not both.", hint="if_version=0 is the same as if_absent=True."
-        )
-    if if_absent:
-        return key, 0
-    return key, to_version(version)

@@ -14,13 +14,13 @@ from typing import Any, Generic, cast, overload
 from shardkv.errors import InvalidArgument
 from shardkv.limits import Limits
 from shardkv.platform.forks import SAME_PROCESS
-from shardkv.transactions.arguments import to_put_ttl_ms
+from shardkv.transactions.arguments import to_keys, to_put_ttl_ms
 from shardkv.transactions.blocking import drive
 from shardkv.transactions.buffered_write import BufferedWrite
 from shardkv.transactions.inner_writes import RUNNING, check_inner_writes
 from shardkv.transactions.retries import Retries
 from shardkv.units import DEFAULT_TIMEOUT_S, Ttl, Ttls, from_ttl_ms, seconds_to_ms, to_timeout_s, to_ttl_ms
-from shardkv.wire.checks import check_bounded, check_keys, check_limit, check_values, to_amount
+from shardkv.wire.checks import check_bounded, check_keys, check_limit, check_values, to_amount, to_expected
 from shardkv.write_batch import In, Text, WriteBatch, pack_text
 from shardkv_node.engine.embedded.fast_path import StoreGate
 from shardkv_node.engine.embedded.group_commit import GroupCommit
@@ -28,9 +28,7 @@ from shardkv_node.engine.embedded.reader import (
     Default,
     EngineReader,
     Value,
-    as_keys,
     pack_bounds,
-    pack_condition,
     pair_columns,
 )
 from shardkv_node.engine.embedded.transactions import (
@@ -99,7 +97,7 @@ class EngineWriter(EngineReader[Value], Generic[Value, In]):
         check_values(values, self._limits)
         write = WriteRequest(self._tablet, [packed], PUT, values)
         if if_absent or if_version is not None:
-            write.conditions = [pack_condition(packed, if_version, if_absent=if_absent)]
+            write.conditions = [(packed, to_expected(if_version, if_absent=if_absent))]
         if keep_ttl:  # a commit can depend on the row that it replaces
             change = BufferedWrite(PUT, values[0], to_put_ttl_ms(ttl, keep_ttl=True))
             retries = self._retries(EngineBackend(self._parts), None)
@@ -127,7 +125,7 @@ class EngineWriter(EngineReader[Value], Generic[Value, In]):
                 raise InvalidArgument(
                     "if_version works with one key only.", hint="Use write with if_versions for several."
                 )
-            write.conditions = [pack_condition(keys[0], if_version)]
+            write.conditions = [(keys[0], to_expected(if_version))]
         self._submit(write)
         existed = sum(write.existed or ())
         return existed if more else existed == 1
@@ -214,7 +212,7 @@ class EngineWriter(EngineReader[Value], Generic[Value, In]):
         if ttls_ms := batch.ttls_ms:
             self._set_expiries(write, ttls_ms)
         if if_versions:
-            write.conditions = [pack_condition(self._pack(key), version) for key, version in if_versions.items()]
+            write.conditions = [(self._pack(key), to_expected(version)) for key, version in if_versions.items()]
         self._submit(write)
         return write.version
 
@@ -251,7 +249,7 @@ class EngineWriter(EngineReader[Value], Generic[Value, In]):
 
     def delete_many(self, keys: Iterable[Text]) -> int:
         """Delete all keys in one step; return how many existed."""
-        given = list(as_keys(keys))
+        given = to_keys(keys)
         return int(self.delete(*given)) if given else 0
 
     def _set_expiry(self, write: WriteRequest, ttl_ms: int) -> None:

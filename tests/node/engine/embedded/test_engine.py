@@ -112,7 +112,7 @@ def a_batch() -> WriteBatch:
         (lambda e: e.put_many([("a",)]), InvalidArgument, "got \\('a',\\)"),
         (lambda e: e.put_many(None), InvalidArgument, "got NoneType"),
         (lambda e: e.get_many(None), InvalidArgument, "got NoneType"),
-        (lambda e: e.get_many("key"), InvalidArgument, "Expected several keys, got str"),
+        (lambda e: e.get_many("key"), InvalidArgument, "Expected a list of keys, got str"),
         (lambda e: e.batch_put(["a", "b"], ["1", "2"], ttl=[1]), InvalidArgument, "2 keys but 1 TTLs"),
         (lambda e: e.scan(keys_only=True, with_ttl=True), InvalidArgument, "not both"),
         (lambda e: e.write(a_batch(), if_versions=["a"]), InvalidArgument, "if_versions must be a dict"),
