@@ -15,7 +15,7 @@ from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.writes.dedupe import DedupeRecord
 from tests.node.engine.table_builders import DEFAULT_OPTIONS, write_table
 from tests.releases.launched_cluster import UpgradableInstallation, old_cluster
-from tests.worlds.releases import FIRST, FOURTH, SECOND, THIRD, release
+from tests.worlds.releases import FIFTH, FIRST, FOURTH, SECOND, THIRD, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
@@ -110,7 +110,7 @@ LATE_IMPORTS = {
     "full disk": ("shardkv_node.process", FIRST_FULL_DISK),
     "merge without a worker": ("shardkv_node.process", FIRST_MERGE),
 }
-"""What a server of 0.3.0 imports on first use, which may come after an installation. These modules cannot move."""
+"""What a server of 0.3.0 or 0.4.0 imports on first use, which may come after an installation. These modules cannot move."""
 
 
 @pytest.mark.parametrize("commit", [SECOND, THIRD, FOURTH])
@@ -121,7 +121,8 @@ def test_clients_of_an_earlier_release_work(shared_cluster, partition, commit):
 
 @pytest.mark.parametrize(
     ("commit", "event"),
-    [(FOURTH, event) for event in LATE_IMPORTS] + [(THIRD, event) for event in LATE_IMPORTS if "login" in event],
+    [(commit, event) for commit in (FOURTH, FIFTH) for event in LATE_IMPORTS]
+    + [(THIRD, event) for event in LATE_IMPORTS if "login" in event],
 )
 def test_a_running_server_finds_its_late_imports_in_the_new_files(tmp_path, commit, event):
     with Engine.open(tmp_path / "store", workers=0) as store:
