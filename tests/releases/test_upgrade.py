@@ -110,7 +110,7 @@ LATE_IMPORTS = {
     "full disk": ("shardkv_node.process", FIRST_FULL_DISK),
     "merge without a worker": ("shardkv_node.process", FIRST_MERGE),
 }
-"""What a server of 0.3.0 or 0.4.0 imports on first use, which may come after an installation. These modules cannot move."""
+"""What an older server imports on first use, which may come after an installation. These modules cannot move."""
 
 
 @pytest.mark.parametrize("commit", [SECOND, THIRD, FOURTH])
