@@ -21,6 +21,9 @@ STEP_PAUSE_S = 0.0005
 ms."""
 STEP_PAUSE_MAX_S = 0.0015
 """Up to this, a pause is twice as long as its step, so that requests do not pile up at half load."""
+BUSY_PAUSE_FACTOR = 4
+"""Beside threads that are at work, a pause is this many times as long. A compaction slows them down too, so they have
+little time to spare."""
 
 Step = Callable[[], bool]
 """A step of a task. Computes for a millisecond at most, and returns whether there is more to do."""
@@ -74,5 +77,13 @@ class ThreadTasks:
             began = time.thread_time()
             while step():
                 if not self._closed:
-                    time.sleep(min(max(STEP_PAUSE_S, 2 * (time.thread_time() - began)), STEP_PAUSE_MAX_S))
+                    self._pause(time.thread_time() - began)
                 began = time.thread_time()
+
+    def _pause(self, step_s: float) -> None:
+        pause_s = min(max(STEP_PAUSE_S, 2 * step_s), STEP_PAUSE_MAX_S)
+        used_before_s = time.process_time()
+        time.sleep(pause_s)
+        is_busy = time.process_time() - used_before_s > pause_s / 4
+        if is_busy and self._steps.empty():  # with a backlog, memory would pile up
+            time.sleep((BUSY_PAUSE_FACTOR - 1) * pause_s)

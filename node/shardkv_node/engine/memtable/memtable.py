@@ -37,8 +37,8 @@ if TYPE_CHECKING:
 PART_ROWS = 160_000
 """Maximum number of rows of a part. When a dict with 16-byte keys grows, CPython takes 5 ms at 87,000 rows, 10 ms at
 175,000, then 40 ms."""
-DISMANTLED_ROWS = 2048
-"""Rows freed in one step, which takes about half a millisecond."""
+DISMANTLED_ROWS = 1024
+"""Rows freed in one step, which takes about a quarter of a millisecond."""
 SMALL_READ_ROWS = 256
 """Reads look up the cells of up to this many rows, even if fewer probably fit."""
 

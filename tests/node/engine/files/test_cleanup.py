@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import threading
 from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
 
 from shardkv_node.engine import Engine
-from shardkv_node.engine.files.cleanup import InlineTasks, ThreadTasks
+from shardkv_node.engine.files import cleanup
+from shardkv_node.engine.files.cleanup import BUSY_PAUSE_FACTOR, STEP_PAUSE_S, InlineTasks, ThreadTasks
 
 
 def test_chores_are_done_in_order_step_by_step() -> None:
@@ -55,3 +59,17 @@ def test_files_that_were_replaced_are_gone_when_the_store_is_closed(tmp_path: Pa
         tables = sum(engine.stats().get(f"level{level}_tables", 0) for level in range(7))
     assert len(list(tmp_path.rglob("*.sst"))) == tables
     assert len(list(tmp_path.rglob("*.wal"))) <= 2
+
+
+@pytest.mark.parametrize(
+    ("others_work", "has_backlog", "factor"), [(False, False, 1), (True, False, BUSY_PAUSE_FACTOR), (True, True, 1)]
+)
+def test_chores_give_way_to_other_threads_unless_they_pile_up(others_work, has_backlog, factor, monkeypatch) -> None:
+    pauses = []
+    clocks = SimpleNamespace(sleep=pauses.append, process_time=lambda: sum(pauses) if others_work else 0.0)
+    monkeypatch.setattr(cleanup, "time", clocks)
+    chores = ThreadTasks()
+    if has_backlog:
+        chores._steps.put(lambda: False)
+    chores._pause(step_s=0.0)
+    assert sum(pauses) == pytest.approx(factor * STEP_PAUSE_S)
