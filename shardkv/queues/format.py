@@ -15,7 +15,8 @@ Each key of a queue starts with `queue:{NAME}:`, so all are in one shard of a ha
     NAME    the name in UTF-8, percent-encoded except for letters, digits and `_.-~@/`
     RANK    255 minus the priority: 2 hex digits
     TIME    microseconds since 1970, by the writer's clock: 14 hex digits
-    ID      the TIME at which the job first becomes ready, and 10 random hex digits
+    ID      the TIME of the put, and 10 random hex digits. So dead letters are in the order of their puts. A unique
+            job has the TIME at which its delay ends, so that its ID leads to its key
     TOKEN   `s` (solo) or `t` (together with other jobs of its worker), and 16 random hex digits, new for each take
     DIGEST  the first 32 hex digits of the SHA-256 of the unique key in UTF-8
     job     a JSON array with the fields of `JobHeader`, a line feed, and the payload unless it is separate
@@ -32,9 +33,9 @@ take. One watch covers both ranges. The lease is a separate key so that the node
 leaves the job's version alone. The node takes a job without changing its value, so that does not count the attempt yet.
 
 Format 1, of 0.4.0, has neither `unique:` nor `period:`, nor the last three fields of the header. Its TOKEN has no
-letter, its running jobs count their attempt, and its ID starts with the TIME of the put. Programs of both formats can
-share a queue, so the first field of a header is still 1. Those of format 1 drop the new fields when they rewrite a job,
-and leave its `unique:` key behind. That is why only `payload:ID`, which they delete, proves that a unique job exists.
+letter, and its running jobs count their attempt. Programs of both formats can share a queue, so the first field of a
+header is still 1. Those of format 1 drop the new fields when they rewrite a job, and leave its `unique:` key behind.
+That is why only `payload:ID`, which they delete, proves that a unique job exists.
 """
 
 from __future__ import annotations
@@ -133,7 +134,7 @@ class QueueKeys:
         return b"%speriod:%s" % (self.prefix, _quoted(name.encode()))
 
     def first_keys(self, id: bytes) -> list[bytes]:
-        """Return the keys that a job can have while it waits for its first attempt. Its id lacks only the rank."""
+        """Return the keys that a job can have while it waits at the TIME of its id, which lacks only the rank."""
         time = id[:TIME_LENGTH]
         ranks = [b"%02x" % rank for rank in range(PRIORITY_MAX + 1)]
         ready = [b"%s%s:%s:%s" % (self.ready, rank, time, id) for rank in ranks]
@@ -178,9 +179,9 @@ def _quoted(name: bytes) -> bytes:
     return quote(name, safe="@/").encode()
 
 
-def new_id(ready_us: int, random_bytes: bytes) -> bytes:
+def new_id(time_us: int, random_bytes: bytes) -> bytes:
     """Return the id of a job. Requires 5 random bytes."""
-    return b"%014x%s" % (ready_us, random_bytes.hex().encode())
+    return b"%014x%s" % (time_us, random_bytes.hex().encode())
 
 
 def new_token(random_bytes: bytes, *, is_solo: bool) -> bytes:

@@ -66,9 +66,10 @@ def put_jobs(
     priority = to_integer(priority, "priority", least=0, most=PRIORITY_MAX)
     key_of = keys.delayed_key if delay_us else keys.ready_key
     changes = {}
-    for ready_us, payload in enumerate(payloads, now_us + delay_us):
+    for put_us, payload in enumerate(payloads, now_us):
         kind, data = encode_payload(payload, codec)
-        id = new_id(ready_us, random_bytes)
+        ready_us = put_us + delay_us
+        id = new_id(ready_us if unique else put_us, random_bytes)
         is_separate = len(data) > INLINE_BYTES_MAX or bool(unique)
         header = JobHeader(
             format=FORMAT,

@@ -92,7 +92,7 @@ class AsyncQueueJob(Generic[Payload]):
 
     @property
     def scheduled_at(self) -> float:
-        """When it first became ready, in seconds since 1970. For a periodic job, that is the start of its period."""
+        """When it was put, in seconds since 1970. For a periodic or unique job: when it was first due."""
         return int(self.id[:TIME_LENGTH], 16) / 1e6
 
     def __repr__(self) -> str:

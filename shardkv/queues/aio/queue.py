@@ -327,9 +327,9 @@ class AsyncQueue(Generic[Payload]):
     async def dead_letters(
         self, ids: Iterable[str] | None = None, *, limit: int = 100, after: str | None = None
     ) -> list[DeadLetter[Payload]]:
-        """Return the dead letters with these ids, or the first `limit` in the order in which they first became ready.
+        """Return the dead letters with these ids, or the first `limit` in the order of their puts.
 
-        `after`: continue after the one with this id.
+        A unique job counts as put when its delay ends. `after`: continue after the one with this id.
         """
         if ids is None:
             start = self._keys.dead + (b"" if after is None else to_id(after) + b"\0")

@@ -40,12 +40,24 @@ def test_a_job_is_found_and_cancelled_in_every_state(db):
     assert db.count() == 0
 
 
-def test_a_job_that_has_not_run_yet_is_found_without_a_scan(connect):
+def test_a_new_job_that_is_ready_or_unique_is_found_without_a_scan(connect):
     db = connect()
     queue = db.queue("q")
-    ids = [queue.put("ready", priority=200), queue.put("delayed", delay=3000, priority=3)]
+    ids = [queue.put("ready", priority=200), queue.put("delayed", delay=3000, priority=3, unique="reminder")]
     calls = count_calls(db, "scan")
     assert ([queue.cancel(id) for id in ids], calls) == ([True, True], {})
+
+
+def test_dead_letters_are_in_the_order_of_their_puts_despite_a_delay(db, monkeypatch):
+    queue = db.queue("q")
+    with monkeypatch.context() as earlier:
+        earlier.setattr("shardkv.queues.blocking.store.wall_us", lambda: 1_000_000)
+        queue.put("first", delay=60)
+        earlier.setattr("shardkv.queues.blocking.store.wall_us", lambda: 2_000_000)
+        queue.put("second")
+    for job in queue.take_many(2):
+        job.fail("never", retry=False)
+    assert [dead.payload for dead in queue.dead_letters()] == ["first", "second"]
 
 
 def test_the_worker_of_a_cancelled_job_cannot_commit(db):
