@@ -248,7 +248,7 @@ def run_sync(work: ClientWork) -> None:
 async def run_async(work: ClientWork) -> None:
     """TASKS tasks, each one call after the other."""
     ours = work.server.protocol == "shardkv"
-    db = await async_client(work)
+    db = await async_client(work.server)
     put: Callable[[str, bytes], Awaitable[object]] = db.put if ours else db.set
     measured, pairs = Measured(work), Records(work).pairs()
     wrong: list[object] = []
