@@ -90,7 +90,9 @@ def no_open_files() -> Iterator[None]:
 
 def test_one_that_cannot_be_started_is_tried_again_and_no_other_is_touched(world: World) -> None:
     first, other = world.supervisor.pids().values()
-    shutil.rmtree(world.layout.logs)
+    for name in ("node-1", "node-2"):  # a node that is still starting would create its log anew
+        until((world.layout.data_of(name) / "node.json").exists, what=f"{name} has started")
+    world.layout.logs.rename(world.layout.directory / "old logs")
     os.kill(first, signal.SIGKILL)
     with no_open_files():
         world.watch_until_told("node-1 keeps crashing")
