@@ -218,8 +218,10 @@ class FenceFile:
         try:
             await asyncio.shield(writing)
         finally:
-            await writing  # even if the caller was cancelled: the next write must not overtake this one
-            self._fences, self._saved_revision = fences, contents.revision
+            if not writing.done():  # the caller was cancelled, but the next write must not overtake this one
+                await asyncio.wait([writing])  # its error must not replace the cancellation, or the caller would go on
+            if writing.exception() is None:
+                self._fences, self._saved_revision = fences, contents.revision
 
 
 class SavedTopology(msgspec.Struct, array_like=True, frozen=True):

@@ -151,6 +151,7 @@ class ChangeResolver:
                 self._views.predict(txn, reply.revision)
                 return True
             with suppress(TimeoutError):  # only the process that rejected it is sure to send a view of that revision
-                await asyncio.wait_for(self._views.wait_confirmed(reply.revision), TXN_TIMEOUT_S)
+                async with asyncio.timeout(TXN_TIMEOUT_S):
+                    await self._views.wait_confirmed(reply.revision)
             txn, backoff = build(self._views.newest), Backoff()
         return False

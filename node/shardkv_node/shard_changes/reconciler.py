@@ -120,7 +120,8 @@ class Reconciler:
                     log.warning("steps_postponed reason=%r", error.message)
                     self._abort_new_moves(topology, error)
                     with suppress(TimeoutError):
-                        await asyncio.wait_for(views.wait_newer(), DISK_FULL_RETRY_S)
+                        async with asyncio.timeout(DISK_FULL_RETRY_S):
+                            await views.wait_newer()
                     continue
             if topology is views.newest:
                 await views.wait_newer()
@@ -154,7 +155,8 @@ class Reconciler:
         self._answering.cancel()
         await self._context.resolver.close()
         with suppress(StorageError, TimeoutError):  # `meta rebuild` must find the users of the last second, too
-            await asyncio.wait_for(self._save(), SAVE_INTERVAL_S)
+            async with asyncio.timeout(SAVE_INTERVAL_S):
+                await self._save()
         self._context.threads.shutdown(wait=False, cancel_futures=True)
 
     def _may_act_on(self, topology: Topology) -> bool:

@@ -97,7 +97,8 @@ class AsyncWatch(WatchState, Generic[Key, Value]):
             self._wake()
             if not self._closed and self._plan.error is None:
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(woken.wait(), None if timeout_s == inf else timeout_s)
+                    async with asyncio.timeout(None if timeout_s == inf else timeout_s):
+                        await woken.wait()
         finally:
             del self._waiters[woken.set]
         self._require_handled(number, timeout_s)

@@ -60,6 +60,20 @@ def test_changes_of_the_file_do_not_overtake_each_other(tmp_path: Path) -> None:
     run(story)
 
 
+def test_a_cancelled_write_that_fails_still_ends_as_cancelled(tmp_path: Path) -> None:
+    """A task that retries after a StorageError would go on otherwise, and its node would never stop."""
+
+    async def story() -> None:
+        file = FenceFile(str(tmp_path / "missing"))
+        adding = asyncio.ensure_future(file.add([ONE]))
+        await asyncio.sleep(0)
+        adding.cancel()
+        await asyncio.wait([adding])
+        assert adding.cancelled()
+
+    run(story)
+
+
 def test_the_highest_revision_is_kept(tmp_path: Path) -> None:
     async def story() -> None:
         file = FenceFile(str(tmp_path))
