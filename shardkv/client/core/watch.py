@@ -32,6 +32,7 @@ from shardkv.errors import (
     ShardKVError,
     UnknownKeyspace,
 )
+from shardkv.topology.scatter import as_read
 from shardkv.wire.frames import Reply, payload_of
 from shardkv.wire.watch import (
     EXPIRE,
@@ -307,8 +308,10 @@ class WatchPlan:
         """Return the error for a start that has run out of time."""
         missing = self.missing
         problem = missing[0].error if missing else self._last_problem
+        if problem is not None:
+            return as_read(problem)
         hint = "Try again, or use a longer timeout: the first watch of a range reads all of its keys."
-        return problem or DeadlineExceeded(f"The watch did not start within {timeout_s:g} s.", hint=hint)
+        return DeadlineExceeded(f"The watch did not start within {timeout_s:g} s.", hint=hint)
 
     # Catching up, and falling behind. Any thread may call these.
 

@@ -21,11 +21,14 @@ from shardkv import (
     InvalidArgument,
     InvalidKey,
     InvalidRange,
+    Limits,
+    ShardUnavailable,
     UnknownKeyspace,
     WriteBatch,
 )
 from shardkv.client.core.scan import encode_cursor
-from shardkv.client.core.watch import WatchCursor
+from shardkv.client.core.watch import WatchCursor, WatchPlan, plan_watch
+from shardkv.errors import WrongShard
 from shardkv.wire.watch import WatchPart
 from tests.worlds.waiting import until
 
@@ -55,6 +58,14 @@ def succeeds_in_a_child(work):
             traceback.print_exc()
             os._exit(1)
     return os.waitpid(child, 0)[1] == 0
+
+
+def test_a_start_that_finds_no_owner_in_time_reports_an_unavailable_shard():
+    cursor = plan_watch("k", "", None, None, initial=False, cursor=None, keep=60, keyspace="default", limits=Limits())
+    plan = WatchPlan(cursor, keys_only=False, decode=bytes, decode_value=bytes)
+    plan.on_error(WrongShard("Node node-1 does not own shard 1."), now=0)
+    with pytest.raises(ShardUnavailable, match="does not own shard 1"):
+        raise plan.start_error(timeout_s=1)
 
 
 def test_every_kind_of_write_is_reported_with_its_version_and_ttl(db):
