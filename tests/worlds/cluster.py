@@ -19,6 +19,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Literal
 
+import psutil
+
 from shardkv import Admin, Client
 from shardkv.errors import ShardKVError
 from shardkv.launcher.running_cluster import stop_cluster
@@ -54,6 +56,7 @@ class ClusterWorld:
         self._launcher: subprocess.Popen[bytes] | None = None
         self._output = directory / "launcher.out"
         self._keyspaces = itertools.count(1)
+        self._killed: list[psutil.Process] = []
 
     def start(self) -> None:
         """`shardkv cluster up`, and wait until it says that it is ready, and serves.
@@ -132,7 +135,9 @@ class ClusterWorld:
         """Send a signal to processes by name; `launcher` is one of them."""
         pids = [self._launcher.pid if name == "launcher" and self._launcher else self.pid(name) for name in names]
         for pid in pids:
-            with contextlib.suppress(ProcessLookupError):
+            with contextlib.suppress(ProcessLookupError, psutil.NoSuchProcess):
+                if number == signal.SIGKILL:
+                    self._killed.append(psutil.Process(pid))
                 os.kill(pid, number)
         if "launcher" in names and self._launcher is not None and number == signal.SIGKILL:
             self._launcher.wait(10)
@@ -166,6 +171,15 @@ class ClusterWorld:
             self.stop()
         with contextlib.suppress(ShardKVError):
             stop_cluster(ClusterPaths(self.data_dir), grace_s=10)
+        until(lambda: all(map(_has_ended, self._killed)), what="the end of the killed processes")
+
+
+def _has_ended(process: psutil.Process) -> bool:
+    """A killed process is a zombie once its first thread has ended, but holds its files until the last one has."""
+    try:
+        return not process.is_running() or (process.status() == psutil.STATUS_ZOMBIE and process.num_threads() == 1)
+    except psutil.NoSuchProcess:
+        return True
 
 
 def shardkv(*arguments: str) -> list[str]:

@@ -51,12 +51,12 @@ def test_more_threads_than_connections_stay_within_the_limit(router):
 
 
 def test_of_many_threads_on_few_connections_none_is_left_behind(router):
-    """The fastest stops them all; without turns the slowest has made one call by then."""
+    """All go on until the slowest is done. If it waited for the others, it would still be at its first call."""
     with Client(router.address, connections_max=2, timeout=60) as db, ThreadPoolExecutor(8) as threads:
         done = [0] * 8
 
         def use(number: int) -> None:
-            while max(done) < 200:
+            while min(done) <= 20 and max(done) < 5000:
                 db.get("k")
                 done[number] += 1
 

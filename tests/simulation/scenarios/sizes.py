@@ -177,7 +177,7 @@ def writes_meet_a_full_keyspace():
     write_once(again=False)
     s.db.put(a, b"")
     s.db.put(b, bytes(19_000))
-    scheduler.run(0.1)
+    scheduler.run(1.5)  # a node that is still answering an earlier exchange hears of this in the next one
     expect(not isinstance(write_once(again=True), Exception), "The retry of an applied write is refused.")
     growing = s.db.commit({a: put(b"a"), s.c: put(bytes(2000))}).wait()
     expect(isinstance(growing, errors.KeyspaceFull), "A transaction exceeds the maximum.")
