@@ -81,6 +81,8 @@ class Rounds:
             await result_of(queue.put("lost"))
             lost = await result_of(queue.take(lease=LONG_S))
             self._expect(lost is not None, "A take has missed the only job.")
+            if lost is None:
+                return queue, None
             await result_of(queue.cancel(lost.id, running=True))
             for _ in range(3):
                 priority = rng.choice([0, 1, 2])
@@ -101,6 +103,8 @@ class Rounds:
                     return
 
         filler, lost = await self._one(fill)
+        if lost is None:
+            return
         await asyncio.sleep(0.001)  # until all jobs are due
         await self._each(drain)
         taken = [place for _, _, some in takes for place in some]

@@ -204,6 +204,7 @@ def room_is_made_on_another_node():
         scheduler.run(0.2)
         expect(write().succeeds, "A write is refused although there is room, since a key has expired.")
         s.db.put(s.b, b"")
+        scheduler.run(1.5)  # all nodes know of the room before the next round
     s.admin.set_size("default", 0)
     return s.end()
 
