@@ -110,7 +110,7 @@ async def _transact(db, key, version):
 
 
 async def _snapshot(db, key, version):
-    async with db.snapshot(prefix=key) as snapshot:
+    async with db.snapshot(prefix=key, keep=20) as snapshot:  # if the close is lost, it ends within CLEAN_UP_S
         return await snapshot.exists(key)
 
 
