@@ -248,6 +248,18 @@ def test_a_child_that_closes_its_client_does_not_interrupt_a_waiting_thread(db):
         assert event.result().value == b"v" and watch._connection is connection
 
 
+async def test_a_wait_times_out_also_while_its_task_is_being_cancelled(shared_cluster, db):
+    async def clean_up():
+        asyncio.current_task().cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await asyncio.sleep(0)
+        with pytest.raises(DeadlineExceeded):
+            await watch.wait_caught_up(0.01)  # nobody reads the watch
+
+    async with AsyncClient(shared_cluster.address, keyspace=db.keyspace, timeout=60) as adb, adb.watch() as watch:
+        await asyncio.create_task(clean_up())
+
+
 async def test_a_child_continues_an_async_watch_from_its_cursor(shared_cluster, db):
     async def in_child():
         with pytest.raises(InvalidArgument, match="event loop"):
