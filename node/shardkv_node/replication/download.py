@@ -5,7 +5,6 @@ Invariant: a file gets its final name only once it is complete and synced, so a 
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import Iterator
 from functools import partial
@@ -13,6 +12,7 @@ from typing import Any
 
 from shardkv.errors import DiskFull
 from shardkv.transport.channel import Channel
+from shardkv.transport.loop import until_all
 from shardkv.wire.messages import Op, decode_any
 from shardkv_node.engine.files.vfs import NodeVfs
 from shardkv_node.engine.tables.meta import TableMeta
@@ -102,12 +102,7 @@ class Download:
         files = [_File(self._context.vfs, self._directory, meta) for meta in absent]
         step = piece_bytes(self._context.limits)
         pieces = ((file, offset) for file in files for offset in range(0, file.meta.size, step))
-        try:
-            async with asyncio.TaskGroup() as group:
-                for _ in range(PIECES_IN_FLIGHT):
-                    group.create_task(self._fetch_pieces(pieces))
-        except ExceptionGroup as errors:  # the first one is the cause
-            raise errors.exceptions[0] from None
+        await until_all(*(self._fetch_pieces(pieces) for _ in range(PIECES_IN_FLIGHT)))
 
     def room(self) -> int:
         """Return the free bytes beyond the disk's reserve; negative if it is below that."""

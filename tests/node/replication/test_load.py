@@ -1,19 +1,22 @@
 """Replication at its limits: many shards, long backlogs, many unanswered requests, a slow engine and a full disk."""
 
-from unittest.mock import Mock
+import asyncio
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
 
-from shardkv.errors import DiskFull
+from shardkv.errors import DiskFull, OutcomeUnknown
 from shardkv.limits import DEFAULT_LIMITS, MIB
 from shardkv_node.engine.log.entries import RowsEntry
 from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.replication.core import membership
-from shardkv_node.replication.download import Download
+from shardkv_node.replication.download import PIECES_IN_FLIGHT, Download
 from shardkv_node.replication.log import storage
+from shardkv_node.runtime.pacing import ChangeProgress
 from tests.node.committer_world import new_world
 from tests.node.replication.scenarios import Scenario
+from tests.worlds.waiting import async_until
 
 
 def test_a_tick_examines_no_shard_while_all_is_well_or_a_node_stays_away():
@@ -129,3 +132,28 @@ async def test_a_snapshot_that_does_not_fit_is_not_fetched(tmp_path):
     download = Download(context, Mock(), context.incoming, Mock())
     with pytest.raises(DiskFull, match="snapshot"):
         await download._fetch_files(Mock(absent=lambda: [Mock(size=1 << 60)]))
+
+
+@pytest.mark.parametrize("ticks", [0, 1, 2, 3, None])
+async def test_a_failed_piece_ends_a_download_and_never_replaces_its_cancellation(tmp_path, ticks):
+    """The caller retries after an error, so a node that stops would wait for ever."""
+    context = Mock(incoming=str(tmp_path), limits=DEFAULT_LIMITS, in_thread=AsyncMock())
+    context.store.options.disk_reserve_bytes, context.vfs.free_bytes.return_value = 0, 1 << 40
+    calls = []
+
+    def call(*_, **__):
+        calls.append(asyncio.get_running_loop().create_future())
+        return calls[-1]
+
+    pacing = Mock(wait_for=AsyncMock(), progress=ChangeProgress("", 0, "ship"))
+    download = Download(context, Mock(call=call), context.incoming, pacing)
+    task = asyncio.create_task(download._fetch_files(Mock(absent=lambda: [Mock(size=1 << 30, file_name="table")])))
+    await async_until(lambda: len(calls) == PIECES_IN_FLIGHT)
+    calls[0].set_exception(OutcomeUnknown("The connection is lost."))
+    if ticks is not None:
+        for _ in range(ticks):
+            await asyncio.sleep(0)
+        assert task.cancel()
+    with pytest.raises(OutcomeUnknown if ticks is None else asyncio.CancelledError):
+        await task
+    assert all(each.done() for each in calls)
