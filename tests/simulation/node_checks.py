@@ -57,7 +57,9 @@ class NodeChecks:
             if sequenced := self._sequenced.pop(row, None):
                 (key, version, _), (token, keyspace, at) = row, sequenced
                 first, first_at = self._applied.setdefault((token, key), (version, at))
-                if first != version:
+                if any(start <= first_at <= end < at for start, end in self._cluster.unsynced_periods):
+                    self._applied[token, key] = version, at  # the retry rightly applies it again
+                elif first != version:
                     finding = f"A write id was applied twice to {key}: at the versions {first:#x} and {version:#x}."
                     self._cluster.history.suspect(finding, since=first_at, keyspace=keyspace)
 
