@@ -71,7 +71,7 @@ class Maintenance:
 
     def __init__(self, groups: GroupState, flusher: Flusher, compactor: Compactor, jobs: TableJobs) -> None:
         self.on_progress: Callable[[], None] | None = None
-        """Called after each job and each freeze, successful or not: a stall may be over."""
+        """Called after each job and freeze, successful or not, and each drop of a tablet: a stall may be over."""
         self.on_job_end: Callable[[], None] = lambda: None
         """Like `on_progress`, but called first; for the store itself."""
         self._groups = groups
@@ -108,5 +108,9 @@ class Maintenance:
         """Continue everything that waited for a job or a freeze."""
         self.schedule()
         self.on_job_end()
+        self.wake_writers()
+
+    def wake_writers(self) -> None:
+        """Tell them that a stall may be over."""
         if self.on_progress is not None:
             self.on_progress()

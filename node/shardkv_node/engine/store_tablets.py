@@ -33,6 +33,8 @@ class StoreTablets:
     ) -> None:
         self.on_drop: Callable[[int], None] = lambda number: None
         """Called with the number of each tablet that `drop` has dropped."""
+        self.on_tables_gone: Callable[[], None] = lambda: None
+        """Called after each change that drops tablets, whose tables may have stalled the writers."""
         self._by_number = catalog.tablets
         self._catalog = catalog
         self._health = health
@@ -97,6 +99,8 @@ class StoreTablets:
         """Create and drop tablets by one atomic group of edits: see `Catalog.change_tablets`."""
         self._catalog.change_tablets(created, dropped, self._log.position, extra_edits)
         link_hidden_tablets(self._by_number, [tablet for tablet, _ in created])
+        if dropped:
+            self.on_tables_gone()
 
     # --- hidden tablets ---
 
