@@ -20,6 +20,16 @@ def _quiet_story(nodes=2, **shape):
     return story
 
 
+def _reported_bytes(story):
+    """Return the use of the keyspace, once it is known: a new primary has to report it first."""
+    for _ in range(10):
+        (used,) = (each.used_bytes for each in story.admin.keyspaces() if each.name == NAME)
+        if used is not None:
+            return used
+        scheduler.run(0.5)
+    return None
+
+
 def _through_changes_and_faults(**options):
     """The clients of the story check that `default` loses nothing."""
     story = Story(Shape(nodes=4, replicas=3, shards=1), calls_s=1)
@@ -43,7 +53,7 @@ def _through_changes_and_faults(**options):
     rows = dict(full.db.scan())
     expect({key: value for key, value in watched.items() if value is not None} == rows, "A watch has other keys.")
     size = sum(map(len, rows)) + sum(map(len, rows.values()))
-    (used,) = (each.used_bytes for each in story.admin.keyspaces() if each.name == NAME)
+    used = _reported_bytes(story)
     expect(used == size, f"The status says {used} bytes, but the keyspace has {size}.")
     expect(size > 0.85 * MAX_BYTES, f"The keyspace is not full: it has {size} bytes.")
     return full, rows, size
