@@ -30,8 +30,11 @@ def copy_advice(cluster: ClusterState) -> Iterator[Advice]:
 
 def _disk_advice(report: NodeReport) -> Iterator[Advice]:
     name, problem = report.name, disk_problem(report)
-    if report.disk_full:
-        yield advice(f"Node {name} has no room on its disk. {problem} ", Step("free_disk", [name]), ", or delete keys.")
+    if report.disk_full:  # also set for a disk that fails
+        yield advice(
+            f"Node {name} refuses writes. {problem} If its disk is full, ",
+            (Step("free_disk", [name]), ", or delete keys. Otherwise check the disk."),
+        )
     elif problem and report.replication.slow_sync_s:
         yield advice(f"Node {name} has a slow disk. {problem} Check the disk, and what else uses it.")
     elif problem:

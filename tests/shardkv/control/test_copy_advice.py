@@ -28,6 +28,12 @@ def test_a_sick_disk_is_named(report, steps):
     assert [each.steps for each in status.remedies if "n1" in each.text and "disk" in each.text] == [steps]
 
 
+def test_a_failing_disk_is_not_called_full():
+    (found,) = [each.text for each in status_with(disk_full="Input/output error.").remedies if "n1" in each.text]
+    assert found.startswith("Node n1 refuses writes. Input/output error. If its disk is full, free space")
+    assert found.endswith("Otherwise check the disk.")
+
+
 def test_a_restarted_primary_names_the_member_that_it_waits_for():
     assert status_with(awaited={"n2": [1]}).remedies[0].steps[0] == Step("start", ["n2"])
 
