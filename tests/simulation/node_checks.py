@@ -24,9 +24,9 @@ class NodeChecks:
     def __init__(self, cluster):
         self._cluster = cluster
         self._sequenced = {}
-        """By key, version and value: the write id, the keyspace and the time."""
+        """By key, version and value: the write id, the keyspace, the node and the time."""
         self._applied = {}
-        """By write id and key: the version and the time."""
+        """By write id and key: the version, the node that gave it, and the time."""
         sequence_group, apply_rows, report = GroupWriter.sequence_group, group_writer.apply_rows, WriteGroup.report
 
         def noting(writer, writes, **options):
@@ -46,19 +46,21 @@ class NodeChecks:
         return label and self._cluster.topology.shards.get(parse_label(label).shard)
 
     def _on_sequenced(self, group):
+        node, now = scheduler.current().name, scheduler.peek()
         plain = [write for each in group.writes if isinstance(each, PlainWrites) for write in each.apart()]
         for write in (*group.accepted, *plain):
             if write.token and write.version and not write.is_attempt and (shard := self._shard_of(write.tablet)):
                 for key, value in zip(write.keys, write.values, strict=True):
-                    self._sequenced[key, write.version, value] = write.token, shard.keyspace, scheduler.peek()
+                    self._sequenced[key, write.version, value] = write.token, shard.keyspace, node, now
 
     def _on_applied(self, rows):
         for row in zip(rows.keys, expand_u64(rows.versions, len(rows.keys)), rows.values, strict=True):
             if sequenced := self._sequenced.pop(row, None):
-                (key, version, _), (token, keyspace, at) = row, sequenced
-                first, first_at = self._applied.setdefault((token, key), (version, at))
-                if any(start <= first_at <= end < at for start, end in self._cluster.unsynced_periods):
-                    self._applied[token, key] = version, at  # the retry rightly applies it again
+                (key, version, _), (token, keyspace, node, at) = row, sequenced
+                first, first_node, first_at = self._applied.setdefault((token, key), (version, node, at))
+                periods = self._cluster.unsynced_periods
+                if any(name == first_node and start <= first_at <= end < at for name, start, end in periods):
+                    self._applied[token, key] = version, node, at  # the retry rightly applies it again
                 elif first != version:
                     finding = f"A write id was applied twice to {key}: at the versions {first:#x} and {version:#x}."
                     self._cluster.history.suspect(finding, since=first_at, keyspace=keyspace)
