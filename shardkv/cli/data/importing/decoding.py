@@ -9,6 +9,7 @@ import codecs
 import re
 import zlib
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from itertools import chain
 from typing import BinaryIO
@@ -73,12 +74,12 @@ def utf8_chunks(file: BinaryIO, encoding: str | None, detected: list[str]) -> It
 
 
 def _canonical(encoding: str) -> str:
-    try:
+    with suppress(LookupError, ValueError):
         "a".encode(encoding)  # also rejects codecs that are not for text, such as base64
-        b"\xff".decode(encoding, "replace")  # and idna, which is for host names
-    except (LookupError, ValueError):
-        raise InvalidArgument(f"Unknown encoding {encoding!r}.", hint="Examples: utf-8, utf-16, cp1252.") from None
-    return codecs.lookup(encoding).name
+        name = codecs.lookup(encoding).name
+        if name not in ("idna", "punycode"):  # these are for host names
+            return name
+    raise InvalidArgument(f"Unknown encoding {encoding!r}.", hint="Examples: utf-8, utf-16, cp1252.")
 
 
 def _peek(chunks: Iterator[bytes]) -> tuple[bytes, Iterator[bytes]]:
