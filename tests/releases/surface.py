@@ -225,7 +225,8 @@ def _python(path, thing):
         if issubclass(thing, Exception):
             yield from (f"{path} is {base.__name__}" for base in thing.__mro__[1:-3])
             ours = [thing]
-        for name in {name for base in ours for name in vars(base)}:
+        # Python gives each protocol a `__subclasshook__`, whose form depends on its version.
+        for name in {name for base in ours for name in vars(base)} - {"__subclasshook__"}:
             member = getattr(thing, name, None)
             if not name.startswith("_") or (name.endswith("__") and inspect.isfunction(member)):
                 yield from _python(f"{path}.{name}", member if inspect.isroutine(member) else None)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import threading
 from collections.abc import Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -64,10 +66,13 @@ def test_a_cancelled_write_that_fails_still_ends_as_cancelled(tmp_path: Path) ->
     """A task that retries after a StorageError would go on otherwise, and its node would never stop."""
 
     async def story() -> None:
+        asyncio.get_running_loop().set_default_executor(executor := ThreadPoolExecutor(1))
+        executor.submit((is_cancelled := threading.Event()).wait)  # or the write could fail first
         file = FenceFile(str(tmp_path / "missing"))
         adding = asyncio.ensure_future(file.add([ONE]))
         await asyncio.sleep(0)
         adding.cancel()
+        is_cancelled.set()
         await asyncio.wait([adding])
         assert adding.cancelled()
 
