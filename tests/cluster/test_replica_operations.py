@@ -55,9 +55,11 @@ def test_status_shows_who_is_behind_and_primaries_spread_again(tmp_path):
             assert sum(node.takeovers for node in admin.nodes()) >= 1
             assert command(world, "cluster", "wait", "--timeout", "0.1").returncode == 3
         world.run("cluster", "wait")
+        assert in_sync(admin)["node-3"] == 6
         until(lambda: [node.shards for node in admin.nodes()] == [2, 2, 2])
         # Just after a hand-over, a shard does not count as fully replicated.
-        until(lambda: "6 of 6" in command(world, "cluster", "status").stdout)
+        until(lambda: command(world, "cluster", "status").returncode == 0)
+        assert "6 of 6" in world.run("cluster", "status")
 
 
 @pytest.mark.long
