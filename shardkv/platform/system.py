@@ -367,6 +367,24 @@ def inherit_orphans(*, enabled: bool) -> bool:
     return bool(ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (enabled, 0, 0, 0))) == 0)
 
 
+_M_ARENA_MAX = -8
+"""A parameter number of glibc's `mallopt`."""
+
+
+def share_heaps_among_threads() -> None:
+    """Make new threads use the heaps that exist. Only glibc needs that, and `MALLOC_ARENA_MAX` takes precedence.
+
+    It would give each thread a heap, which keeps its freed memory: up to twice the largest buffer so far.
+    """
+    if sys.platform != "linux" or "MALLOC_ARENA_MAX" in os.environ:
+        return
+    import ctypes
+
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    if mallopt is not None:
+        mallopt(_M_ARENA_MAX, 1)
+
+
 def memory_wiped_on_fork() -> mmap.mmap | None:
     """Return a page that the kernel fills with zeros in each forked child, or None if it cannot do that."""
     if sys.platform == "linux":

@@ -21,6 +21,7 @@ from shardkv.cli.options import BYTES, confirm, in_shell, json_option, show, yes
 from shardkv.cli.progress import ProgressBar, cancel_slow_message, message_when_slow
 from shardkv.cli.terminal import escaped
 from shardkv.errors import StoreLocked
+from shardkv.platform.system import share_heaps_among_threads
 from shardkv.units import counted, table, time_text
 
 if TYPE_CHECKING:
@@ -193,6 +194,7 @@ def backup() -> None:
       shardkv backup create /mnt/backups
       shardkv backup restore /mnt/backups
     """
+    share_heaps_among_threads()  # `follow` starts threads for each moment, and runs for months
 
 
 @backup.command(short_help="Save all keyspaces as of one moment.")

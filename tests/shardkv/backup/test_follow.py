@@ -3,6 +3,7 @@
 import itertools
 import json
 import os
+import platform
 import shutil
 import signal
 import subprocess
@@ -12,6 +13,7 @@ import time
 from collections import Counter
 from pathlib import Path
 
+import psutil
 import pytest
 
 from shardkv.backup import Differences, list_backups, list_periods, prune_backups, unlock_backups, verify_backups
@@ -410,6 +412,24 @@ def test_on_s3_a_signal_frees_its_lock(world, s3):
     assert restored(world, location, format_time(at)) == contents(world, "default")
     assert prune_backups(location, keep=1).changes_bytes
     assert verify_backups(location).ok
+
+
+@pytest.mark.long
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="Only glibc gives threads their own heaps.")
+@pytest.mark.parametrize("heaps_max", [None, "4"])
+def test_its_threads_share_one_heap_unless_the_environment_allows_more(world, tmp_path, monkeypatch, heaps_max):
+    monkeypatch.delenv("MALLOC_ARENA_MAX", raising=False)
+    if heaps_max:
+        monkeypatch.setenv("MALLOC_ARENA_MAX", heaps_max)
+    command = shardkv("backup", "follow", str(tmp_path), "--every", "0.2", "--json", "--router", world.addresses[0])
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        try:
+            assert json.loads(process.stdout.readline())["stored_ms"]
+            regions = psutil.Process(process.pid).memory_maps(grouped=False)
+        finally:
+            process.terminate()
+    reserved = [each for each in regions if each.perms == "---p" and each.size > 32 * MIB]  # to let a heap grow
+    assert bool(reserved) == bool(heaps_max)
 
 
 @pytest.mark.long
