@@ -87,6 +87,8 @@ class BackupCalls:
 
         It reports failures to `on_progress` and retries; in the meantime, it keeps storing the keyspaces that are
         available. Raises StoreLocked if another one is using the location.
+
+        With glibc, it needs less memory if the program starts with `MALLOC_ARENA_MAX=1`.
         """
         from shardkv.backup.following.follow import Following, follow
         from shardkv.backup.location.key_file import with_key

@@ -372,17 +372,16 @@ _M_ARENA_MAX = -8
 
 
 def share_heaps_among_threads() -> None:
-    """Make new threads use the heaps that exist. Only glibc needs that, and `MALLOC_ARENA_MAX` takes precedence.
+    """Make threads share one heap, unless the environment sets the number. Call it before the first thread starts.
 
-    It would give each thread a heap, which keeps its freed memory: up to twice the largest buffer so far.
+    glibc would give each thread a heap, which keeps its freed memory: up to twice the largest buffer so far.
     """
-    if sys.platform != "linux" or "MALLOC_ARENA_MAX" in os.environ:
+    if sys.platform != "linux" or "MALLOC_ARENA_MAX" in os.environ or "arena_max" in os.getenv("GLIBC_TUNABLES", ""):
         return
-    import ctypes
+    with suppress(ImportError, OSError, AttributeError):  # a Python without ctypes, a static one, or another C library
+        import ctypes
 
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
-    if mallopt is not None:
-        mallopt(_M_ARENA_MAX, 1)
+        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
 
 
 def memory_wiped_on_fork() -> mmap.mmap | None:

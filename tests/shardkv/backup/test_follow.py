@@ -12,6 +12,7 @@ import threading
 import time
 from collections import Counter
 from pathlib import Path
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -416,11 +417,12 @@ def test_on_s3_a_signal_frees_its_lock(world, s3):
 
 @pytest.mark.long
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="Only glibc gives threads their own heaps.")
-@pytest.mark.parametrize("heaps_max", [None, "4"])
-def test_its_threads_share_one_heap_unless_the_environment_allows_more(world, tmp_path, monkeypatch, heaps_max):
+@pytest.mark.parametrize("setting", [(), ("MALLOC_ARENA_MAX", "4"), ("GLIBC_TUNABLES", "glibc.malloc.arena_max=4")])
+def test_its_threads_share_one_heap_unless_the_environment_allows_more(world, tmp_path, monkeypatch, setting):
     monkeypatch.delenv("MALLOC_ARENA_MAX", raising=False)
-    if heaps_max:
-        monkeypatch.setenv("MALLOC_ARENA_MAX", heaps_max)
+    monkeypatch.delenv("GLIBC_TUNABLES", raising=False)
+    if setting:
+        monkeypatch.setenv(*setting)
     command = shardkv("backup", "follow", str(tmp_path), "--every", "0.2", "--json", "--router", world.addresses[0])
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
         try:
@@ -429,7 +431,15 @@ def test_its_threads_share_one_heap_unless_the_environment_allows_more(world, tm
         finally:
             process.terminate()
     reserved = [each for each in regions if each.perms == "---p" and each.size > 32 * MIB]  # to let a heap grow
-    assert bool(reserved) == bool(heaps_max)
+    assert bool(reserved) == bool(setting)
+
+
+@pytest.mark.parametrize("error", [ImportError, OSError, AttributeError])
+def test_backup_commands_work_where_mallopt_cannot_be_called(golden, monkeypatch, capsys, error):
+    monkeypatch.delenv("MALLOC_ARENA_MAX", raising=False)
+    monkeypatch.setattr("ctypes.CDLL", Mock(side_effect=error))
+    assert main(["backup", "list", str(golden)]) == 0
+    assert list_backups(golden)[0].id in capsys.readouterr().out
 
 
 @pytest.mark.long
