@@ -48,9 +48,10 @@ def test_two_thousand_idle_connections_cost_little(world: ClusterWorld, name: st
         puts += frame(encode(to_node(put) if name == "node-1" else put))
     before = process.memory_info().rss
     with contextlib.ExitStack() as stack:
-        peers = [stack.enter_context(world.connect(name, 30)) for _ in range(CONNECTIONS)]
-        for peer in peers:
-            peer.sendall(hello())
+        peers = []
+        for _ in range(CONNECTIONS):
+            peers.append(stack.enter_context(world.connect(name, 30)))
+            peers[-1].sendall(hello())  # at once: opening them all may outlast `hello_timeout_ms`
         for peer in peers:
             answers(peer, 1)
         for peer in peers:
