@@ -43,6 +43,8 @@ class AsyncWatch(WatchState, Generic[Key, Value]):
         try:
             self._channel = await self._transport.watch_channel(timeout_s, deadline)
             await self._wait(deadline, lambda: plan.has_started)
+            if self._closed:
+                raise closed_error()
             if not plan.has_started:
                 raise plan.start_error(timeout_s)
             await self._wait(min(deadline, self._loop.time() + FIRST_ANSWERS_S), lambda: plan.has_first_answers)

@@ -59,6 +59,8 @@ class Watch(WatchState, Generic[Key, Value]):
         try:
             self._connect(timeout_s)
             self._wait(deadline, lambda: plan.has_started)
+            if self._closed:
+                raise closed_error()
             if not plan.has_started:
                 raise plan.start_error(timeout_s)
             self._wait(min(deadline, time.monotonic() + FIRST_ANSWERS_S), lambda: plan.has_first_answers)
@@ -220,9 +222,10 @@ class Watch(WatchState, Generic[Key, Value]):
             time.sleep(max(0.0, min(until, due_at) - now))
 
     def _connect(self, timeout_s: float) -> None:
-        self._connection = self._transport.routers.uncounted(timeout_s, time.monotonic() + timeout_s)
-        self._patience_s = min(self._silence_s, REPLACEABLE_SILENCE_S if self._connection.replaceable else inf)
-        self._connection.replaceable, self._pinged_at = False, None
+        connection = self._transport.routers.uncounted(timeout_s, time.monotonic() + timeout_s)
+        self._connection = connection  # `close` in another thread may reset it at once
+        self._patience_s = min(self._silence_s, REPLACEABLE_SILENCE_S if connection.replaceable else inf)
+        connection.replaceable, self._pinged_at = False, None
 
     def _receive(self, connection: BlockingConnection, replies: list[Reply]) -> None:
         """Take the answers. Ping a silent router, and leave it if it does not answer that either."""

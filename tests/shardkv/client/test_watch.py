@@ -3,11 +3,12 @@
 import asyncio
 import math
 import os
+import sys
 import threading
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
-from itertools import islice
+from itertools import count, islice
 
 import pytest
 
@@ -26,6 +27,8 @@ from shardkv import (
     UnknownKeyspace,
     WriteBatch,
 )
+from shardkv.client.aio.watch import AsyncWatch
+from shardkv.client.blocking.watch import Watch
 from shardkv.client.core.scan import encode_cursor
 from shardkv.client.core.watch import WatchCursor, WatchPlan, plan_watch
 from shardkv.errors import WrongShard
@@ -217,6 +220,40 @@ def test_another_thread_can_close_a_watch(db):
         assert seen.result() == [b"v"]
     with pytest.raises(ClientClosed, match="watch"):
         watch.poll(0)
+
+
+def test_a_client_may_be_closed_at_any_line_while_its_watch_connects(shared_cluster, db):
+    def trace(frame, event, _):
+        if frame.f_code is not Watch._connect.__code__:
+            return None
+        if event == "line" and next(lines) == closing_line:
+            client.close()  # as another thread would
+        return trace
+
+    closing_line = 0
+    while True:
+        lines, tracer = count(), sys.gettrace()
+        with shared_cluster.client(keyspace=db.keyspace, timeout=60) as client:
+            sys.settrace(trace)
+            try:
+                client.watch("k").close()
+                break
+            except ClientClosed:
+                closing_line += 1
+            finally:
+                sys.settrace(tracer)
+    assert closing_line == next(lines) > 1
+
+
+async def test_closing_an_async_client_ends_the_start_of_its_watch(shared_cluster, db, monkeypatch):
+    async def close_and_wait(watch, *arguments, wait=AsyncWatch._wait):
+        await client.close()
+        await wait(watch, *arguments)
+
+    monkeypatch.setattr(AsyncWatch, "_wait", close_and_wait)
+    async with AsyncClient(shared_cluster.address, keyspace=db.keyspace, timeout=60) as client:
+        with pytest.raises(ClientClosed):
+            await client.watch("k")
 
 
 def test_parent_and_child_each_continue_a_watch_after_a_fork(db):
