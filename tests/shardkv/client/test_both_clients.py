@@ -455,6 +455,7 @@ def test_a_cut_write_is_sent_again_with_its_id_and_applied_once(db, router):
 
 
 def test_a_write_that_was_cut_and_is_refused_ever_after_is_still_unknown(db, router):
+    db.ping()  # connecting may take longer than the timeout below
     router.cut_after = Write
     before = router.take
 
@@ -531,6 +532,7 @@ def test_a_write_without_answer_by_its_deadline_is_unknown(db, router):
 
 
 def test_a_call_of_many_requests_may_take_longer_than_its_timeout_as_long_as_they_are_answered(db, router, monkeypatch):
+    db.ping()  # connecting may take longer than the timeout below
     monkeypatch.setattr(requests, "REQUEST_OPERATIONS", 1)
     router.delay_s = lambda op: 0.2
     rows = {f"k{number}": "v" for number in range(4 * WINDOW)}
