@@ -367,8 +367,16 @@ def inherit_orphans(*, enabled: bool) -> bool:
     return bool(ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (enabled, 0, 0, 0))) == 0)
 
 
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
 _M_ARENA_MAX = -8
-"""A parameter number of glibc's `mallopt`."""
+"""Parameter numbers of glibc's `mallopt`."""
+
+
+def set_malloc_thresholds(*, mmap_bytes: int, trim_bytes: int) -> None:
+    """Keep freed buffers smaller than `mmap_bytes`, and up to `trim_bytes` of free memory at the end of the heap."""
+    _tune_malloc(_M_MMAP_THRESHOLD, mmap_bytes)
+    _tune_malloc(_M_TRIM_THRESHOLD, trim_bytes)
 
 
 def share_heaps_among_threads() -> None:
@@ -376,12 +384,18 @@ def share_heaps_among_threads() -> None:
 
     glibc would give each thread a heap, which keeps its freed memory: up to twice the largest buffer so far.
     """
-    if sys.platform != "linux" or "MALLOC_ARENA_MAX" in os.environ or "arena_max" in os.getenv("GLIBC_TUNABLES", ""):
+    if "MALLOC_ARENA_MAX" not in os.environ and "arena_max" not in os.getenv("GLIBC_TUNABLES", ""):
+        _tune_malloc(_M_ARENA_MAX, 1)
+
+
+def _tune_malloc(parameter: int, value: int) -> None:
+    """Call `mallopt`, where that is possible. Programs work without it."""
+    if sys.platform != "linux":
         return
     with suppress(ImportError, OSError, AttributeError):  # a Python without ctypes, a static one, or another C library
         import ctypes
 
-        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
+        ctypes.CDLL(None).mallopt(parameter, value)
 
 
 def memory_wiped_on_fork() -> mmap.mmap | None:

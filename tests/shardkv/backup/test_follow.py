@@ -434,12 +434,24 @@ def test_its_threads_share_one_heap_unless_the_environment_allows_more(world, tm
     assert bool(reserved) == bool(setting)
 
 
-@pytest.mark.parametrize("error", [ImportError, OSError, AttributeError])
+@pytest.mark.parametrize("error", [OSError, AttributeError])
 def test_backup_commands_work_where_mallopt_cannot_be_called(golden, monkeypatch, capsys, error):
     monkeypatch.delenv("MALLOC_ARENA_MAX", raising=False)
-    monkeypatch.setattr("ctypes.CDLL", Mock(side_effect=error))
+    monkeypatch.delenv("GLIBC_TUNABLES", raising=False)
+    load_library = Mock(side_effect=error)
+    monkeypatch.setattr("ctypes.CDLL", load_library)
     assert main(["backup", "list", str(golden)]) == 0
     assert list_backups(golden)[0].id in capsys.readouterr().out
+    load_library.assert_called()
+
+
+@pytest.mark.long
+def test_backup_commands_work_without_ctypes(golden, monkeypatch):
+    monkeypatch.delenv("MALLOC_ARENA_MAX", raising=False)
+    monkeypatch.delenv("GLIBC_TUNABLES", raising=False)
+    program = "import runpy, sys; sys.modules['_ctypes'] = None; runpy.run_module('shardkv', run_name='__main__')"
+    printed = subprocess.check_output([sys.executable, "-c", program, "backup", "list", golden], text=True)
+    assert list_backups(golden)[0].id in printed
 
 
 @pytest.mark.long
