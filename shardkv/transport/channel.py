@@ -24,6 +24,7 @@ import msgspec
 from shardkv.errors import (
     AuthError,
     BatchTooLarge,
+    ClientClosed,
     ClusterMismatch,
     DeadlineExceeded,
     OutcomeUnknown,
@@ -163,14 +164,21 @@ class Channel:
         self.down_since = loop.time()
         self._keeper = loop.create_task(self._stay_connected())
 
-    async def close(self) -> None:
-        """Stop reconnecting and close the connection. Requests in flight end in an error."""
+    async def close(self, reason: ClientClosed | None = None) -> None:
+        """Stop reconnecting and close the connection. Requests in flight end in an error.
+
+        With a `reason`, waits for a connection raise it at once. Otherwise they use up their timeouts, which paces the
+        retry loops of servers.
+        """
         if self._keeper is not None:
             self._keeper.cancel()
             await asyncio.gather(self._keeper, return_exceptions=True)
         if self._wire is not None:
             self._wire.abort()
             await asyncio.sleep(0)
+        if reason is not None:
+            self.last_problem = reason
+            self._changed.set()
 
     async def wait_connected(self, timeout_s: float) -> None:
         """Wait for a connection. Raises the last connection error if there is none within `timeout_s`.
@@ -180,7 +188,7 @@ class Channel:
         try:
             async with asyncio.timeout(timeout_s):
                 while self._wire is None:
-                    if isinstance(self.last_problem, AuthError | ClusterMismatch | VersionMismatch):
+                    if isinstance(self.last_problem, AuthError | ClientClosed | ClusterMismatch | VersionMismatch):
                         raise self.last_problem
                     self._changed.clear()
                     await self._changed.wait()

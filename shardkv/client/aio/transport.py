@@ -123,7 +123,7 @@ class AsyncTransport:
             await watch.close()
         peers, self._peer, self._watch_peer = (self._peer, self._watch_peer), None, None
         for peer in filter(None, peers):
-            await peer.close()
+            await peer.close(closed_error())
         if self._nodes is not None and self._loop is _running():
             await self._nodes.close()
         self._outgoing.close()

@@ -14,6 +14,7 @@ import pytest
 from shardkv import (
     AsyncClient,
     BatchTooLarge,
+    ClientClosed,
     ConditionFailed,
     InvalidArgument,
     KeyTooLarge,
@@ -25,6 +26,7 @@ from shardkv.limits import DEFAULT_LIMITS
 from shardkv.wire.frames import Read, Write
 from shardkv.wire.messages import Op, ShardProblem
 from tests.shardkv.client.dict_router import DictRouter
+from tests.worlds.waiting import async_until
 
 
 async def test_concurrent_calls_share_one_connection(router):
@@ -118,6 +120,22 @@ async def test_closing_ends_calls_in_flight(router):
     await db.close()
     with pytest.raises(OutcomeUnknown):
         await asyncio.wait_for(write, 0.5)
+
+
+@pytest.mark.parametrize("method", ["get", "delete", "watch"])
+async def test_closing_ends_calls_that_wait_for_a_connection(method):
+    accepted = []
+    async with await asyncio.start_server(lambda _, writer: accepted.append(writer), "127.0.0.1") as silent:
+        db = AsyncClient(f"127.0.0.1:{silent.sockets[0].getsockname()[1]}", timeout=600)
+        call = asyncio.ensure_future(getattr(db, method)("k"))
+        try:
+            await async_until(lambda: accepted)
+            await db.close()
+            with pytest.raises(ClientClosed):
+                await asyncio.wait_for(call, 10)
+        finally:
+            for writer in accepted:
+                writer.close()
 
 
 @pytest.mark.filterwarnings("error")
