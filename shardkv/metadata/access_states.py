@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from time import monotonic
 
 from shardkv.errors import ShardKVError
 from shardkv.metadata.meta_addresses import registered_metas
 from shardkv.metadata.store import StoreView
-from shardkv.transport.channel import Channel
+from shardkv.transport.single_call import call_once
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import AccessState, Op
 
@@ -19,7 +18,7 @@ CERTIFICATES_CACHE_S = 5.0
 
 
 class AccessStates:
-    """Processes that do not answer within ANSWER_TIMEOUT_S are skipped."""
+    """Processes that do not answer in time are skipped."""
 
     def __init__(self, view: StoreView, me: Callable[[], Identity]) -> None:
         self._view = view
@@ -45,9 +44,9 @@ class AccessStates:
                 if (expiry := state.certificate_expires_s if state else self._expiries.get(process.name)) is not None
             }
             self.certificate_problems = {
-                process.name: state.certificate_problem
+                process.name: problem
                 for process, state in zip(processes, states, strict=True)
-                if state and state.certificate_problem
+                if (problem := state.certificate_problem if state else self.certificate_problems.get(process.name))
             }
             self._fresh_until = monotonic() + CERTIFICATES_CACHE_S
         return self._expiries
@@ -58,12 +57,9 @@ class AccessStates:
         return nodes | {Identity("router", name): router.address for name, router in topology.routers.items()}
 
     async def _ask(self, process: Identity, address: str, revision: int) -> AccessState | None:
-        channel = Channel([address], me=self._me, expected=process)
-        channel.start()
+        request = AccessState(revision)
         try:
-            with suppress(ShardKVError):
-                reply = await channel.call(Op.ACCESS_STATE, AccessState(revision), timeout_s=ANSWER_TIMEOUT_S)
-                return AccessState.decode(reply)
+            reply = await call_once(process, address, Op.ACCESS_STATE, request, me=self._me, timeout_s=ANSWER_TIMEOUT_S)
+            return AccessState.decode(reply)
+        except ShardKVError:
             return None
-        finally:
-            await channel.close()

@@ -53,7 +53,7 @@ from shardkv.metadata.report_poller import NodeReports
 from shardkv.metadata.store import steady_ms, wall_ms
 from shardkv.topology.documents import METAS, ROUTERS, USERS, NodeDocument
 from shardkv.topology.remedies import Advice
-from shardkv.transport.channel import Channel
+from shardkv.transport.single_call import call_once
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, Compact, CompactReply, MetaCompare, MetaPut, MetaTxn, Op
 
@@ -70,8 +70,6 @@ ATTEMPTS_MAX = 20
 TOKEN = re.compile(r"[0-9A-Za-z_-]{8,64}")
 ANSWER_TIMEOUT_S = 1.0
 """Timeout of a request to another process."""
-TLS_HANDSHAKE_S = 0.8
-"""Added to that with TLS. With a silent store, a status must still fit in the 4 s that the web process waits."""
 
 Handler = Callable[[dict[str, Any]], Awaitable[dict[str, Any]]]
 """Converts arguments to a reply. May raise any ShardKVError, which is returned to the client."""
@@ -339,12 +337,7 @@ class AdminHandlers:
 
 async def _call(process: Identity, address: str, op: Op, message: Any, me: Callable[[], Identity]) -> msgspec.Raw:
     """Send one request to a process, on a new connection, and return the payload of its reply. Raises ShardKVError."""
-    channel = Channel([address], me=me, expected=process)
-    channel.start()
-    try:
-        return await channel.call(op, message, timeout_s=ANSWER_TIMEOUT_S + (TLS_HANDSHAKE_S if me().tls else 0))
-    finally:
-        await channel.close()
+    return await call_once(process, address, op, message, me=me, timeout_s=ANSWER_TIMEOUT_S)
 
 
 class RecoveryRequest(msgspec.Struct, forbid_unknown_fields=True):

@@ -13,7 +13,7 @@ from shardkv.metadata.store import StoreView
 from shardkv.metrics import ProcessMetrics, SlowRequests
 from shardkv.topology.documents import FOLLOWED_KEY, LAST_BACKUP_KEY, FollowedDocument, LastBackupDocument
 from shardkv.topology.view import Topology
-from shardkv.transport.channel import Channel
+from shardkv.transport.single_call import call_once
 from shardkv.units import counted
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, Op
@@ -29,15 +29,11 @@ async def slow_requests(topology: Topology, me: Callable[[], Identity]) -> SlowR
     silent: dict[str, str] = {}
 
     async def ask(process: Identity, address: str) -> None:
-        channel = Channel([address], me=me, expected=process)
-        channel.start()
         try:
-            payload = await channel.call(Op.METRICS, NOTHING, timeout_s=ANSWER_TIMEOUT_S)
+            payload = await call_once(process, address, Op.METRICS, NOTHING, me=me, timeout_s=ANSWER_TIMEOUT_S)
             answers[process] = msgspec.msgpack.decode(payload, type=ProcessMetrics)
         except ShardKVError as error:
             silent[process.name] = error.message
-        finally:
-            await channel.close()
 
     await asyncio.gather(
         *(ask(Identity("node", name), node.address) for name, node in topology.members.items() if node.address),
@@ -52,15 +48,12 @@ async def refused_scripts(topology: Topology, me: Callable[[], Identity], timeou
     """Return how many scripts each router has refused. Omits those with none, and those that do not answer."""
 
     async def ask(name: str, address: str) -> int:
-        channel = Channel([address], me=me, expected=Identity("router", name))
-        channel.start()
+        router = Identity("router", name)
         try:
-            payload = await channel.call(Op.REDIS, RedisRequest("totals"), timeout_s=timeout_s)
+            payload = await call_once(router, address, Op.REDIS, RedisRequest("totals"), me=me, timeout_s=timeout_s)
             return RedisTotals.decode(payload).refused_scripts
         except ShardKVError:
             return 0
-        finally:
-            await channel.close()
 
     names = sorted(topology.routers)
     counts = await asyncio.gather(*(ask(name, topology.routers[name].address) for name in names))

@@ -14,7 +14,7 @@ from shardkv.errors import ShardKVError, StoreMismatch, UnavailableError
 from shardkv.topology.documents import KEYSPACES, NODES, NodeDocument, ShardDocument
 from shardkv.topology.remedies import Step, advice, refusal
 from shardkv.topology.view import Topology
-from shardkv.transport.channel import Channel
+from shardkv.transport.single_call import call_once
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaCompare, Op, ReportRequest, decode_any
 
@@ -74,12 +74,10 @@ def _other_members(topology: Topology, shard: ShardDocument, name: str) -> list[
 
 async def _serves(node: NodeDocument, me: Callable[[], Identity], timeout_s: float) -> bool:
     """Whether the registered start of a node answers. A start that is not registered has carried out no view."""
-    channel = Channel([node.address], me=me, expected=Identity("node", node.name))
-    channel.start()
+    peer = Identity("node", node.name)
     try:
-        report = decode_any(await channel.call(Op.STATUS, ReportRequest(shards=[]), timeout_s=timeout_s))["report"]
+        payload = await call_once(peer, node.address, Op.STATUS, ReportRequest(shards=[]), me=me, timeout_s=timeout_s)
+        report = decode_any(payload)["report"]
         return bool(report["incarnation"] == node.incarnation and report["revision"])
     except ShardKVError:
         return False
-    finally:
-        await channel.close()

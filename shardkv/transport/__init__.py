@@ -15,6 +15,7 @@ Incoming connections:
 Outgoing connections, and what both directions share:
 
     channel, dial, overlap        a connection that reconnects, and how it is opened
+    single_call                   one request on a connection of its own
     tls, tls_transport, chains    encryption and certificates
     address, outbox, loop         addresses, writing frames, and the event loop
 

@@ -20,8 +20,8 @@ from shardkv.control.shards.node_steps import Drop
 from shardkv.errors import DiskFull, ShardKVError
 from shardkv.topology.documents import SHARDS
 from shardkv.topology.view import Topology
-from shardkv.transport.channel import Channel
 from shardkv.transport.loop import Backoff
+from shardkv.transport.single_call import call_once
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op, ReportRequest, decode_any
 from shardkv_node.runtime.node_context import NodeContext
@@ -81,14 +81,12 @@ class Sweeper:
         if node not in topology.nodes:
             return set()
         revision = max(topology.revision_of(f"{SHARDS}{shard}") for shard in shards)
-        channel = Channel([topology.nodes[node].address], me=self._context.me, expected=Identity("node", node))
-        channel.start()
+        peer = Identity("node", node)
+        address = topology.nodes[node].address
+        request = ReportRequest(revision, VIEW_WAIT_MS, shards)
         try:
-            request = ReportRequest(revision, VIEW_WAIT_MS, shards)
-            status = decode_any(await channel.call(Op.STATUS, request, timeout_s=ANSWER_TIMEOUT_S))
-            return deletion.confirmed_by(msgspec.convert(status["report"], NodeReport), topology)
+            reply = await call_once(peer, address, Op.STATUS, request, me=self._context.me, timeout_s=ANSWER_TIMEOUT_S)
+            return deletion.confirmed_by(msgspec.convert(decode_any(reply)["report"], NodeReport), topology)
         except ShardKVError as error:
             log.debug("copies_unconfirmed node=%s reason=%r", node, error.message)
             return set()
-        finally:
-            await channel.close()

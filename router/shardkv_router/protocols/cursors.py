@@ -17,8 +17,8 @@ from xxhash import xxh3_64_intdigest
 
 from shardkv.errors import ShardKVError
 from shardkv.topology.view import Topology
-from shardkv.transport.channel import Channel
 from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.single_call import call_once
 from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import CursorRequest, Op
@@ -79,14 +79,14 @@ class Cursors:
         for name, router in topology.routers.items():
             if router_tag(name) != cursor >> RANDOM_BITS or name == self._me().name:
                 continue
-            channel = Channel([router.address], me=self._me, expected=Identity("router", name))
-            channel.start()
+            peer = Identity("router", name)
+            wanted = CursorRequest(keyspace, cursor)
             try:
-                answer = await channel.call(Op.CURSOR, CursorRequest(keyspace, cursor), timeout_s=LOOKUP_TIMEOUT_S)
+                answer = await call_once(
+                    peer, router.address, Op.CURSOR, wanted, me=self._me, timeout_s=LOOKUP_TIMEOUT_S
+                )
             except ShardKVError:
                 continue
-            finally:
-                await channel.close()
             if isinstance(position := msgspec.msgpack.decode(answer), bytes):
                 return position
         return None

@@ -11,7 +11,7 @@ import msgspec
 
 from shardkv.errors import ShardKVError
 from shardkv.topology.view import Topology
-from shardkv.transport.channel import Channel
+from shardkv.transport.single_call import call_once
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op
 from shardkv.wire.redis import RedisRequest
@@ -37,14 +37,10 @@ class OtherRouters:
         answers: dict[str, Any] = {}
 
         async def ask_one(name: str, address: str) -> bool:
-            channel = Channel([address], me=self._me, expected=Identity("router", name))
-            channel.start()
-            try:
-                with suppress(ShardKVError):
-                    payload = await channel.call(Op.REDIS, request, timeout_s=TIMEOUT_S)
-                    answers[name] = msgspec.msgpack.decode(payload, type=kind)
-            finally:
-                await channel.close()
+            router = Identity("router", name)
+            with suppress(ShardKVError):
+                payload = await call_once(router, address, Op.REDIS, request, me=self._me, timeout_s=TIMEOUT_S)
+                answers[name] = msgspec.msgpack.decode(payload, type=kind)
             return name in answers and is_enough(answers[name])
 
         routers = self._topology().routers

@@ -1,0 +1,42 @@
+"""Calls between processes that open a connection of their own, and so pay for a TLS handshake each time."""
+
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import pytest
+
+from shardkv.errors import DeadlineExceeded
+from shardkv.metadata import access_states, monitoring
+from shardkv.platform.data_directory import read_secret
+from shardkv.wire.hello import Identity
+from shardkv.wire.messages import AccessState, raw
+
+
+def view_of_router(address):
+    routers = {"router-1": SimpleNamespace(address=address)}
+    return SimpleNamespace(topology=SimpleNamespace(members={}, routers=routers))
+
+
+@pytest.fixture(autouse=True)
+def _ask_only_the_router_and_every_time(monkeypatch):
+    monkeypatch.setattr(access_states, "registered_metas", lambda view: {})
+    monkeypatch.setattr(access_states, "CERTIFICATES_CACHE_S", 0)
+
+
+async def test_the_handshake_gets_time_of_its_own(world, monkeypatch):
+    monkeypatch.setattr("shardkv.transport.single_call.TLS_HANDSHAKE_S", 30)
+    monkeypatch.setattr(access_states, "ANSWER_TIMEOUT_S", 0)
+    monkeypatch.setattr(monitoring, "ANSWER_TIMEOUT_S", 0)
+    me = Identity("meta", "meta", secret=read_secret(world.pki.secret), tls=world.pki.tls())
+    view = view_of_router(world.addresses[0])
+    assert "router-1" in await access_states.AccessStates(view, lambda: me).certificates()
+    assert not (await monitoring.slow_requests(view.topology, lambda: me)).silent
+
+
+async def test_a_certificates_problem_stays_until_its_process_answers(pki, monkeypatch):
+    answers = [raw(AccessState(1, 100, "expired")), DeadlineExceeded("silent"), raw(AccessState(1, 200))]
+    monkeypatch.setattr(access_states, "call_once", AsyncMock(side_effect=answers))
+    states = access_states.AccessStates(view_of_router("unused"), lambda: Identity("meta", "meta", tls=pki.tls()))
+    for expiry, problems in [(100, {"router-1": "expired"}), (100, {"router-1": "expired"}), (200, {})]:
+        assert await states.certificates() == {"router-1": expiry}
+        assert states.certificate_problems == problems
