@@ -176,8 +176,7 @@ def test_pods_are_spread_over_zones_and_learn_theirs(tmp_path, spread):
         world.start_scheduler("aaaaaabc")
         install(world, f"{VALUES},zoneSpread={spread}")
         assert {world.zone_of(pod) for pod in METAS} == {world.zone_of(pod) for pod in PODS[:3]} == {"a", "b", "c"}
-        shardkv(world, "cluster wait --timeout 120")
-        status = json.loads(shardkv(world, "cluster status --json"))["cluster"]
+        status = json.loads(shardkv(world, "cluster wait --timeout 120 --json"))
         assert all(each["zone"] == world.zone_of(each["name"]) for each in [*status["nodes"], *status["processes"]])
         assert status["zone_survival"]["loss"] == "survived"
 
