@@ -307,7 +307,7 @@ class AdminHandlers:
         """Check every process without shards, including this one. Sorted by role and name.
 
         All checks run concurrently, each on its own connection, so a process that hangs delays the caller by at most
-        ANSWER_TIMEOUT_S. The results are from the viewpoint of this process; another machine may get different ones.
+        one timeout. The results are from the viewpoint of this process; another machine may get different ones.
         """
         registered: list[tuple[ProcessRole, str, str]] = [
             *(("meta", name, address) for name, address in registered_metas(self._view).items()),

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import itertools
 import logging
 import random
@@ -92,6 +93,7 @@ OnReply = Callable[[Reply | ShardKVError], object]
 """Handles the reply to a request, or the error if there will be none. Returns True if it expects more replies, which
 only rows `apart` have."""
 
+_FINAL_PROBLEMS = (AuthError, ClientClosed, ClusterMismatch, VersionMismatch)
 _Greeted = tuple[Address, "_ChannelProtocol", Hello]
 
 
@@ -185,15 +187,15 @@ class Channel:
 
         Raises it immediately if the peer belongs to another cluster, or has another version or secret.
         """
-        try:
+        with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                while self._wire is None:
-                    if isinstance(self.last_problem, AuthError | ClientClosed | ClusterMismatch | VersionMismatch):
-                        raise self.last_problem
+                while self._wire is None and not isinstance(self.last_problem, _FINAL_PROBLEMS):
                     self._changed.clear()
                     await self._changed.wait()
-        except TimeoutError:
-            raise self.last_problem from self.last_problem.__cause__
+                if self._wire is not None:
+                    return
+        # A copy, since one shared error would collect the tracebacks of all callers.
+        raise copy.copy(self.last_problem) from self.last_problem.__cause__
 
     def send(self, request: Request, on_reply: OnReply) -> int:
         """Set the id and clock of a request, send it, and return the id, for `forget`. `on_reply` gets the outcome.

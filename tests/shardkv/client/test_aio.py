@@ -127,12 +127,13 @@ async def test_closing_ends_calls_that_wait_for_a_connection(method):
     accepted = []
     async with await asyncio.start_server(lambda _, writer: accepted.append(writer), "127.0.0.1") as silent:
         db = AsyncClient(f"127.0.0.1:{silent.sockets[0].getsockname()[1]}", timeout=600)
-        call = asyncio.ensure_future(getattr(db, method)("k"))
+        calls = asyncio.gather(*(getattr(db, method)(key) for key in "ab"), return_exceptions=True)
         try:
             await async_until(lambda: accepted)
             await db.close()
-            with pytest.raises(ClientClosed):
-                await asyncio.wait_for(call, 10)
+            first, second = await asyncio.wait_for(calls, 10)
+            assert type(first) is type(second) is ClientClosed
+            assert first is not second  # or it would collect the tracebacks of all calls
         finally:
             for writer in accepted:
                 writer.close()
